@@ -3,9 +3,8 @@
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NoReturn
 
 from dsd_client.kept_texts import KeptTexts
 from dsd_client.lane_link import Keeping, LaneEvent, LaneLink
@@ -31,7 +30,7 @@ from dsd_core.decoding.tree import TokenTree
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
-from dsd_core.tasks import cancel_all
+from dsd_core.tasks import first_of
 from dsd_core.wire.codec import USUAL_TOP_COUNT
 
 log = logging.getLogger(__name__)
@@ -46,7 +45,7 @@ CHUNK = MAX_ASKED_NODES
 """Tokens of a frame. All of them may want a verdict."""
 
 _OURS = random.SystemRandom()
-"""Nobody can foresee what is checked."""
+"""The source of chance that picks what is checked. Nobody can foresee it."""
 
 Chain = Sequence[Stage]
 FindChain = Callable[[Chain, ChoiceRule], Awaitable[Chain]]
@@ -233,21 +232,13 @@ async def _verdicts(
         for start in range(0, len(missing), CHUNK):
             part = missing[start : start + CHUNK]
             link.send(lane.frame([(node, node.id in wanted) for node in part], keep=part[-1]))
-        await _until(complete, link.serve(take))
+        await first_of(complete.wait(), link.serve(take))
+    except DsdError:
+        if not complete.is_set():
+            raise
     finally:
         await link.close()
     return checks
-
-
-async def _until(complete: asyncio.Event, work: Coroutine[Any, Any, NoReturn]) -> None:
-    """Raises what ended the work before it was complete."""
-    jobs = [asyncio.create_task(complete.wait()), asyncio.create_task(work)]
-    try:
-        await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED)
-        if not complete.is_set():
-            jobs[1].result()
-    finally:
-        await cancel_all(jobs)
 
 
 def _named(chain: Chain) -> str:

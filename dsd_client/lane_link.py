@@ -21,7 +21,7 @@ from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.network.channels import break_noticed
 from dsd_core.network.status import error_of, errors_of
 from dsd_core.network.stubs import stage_stub
-from dsd_core.tasks import cancel_all
+from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.codec import (
     SESSION_ID_BYTES,
     SESSION_TIME_BYTES,
@@ -150,13 +150,8 @@ class LaneLink:
 
     async def serve(self, deliver: Callable[[LaneEvent], None]) -> NoReturn:
         """Write what is sent and deliver what comes, until it raises what ended the lane."""
-        jobs = [asyncio.create_task(job) for job in (self._write_frames(), self._read_verdicts(deliver), self._hear_the_end())]
-        try:
-            ended, _ = await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            await cancel_all(jobs)
         with errors_of(f"the stages of the lane by {self.route[0]}"):
-            ended.pop().result()
+            await first_of(self._write_frames(), self._read_verdicts(deliver), self._hear_the_end())
 
     async def _write_frames(self) -> NoReturn:
         while True:

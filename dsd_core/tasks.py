@@ -24,6 +24,17 @@ async def cancel_all(tasks: Collection["asyncio.Task[Result]"]) -> "list[Result 
     return await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def first_of(*work: Coroutine[Any, Any, Result]) -> Result:
+    """Run them together until one has ended; stop the others and wait for them. Returns or raises what the first one did."""
+    tasks = [asyncio.create_task(each) for each in work]
+    try:
+        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await cancel_all(tasks)
+    results = [task.result() for task in tasks if task in ended]  # of several that ended at once an error counts
+    return results[0]
+
+
 async def to_the_end(work: Coroutine[Any, Any, None]) -> None:
     """Await what a cancellation must not cut short, as giving back what was taken. Whoever is cancelled meanwhile is cancelled
     then."""

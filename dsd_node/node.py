@@ -29,7 +29,7 @@ from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
-from dsd_core.tasks import cancel_all
+from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.v1 import drafter_pb2_grpc, peer_pb2_grpc, stage_pb2_grpc
 from dsd_node.admission import Admission
 from dsd_node.directory_lock import DirectoryLock
@@ -232,16 +232,10 @@ class Node:
         if self._membership is None or not may_move:
             await stop.wait()
             return None
-        stopping = asyncio.create_task(stop.wait())
-        needed = asyncio.create_task(
-            needed_elsewhere(self._membership.layer_choice, loaded.plan, loaded.engine.span.layers)
+        needed = await first_of(
+            needed_elsewhere(self._membership.layer_choice, loaded.plan, loaded.engine.span.layers), stop.wait()
         )
-        try:
-            await asyncio.wait([stopping, needed], return_when=asyncio.FIRST_COMPLETED)
-            return needed.result() if needed.done() else None
-        finally:
-            stopping.cancel()
-            needed.cancel()
+        return needed if isinstance(needed, range) else None
 
     # -- hand over -----------------------------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.interface import SessionMemory
-from dsd_core.tasks import cancel_all
+from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.codec import frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
 from dsd_core.wire.hidden import HiddenStates, hidden_from_wire, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
@@ -127,7 +127,7 @@ class ServedSession:
             jobs.append(self._downstream.watch())
         try:
             try:
-                await _first_of(jobs)
+                await first_of(*jobs)
             finally:
                 await self._ahead.close()
         finally:
@@ -232,18 +232,12 @@ class ServedSession:
             elif ahead := await self._ahead.take(arrived.frame):
                 await self._go_on(await ahead, arrived)
             else:
-                for part in arrived.parts(self._engine.part):
+                for part in arrived.parts(self._engine.part):  # each a frame of its own, so that the next stage begins soon
                     await self._have_room(part)
-                    await self._compute_part(part)
+                    given = part.frame, part.hidden, self._rule, self._matcher
+                    await self._go_on(await self._engine.compute(self._tree, self.memory, *given), part)
             self.frames_here -= 1
             self.last_frame_at = asyncio.get_running_loop().time()
-
-    async def _compute_part(self, arrived: Arrived) -> None:
-        """Each part goes on as a frame of its own: the next stage need not wait for the last one."""
-        computed = await self._engine.compute(
-            self._tree, self.memory, arrived.frame, arrived.hidden, self._rule, self._matcher
-        )
-        await self._go_on(computed, arrived)
 
     async def _go_on(self, computed: Computed | None, arrived: Arrived) -> None:
         self._metrics.on_turn(nodes=len(arrived.frame.nodes), alive=len(computed.frame.nodes) if computed else 0)
@@ -284,18 +278,6 @@ class ServedSession:
             await self._downstream.send(frame_to_wire(computed.frame, spent, hidden, draining=draining))
         elif computed.verdicts:
             await self._verdicts.put(verdicts_to_wire(computed.verdicts, spent, draining=draining))
-
-
-async def _first_of(jobs: Sequence[Coroutine[Any, Any, None]]) -> None:
-    """Run jobs together until one ends; stop the others, wait for them, and raise what any of them raised."""
-    tasks = [asyncio.create_task(job) for job in jobs]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        results = await cancel_all(tasks)
-    for result in results:
-        if isinstance(result, Exception):
-            raise result
 
 
 def session_ended() -> PeerLost:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from copy import deepcopy
 from typing import Any
 
 import pytest
@@ -14,6 +15,8 @@ from dsd_core.address import Address
 from dsd_core.decoding.beginning import Beginning
 from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import OutOfCapacity
+from dsd_core.network.identity import Identity
+from dsd_core.network.transport import Plaintext
 from dsd_node import kept_contexts
 from dsd_node.engine import Engine
 from dsd_node.served_session import Arrived, ServedSession
@@ -117,12 +120,12 @@ async def test_a_prompt_that_was_given_up_is_read_on_from_there(
 ) -> None:
     """Who waited too long for the first token asks the same again."""
     monkeypatch.setattr(lane_source, "WORTH_ASKING", 100)
-    long, compute = (prompt * 20)[:200], ServedSession._compute_part
+    long, have_room = (prompt * 20)[:200], ServedSession._have_room
 
-    async def compute_the_beginning(session: ServedSession, part: Arrived) -> None:
+    async def have_room_for_the_beginning(session: ServedSession, part: Arrived) -> None:
         if part.frame.nodes[0].id > 64:
             await asyncio.Event().wait()
-        await compute(session, part)
+        await have_room(session, part)
 
     def have_read() -> list[int | None]:
         return [session._read_to for node in keeping.nodes for session in node.service._sessions.values()]
@@ -130,7 +133,7 @@ async def test_a_prompt_that_was_given_up_is_read_on_from_there(
     async with Client(keeping.addresses, str(target), "none") as client:
         with monkeypatch.context() as patched:
             patched.setattr(Engine, "part", 16)
-            patched.setattr(ServedSession, "_compute_part", compute_the_beginning)
+            patched.setattr(ServedSession, "_have_room", have_room_for_the_beginning)
             asking = asyncio.create_task(ask(client, long))
             await eventually(lambda: have_read() == [64, 64])
             asking.cancel()
@@ -147,9 +150,39 @@ async def test_it_is_the_callers_alone(keeping: InProcessSwarm, target: TinyMode
         assert (await ask(client, prompt, caller="mia")).stats.cached_tokens == 0
         assert (await ask(client, prompt, caller="tom")).stats.cached_tokens == 0
         assert (await ask(other, prompt, caller="mia")).stats.cached_tokens == 0
+        other._kept_texts = deepcopy(client._kept_texts)
+        assert (await ask(other, prompt, caller="tom")).stats.cached_tokens == 0, "a tag opens nothing for another peer"
         again = await ask(client, prompt, caller="mia")
         assert again.stats.cached_tokens == len(prompt) - 1
         assert usage([Finished(0, again, ())], 1)["prompt_tokens_details"] == {"cached_tokens": len(prompt) - 1}
+
+
+def test_each_stage_is_given_another_tag() -> None:
+    texts, peers = kept_texts.KeptTexts(b"secret", "mia"), [Identity.ephemeral().peer_id for _ in range(2)]
+    assert texts.tag(peers[0]) != texts.tag(peers[1])
+
+
+async def test_in_the_clear_nothing_is_kept_without_a_tag(
+    new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await new_swarm.start(target, range(LAYERS), transport=Plaintext(), keep_seconds=600.0)
+    async with Client(new_swarm.addresses, str(target), "none", insecure_loopback=True) as client:
+        await ask(client, prompt)
+        assert kept(new_swarm) == [1]
+        monkeypatch.setattr(kept_texts.KeptTexts, "tag", lambda *_: b"")
+        await ask(client, prompt[1:])
+        assert kept(new_swarm) == [1]
+
+
+async def test_what_a_node_kept_that_died_is_read_again(target: TinyModel, prompt: list[int]) -> None:
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm:
+        await swarm.start(target, range(LAYERS), keep_seconds=600.0)
+        async with Client(swarm.addresses, str(target), "none", audit=None) as client:  # whoever audits keeps the text too
+            text = [*prompt, *(await ask(client, prompt)).token_ids, *prompt[:5]]
+            await swarm.nodes[kept(swarm).index(1)].kill()
+            answer = await ask(client, text)
+            assert answer.stats.cached_tokens == 0
+            target.greedy(text, NEW).assert_same(answer.token_ids)
 
 
 async def test_a_stage_that_forgot_is_told_again(keeping: InProcessSwarm, target: TinyModel, prompt: list[int]) -> None:

@@ -123,6 +123,7 @@ def load_drafter(name: str, target_tokenizer: Any, target_vocab_size: int, threa
     if name == "ngram":
         return NgramSource(thread)
     from dsd_core.model.find import find_model
+    from dsd_core.model.loading_bar import load_with_bar
     from dsd_core.model.tokenizer import vocabulary_hash
 
     source = find_model(name)
@@ -132,4 +133,5 @@ def load_drafter(name: str, target_tokenizer: Any, target_vocab_size: int, threa
             f"the drafter {name} numbers its tokens otherwise than the target; "
             "choose a drafter of the same family, or --drafter ngram"
         )
-    return ModelSourceOfDrafts(source, source.runtime().load(range(source.shape.num_layers)), thread)
+    span = load_with_bar(source.runtime(), range(source.shape.num_layers), "the drafter")
+    return ModelSourceOfDrafts(source, span, thread)

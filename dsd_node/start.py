@@ -3,11 +3,9 @@
 import gc
 from contextlib import nullcontext
 
-from rich.console import Console
-from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn
-
 from dsd_core.errors import UsageError
 from dsd_core.model.interface import Span
+from dsd_core.model.loading_bar import load_with_bar
 from dsd_core.network.transport import Secure, transport
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.libraries import require_sound_libraries
@@ -41,8 +39,4 @@ async def serve(config: NodeConfig, load: Load | None = None) -> None:
 
 
 def _load(plan: ServingPlan, layers: range) -> Span:
-    console = Console(stderr=True)
-    columns = (TextColumn(f"loading layers {layers.start}:{layers.stop}"), BarColumn(), DownloadColumn())
-    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
-        bar = progress.add_task("loading", total=None)
-        return plan.runtime.load(layers, lambda done, total: progress.update(bar, completed=done, total=total))
+    return load_with_bar(plan.runtime, layers, f"layers {layers.start}:{layers.stop}")

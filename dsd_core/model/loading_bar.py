@@ -1,0 +1,15 @@
+"""A bar on the terminal while layers are fetched and loaded, which may take minutes."""
+
+from rich.console import Console
+from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn
+
+from dsd_core.model.interface import Runtime, Span
+
+
+def load_with_bar(runtime: Runtime, layers: range, what: str) -> Span:
+    """The layers. Programs and files that read our output get no bar."""
+    console = Console(stderr=True)
+    columns = (TextColumn(f"loading {what}"), BarColumn(), DownloadColumn())
+    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
+        bar = progress.add_task("loading", total=None)
+        return runtime.load(layers, lambda done, total: progress.update(bar, completed=done, total=total))

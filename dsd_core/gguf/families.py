@@ -46,8 +46,8 @@ FAMILIES: Mapping[str, Family] = {
         (
             "llama", "mistral3", "mistral4", "deepseek2", "qwen2", "qwen2moe", "qwen3", "qwen3moe", "phi2", "phi3",
             "starcoder2", "stablelm", "ernie4_5", "ernie4_5-moe", "command-r", "seed_oss", "internlm2", "nemotron", "arcee",
-            "olmoe", "hunyuan-dense", "hunyuan-moe", "minimax-m2", "dots1", "bailingmoe",
-            "bailingmoe2", "apertus",
+            "olmoe", "hunyuan-dense", "hunyuan-moe", "minimax-m2", "minimax-m3", "dots1",
+            "bailingmoe", "bailingmoe2", "apertus",
         ),
         PLAIN,
     ),

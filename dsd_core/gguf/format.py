@@ -61,9 +61,9 @@ TENSOR_TYPES = {
     22: Blocks("IQ2_S", 256, 82), 23: Blocks("IQ4_XS", 256, 136), 24: Blocks("I8", 1, 1), 25: Blocks("I16", 1, 2),
     26: Blocks("I32", 1, 4), 27: Blocks("I64", 1, 8), 28: Blocks("F64", 1, 8), 29: Blocks("IQ1_M", 256, 56),
     30: Blocks("BF16", 1, 2), 34: Blocks("TQ1_0", 256, 54), 35: Blocks("TQ2_0", 256, 66), 39: Blocks("MXFP4", 32, 17),
-    40: Blocks("NVFP4", 64, 36), 41: Blocks("Q1_0", 128, 18),
+    40: Blocks("NVFP4", 64, 36), 41: Blocks("Q1_0", 128, 18), 42: Blocks("Q2_0", 64, 18),
 }  # fmt: skip
-"""By number. Those that are missing were given up by the format."""
+"""GGUF's types of tensors, by number. The format has given up those that are missing."""
 
 OTHER_FORMATS = {
     b"GGML": "is in a format older than GGUF; download a newer conversion",
@@ -73,7 +73,7 @@ OTHER_FORMATS = {
     b"FUGG": "is a big-endian GGUF file; download the little-endian one",
     b"PK\x03\x04": "is a ZIP archive, as pickled weights are; they are never opened, name a GGUF file",
 }
-"""By the first bytes of a file."""
+"""What a file is instead, by its first bytes."""
 
 _COUNT, _KIND = struct.Struct("<Q"), struct.Struct("<I")
 

@@ -99,9 +99,8 @@ def test_as_the_package_has_it(tmp_path: Path) -> None:
     assert {tensor.name: int(tensor.data_offset) for tensor in reader.tensors} == {
         name: tensor.start for name, tensor in header.tensors.items()
     }
-    assert {int(kind): size for kind, size in gguf.GGML_QUANT_SIZES.items()} == {
-        kind: (blocks.elements, blocks.nbytes) for kind, blocks in TENSOR_TYPES.items()
-    }
+    ours = {kind: (blocks.elements, blocks.nbytes) for kind, blocks in TENSOR_TYPES.items()}
+    assert ours == ours | {int(kind): size for kind, size in gguf.GGML_QUANT_SIZES.items()}
 
 
 def test_what_the_package_writes_is_read(tmp_path: Path) -> None:

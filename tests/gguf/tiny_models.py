@@ -27,6 +27,11 @@ LATENT = {
     "attention.key_length_mla": 32, "attention.value_length_mla": 16, "attention.q_lora_rank": 32,
     "attention.kv_lora_rank": 32, "rope.dimension_count": 16,
 }  # fmt: skip
+INDEXED = {
+    f"attention.indexer.{name}": number
+    for name, number in {"head_count": 2, "key_length": 24, "top_k": 8, "block_size": 4, "local_blocks": 1}.items()
+}
+"""Attention to blocks of positions that another, small one has chosen."""
 WIDE = {"attention.key_length": 32, "attention.value_length": 32, "rope.dimension_count": 32}
 """Heads that are wider together than the model."""
 SECTIONS = {"rope.dimension_sections": np.array([4, 4, 4, 0], np.int32)}
@@ -112,6 +117,7 @@ TINY: Mapping[str, Tiny] = {
     "ernie4_5": Tiny(),
     "ernie4_5-moe": Tiny({**SHARED, "interleave_moe_layer_step": 1}),
     "minimax-m2": Tiny({**EXPERTS, "expert_gating_func": 2}),
+    "minimax-m3": Tiny({**SHARED, **INDEXED}),
     "cohere2": Tiny({**WINDOWED, "logit_scale": 0.25}, layers=8),
     "cohere2moe": Tiny({**SHARED, **WINDOWED, "logit_scale": 0.25}, layers=8),
     "command-r": Tiny({"logit_scale": 0.25}),

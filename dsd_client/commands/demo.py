@@ -73,7 +73,7 @@ async def demo(delay_ms: float = DELAY_MS, *, chat: bool = True) -> None:
 
 async def _chat(console: Console, delay_ms: float) -> None:
     try:
-        await asyncio.to_thread(find_model, CHAT_MODEL)
+        await asyncio.to_thread(lambda: find_model(CHAT_MODEL).runtime())
     except (ModelNotFound, UsageError) as error:
         console.print(f"{error}. Until then the embedded model answers.\n", highlight=False, markup=False, soft_wrap=True)
     else:

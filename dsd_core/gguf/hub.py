@@ -15,7 +15,7 @@ from typing import Any
 from huggingface_hub import HfApi, constants, errors, hf_hub_url
 from huggingface_hub.utils import build_hf_headers, get_session, hf_raise_for_status  # type: ignore[attr-defined]
 
-from dsd_core.errors import ModelNotFound
+from dsd_core.errors import InvalidWeights, ModelNotFound
 from dsd_core.gguf.format import StoredFile
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.model.download import NetworkError
@@ -30,7 +30,7 @@ SMALL_GAP = 1 << 20
 
 
 OF_MODELS = (".gguf", ".safetensors", ".json", ".jinja")
-"""How files end that are looked for in a cache."""
+"""Endings of the files that are looked for in the hub's cache."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,10 @@ class HubFiles:
         return HubRepository(self.repository_id, self.commit, snapshot, frozenset(self.sizes))
 
     def open(self, name: str) -> StoredFile:
-        """The file where the cache has it whole, else on the hub."""
+        """The file where the cache has it whole, else on the hub. Raises InvalidWeights for a part that neither has."""
+        if name not in self.sizes:
+            what_to_do = "go online to fetch it" if constants.HF_HUB_OFFLINE else "choose another quantisation or revision"
+            raise InvalidWeights(f"{self.repository_id} lacks {name}, a part of the model; {what_to_do}")
         snapshot = _cache(self.repository_id) / "snapshots" / self.commit / name
         blob = _cache(self.repository_id) / "blobs" / self.checksums.get(name, "-")
         for path in (snapshot, blob):

@@ -28,7 +28,13 @@ def find(name: str) -> GgufModel | None:
 
     Raises ModelNotFound, InvalidWeights or UnsupportedModel.
     """
-    files = _files(SHORT_NAMES.get(name, name))
+    try:
+        files = _files(SHORT_NAMES.get(name, name))
+    except ModelNotFound as error:
+        if name not in SHORT_NAMES:
+            raise
+        repository_id = SHORT_NAMES[name].partition(":")[0]
+        raise type(error)(f"{str(error).partition(';')[0]}; fetch it once with: hf download {repository_id}") from error
     return None if files is None else GgufModel.of(name, Weights.of(files))
 
 

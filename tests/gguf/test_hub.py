@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import close_session, constants
 
-from dsd_core.errors import DsdError, ModelNotFound
+from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound
 from dsd_core.gguf import hub as gguf_hub
 from dsd_core.gguf.format import read_header
 from dsd_core.gguf.local_file import LocalFile
@@ -134,6 +134,12 @@ def test_a_client_keeps_the_metadata_alone(hub: Hub) -> None:
     assert "tokenizer.ggml.tokens" in header.places
     assert not any(key.startswith("split.") for key in header.places)
     assert path == model.vocabulary_file()
+
+
+def test_a_part_that_the_hub_lacks_is_named(hub: Hub) -> None:
+    part = "Q4_K_M/small-Q4_K_M-00002-of-00003.gguf"
+    (hub.directory / part).unlink()
+    assert f"{REPOSITORY} lacks {part}, a part of the model; choose" in refusal(InvalidWeights, f"{REPOSITORY}:Q4_K_M")
 
 
 def test_refusals_say_what_there_is(hub: Hub) -> None:

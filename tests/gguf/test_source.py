@@ -134,7 +134,7 @@ def test_a_short_name_without_a_network(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
     message = refusal(ModelNotFound, "smollm2")
     assert message.startswith("HuggingFaceTB/SmolLM2-135M-Instruct is not in the local cache")
-    assert message.endswith("go online once to fetch it")
+    assert message.endswith("fetch it once with: hf download HuggingFaceTB/SmolLM2-135M-Instruct")
 
 
 @pytest.mark.parametrize(

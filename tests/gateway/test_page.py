@@ -90,9 +90,11 @@ async def test_an_answer_is_coloured_by_origin(
     assert "".join(text for _, text in pieces) == said.choices[0].message.content
     assert {origin for origin, _ in pieces} <= {"accepted", "recovered", "bonus"}
     assert len({origin for origin, _ in pieces}) > 1
-    figures = {name: await page.evaluate(f"document.getElementById('{name}').textContent") for name in ("speed", "acceptance")}
+    names = ("speed", "acceptance", "kept")
+    figures = {name: await page.evaluate(f"document.getElementById('{name}').textContent") for name in names}
     assert float(figures["speed"]) > 0
     assert figures["acceptance"].endswith("%")
+    assert figures["kept"].isdecimal()
 
 
 @needs_browser

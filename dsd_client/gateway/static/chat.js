@@ -154,6 +154,7 @@ class Answer {
     if (delta.content) this.show(delta.content, this.item);
     this.text += delta.content ?? "";
     this.measure(event.dsd);
+    if (event.dsd?.cached_tokens !== undefined) element("kept").textContent = event.dsd.cached_tokens;
     if (event.dsd?.prompt_tokens) this.tokensInAll = event.dsd.prompt_tokens + event.dsd.new_tokens;
     if (isRead) scrollToEnd(); // who has scrolled up stays there
   }

@@ -11,10 +11,11 @@ from dsd_client.chat.answer_reader import AnswerPart, Thought
 from dsd_client.chat.call_reader import CallPart
 from dsd_client.chat.messages import FunctionTool, Message
 from dsd_client.chat.question import ToolChoice, chat_question
-from dsd_client.conversation_options import CHAT_TOKENS
+from dsd_client.conversation_options import CHAT_TOKENS, MAX_NEW_TOKENS
+from dsd_client.less_room import less_room
 from dsd_client.results import Result
 from dsd_core.decoding.events import FinishReason
-from dsd_core.errors import UsageError
+from dsd_core.errors import OutOfCapacity, UsageError
 
 if TYPE_CHECKING:
     from dsd_client.client import Client, ConversationOptions, SchemaClass
@@ -102,19 +103,25 @@ async def chat(
     if asked.grammar and options.get("grammar"):
         raise UsageError("an answer with a schema or tools has a grammar of its own; leave out grammar")
     reader, answer = asked.reader(), ChatAnswer()
-    room = client.target.shape.max_positions - len(asked.prompt)
-    most = max(1, min(CHAT_TOKENS, room)) if max_new_tokens is None else max_new_tokens
+    room = max(1, client.target.shape.max_positions - len(asked.prompt))
+    most = min(CHAT_TOKENS, room) if max_new_tokens is None else max_new_tokens
+    enough = min(MAX_NEW_TOKENS, room) if max_new_tokens is None else most
     own: ConversationOptions = {**options, "schema": None, "grammar": asked.grammar or options.get("grammar")}
-    async with client.question(
-        asked.prompt, max_new_tokens=most, stop=(*stop, *asked.stop), marks=asked.marks, **own
-    ) as (chunks, answers):
-        async for chunk in chunks:
-            if parts := reader.push(chunk.text):
-                yield (said := _chunk(answer, parts))
-                answer = said.answer
-        last = _chunk(answer, reader.flush())
-        value = None if schema is None else _value(schema, last.answer, answers.result)
-        yield replace(last, answer=replace(last.answer, value=value, result=answers.result))
+    result: Result | None = None
+    while result is None:
+        asking = client.question(asked.prompt, max_new_tokens=most, stop=(*stop, *asked.stop), marks=asked.marks, **own)
+        try:
+            async with asking as (chunks, answers):
+                async for chunk in chunks:
+                    if parts := reader.push(chunk.text):
+                        yield (said := _chunk(answer, parts))
+                        answer = said.answer
+                result = answers.result
+        except OutOfCapacity as full:
+            most = less_room(full, most, enough)
+    last = _chunk(answer, reader.flush())
+    value = None if schema is None else _value(schema, last.answer, result)
+    yield replace(last, answer=replace(last.answer, value=value, result=result))
 
 
 def _chunk(before: ChatAnswer, parts: Sequence[AnswerPart]) -> ChatChunk:

@@ -158,7 +158,7 @@ class Gateway:
         usual = min(self.config.max_new_tokens or MAX_NEW_TOKENS, room)
         if limit is None:
             limit = usual
-        most = limit if 0 < limit <= room else min(CHAT_TOKENS, room)
+        most = min(limit, room) if limit > 0 else room  # -1 is how llama.cpp's callers say that there is no limit
         return Question(
             prompts=prompts,
             choices=choices,

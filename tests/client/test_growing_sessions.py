@@ -68,6 +68,11 @@ async def test_crowds_wait_for_each_other_and_all_end(small: InProcessSwarm, tar
     assert waited, "eight answers need twice the room that there is"
 
 
+def test_the_eldest_session_comes_first() -> None:
+    ids = [lane_link._session_id(float(second)) for second in range(9)]
+    assert ids == sorted(ids)
+
+
 async def test_what_will_never_fit_is_refused_at_once(small: InProcessSwarm, target: TinyModel, prompt: list[int]) -> None:
     async with Client(small.addresses, str(target), "none") as client:
         with pytest.raises(OutOfCapacity) as refused:

@@ -54,6 +54,11 @@ def test_the_checkers_own_choice_is_a_tie() -> None:
     assert severity(TokenId(0), check(), D) is Severity.TIE, "also of one that sends no statistics"
 
 
+def test_the_furthest_that_honest_kernels_were_apart_is_a_tie() -> None:
+    """Of a quantised model: `python -m benchmarks margins`."""
+    assert severity(TokenId(1), check(2.0, 2.0 - 0.46), tolerance_nats(["quantised"], SamplingParams())) is Severity.TIE
+
+
 def test_a_token_far_from_all_candidates_is_gross_unless_others_were_left_out() -> None:
     assert severity(TokenId(9), check(2.0, 1.0), D) is Severity.GROSS
     assert severity_at_edge(TokenId(9), check(2.0, 1.0), check(2.0, 1.0), D) is Severity.MILD

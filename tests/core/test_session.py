@@ -22,6 +22,7 @@ from dsd_core.decoding.events import (
     LaneDraining,
     LaneLost,
     LaneOpened,
+    LaneWaiting,
     OpenLane,
     Origin,
     Send,
@@ -325,6 +326,13 @@ def test_the_deadline_stands_while_any_verdict_that_is_needed_is_missing() -> No
         assert session.step(verdicts((draft, 9)), now) == []
         assert session.deadline == pytest.approx(10.3), "to speak of drafts alone keeps no lane"
     assert session.step(Tick(), 10.3) == [OpenLane()]
+
+
+def test_a_lane_that_says_that_it_waits_for_room_is_not_taken_for_dead() -> None:
+    session = a_round_of_three()
+    assert session.step(LaneWaiting(1), 9.0) == []
+    assert session.step(Tick(), 10.3) == []
+    assert session.step(Tick(), 19.0) == [OpenLane()], "it says so again while it does"
 
 
 def test_nothing_is_awaited_while_the_drafter_works() -> None:

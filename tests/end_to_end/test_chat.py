@@ -255,6 +255,7 @@ def test_a_talk_goes_on_where_it_ended(commands: Commands, join: list[str]) -> N
     assert "> hello" in about, "where it stood"
     assert re.search(r"\d\d of \d\d prompt tokens not read again", about), "the nodes still know it"
     assert re.search(r" 1  \d{4}-\d\d-\d\d \d\d:\d\d  hello  \(", about)
+    assert "not read again" not in chat("and then\n/stats\n", "--resume", "--no-keep")[1]
 
     [talk] = commands.data_home.glob("dsd/client/talks/*")
     talk.write_text("{")

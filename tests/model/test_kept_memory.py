@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.llama import span as llama_span
+from dsd_core.llama.session_memory import LlamaMemory
 from dsd_core.model import kv
 from dsd_core.model.interface import SessionMemory, Span, TreeRows, compute_alone
 from dsd_core.model.span import Span as TorchSpan
@@ -268,6 +269,8 @@ def test_kept_memory_is_given_back(span: Span) -> None:
             disturb(span)
         assert memory.nbytes >= span.kv_bytes(50)
         assert not memory.closed
+        if isinstance(memory, LlamaMemory):
+            assert (memory.stored is not None) == is_disturbed, "bytes outside the cache slow nobody"
         memory.close()
         memory.close()
         assert memory.closed

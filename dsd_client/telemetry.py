@@ -16,7 +16,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 ENDPOINTS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 PROTOCOLS = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL")
 EXPORTERS = "opentelemetry_traces_exporter"
-"""Under which packages name their exporters."""
+"""The group of entry points in which packages name their exporters."""
 
 
 def with_telemetry(command: Command) -> Command:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 NAME = "dsd"
 COUNTS = ("drafted", "accepted", "relaxed", "recovered", "bonus", "frames", "wasted", "near_ties", "reroutes", "lanes")
-"""Of `Stats`, beside the tokens, which OpenTelemetry has names for."""
+"""Fields of `Stats` that a trace has under our own names. For tokens OpenTelemetry has some."""
 
 
 @dataclass(frozen=True, slots=True)

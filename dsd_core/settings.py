@@ -16,9 +16,9 @@ from dsd_core.option_types import PASTED
 from dsd_core.written_text import read_text
 
 TABLES = ("client", "node")
-"""Of the file: one for each program."""
+"""Tables of the settings file, one for each program."""
 _PER_CALL = {"json", "json-lines", "help", "version"}
-"""What a call prints is up to the call."""
+"""Options that the file may not set: what a call prints is up to the call."""
 _SECRET = {"api-key"}
 
 

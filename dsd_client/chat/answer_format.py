@@ -9,7 +9,7 @@ from typing import Any
 from dsd_client.chat.call_format import CallFormat
 
 TAG = re.compile(r"<[^<>\s]+>|\[/?[A-Z_]+\]")
-"""What may be a token of its own."""
+"""The form of a tag that may be a token of its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ KNOWN = {
     "<|channel>": Thoughts("<|channel>thought\n", "<channel|>"),
     "<|channel|>": GPT_OSS_THOUGHTS,
 }
-"""By a tag that no other template has."""
+"""How models mark their thoughts, by a tag that only their template has."""
 GPT_OSS_TEXT = "<|channel|>final<|message|>"
 
 

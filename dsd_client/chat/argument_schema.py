@@ -24,12 +24,13 @@ LIMITS: Mapping[str, frozenset[str]] = {
         {"properties", "additionalProperties", "required", "patternProperties", "minProperties", "maxProperties"}
     ),
 }
-"""What says more of a value than its kind."""
+"""Keywords that limit a value, by its type."""
 ANY_KIND = [kind for kind in LIMITS if kind != "integer"]
 MEMBERS = LIMITS["object"] - {"required"}
-"""They mean each other, so they stay together."""
+"""Keywords about an object's members. They depend on each other, so they stay together."""
 RULES = frozenset({"type", "enum", "const"}).union(*LIMITS.values())
 MOST_CASES, MOST_STEPS = 64, 16
+"""The most alternatives of a value, and the most references that are followed to find them."""
 
 
 @dataclass(frozen=True)

@@ -10,9 +10,9 @@ from dsd_core.grammar.text_formats import TEXT_FORMATS
 
 ANYTHING = r"(.|\n)*"
 PIECE = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|.", re.DOTALL)
-"""Of a pattern: a class is one."""
+"""One element of a pattern: an escape, a class of characters or a character."""
 ASCII_CLASSES = {"d": "[0-9]", "D": "[^0-9]", "w": "[0-9A-Za-z_]", "W": "[^0-9A-Za-z_]"}
-"""What they mean in JSON schemas. In grammars they take digits and letters of all scripts."""
+"""Classes of characters as JSON schemas mean them. In grammars they take digits and letters of all scripts."""
 
 
 def text_terminal(schema: Mapping[str, Any], choices: Sequence[str]) -> str:

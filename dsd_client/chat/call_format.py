@@ -12,7 +12,7 @@ from typing import Any
 Message = Mapping[str, Any]
 
 QUOTE = '<|"|>'
-"""Gemma's, a token."""
+"""The token that Gemma 4 writes as a quotation mark."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,9 +76,9 @@ class CallFormat:
 
 
 TAGGED = CallFormat('<tool_call>\n{"name": "', '", "arguments": ', "}\n</tool_call>", tag="<tool_call>")
-"""Qwen 2.5 and 3, Hermes, SmolLM3; and whoever has to be told how."""
+"""The form of Qwen 2.5 and 3, Hermes and SmolLM3, and of models that have to be told one."""
 WHOLE = CallFormat('{"name": "', '", "parameters": ', "}")
-"""Llama 3."""
+"""The form of Llama 3."""
 FUNCTIONS = CallFormat(
     "<tool_call>\n<function=",
     ">\n",
@@ -86,22 +86,22 @@ FUNCTIONS = CallFormat(
     tag="<tool_call>",
     arguments=Keyed("<parameter=", ">\n", "\n</parameter>\n"),
 )
-"""Qwen 3.5 and 3-Coder, Nemotron 3."""
+"""The form of Qwen 3.5 and 3-Coder, and of Nemotron 3."""
 KEYS = Keyed("<arg_key>", "</arg_key>\n<arg_value>", "</arg_value>\n")
 GLM = CallFormat("<tool_call>", "\n", "</tool_call>", tag="<tool_call>", arguments=KEYS)
-"""GLM 4.5 and 4.6."""
+"""The form of GLM 4.5 and 4.6."""
 CLOSE_KEYS = Keyed("<arg_key>", "</arg_key><arg_value>", "</arg_value>")
 CLOSE_GLM = CallFormat("<tool_call>", "", "</tool_call>", tag="<tool_call>", arguments=CLOSE_KEYS, between="")
-"""GLM 4.7 and 5."""
+"""The form of GLM 4.7 and 5."""
 GEMMA = CallFormat("<|tool_call>call:", "", "<tool_call|>", tag="<|tool_call>", arguments=Braced(), between="")
-"""Gemma 4."""
+"""The form of Gemma 4."""
 MISTRAL = CallFormat("[TOOL_CALLS]", "[ARGS]", "", tag="[TOOL_CALLS]", between="")
 MISTRAL_LIST = CallFormat(
     '{"name": "', '", "arguments": ', "}", tag="[TOOL_CALLS]", first="[TOOL_CALLS] [", between=", ", last="]"
 )
-"""Mistral's of 2024."""
+"""The form of Mistral's models of 2024."""
 PHI = CallFormat('{"name": "', '", "arguments": ', "}", tag="functools[", first="functools[", between=", ", last="]")
-"""Phi-4-mini."""
+"""The form of Phi-4-mini."""
 DEEPSEEK = CallFormat(
     "<｜tool▁call▁begin｜>",
     "<｜tool▁sep｜>",
@@ -111,7 +111,7 @@ DEEPSEEK = CallFormat(
     between="",
     last="<｜tool▁calls▁end｜>",
 )
-"""DeepSeek V3.1."""
+"""The form of DeepSeek V3.1."""
 FENCED_DEEPSEEK = CallFormat(
     "<｜tool▁call▁begin｜>function<｜tool▁sep｜>",
     "\n```json\n",
@@ -120,7 +120,7 @@ FENCED_DEEPSEEK = CallFormat(
     first="<｜tool▁calls▁begin｜>",
     last="<｜tool▁calls▁end｜>",
 )
-"""DeepSeek V3 and R1."""
+"""The form of DeepSeek V3 and R1."""
 GPT_OSS = CallFormat("<|channel|>commentary to=functions.", " <|constrain|>json<|message|>", "")
 
 TEMPLATES = {
@@ -128,7 +128,7 @@ TEMPLATES = {
     CallFormat(" to=functions.", "<|channel|>commentary json<|message|>", "<|call|>"): GPT_OSS,
     CallFormat('[TOOL_CALLS] [{"name": "', '", "arguments": ', ', "id": "call00001"}]'): MISTRAL_LIST,
 }
-"""What templates write of calls that were made, and how the model writes one itself."""
+"""The form in which a model writes calls, by what its template writes of earlier ones."""
 
 PROBE, PROBE_ARGUMENTS, PROBE_RESULT = "look_up_shells", {"owner_of_shells": "mia"}, "forty shells"
 PROBE_TOOL = {

@@ -17,9 +17,10 @@ from jinja2.exceptions import TemplateSyntaxError
 from dsd_client.target_model import TargetModel, require_text
 
 OPENED, CLOSED = "\ud800", "\ud801"
-"""Around what is quoted. Each is half a character: no text has one, so nobody can have written it."""
+"""Marks around text that people wrote. Each is half a character, which no text has, so nobody can have written it."""
 BEFORE = "\n"
-"""Stands before a text that is the middle of another, and is taken off again: some tokenizers begin every text with a space."""
+"""A character that is put before the middle of a text and taken off its tokens again: some tokenizers begin every text with a
+space."""
 
 Encode = Callable[[str], list[int]]
 

@@ -22,7 +22,7 @@ END = 64
 NOT_VARIABLES = frozenset(
     {"conversation", "messages", "tools", "documents", "chat_template", "add_generation_prompt", "tokenize"}
 )
-"""Of a template: what it is told of the chat, and what its callers are."""
+"""Variables of a chat template that callers cannot set: the chat itself gives them."""
 
 
 @dataclass(slots=True)

@@ -27,9 +27,9 @@ AT_ONCE = 4
 QUESTION_TOKENS, ANSWER_TOKENS = 64, 160
 """The most tokens of a question, and of its answer."""
 MARK = "4d61726b"
-"""Stands for a question while a template is taken apart."""
+"""A placeholder for the question while a template is taken apart."""
 OPENINGS = ("Question:", "def ", "The ")
-"""What a model without a chat template is given to go on from."""
+"""Beginnings that a model without a chat template is given to go on from."""
 
 
 @dataclass(frozen=True, slots=True)

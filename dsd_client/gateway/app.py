@@ -29,7 +29,7 @@ from dsd_client.gateway.swarm_view import SwarmView, swarm_view
 from dsd_core.errors import DsdError
 
 CLIENT_CLOSED_REQUEST = 499
-"""nginx's; only our own metrics see it."""
+"""nginx's status for a caller that hung up. Only our own metrics show it."""
 PROMETHEUS = "text/plain; version=0.0.4; charset=utf-8"
 ERRORS: dict[int | str, dict[str, Any]] = {
     "4XX": {"model": ErrorBody, "description": "The request cannot be obeyed, or not now."},

@@ -68,7 +68,7 @@ class Edge:
 
 
 API = re.compile(r"/(chat/completions|completions|responses|models)(/|$)")
-"""What some base URLs lack /v1 before."""
+"""Paths that are also answered without /v1, which some base URLs lack."""
 
 
 def _as_meant(scope: Scope) -> Scope:

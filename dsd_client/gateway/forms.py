@@ -205,9 +205,9 @@ def origins(tokens: Sequence[Token]) -> Json:
 
 
 _THE_SAME = {"seed", "lanes"}
-"""Of all answers to one request, or not to be added up."""
+"""Figures that are not added up over the answers to one request."""
 _SUMS = {"drift_nats"}
-"""What adds up though it is no count."""
+"""Figures that are added up although they are no counts."""
 
 
 def _together(name: str, values: Sequence[Any]) -> Any:

@@ -17,7 +17,8 @@ POLICY = "; ".join(
         "frame-ancestors 'none'",
     ]
 )
-"""Nothing from elsewhere, nothing inline: text that a model wrote cannot become code."""
+"""The page's content security policy. It allows nothing from elsewhere and nothing inline: text that a model wrote cannot
+become code."""
 HEADERS = {"Content-Security-Policy": POLICY, "Cache-Control": "no-cache"}
 
 

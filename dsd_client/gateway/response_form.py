@@ -20,7 +20,7 @@ from dsd_core.decoding.events import FinishReason
 
 PREFIXES = {"message": "msg", "function_call": "fc", "reasoning": "rs"}
 TEXTS = {"message": "output_text", "reasoning": "reasoning_text"}
-"""What the parts of an item are called, and its events."""
+"""The type of an item's text parts and of their events, by the item's type."""
 
 
 class ResponseForm:

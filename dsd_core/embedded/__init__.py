@@ -11,7 +11,7 @@ DRAFTER: Final = Path(__file__).parent / "drafter"
 TARGET_NAME: Final = "dsd-embedded"
 DRAFTER_NAME: Final = "dsd-embedded-drafter"
 DIRECTORIES: Final = {TARGET_NAME: TARGET, DRAFTER_NAME: DRAFTER}
-"""By the names that they have on every machine, wherever the package lies there."""
+"""Directories of the toy models, by the names that they have on every machine."""
 
 
 def name_of(model: str) -> str:

@@ -10,9 +10,9 @@ from dsd_core.gguf.weights import part_names
 from dsd_core.model.nearest import advice
 
 FAVOURITE = "Q4_K_M"
-"""As llama.cpp has it."""
+"""The quantisation that is taken where none is named, as in llama.cpp."""
 BESIDE_MODELS = ("mmproj", "imatrix")
-"""In the names of files that help a model, or that it was quantised with."""
+"""Parts of the names of files that only help a model, or that it was quantised with."""
 _QUANTISATION = re.compile(r"(?:^|[-._])((?:UD-)?(?:I?Q|TQ)\d\w*|MXFP4\w*|NVFP4\w*|B?F16|FP16|F32)$", re.IGNORECASE)
 _PART = re.compile(r"-\d{5}-of-\d{5}$")
 

@@ -82,7 +82,8 @@ def _understood(schema: Any) -> Any:
     told = {name: _value(name, value) for name, value in schema.items() if name != "x-guidance"}
     if str(told.get("format")) not in TEXT_FORMATS:  # Others are remarks, as the specification has it.
         told.pop("format", None)
-    return _or_null(told) if told.pop("nullable", False) is True else told
+    is_nullable = told.pop("nullable", False) is True  # OpenAPI's word
+    return {"anyOf": [told, {"type": "null"}]} if is_nullable else told
 
 
 def _value(keyword: str, value: Any) -> Any:
@@ -91,11 +92,6 @@ def _value(keyword: str, value: Any) -> Any:
     if keyword in LISTED and _is_list(value):
         return [_understood(schema) for schema in value]
     return _understood(value) if keyword in ONE_SCHEMA else value
-
-
-def _or_null(schema: dict[str, Any]) -> dict[str, Any]:
-    """What OpenAPI calls nullable."""
-    return {"anyOf": [schema, {"type": "null"}]}
 
 
 def _is_list(value: Any) -> bool:

@@ -38,8 +38,8 @@ REMOVE, COPY = 0, 1
 """Kinds of operations: [REMOVE, sequence, start, 0, 0], [COPY, source, target, start, stop]."""
 
 READ = {"load_mode": 0, "use_mmap": False}
-"""By the names of either kind of release: weights take memory of their own. Pages of a file look free, and would make room for
-sessions."""
+"""Settings with which weights take memory of their own, by the names of old and new releases. Pages of a file look free, and
+would make room for sessions."""
 
 MOST_ROWS = 512
 """The most rows of a pass. More at once is not faster, and takes more memory."""

@@ -10,10 +10,10 @@ from dsd_core.llama.library import Library
 from dsd_core.llama.messages import Answer, Message
 
 CPU, GPU, INTEGRATED, HELPER = 0, 1, 2, 3
-"""Of ggml_backend_dev_type. The last helps the CPU, as BLAS does."""
+"""llama.cpp's numbers for types of devices (ggml_backend_dev_type). The last helps the CPU, as BLAS does."""
 
 NAMES = {"mtl": "metal"}
-"""Where the library's own name is not what people say."""
+"""What people call a device, where the library has another name for it."""
 
 
 @dataclass(frozen=True, slots=True)

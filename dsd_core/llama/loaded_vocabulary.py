@@ -27,7 +27,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "llama_tokenize": (I32, P, C.c_char_p, I32, P, I32, C.c_bool, C.c_bool),
 }
 ERROR = 4
-"""Of ggml_log_level."""
+"""llama.cpp's number for errors (ggml_log_level)."""
 
 LONGEST_PIECE = 1 << 16
 """The most bytes that a token adds to a text."""
@@ -48,7 +48,7 @@ class Override(C.Structure):
 
 
 ONE_PART = (Override * 2)(Override(tag=0, key=b"split.count", value=0))
-"""The first part of a model has its whole vocabulary: the other parts need not be here. An empty override ends the list."""
+"""Overrides that make a model's first part pass for all of it: it has the whole vocabulary. An empty one ends the list."""
 
 
 class LoadedVocabulary:

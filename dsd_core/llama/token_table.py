@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from itertools import groupby
 
 UNKNOWN, UNUSED, CONTROL, USER_DEFINED, BYTE = 1, 2, 8, 16, 32
-"""Of llama_token_attr."""
+"""llama.cpp's numbers for what a token is (llama_token_attr)."""
 INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 PADDING = re.compile(r"\[PAD\d+\]")
-"""Files name a token for each row of the embedding, also for rows that the model's own tokenizer does not know."""
+"""The form of tokens that files make up for rows of the embedding which the model's own tokenizer does not know."""
 CONTROL_FORM = re.compile(r"<\|.+\|>")
-"""Whoever writes a file calls all such tokens control tokens. llama.cpp makes ordinary ones of some, so that they are shown."""
+"""The form of tokens that whoever writes a file calls control tokens. llama.cpp makes ordinary ones of some, so that they are
+shown."""
 MARK_FORM = re.compile(r"<\S+>")
 
 

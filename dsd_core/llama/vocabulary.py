@@ -27,7 +27,7 @@ NAMED_TOKENS = {
     "pad_token": "tokenizer.ggml.padding_token_id",
     "mask_token": "tokenizer.ggml.mask_token_id",
 }
-"""By the names that templates have for them."""
+"""Keys of the metadata that name special tokens, by the names that templates have for these."""
 SAMPLING = {
     "temperature": "general.sampling.temp",
     "top_k": "general.sampling.top_k",
@@ -42,7 +42,7 @@ KEYS = [
 
 SENTENCEPIECE = "llama"
 SENTENCEPIECE_TOKENS = {"unk_token": 0, "bos_token": 1, "eos_token": 2}
-"""Where a file of that kind names none."""
+"""Special tokens of a SentencePiece vocabulary whose file names none."""
 COMPOSED = frozenset({"qwen2", "qwen35", "command-r", "olmo"})
 """Tokenizers that read a letter and its accent as one character where there is one. llama.cpp leaves that to its caller."""
 

@@ -33,7 +33,8 @@ from dsd_core.llama.messages import Answer, Message, read, write
 OFFERS: tuple[Callable[[Library], dict[str, Answer]], ...] = (devices.answers, context.answers, loaded_vocabulary.answers)
 
 ERROR, CONTINUED = 4, 5
-"""Of ggml_log_level. Below errors the library tells of every tensor; a line that is continued has the level of the last."""
+"""llama.cpp's numbers for levels of its log (ggml_log_level). Below errors it tells of every tensor; a line that is continued
+has the level of the last."""
 
 
 def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:

@@ -58,7 +58,7 @@ TEXT_DECODERS = {"gemma3": "gemma3_text"}
 
 LENGTH_DEPENDENT_ROPES = ("dynamic", "longrope")
 SCALED_LENGTH_ROPES = ("llama3",)
-"""Beside which max_position_embeddings is the length that their factor has led to."""
+"""Types of rotary embeddings whose factor max_position_embeddings already includes."""
 
 
 def family_of(config: Any) -> Family:

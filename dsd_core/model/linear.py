@@ -59,7 +59,7 @@ class Packed(Layout):
 
 Kinds = tuple[type[Layout], ...]
 PLAIN: Kinds = (Layout, ByColumns)
-"""Those that hold a weight as an ordinary tensor."""
+"""Layouts that hold a weight as an ordinary tensor."""
 
 
 class Layouts:
@@ -71,12 +71,10 @@ class Layouts:
 
     def replace_in(self, base: nn.Module) -> None:
         """Give every linear layer of a model its layout. Its weight is freed before the next one is copied."""
-        for name in [name for name, module in base.named_modules() if _is_linear(module)]:
+        for name in [name for name, module in base.named_modules() if type(module) is nn.Linear and _matters(module.weight)]:
+            linear: Any = base.get_submodule(name)
             owner, _, attribute = name.rpartition(".")
-            setattr(base.get_submodule(owner), attribute, self._of_module(base.get_submodule(name)))
-
-    def _of_module(self, linear: Any) -> Layout:
-        return self.of(linear.weight, linear.bias)
+            setattr(base.get_submodule(owner), attribute, self.of(linear.weight, linear.bias))
 
     def of(self, weight: torch.Tensor, bias: torch.Tensor | None = None, kinds: Kinds | None = None) -> Layout:
         """The fastest layout of a weight, for weights of its shape. One of `kinds` where they are given."""
@@ -87,10 +85,6 @@ class Layouts:
         if shape not in self._chosen:
             self._chosen[shape] = min(kinds, key=lambda kind: _seconds(kind, weight, bias))
         return self._chosen[shape](weight, bias)
-
-
-def _is_linear(module: nn.Module) -> bool:
-    return type(module) is nn.Linear and _matters(module.weight)
 
 
 def _matters(weight: torch.Tensor) -> bool:

@@ -34,7 +34,7 @@ VOLATILE_SETTINGS = frozenset({"transformers_version", "_name_or_path", "dtype",
 """Settings that differ between copies of the same model, or that do not change what it computes."""
 
 _QUERIES = re.compile(r"[\w.]*layers\.(\d{1,4})\.\w+\.(q_proj|qkv_proj|query_key_value)\.weight")
-"""A tensor's name. It becomes part of a path in the cache too."""
+"""The form of the name of a layer's query weights. The name becomes part of a path in the cache too."""
 
 
 @dataclass(frozen=True, slots=True)

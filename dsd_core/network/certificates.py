@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import grpc.aio
 
 CHANNEL_OPTIONS: list[tuple[str, str]] = [("grpc.ssl_target_name_override", SERVER_NAME)]
-"""Needed on each channel with `channel_credentials`: peers are known by key, whatever address they are dialled at."""
+"""Options that each channel with `channel_credentials` needs: peers are known by key, whatever address they are dialled at."""
 
 
 def server_credentials(identity: Identity) -> grpc.ServerCredentials:

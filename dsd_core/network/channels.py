@@ -50,7 +50,8 @@ GOSSIP_OPTIONS: Options = [
     ("grpc.max_reconnect_backoff_ms", 5_000),
     ("grpc.use_local_subchannel_pool", 1),
 ]
-"""For rare calls to very many peers. To ping all of them in between would take most of what gossip sends."""
+"""Options of channels for rare calls to very many peers. To ping all of them in between would take most of what gossip
+sends."""
 
 CLIENT_OPTIONS: Options = [
     *GOSSIP_OPTIONS,

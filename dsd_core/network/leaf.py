@@ -25,7 +25,7 @@ from dsd_core.network.trust_anchor import (
 )
 
 SERVER_NAME = "peer.dsd"
-"""Of every server: a name of its own would show on the wire whom one dials."""
+"""The name in every server's certificate. If each had its own, it would show on the wire whom one dials."""
 
 MAX_CERTIFICATE_BYTES = 4096
 """The most bytes of a certificate. Ours take 800. What is remembered of callers is bounded with it."""

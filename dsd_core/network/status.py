@@ -13,7 +13,7 @@ from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, P
 
 ERROR_KEY = "dsd-error"
 RETRY_KEY = "dsd-retry-after"
-"""Seconds, beside an OutOfCapacity that will pass."""
+"""The metadata key of the seconds after which a refused caller may ask again."""
 
 LONGEST_RETRY_SECONDS = 600.0
 """The most seconds after which we ask again, whatever a peer says."""
@@ -31,7 +31,7 @@ LOADING = "this node is still loading its layers"
 """Every refusal for that reason begins so, of earlier releases too."""
 
 _BROKEN_WRITE = "Internal error from Core"
-"""What a write fails with that finds the connection gone before the call's status has come."""
+"""gRPC's message for a write that finds the connection gone before the call's status has come."""
 
 _CLASSES: dict[str, type[DsdError]] = {
     kind.__name__: kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, DsdError)

@@ -95,7 +95,8 @@ class Secure:
 
 
 EVERYBODY = peer_id_of(hashlib.sha256(b"dsd: everybody in the clear").digest())
-"""Nobody holds its key, so it passes nowhere but in the clear. The same in all processes: stages are named to each other."""
+"""The peer id that all peers share without TLS. Nobody holds its key, so it is worth nothing with TLS. It is the same in all
+processes, because stages are named to each other."""
 
 
 class Plaintext:

@@ -29,10 +29,11 @@ of a point of right answers, and 1 half of that; 2 is by prediction 3 to 7 % fas
 LATE_WINDOW = 3
 """Positions behind a forgiven draft that must match before the late rule lets it stand. With more it forgives less."""
 STRICT_BELOW = 2.0
+"""Draft steps in the network's share of a round trip up to which nothing is forgiven. On a LAN there are fewer."""
 LAX_ABOVE = 8.0
-"""Draft steps that fit into the network's share of a round trip: up to the first nothing is forgiven, from the second on the
-tolerance is whole. On a LAN they are fewer than two; at eight, with five drafts of six right, to forgive a third of the misses
-makes a token a fifth sooner. With 8 and 24 slow machines forgive nothing, however long their links."""
+"""Draft steps in the network's share of a round trip from which on the tolerance is whole. Here, with five drafts of six right,
+to forgive a third of the misses makes a token a fifth sooner. With 8 and 24 for the two, slow machines forgive nothing, however
+long their links."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +120,7 @@ RULES: Mapping[str, Mapping[str, Any]] = {
     "late": {"window": LATE_WINDOW},
     "fixed": {"weighs_importance": False},
 }
-"""What each lossy mode makes of Adaptive. `fixed` is what the others have to beat."""
+"""Settings of `Adaptive` for each lossy mode. `fixed` is the baseline that the others have to beat."""
 MODES = ("exact", *RULES)
 
 

@@ -38,7 +38,7 @@ STRIKES = 3
 """Small lies that ban a peer. In simulations where one check in 10,000 wronged an honest peer, three strikes banned 0.25 % of
 the honest, and one 9 %."""
 GROSS = 10.0
-"""The multiple of d above which a lie is gross."""
+"""The multiple of the tolerance d (AUDIT_TOLERANCE_NATS) above which a lie is gross."""
 EDGE = 0.1
 """The most by which the share that top-p keeps differs between honest machines: a likely token's, where two of them are
 alike."""
@@ -50,11 +50,11 @@ EDGE_RATIO = 3.0
 """The same for the least share that min-p keeps, as a factor: scores differ by a nat where weights are quantised."""
 
 AUDIT_TOLERANCE_NATS = {"float32": 1e-2, "bfloat16": 0.5, "float16": 0.1, "quantised": 1.0}
-"""d in nats, by the stages' dtype. Of 120,320 choices of honest nodes, the embedded target's, 236 were not the checker's in
-bf16: 99.99 % lay within 0.08 of its own, edges of top-k and top-p aside, and the furthest 0.33. In fp32 none was (`python -m
-benchmarks margins`). Quantised, where llama.cpp attended by one kernel here and by another there, 220 of 6,144 choices of
-SmolLM2 (Q4_1) were not the checker's, and the furthest lay 0.46 behind. The rest is room for other machines and larger models:
-a lie of less than that does little harm."""
+"""The tolerance d: the most nats by which the choices of honest machines differ, by the stages' dtype. Of 120,320 choices of
+honest nodes, the embedded target's, 236 were not the checker's in bf16: 99.99 % lay within 0.08 of its own, edges of top-k and
+top-p aside, and the furthest 0.33. In fp32 none was (`python -m benchmarks margins`). Quantised, where llama.cpp attended by
+one kernel here and by another there, 220 of 6,144 choices of SmolLM2 (Q4_1) were not the checker's, and the furthest lay 0.46
+behind. The rest is room for other machines and larger models: a lie of less than that does little harm."""
 
 
 def tolerance_nats(dtypes: Iterable[str], params: SamplingParams) -> float:

@@ -38,7 +38,7 @@ class KeyTokens:
 
 
 CLASSES_UNKNOWN = KeyTokens()
-"""For a tokenizer whose tokens cannot be told apart: statistics alone decide."""
+"""No key tokens, for tokenizers whose tokens cannot be told apart. Statistics alone decide."""
 
 NUMBER_AGAINST_WORD = 0.5
 """The least importance where a number stands against a word. Most such drafts do no harm within a nat, and most do beyond

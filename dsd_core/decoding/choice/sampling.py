@@ -22,7 +22,8 @@ STRONGEST = 1000.0
 MOST_PENALTY, MOST_BIAS = 100.0, 1000.0
 """The largest frequency and presence penalties, and the largest bias, in nats and either way."""
 COLUMNS = 256
-"""Columns among whose best the best logits are looked for: enough for every `top_k` and top count in use."""
+"""Columns that logits are folded into. The best of each column give a lower bound for the k-th best logit, for every k up to
+this number: enough for each `top_k` and top count in use."""
 
 
 @dataclass(frozen=True, slots=True)

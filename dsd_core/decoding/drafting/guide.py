@@ -16,8 +16,8 @@ from dsd_core.decoding.tree import TokenTree, TreeNode
 from dsd_core.errors import UsageError
 
 CHANCE_OF_LIKELY = 0.95
-"""That a model takes the token which spells what must follow and no more. SmolLM2 always did; others may join a quote and the
-first letter. What drafts are worth is learned anyway (lookahead/reliability.py)."""
+"""The chance that a model takes the token which spells exactly what must follow. SmolLM2 always did; others may join a quote
+and the first letter. What drafts are worth is learned anyway (lookahead/reliability.py)."""
 
 
 class Allowance(Protocol):

@@ -21,8 +21,8 @@ WIDTH = 8
 CONTEXTS = 1 << 15
 """Contexts that are remembered. The one that was learnt longest ago makes room."""
 PAIR, LAST = (0.6, 0.65), (0.27, 0.5)
-"""a and b of a p^b, which is how often a successor comes true that had the probability p when it was learnt: for the last two
-tokens, and for the last one alone. Fitted on SmolLM2's answers to instructions."""
+"""The factors (a, b) of a p^b: how often a successor comes true that had the probability p when it was learnt. First for the
+last two tokens, then for the last one alone. Fitted on SmolLM2's answers to instructions."""
 PAIR_BENEATH, LAST_BENEATH = (0.38, 0.65), (0.15, 0.5)
 """The same for what was learnt from texts that the caller never saw."""
 LEAST_LOG_PROB = -20.0

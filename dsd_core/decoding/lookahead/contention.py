@@ -6,11 +6,11 @@ from collections import deque
 MEMORY = 256
 """Pieces of work that are remembered: enough for some to have met no other."""
 LATELY = 32
-"""Pieces of work that tell how it is now."""
+"""Pieces of work, the latest ones, that tell how busy the cores are now."""
 ALONE = 1 / 20
-"""The share of the remembered ones that are taken to have met no other."""
+"""The share of the remembered pieces that are taken to have met no other work."""
 SCATTER = 1 / 4
-"""The share of the time alone by which times differ anyway. Only what takes longer has met another."""
+"""The share by which times of undisturbed work differ anyway. Only what takes longer has met other work."""
 
 
 class Contention:

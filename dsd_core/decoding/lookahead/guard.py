@@ -29,9 +29,10 @@ LEAD = 0.9
 """The share of streaming's seconds below which one frame at a time counts as faster. What lies nearer may be luck with a short
 text, and to change to and fro costs more than it gains."""
 NEAR = 0.87
-"""The share of one frame at a time's seconds from which on streaming is hardly faster, and a trial worth what it costs."""
+"""Streaming's seconds, as a share of one frame at a time's, from which on streaming is hardly faster and a trial is worth its
+cost."""
 FAR_SLOWER = 1.25
-"""The share of the other's seconds from which on nobody waits until all tokens of a measurement are there."""
+"""One way's seconds, as a share of the other's, from which on it has lost before all tokens of a measurement are there."""
 
 
 @dataclass(slots=True)

@@ -27,9 +27,9 @@ INNER = {
     "mlp.up_proj.weight": "ffn_up.weight",
     "mlp.down_proj.weight": "ffn_down.weight",
 }
-"""Of each layer."""
+"""GGUF's names for the tensors of a layer."""
 DERIVED = ".rotary_emb.inv_freq"
-"""What old checkpoints store although it follows from their config."""
+"""The ending of tensors that old checkpoints store although they follow from the config."""
 HUGE = 1e30
 """The bound of all settings. None is as large."""
 MOST_TOKENS, LONGEST_HEAD = 1 << 21, 1 << 16
@@ -57,7 +57,7 @@ ARCHITECTURES = {
     "qwen3": Architecture({f"self_attn.{part}_norm.weight": f"attn_{part}_norm.weight" for part in "qk"}),
     "smollm3": Architecture({}, pairs_neighbours=True, ropeless=4, rope_base=2e6),
 }
-"""By `model_type`, which is what GGUF calls them too."""
+"""Architectures that can be converted, by `model_type`, which is GGUF's name for them too."""
 
 
 class Config:

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from dsd_core.gguf.format import TENSOR_TYPES
 
 F32, F16, Q8_0 = 0, 1, 8
-"""Keys of TENSOR_TYPES."""
+"""GGUF's numbers for these types, as in TENSOR_TYPES."""
 FLOATS = ("BF16", "F16", "F32", "F64")
 """Number formats of a checkpoint that are converted."""
 QUANTISATIONS: Mapping[str, int] = {"Q8_0": Q8_0, "F16": F16, "F32": F32}

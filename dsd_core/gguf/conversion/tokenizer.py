@@ -15,13 +15,14 @@ from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel
 from dsd_core.gguf.format import Value, encode
 
 NORMAL, CONTROL, USER_DEFINED, UNUSED = 1, 3, 4, 5
-"""Of llama_token_type."""
+"""llama.cpp's numbers for kinds of tokens (llama_token_type)."""
 CONTROL_FORM = re.compile(r"<\|.+\|>")
-"""What files call control tokens whatever the tokenizer says: else llama.cpp would find them in plain text."""
+"""The form of tokens that files call control tokens whatever the tokenizer says: else llama.cpp would find them in plain
+text."""
 
 BY_BYTE = "bytes"
 BY_WORD = "words, bytes"
-"""GPT-2's words."""
+"""The steps by which GPT-2 cuts a text."""
 BY_DIGIT = "digits, words, bytes"
 _WORDS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|%s| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+, bytes"
 PRE_TOKENIZERS: Mapping[tuple[str, bool, str], str] = {
@@ -30,10 +31,10 @@ PRE_TOKENIZERS: Mapping[tuple[str, bool, str], str] = {
     ("", True, _WORDS % r"\p{N}{1,3}"): "llama-bpe",
     ("NFC", False, _WORDS % r"\p{N}"): "qwen2",
 }
-"""By the normalizer, whether a word that is a token is left whole, and the steps that cut a text."""
+"""llama.cpp's names for ways to cut a text: by the normalizer, whether a word that is a token is left whole, and the steps."""
 
 NAMED = {"bos_token": "bos", "eos_token": "eos", "unk_token": "unknown", "sep_token": "seperator", "pad_token": "padding"}
-"""In tokenizer_config.json, and in a file, whose spelling this is."""
+"""GGUF's names for special tokens, in its own spelling, by their names in tokenizer_config.json."""
 SAMPLING = {"temperature": "temp", "top_k": "top_k", "top_p": "top_p", "min_p": "min_p"}
 
 

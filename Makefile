@@ -39,7 +39,7 @@ faults: $(INSTALLED) $(FETCHED)
 night: $(INSTALLED) $(FETCHED)
 	DSD_TEST_SIZE=night $(BIN)/python -m pytest -o faulthandler_timeout=1800 $(PROMISES)
 
-# What constraints.txt pins, and what an installation without it gets today: the two ends of what pyproject.toml allows.
+# What constraints.txt pins, and what an installation without it gets today: all but torch, whose newest build brings CUDA.
 END_TO_END = -m pytest --numprocesses 2 --dist loadfile tests/end_to_end
 NEWEST = .venv-newest/bin
 

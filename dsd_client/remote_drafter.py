@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import ExitStack, aclosing
+from contextlib import ExitStack, aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Self
@@ -38,6 +38,10 @@ AVOID_SECONDS = 60.0
 """Seconds for which a peer that failed comes after all others."""
 LOOK_SECONDS = 60.0
 """Seconds from one search to the next, at least, where there was no peer, or it was lost."""
+FIRST_POSITIONS = 2048
+"""The most positions that a peer is asked for at first. It books all of them, and most talks need no more."""
+FULL = 7 / 8
+"""The share of a session's positions that a text may fill before it moves to a larger session. The rest is for its drafts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,13 +83,15 @@ class RemoteDrafter:
         self._vocab_size = vocab_size
         self._trunk = TrunkSender()
         self._using = ExitStack()
-        self._call = draft_stub(self._using.enter_context(peer.channel)).StreamDrafts()
+        self._stub = draft_stub(self._using.enter_context(peer.channel))
+        self._call = self._stub.StreamDrafts()
 
     async def open(self, rule: ChoiceRule, capacity: int) -> Self:
-        """Itself. Raises what the peer said, and has closed it then."""
-        opening = drafter_pb2.OpenDrafts(capacity=capacity, sampling=rule_to_wire(rule))
+        """Itself, for texts of up to `capacity` positions. Raises what the peer said, and has closed it then."""
+        self._most = capacity
+        self._opening = drafter_pb2.OpenDrafts(capacity=min(capacity, FIRST_POSITIONS), sampling=rule_to_wire(rule))
         try:
-            await self._exchange(drafter_pb2.StreamDraftsRequest(open=opening), OPEN_SECONDS)
+            await self._exchange(drafter_pb2.StreamDraftsRequest(open=self._opening), OPEN_SECONDS)
         except BaseException:
             self.close()
             raise
@@ -93,6 +99,9 @@ class RemoteDrafter:
 
     async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float) -> tuple[Proposal, ...]:
         """Raises DsdError for whatever the peer did wrong."""
+        longest = len(contexts.trunk) + max(map(len, contexts.tails), default=0)
+        if longest > FULL * self._opening.capacity and self._opening.capacity < self._most:
+            await self._open_again(min(self._most, 2 * longest))
         message = self._trunk.to_wire(contexts, steps=steps, candidates=candidates, least=least)
         seconds = ANSWER_SECONDS + READ_SECONDS * (len(message.trunk) + steps)
         answer = await self._exchange(drafter_pb2.StreamDraftsRequest(contexts=message), seconds)
@@ -109,6 +118,18 @@ class RemoteDrafter:
         """The end of the stream is the end of the session."""
         self._call.cancel()
         self._using.close()
+
+    async def _open_again(self, capacity: int) -> None:
+        """Go on in a larger session, which reads the text again. The old one ends first, or both would count against us."""
+        with suppress(TimeoutError), errors_of(str(self.peer)):
+            async with asyncio.timeout(OPEN_SECONDS):
+                await self._call.done_writing()
+                await self._call.read()
+        self._call.cancel()
+        with errors_of(str(self.peer)):
+            self._call, self._trunk = self._stub.StreamDrafts(), TrunkSender()
+        self._opening.capacity = capacity
+        await self._exchange(drafter_pb2.StreamDraftsRequest(open=self._opening), OPEN_SECONDS)
 
     async def _exchange(
         self, request: drafter_pb2.StreamDraftsRequest, seconds: float

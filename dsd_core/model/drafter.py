@@ -12,7 +12,12 @@ from dsd_core.decoding.drafting.contexts import Candidates, Contexts
 from dsd_core.decoding.drafting.draft_tree import DraftTree
 from dsd_core.decoding.frames import Frame, FrameNode
 from dsd_core.decoding.stage_tree import Placement
+from dsd_core.errors import OutOfCapacity
 from dsd_core.model.interface import Span, TreeRows, compute_alone
+
+GROWTH = 512
+"""Positions that a drafter's memory begins with, and the least by which it grows: most short talks fit. Later it grows by a
+quarter, since all of it is moved each time."""
 
 
 class ModelDrafter:
@@ -32,26 +37,41 @@ class ModelDrafter:
         sharpness: Sharpness | None = None,
         is_awaited: Callable[[], bool] = lambda: True,
     ) -> None:
-        """For `capacity` tokens in all branches, each up to `positions` deep. Raises OutOfCapacity without memory for them."""
+        """For `capacity` tokens in all branches, each up to `positions` deep. Memory is taken as they come; raises
+        OutOfCapacity without any for the first ones."""
         self._span = span
         self._rule = rule
-        self._memory = span.reserve(capacity)
+        self._memory = span.reserve(min(capacity, GROWTH))
+        self._is_out_of_memory = False
         self._tree = DraftTree(capacity, positions or capacity)
         self._sharpness = sharpness or Sharpness()
         self._is_awaited = is_awaited
 
     def guess(self, contexts: Contexts, count: int) -> tuple[Candidates, ...]:
-        """For each context the `count` best candidates, all from one forward; none where the reservation ends."""
+        """For each context the `count` best candidates, all from one forward; none where capacity or memory ends."""
+        if self._is_out_of_memory:
+            return ((),) * len(contexts.tails)
         for belief, choice in self._tree.enter(contexts):
             self._sharpness.learn(belief, choice)
         for frame, placement in self._tree.frames():
-            if not self._is_awaited():
+            if not (self._is_awaited() and self._make_room()):
                 return ((),) * len(contexts.tails)
             self._read(frame, placement)
         return tuple(belief.candidates(count) if belief else () for belief in self._tree.beliefs())
 
     def close(self) -> None:
         self._memory.close()
+
+    def _make_room(self) -> bool:
+        """Let the memory hold all nodes that the tree has placed. False if it cannot: the answer goes on without this model."""
+        held, most = self._tree.stage.held, self._tree.stage.capacity
+        if held > self._memory.capacity:
+            try:
+                self._span.grow(self._memory, min(most, held + max(GROWTH, held // 4)))
+            except OutOfCapacity:
+                self._is_out_of_memory = True
+                self._memory.close()
+        return not self._is_out_of_memory
 
     def _read(self, frame: Frame, placement: Placement) -> None:
         rows = TreeRows.placed(self._memory, frame, placement)

@@ -16,6 +16,7 @@ from dsd_client.remote_drafter import DrafterPeer, SwarmSource
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.span import Span
 from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.network import shared_channels
 from dsd_core.network.shared_channels import SharedChannel
@@ -24,7 +25,7 @@ from dsd_core.wire.v1.drafter_pb2 import DraftContexts, StreamDraftsResponse
 from dsd_node import draft_service
 from dsd_node.quotas import Limits
 from tests.client.conftest import PROMPT
-from tests.conftest import InProcessSwarm, TinyModel, eventually
+from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
 from tests.drafting.conftest import Answer, DrafterNode
 
 Start = Callable[..., Awaitable[DrafterNode]]
@@ -58,6 +59,23 @@ async def test_a_peer_drafts_as_a_local_model_would(
         assert ours.stats.accepted > NEW / 4
         assert ours.stats.drafter == f"the drafter at {node.address}"
         assert local.stats.drafter == f"{drafter} and ngram"
+    await eventually(lambda: node.sessions == 0)
+
+
+async def test_a_peer_is_asked_for_memory_as_the_text_grows(
+    start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has room for the text, but not for all that the answer may take."""
+    monkeypatch.setattr(module, "FIRST_POSITIONS", 8)
+    share = Span.load(drafter.source, range(LAYERS)).kv_bytes(100)
+    node = await start_drafter(drafter, Limits(4 * share))
+    async with (
+        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        client.conversation(positions=250, **BLOCKING) as talk,
+    ):
+        tokens = [token async for chunk in talk.ask([5, 6, 7], max_new_tokens=47) for token in chunk.token_ids]
+    target.greedy([5, 6, 7], 47).assert_same(tokens)
+    assert talk.result.stats.drafter == f"the drafter at {node.address}"
     await eventually(lambda: node.sessions == 0)
 
 

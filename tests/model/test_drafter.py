@@ -11,7 +11,7 @@ from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Candidates, Contexts
 from dsd_core.decoding.drafting.guessers import MultiStep
-from dsd_core.model.drafter import ModelDrafter
+from dsd_core.model.drafter import GROWTH, ModelDrafter
 from dsd_core.model.span import Span, SpanInput
 from tests.conftest import LAYERS, TinyModel
 
@@ -110,3 +110,24 @@ def test_memory_is_given_back(span: Span) -> None:
     model.close()
     with pytest.raises(ValueError, match="given back"):
         guess(model, TRUNK, ())
+
+
+def test_memory_is_taken_as_the_text_grows(span: Span, monkeypatch: pytest.MonkeyPatch) -> None:
+    roomy = drafting(span, capacity=32_000)
+    assert roomy._memory.capacity == GROWTH
+    monkeypatch.setattr("dsd_core.model.drafter.GROWTH", 4)
+    growing = drafting(span, capacity=32_000)
+    for times in (1, 2, 9):
+        grown, whole = ([[one.token for one in best] for best in guess(m, TRUNK * times, *TAILS)] for m in (growing, roomy))
+        assert grown == whole
+        assert all(grown)
+    assert growing._memory.capacity < 100
+
+
+def test_without_memory_to_grow_nothing_is_guessed(span: Span, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dsd_core.model.drafter.GROWTH", 8)
+    model = drafting(span)
+    monkeypatch.setattr("dsd_core.model.kv.available_bytes", lambda _: 0)
+    assert guess(model, TRUNK, ()) != ((),)
+    assert guess(model, TRUNK * 2, ()) == guess(model, TRUNK * 3, ()) == ((),)
+    assert model._memory.closed

@@ -200,6 +200,16 @@ class Client:
         assert self._swarm is not None
         return list((await survey(self._swarm, self.target.shape)).peers)
 
+    async def answer_room(self, prompt_tokens: int) -> int:
+        """The tokens that an answer without a limit may have: all that the model has room for. Where the best chain cannot
+        promise as many, half of what it can, so that it answers others meanwhile. Raises DsdError without a chain."""
+        shape = self.target.shape
+        wanted = shape.max_positions - prompt_tokens
+        assert self._swarm is not None
+        stages = await self._swarm.chain(shape, patience=self._timeout)
+        promised = min(stage.description.most_capacity or shape.max_positions for stage in stages) - prompt_tokens
+        return max(1, wanted if wanted <= promised else promised // 2)
+
     async def stream(
         self,
         prompt: str | Sequence[int],
@@ -241,7 +251,7 @@ class Client:
         """The whole answer to a conversation. Messages and tools are as OpenAI's API takes them. `tool_choice` is "auto", the
         default, "none", "required" or the name of a tool; `template` has variables of the model's chat template, such as
         `{"enable_thinking": False}`. With a schema, `value` is the object. Without `max_new_tokens` the answer may take the
-        room that there is, 8,192 tokens at most."""
+        room that there is (`answer_room`)."""
         asked: dict[str, Any] = {"tools": tools, "tool_choice": tool_choice, "template": template, **options}
         async for chunk in self.stream_chat(messages, max_new_tokens=max_new_tokens, stop=stop, **asked):
             answer = chunk.answer

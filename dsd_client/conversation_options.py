@@ -13,10 +13,7 @@ if TYPE_CHECKING:
     from dsd_core.decoding.choice.sampling import SamplingParams  # It takes numpy, which a command's help does without.
 
 MAX_NEW_TOKENS = 256
-"""The most tokens of an answer, unless the caller says otherwise."""
-CHAT_TOKENS = 8192
-"""The same for an answer of a chat, which the model itself ends, perhaps after long thoughts. Nodes promise memory for all of
-them; where they have no room for as many there are fewer."""
+"""The most tokens of an answer, unless the caller says otherwise. In a chat there is no limit: the model ends its answers."""
 TIMEOUT_SECONDS = 60.0
 """Seconds that a round may take, and that stages to go on with are looked for, unless the caller says otherwise."""
 SPECULATIONS = ("off", "blocking", "streaming")

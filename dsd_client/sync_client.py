@@ -138,6 +138,10 @@ class SyncClient:
         asked: dict[str, Any] = {"tools": tools, "tool_choice": tool_choice, "template": template, **options}
         return self._iterate(self._client.stream_chat(messages, max_new_tokens=max_new_tokens, stop=stop, **asked))
 
+    def answer_room(self, prompt_tokens: int) -> int:
+        """The tokens that an answer without a limit may have, as of `Client.answer_room`."""
+        return self._run(self._client.answer_room(prompt_tokens))
+
     def peers(self) -> list[PeerView]:
         """Every peer of the model that is known, asked just now."""
         return self._run(self._client.peers())

@@ -90,12 +90,15 @@ class MemoryShares:
     def holds(self, peer: PeerId) -> int:
         return sum(holding.held for holding in self._sessions.values() if holding.owner == peer)
 
+    def largest_promise(self, *, stranger: bool) -> int:
+        """The most bytes that one session may grow to."""
+        return max(share_of(self.total, self._peer_share, stranger=stranger), int(self._room(stranger) * (1 - RESERVE)))
+
     def ask(self, owner: PeerId, first: int, most: int | None = None, *, stranger: bool) -> Holding:
         """What a session would have that begins with `first` bytes and grows to `most`; without `most` it does not grow. Raises
         OutOfCapacity for what there will never be room for."""
-        limit = share_of(self.total, self._peer_share, stranger=stranger)
-        if most is not None:
-            limit = max(limit, int(self._room(stranger) * (1 - RESERVE)))
+        share = share_of(self.total, self._peer_share, stranger=stranger)
+        limit = share if most is None else self.largest_promise(stranger=stranger)
         holding = Holding(owner, stranger, max(first, most or 0), grows=most is not None, wanted=first)
         if holding.most > limit:
             asked = f"{holding.most}; ask for less, or another node"

@@ -136,6 +136,10 @@ class Quotas:
     def free_bytes(self) -> int:
         return self._memory.free
 
+    def largest_promise(self, peer: PeerId) -> int:
+        """The most bytes that a session of this peer may grow to."""
+        return self._memory.largest_promise(stranger=peer not in self._known)
+
     def open_session(self, session_id: bytes, owner: PeerId, first: int, most: int | None = None) -> None:
         """Claim a place for a session, and `first` bytes; with `most` it may grow to as many. Raises OutOfCapacity."""
         stranger = owner not in self._known

@@ -101,6 +101,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             draining=self._draining,
             llguidance=RELEASE,
             sessions_grow=True,
+            most_capacity=self._quotas.largest_promise(self._transport.caller(context)) // span.kv_bytes(1),
         )
 
     async def OpenSession(self, request: stage_pb2.OpenSessionRequest, context: Context) -> stage_pb2.OpenSessionResponse:

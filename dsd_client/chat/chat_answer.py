@@ -11,7 +11,7 @@ from dsd_client.chat.answer_reader import AnswerPart, Thought
 from dsd_client.chat.call_reader import CallPart
 from dsd_client.chat.messages import FunctionTool, Message
 from dsd_client.chat.question import ToolChoice, chat_question
-from dsd_client.conversation_options import CHAT_TOKENS, MAX_NEW_TOKENS
+from dsd_client.conversation_options import MAX_NEW_TOKENS
 from dsd_client.less_room import less_room
 from dsd_client.results import Result
 from dsd_core.decoding.events import FinishReason
@@ -104,8 +104,8 @@ async def chat(
         raise UsageError("an answer with a schema or tools has a grammar of its own; leave out grammar")
     reader, answer = asked.reader(), ChatAnswer()
     room = max(1, client.target.shape.max_positions - len(asked.prompt))
-    most = min(CHAT_TOKENS, room) if max_new_tokens is None else max_new_tokens
-    enough = min(MAX_NEW_TOKENS, room) if max_new_tokens is None else most
+    enough = min(MAX_NEW_TOKENS, room) if max_new_tokens is None else max_new_tokens
+    most = max(enough, await client.answer_room(len(asked.prompt))) if max_new_tokens is None else enough
     own: ConversationOptions = {**options, "schema": None, "grammar": asked.grammar or options.get("grammar")}
     result: Result | None = None
     while result is None:

@@ -25,8 +25,10 @@ from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, OutOfCapacity, PromptTooLong, UsageError
 
 POSITIONS = 4096
-"""Positions of a talk's session, to begin with. A talk that outgrows it goes on in a larger one. To ask for all that the model
-has would cost: a model that drafts reserves as many, and what a node has promised to one it cannot promise to others."""
+"""Positions of a talk's session, to begin with, where answers have a limit. A talk that outgrows it goes on in a larger one:
+what a node has promised to one it cannot promise to others."""
+LONG_ANSWER = 2048
+"""Positions that a session must have left to be used for another answer without a limit. Few answers are longer."""
 TITLE = 60
 """Characters of how a talk began that a list of talks shows."""
 COMMANDS = {
@@ -309,14 +311,17 @@ class _Chat:
         self._screen.note(text)
 
     def _open(self, prompt: Sequence[int]) -> SyncAnswers:
-        """The session that is open, if the next answer fits; else one with room for as much again, as far as the model and the
-        stages have it. Those know the text."""
-        target, limits = self._client.target, (self._options.max_new_tokens, self._options.chat_tokens)
-        enough, wanted = (min(len(prompt) + most, target.shape.max_positions) for most in limits)
-        if self._answers is not None and wanted <= self._positions:
+        """The session that is open, if the next answer fits; else a larger one, as far as the model and the stages have room.
+        Those know the text."""
+        most = self._client.target.shape.max_positions
+        enough = min(len(prompt) + self._options.max_new_tokens, most)
+        has_limit = self._options.limit is not None
+        needed = enough if has_limit else min(len(prompt) + LONG_ANSWER, most)
+        if self._answers is not None and needed <= self._positions:
             return self._answers
         self._close()
-        self._positions = min(max(POSITIONS, enough + wanted), target.shape.max_positions)
+        wanted = max(POSITIONS, 2 * enough) if has_limit else len(prompt) + self._client.answer_room(len(prompt))
+        self._positions = min(max(enough, wanted), most)
         while True:
             try:
                 self._answers = self._session.enter_context(
@@ -333,8 +338,9 @@ class _Chat:
                 self._positions = less_room(full, self._positions, enough)
 
     def _most_tokens(self, prompt: Sequence[int]) -> int:
-        """An answer takes what the session has room for."""
-        return max(self._options.max_new_tokens, min(self._options.chat_tokens, self._positions - len(prompt)))
+        """An answer without a limit takes what the session has room for."""
+        usual = self._options.max_new_tokens
+        return max(usual, self._positions - len(prompt)) if self._options.limit is None else usual
 
     @property
     def _sampling(self) -> SamplingParams:

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import click
 
-from dsd_client.conversation_options import CHAT_TOKENS, MAX_NEW_TOKENS, OPTIONS, SPECULATIONS, TIMEOUT_SECONDS
+from dsd_client.conversation_options import MAX_NEW_TOKENS, OPTIONS, SPECULATIONS, TIMEOUT_SECONDS
 from dsd_client.telemetry import with_telemetry
 from dsd_core import data_dirs
 from dsd_core.decoding.choice.acceptance import MODES
@@ -166,7 +166,7 @@ _ANSWER_OPTIONS = [
         "--max-new-tokens",
         type=int,
         metavar="N",
-        help=f"Of an answer. [default: {MAX_NEW_TOKENS}; in a chat {CHAT_TOKENS}]",
+        help=f"Of an answer. [default: {MAX_NEW_TOKENS}; in a chat no limit]",
     ),
     click.option("--temperature", type=float, metavar="T", help="0 is greedy. [default: the model's own settings, else 0]"),
     click.option("--top-p", type=float, metavar="P"),
@@ -224,11 +224,6 @@ class AnswerOptions:
     @property
     def max_new_tokens(self) -> int:
         return MAX_NEW_TOKENS if self.limit is None else self.limit
-
-    @property
-    def chat_tokens(self) -> int:
-        """The same in a chat."""
-        return CHAT_TOKENS if self.limit is None else self.limit
 
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> "AnswerOptions":

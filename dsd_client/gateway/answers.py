@@ -120,8 +120,11 @@ class Answers:
             await self._events.put(error)
 
     async def _ask(self, index: int) -> None:
-        """The limit is an upper bound: where no stage would ever have the room for it, half of it is asked for."""
+        """The limit is an upper bound: where no stage would ever have the room for it, less is asked for."""
         most, enough = self._question.max_new_tokens, self._question.enough_tokens or self._question.max_new_tokens
+        prompt_tokens = max(map(len, self._question.prompts))
+        if most > enough and prompt_tokens + most >= self._client.target.shape.max_positions:  # as good as no limit
+            most = max(enough, await self._client.answer_room(prompt_tokens))
         while True:
             try:
                 return await self._ask_for(index, most)

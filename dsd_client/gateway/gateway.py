@@ -14,7 +14,6 @@ from typing import Any
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.question import ChatQuestion, chat_question
 from dsd_client.client import MAX_NEW_TOKENS, Client, ConversationOptions
-from dsd_client.conversation_options import CHAT_TOKENS
 from dsd_client.gateway.admission import Admission, AdmissionConfig
 from dsd_client.gateway.answers import Answers, Finished, Question, Quiet
 from dsd_client.gateway.chunks import KEEP_ALIVE, Chunks, Form
@@ -46,7 +45,7 @@ class GatewayConfig:
     cors_origins: Sequence[str] = ()
     """Of web pages elsewhere that may ask, such as https://chat.example.org; "*" stands for all."""
     max_new_tokens: int | None = None
-    """None: CHAT_TOKENS in a chat, else MAX_NEW_TOKENS."""
+    """None: no limit in a chat, else MAX_NEW_TOKENS."""
     stop: Sequence[str] = ()
     sampling: Mapping[str, Any] = field(default_factory=dict)
     """Sampling parameters that replace the model's own."""
@@ -88,9 +87,8 @@ class Gateway:
         asked = await chat_question(
             self.client, request.messages, request.chosen_tools, request.schema_wanted, request.template_variables
         )
-        limit = request.max_completion_tokens or request.max_tokens
-        usual = self.config.max_new_tokens or CHAT_TOKENS
-        question = self._question(request, caller, [asked.prompt], limit or usual, request.best_tokens, asked.stop)
+        limit = request.max_completion_tokens or request.max_tokens or self.config.max_new_tokens or -1
+        question = self._question(request, caller, [asked.prompt], limit, request.best_tokens, asked.stop)
         question.options["grammar"] = asked.grammar
         return replace(question, marks=asked.marks), asked
 

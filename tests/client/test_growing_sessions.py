@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,7 +11,8 @@ import pytest_asyncio
 from dsd_client import Client, lane_link, lane_source
 from dsd_core.errors import OutOfCapacity
 from dsd_node import served_session, service, session_memories
-from tests.conftest import POSITIONS, InProcessSwarm, TinyModel, swarm_of
+from tests.conftest import POSITIONS, InProcessSwarm, TinyModel, build_model, save, swarm_of
+from tests.gateway.conftest import served
 
 ROOM = 400
 """Positions of each node, for sessions that may have 300 each."""
@@ -66,6 +68,24 @@ async def test_crowds_wait_for_each_other_and_all_end(small: InProcessSwarm, tar
     for question, answer in zip(questions, answers, strict=True):
         target.greedy(question, 90).assert_same(answer.token_ids)
     assert waited, "eight answers need twice the room that there is"
+
+
+@pytest.mark.parametrize(("room", "least", "most"), [(100_000, 40_000, 40_000), (16_000, 5000, 7200)])
+async def test_an_answer_without_a_limit_is_promised_the_room_that_there_is(
+    target: TinyModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int, least: int, most: int
+) -> None:
+    """At the first try, from Python and over HTTP."""
+    long = save(build_model("qwen3", len(target.tokenizer), max_position_embeddings=40_000), target.tokenizer, tmp_path)
+    asked, wanted = [], service.StageService._wanted
+    monkeypatch.setattr(service.StageService, "_wanted", lambda *given: asked.append(given[2].most_capacity) or wanted(*given))
+    hello: Any = [{"role": "user", "content": "hello"}]
+    async with swarm_of(long, 1) as swarm:
+        swarm.nodes[0].service._quotas.grant(swarm.nodes[0].engine.span.kv_bytes(room))
+        async with Client(swarm.addresses, str(long), "none") as client, served(client) as gateway, gateway.openai() as openai:
+            assert (await client.chat(hello, schema={"const": "a"})).value == "a"
+            form: Any = {"type": "json_schema", "json_schema": {"name": "a", "schema": {"const": "a"}}}
+            await openai.chat.completions.create(model=gateway.model, messages=hello, response_format=form)
+    assert [least <= positions <= most for positions in asked] == [True, True], asked
 
 
 def test_the_eldest_session_comes_first() -> None:

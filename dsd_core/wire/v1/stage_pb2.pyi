@@ -81,6 +81,7 @@ class DescribeResponse(google.protobuf.message.Message):
     DRAINING_FIELD_NUMBER: builtins.int
     LLGUIDANCE_FIELD_NUMBER: builtins.int
     SESSIONS_GROW_FIELD_NUMBER: builtins.int
+    MOST_CAPACITY_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The newest that the stage speaks."""
     model: builtins.str
@@ -109,6 +110,10 @@ class DescribeResponse(google.protobuf.message.Message):
     """Sessions may grow here, and whoever passes frames on passes on that one waits for room. Absent: what a session reserves when
     it opens is all that it gets.
     """
+    most_capacity: builtins.int
+    """The most positions that a growing session of this caller can be promised, however empty the stage is. It spares the caller
+    refusals. Absent: it has to try.
+    """
     def __init__(
         self,
         *,
@@ -126,8 +131,9 @@ class DescribeResponse(google.protobuf.message.Message):
         draining: builtins.bool = ...,
         llguidance: builtins.str = ...,
         sessions_grow: builtins.bool = ...,
+        most_capacity: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
 

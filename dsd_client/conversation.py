@@ -284,7 +284,7 @@ class Conversation:
         return LaneOpened(link.lane, *link.held, capacity=link.capacity if is_short else None)
 
     async def _first_lane(self) -> LaneLink | None:
-        """Those who never had a lane hear what the stages say. None where there was one."""
+        """The conversation's first lane, or None if it has had one. Raises the stages' refusal, which the caller is to see."""
         async with self._opening:
             if self._links or self._source.has_opened:
                 return None

@@ -67,7 +67,7 @@ class LocalDrafter:
         )
 
     async def close(self) -> None:
-        # A thread that has ended cancels what it is asked, which nobody here has.
+        # A closed thread cancels the job. A plain await would pass that on, as if the caller had been cancelled.
         await asyncio.wait([self._thread.submit(self._close)])
 
     def _drafter(self) -> Drafter:

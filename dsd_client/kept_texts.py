@@ -23,6 +23,7 @@ from dsd_core.network import private_file
 
 SECRET_FILE = "context_secret"
 SECRET_BYTES = 32
+"""Bytes of the secret that callers' tags are derived from."""
 KEPT_SECONDS = 1800.0
 """Seconds for which it is believed that a stage has kept a text. No stage keeps anything longer."""
 MOST_TEXTS = 256

@@ -179,7 +179,7 @@ class LaneLink:
 
     async def _read_verdicts(self, deliver: Callable[[LaneEvent], None]) -> NoReturn:
         if not self.is_open:
-            await self.begun.wait()  # A prompt that does not wait for the opening does not wait for this either.
+            await self.begun.wait()  # The prompt leaves first: making this call would delay it.
         self._verdicts = stage_stub(self._channels[-1]).StreamVerdicts(
             stage_pb2.StreamVerdictsRequest(session_id=self._session_id)
         )

@@ -19,7 +19,9 @@ from dsd_core.errors import DsdError, StorageFull
 Value = TypeVar("Value")
 
 INTERRUPTED = 130
+"""The exit code after Ctrl-C: 128 and the signal's number, as shells have it."""
 TERMINATED = 143
+"""The exit code after SIGTERM."""
 
 
 def main(command: click.Command, program: str, *, terminated: int = TERMINATED) -> NoReturn:

@@ -109,6 +109,7 @@ def _percent(share: float | None) -> str:
 
 
 ONE_SIDED_95 = 1.645
+"""Standard deviations below which 95 % of a normal distribution lie."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ Show = Callable[[Chunk, Sequence[AnswerPart]], None]
 """A chunk, and what of the answer is certain with it."""
 
 REFRESHES_PER_SECOND = 12.0
+"""Times a second that a growing answer is drawn: enough to look fluent."""
 THOUGHT = "dim italic"
 OWN_LINES = 2
 """Lines of the terminal that are kept for the status line and the cursor below."""

@@ -23,6 +23,7 @@ from dsd_core.errors import ModelNotFound, UsageError
 from dsd_core.model.find import find_model
 
 NODES = 3
+"""Nodes of the demo: the fewest with a first, a middle and a last stage."""
 DELAY_MS = 20.0
 """Milliseconds one way between two nodes: what lies between homes of one country."""
 MODES = ("off", "blocking", "streaming")

@@ -18,6 +18,7 @@ from dsd_core.wire.codec import MAX_BIASES
 MAX_CHOICES = 16
 """The most answers to one request, those to all of its prompts together."""
 MAX_TOOLS = 128
+"""The most tools of a request. Open WebUI sends 36."""
 MAX_STOPS = 64
 """The most stop texts of a request. OpenAI takes 4; editors that complete code send 14."""
 

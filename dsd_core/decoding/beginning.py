@@ -12,6 +12,7 @@ from dsd_core.decoding.ids import TokenId
 BLOCK = 64
 """Tokens that one hash stands for. A text that parts from a kept one within a block reads all of that block again."""
 HASH_BYTES = 16
+"""Bytes of a block's hash: too many for two texts to share one by chance."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel
 
 MAGIC = b"GGUF"
 VERSIONS = (2, 3)
+"""Versions of the format that are read. llama.cpp has given up 1."""
 ALIGNMENT = 32
 """The alignment of weights, in bytes, where a file names no other."""
 FIRST_BYTES = 1 << 20
@@ -29,10 +30,12 @@ one."""
 MAX_HEADER_BYTES = 1 << 28
 """The most bytes of a header. A vocabulary of 260,000 words and its merges take 16 MB."""
 MAX_DIMENSIONS = 4
+"""The most dimensions of a tensor, as in ggml."""
 LONG_STRING = 1 << 16
 """The most bytes of a key, or of a tensor's name. None is longer."""
 
 STRING, ARRAY = 8, 9
+"""GGUF's numbers for the two types of values without a fixed size."""
 NUMBERS: Mapping[int, np.dtype[Any]] = {
     0: np.dtype("<u1"), 1: np.dtype("<i1"), 2: np.dtype("<u2"), 3: np.dtype("<i2"), 4: np.dtype("<u4"), 5: np.dtype("<i4"),
     6: np.dtype("<f4"), 7: np.dtype("?"), 10: np.dtype("<u8"), 11: np.dtype("<i8"), 12: np.dtype("<f8"),

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from dsd_core.errors import OutOfCapacity, ProtocolError
 
 ROOT = 0
+"""The id of the empty prefix, which has no cell."""
 
 
 @dataclass(slots=True, eq=False)

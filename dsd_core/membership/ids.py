@@ -13,10 +13,13 @@ Handle = NewType("Handle", bytes)
 """The first 80 bits of a peer's key, which tell the peers of one swarm apart. Proof of nothing."""
 
 HANDLE_BYTES = 10
+"""Bytes of a peer's short name on the wire."""
 _HANDLE_CHARACTERS = 16
+"""Characters that spell them, five bits each."""
 
 _SPELLING = re.compile(r"[a-z2-7]{52}")
 _FIELD = 2**255 - 19
+"""The prime of Ed25519's field."""
 # Points of small order: under such a key a signature that anybody can write down fits every message, or every eighth.
 _NOBODYS_KEYS = frozenset(
     {

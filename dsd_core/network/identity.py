@@ -94,5 +94,5 @@ class Identity:
 def _signed(domain: bytes, message: bytes) -> bytes:
     if not _DOMAIN.fullmatch(domain):
         raise ValueError(f"{domain!r} is not a domain of signatures")
-    # No domain holds a colon, so none of them with a message is another one with another message.
+    # Domains have no colon, so these bytes split into a domain and a message in only one way.
     return domain + b":" + message

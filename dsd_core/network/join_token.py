@@ -28,9 +28,12 @@ _SPELLING = re.compile(rf"{_PREFIX}[A-Za-z0-9_-]+")
 _FOREIGN = re.compile(r"[^A-Za-z0-9_-]+")
 _QUOTES = " \t\r\n\"'`<>()"
 _KEY_BYTES = 32
+"""Bytes of an Ed25519 public key."""
 _CHECKSUM_BYTES = 6
+"""Bytes of the checksum that shows a token to be mistyped or cut off."""
 
 _SEED, _SWARM, _SECRET = 0, 2, 4
+"""Numbers for the kinds of a token's fields."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,10 @@ from dsd_core.errors import Refused
 from dsd_core.membership.ids import PeerId, public_bytes_of
 
 SECRET_BYTES = 32
+"""Bytes of a private swarm's secret. Join tokens depend on it."""
 PROOF_KEY = "dsd-swarm-proof"
 _SWARM_ID_BYTES = 16
+"""Bytes of the public name that is derived from it."""
 
 
 def swarm_id(secret: bytes) -> bytes:

@@ -20,11 +20,15 @@ MAX_FRAME_NODES = 512
 USUAL_TOP_COUNT = 8
 """The most of the best tokens that protocol 1 reports."""
 MAX_BIASES = 1024
+"""The most tokens that a session may bias."""
 MAX_END_TOKENS = 64
+"""The most tokens that may end a grammar's text. Models have a handful."""
 SESSION_ID_BYTES = 16
+"""Bytes of a session's id. Peers refuse any other length."""
 SESSION_TIME_BYTES = 6
 """Bytes of the time that an id begins with, in milliseconds from 1970 on."""
 MAX_TAG_BYTES = 64
+"""The most bytes of a caller's tag: room for any usual HMAC."""
 
 
 def session_id_from_wire(session_id: bytes) -> bytes:

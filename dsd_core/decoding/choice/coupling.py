@@ -20,6 +20,7 @@ from dsd_core.decoding.ids import TokenId
 
 _MASK = 2**64 - 1
 _GOLDEN = 0x9E3779B97F4A7C15
+"""SplitMix64's step: 2^64 over the golden ratio. Every seed's text depends on it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ WIDTH = 4
 STEPS_PER_NAT = 16.0
 """The resolution of log-probabilities, which are kept in a byte each."""
 DIGEST_BYTES = 32
+"""Bytes of a SHA-256."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from dsd_core.decoding.lookahead.reliability import Reliability
 from dsd_core.decoding.tree import TreeNode
 
 WORTH = 1.25
-"""What a draft must gain, as a multiple of what it costs: above 1, since its cost is measured with noise. Where it is known
+"""The least gain of a draft, as a multiple of what it costs: above 1, since its cost is measured with noise. Where it is known
 for sure 1.25 loses less than 1 %."""
 
 

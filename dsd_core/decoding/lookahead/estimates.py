@@ -15,8 +15,8 @@ from dsd_core.decoding.lookahead.reliability import Reliability
 from dsd_core.decoding.tree import TreeNode
 
 _GROWTH = 0.1
-"""What a node more of a frame, or a branch more of a draft step, adds to its time, as a share of that for one. Taken for true
-until sizes have differed."""
+"""The share of one node's time that each further node adds to a frame, or each further branch to a draft step. It is assumed
+until different sizes have been measured."""
 _LEAST = 1 / 64
 """The least that a node more adds to a stage's time, as a share of that for one. What is measured as less is noise."""
 FIRST_FRAMES = 4
@@ -24,7 +24,7 @@ FIRST_FRAMES = 4
 ENOUGH_FRAMES = 8
 """Frames of drafts after which the cost of a node is believed."""
 FEW_ROWS = 4.0
-"""What each node of a small frame costs at most, as a multiple of a prompt's. In llama.cpp on two cores the second takes 13
+"""The highest cost of a node in a small frame, as a multiple of a prompt's. In llama.cpp on two cores the second takes 13
 ms, and each of a hundred takes 4."""
 CARRIED = 30.0
 """Tokens that lose time to a frame that is sent, where frames lose to each other. Fitted on the embedded pair, four stages on

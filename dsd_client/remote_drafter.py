@@ -172,7 +172,8 @@ class SwarmDrafter:
         self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0
     ) -> tuple[Proposal, ...]:
         async with self._asking:
-            if self._lacks_a_peer and asyncio.get_running_loop().time() > self._looked_at + LOOK_SECONDS:
+            lacks_a_peer = self._opening.done() and (self._remote is None or self._remote.has_ended)
+            if lacks_a_peer and asyncio.get_running_loop().time() > self._looked_at + LOOK_SECONDS:
                 self._leave()
                 self._look()
             await self.opened()
@@ -189,10 +190,6 @@ class SwarmDrafter:
         await asyncio.wait([self._opening])
         self._leave()
         await self._instead.close()
-
-    @property
-    def _lacks_a_peer(self) -> bool:
-        return self._opening.done() and (self._remote is None or self._remote.has_ended)
 
     def _look(self) -> None:
         self._looked_at = asyncio.get_running_loop().time()

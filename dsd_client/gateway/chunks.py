@@ -45,7 +45,7 @@ class Chunks:
     def write(self, event: Said | Finished) -> bytes:
         match event:
             case Said():
-                return self._chunk(self._form.part(event), self._origins(event))
+                return self._chunk(self._form.part(event), origins(event.chunk.tokens) if self._request.dsd.tokens else None)
             case Finished():
                 self._finished.append(event)
                 is_last = len(self._finished) == self._question.answers
@@ -61,9 +61,6 @@ class Chunks:
 
     def _usage(self, answers: Sequence[Finished]) -> Usage:
         return usage(answers, self._question.choices, self._form.thinking_tokens)
-
-    def _origins(self, said: Said) -> dict[str, Any] | None:
-        return origins(said.chunk.tokens) if self._request.dsd.tokens else None
 
     def _chunk(self, choice: dict[str, Any], dsd: dict[str, Any] | None) -> bytes:
         # Every chunk but the last names the usage, OpenAI says, if any does.

@@ -123,7 +123,8 @@ def _transport_error(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
         case grpc.StatusCode.RESOURCE_EXHAUSTED:
             return OutOfCapacity(f"{peer} refuses a message of this size or more calls; send less")
         case code:
-            return Refused(f"{peer} failed with {code.name}: {_one_line(failure.details())}")
+            details = " ".join((failure.details() or "no details").split())
+            return Refused(f"{peer} failed with {code.name}: {details[:200]}")
 
 
 def unreachable(error: DsdError) -> DsdError:
@@ -135,7 +136,3 @@ def _is_impostor(details: str | None) -> bool:
     """A handshake that failed for the key that was shown; a plaintext server shows none."""
     text = details or ""
     return ("Tls handshake failed" in text or "Hostname Verification" in text) and "WRONG_VERSION_NUMBER" not in text
-
-
-def _one_line(details: str | None) -> str:
-    return " ".join((details or "no details").split())[:200]

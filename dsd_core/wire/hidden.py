@@ -67,11 +67,7 @@ def hidden_from_wire(tensor: stage_pb2.Tensor, *, rows: int, width: int, dtype: 
     if found is not dtype:
         raise ProtocolError(f"hidden states are {found.value}, this stage computes in {dtype.value}; use one type along a lane")
     if len(tensor.shape) != 2 or tensor.shape[0] != rows or tensor.shape[1] != width:
-        raise ProtocolError(f"hidden states have shape {_shown(tensor.shape)}, expected [{rows}, {width}]")
+        raise ProtocolError(f"hidden states have shape {list(tensor.shape)[:4]}, expected [{rows}, {width}]")
     if len(tensor.data) != rows * width * dtype.itemsize:
         raise ProtocolError(f"hidden states have {len(tensor.data)} bytes, expected {rows * width * dtype.itemsize}")
     return HiddenStates(dtype, rows, width, tensor.data)
-
-
-def _shown(shape: object) -> str:
-    return str(list(shape)[:4])  # type: ignore[call-overload]

@@ -20,7 +20,7 @@ from dsd_client.auditing import Auditor
 from dsd_client.conversation import Conversation
 from dsd_client.conversation_options import MAX_NEW_TOKENS, TIMEOUT_SECONDS, ConversationOptions, SchemaClass, complete
 from dsd_client.drafting import DrafterSource, NgramSource, SessionDrafter, load_drafter
-from dsd_client.experiences import Experiences
+from dsd_client.experiences import MOST_CHAINS, Experiences
 from dsd_client.forks import closed, opened, require_own
 from dsd_client.kept_texts import KeptTexts
 from dsd_client.lane_source import LaneSource
@@ -73,6 +73,7 @@ __all__ = [
     "FRAME_BYTES",
     "LEAST_PROMPT_NODES",
     "MAX_NEW_TOKENS",
+    "MOST_CHAINS",
     "NEAR_TIE_NATS",
     "PIPELINED_PROMPT_NODES",
     "TIMEOUT_SECONDS",

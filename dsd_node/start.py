@@ -13,6 +13,9 @@ from dsd_node.listening import bind as bind
 from dsd_node.membership.serving_plan import ServingPlan
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.metrics import Metrics
+from dsd_node.node import GRACE_SECONDS as GRACE_SECONDS
+from dsd_node.node import LAN_ROUNDS as LAN_ROUNDS
+from dsd_node.node import SEED_ROUNDS as SEED_ROUNDS
 from dsd_node.node import Life, Load, Node
 from dsd_node.node_config import NodeConfig as NodeConfig
 from dsd_node.node_config import parse_layers as parse_layers

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from dsd_client.chat.answer_reader import AnswerPart, AnswerReader, text_in, thoughts_in
 from dsd_client.chat.call_reader import CallPart
 from dsd_client.gateway.answers import Finished, Said
+from dsd_client.gateway.log_probabilities import IMPOSSIBLE as IMPOSSIBLE
 from dsd_client.gateway.log_probabilities import LogProbabilities, finite, likeliest, text_of
 from dsd_client.gateway.responses import (
     AssistantMessage,
@@ -252,3 +253,6 @@ def _read(tokens: Sequence[Token], reader: AnswerReader) -> Any:
         return {"content": "", **said}
     calls = [{name: value for name, value in call.items() if name != "index"} for call in said["tool_calls"]]
     return {**said, "content": said.get("content") or None, "tool_calls": calls}
+
+
+Form = ChoiceForm  # by the names of the first release

@@ -16,6 +16,7 @@ from dsd_client.chat.question import ChatQuestion, chat_question
 from dsd_client.client import MAX_NEW_TOKENS, Client, ConversationOptions
 from dsd_client.gateway.admission import Admission, AdmissionConfig
 from dsd_client.gateway.answers import Answers, Finished, Question, Quiet
+from dsd_client.gateway.chunks import DONE as DONE
 from dsd_client.gateway.chunks import KEEP_ALIVE, Chunks, Form
 from dsd_client.gateway.errors import failure, failure_of
 from dsd_client.gateway.forms import ChatForm, CompletionForm, Envelope

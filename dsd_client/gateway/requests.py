@@ -10,6 +10,7 @@ from pydantic import Field, StrictBool, model_validator
 from pydantic_core import PydanticCustomError
 
 from dsd_client.chat.messages import Body, FunctionTool, Message, Text, ToolName
+from dsd_client.chat.messages import TextPart as TextPart
 from dsd_client.chat.question import ToolChoice
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import ANY_OBJECT, Schema
@@ -202,3 +203,6 @@ class CompletionRequest(Asked):
         """One or several, each as text or as token ids."""
         prompt: Any = self.prompt
         return [prompt] if isinstance(prompt, str) or isinstance(prompt[0], int) else prompt
+
+
+StopText = Text  # by the names of the first release

@@ -6,11 +6,15 @@ import math
 from collections.abc import AsyncGenerator, Mapping, Sequence
 
 from dsd_client.peers.chain_choice import ANY, Wishes
+from dsd_client.peers.chain_finder import SOON_SECONDS as SOON_SECONDS
 from dsd_client.peers.chain_finder import ChainFinder
 from dsd_client.peers.contact import Contact, PeerName
-from dsd_client.peers.dialler import Dialler
+from dsd_client.peers.dialler import MAX_ANSWERED, Dialler
 from dsd_client.peers.directory import Directory
+from dsd_client.peers.informants import ASKED as ASKED
+from dsd_client.peers.informants import Found as Found
 from dsd_client.peers.informants import Informants
+from dsd_client.peers.stage import CALL_SECONDS as CALL_SECONDS
 from dsd_client.peers.stage import Stage
 from dsd_client.remote_drafter import DrafterPeer
 from dsd_core.chains.needs import WantedModel, served_models
@@ -216,3 +220,6 @@ class Swarm:
             await asyncio.to_thread(self._last.keep, self._seeds.token(known))
         except (StorageFull, UsageError) as error:
             log.warning("%s", error)
+
+
+MAX_PROVEN = MAX_ANSWERED  # by the names of the first release

@@ -21,6 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dsd_core.decoding.choice.acceptance import Acceptance, Exact, Forgiven
+from dsd_core.decoding.choice.evidence import CHANCE_TO_FALL as CHANCE_TO_FALL
 from dsd_core.decoding.choice.evidence import After, LateRule
 from dsd_core.decoding.choice.gain import Gain
 from dsd_core.decoding.counts import Counts

@@ -7,6 +7,7 @@ from dsd_core.chains.needs import claims, layer_seconds, wanted_model
 from dsd_core.chains.placement import LayerClaim, Machine, ModelSize, better_span, binding, choose_span
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
+from dsd_core.model.find import TRIED_NAMES as TRIED_NAMES
 from dsd_core.model.find import find_model, find_wanted
 from dsd_core.model.interface import Model, Runtime
 

@@ -28,6 +28,7 @@ from dsd_client.client import Client
 from dsd_client.local_swarm import LocalSwarm, spans
 from dsd_client.results import Result
 from dsd_core.gguf.model import GgufModel
+from dsd_core.llama.span import FIRST_CELLS
 from dsd_core.model.find import find_model
 
 QUESTION = "Tell me a long story about a fisherman and the sea."
@@ -79,14 +80,16 @@ class _Bench:
 
     async def ready(self) -> None:
         """How soon a third of the model serves, and what its processes hold beside weights, keys and values."""
-        taken = []
+        taken, third = [], spans(self._layers, NODES)[1]
         for _ in range(self._repeats):
             started = time.perf_counter()
-            async with LocalSwarm(self._model, spans(self._layers, NODES)[1:2], threads=self._threads) as swarm:
+            async with LocalSwarm(self._model, [third], threads=self._threads) as swarm:
                 taken.append(time.perf_counter() - started)
                 held = resident_bytes(swarm.nodes[0].pid)
         self._row("ready with a third", f"{statistics.median(taken):.2f} s", "", statistics.median(taken) / 2, "1 (2 s)")
-        self._row("memory in all", f"{held / 1e6:.0f} MB", "", held / 150e6, "")
+        first, end = map(int, third.split(":"))
+        more = held - find_model(self._model).runtime().size(FIRST_CELLS).span_bytes(range(first, end))
+        self._row("over span and cache", f"{more / 1e6:.0f} MB", f"{held / 1e6:.0f} MB in all", more / 150e6, "1 (150 MB)")
 
     async def beside_the_loop(self, nodes: int, goal: str) -> float:
         """Plain decoding by so many nodes of this machine. Returns seconds a token."""

@@ -82,6 +82,7 @@ class RemoteDrafter:
         self.peer = peer
         self._vocab_size = vocab_size
         self._trunk = TrunkSender()
+        self._has_read = False
         self._using = ExitStack()
         self._stub = draft_stub(self._using.enter_context(peer.channel))
         self._call = self._stub.StreamDrafts()
@@ -100,7 +101,9 @@ class RemoteDrafter:
     async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float) -> tuple[Proposal, ...]:
         """Raises DsdError for whatever the peer did wrong."""
         longest = len(contexts.trunk) + max(map(len, contexts.tails), default=0)
-        if longest > FULL * self._opening.capacity and self._opening.capacity < self._most:
+        full = FULL if self._has_read else 1 / 2  # to move costs little before the prompt is read
+        self._has_read = True
+        if longest > full * self._opening.capacity and self._opening.capacity < self._most:
             await self._open_again(min(self._most, 2 * longest))
         message = self._trunk.to_wire(contexts, steps=steps, candidates=candidates, least=least)
         seconds = ANSWER_SECONDS + READ_SECONDS * (len(message.trunk) + steps)

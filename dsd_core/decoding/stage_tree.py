@@ -15,6 +15,8 @@ How an engine keeps the nodes' keys and values is its own affair: it is told whi
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import repeat
+from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -59,9 +61,9 @@ class StageTree:
         """Tokens that were `read` before are there: committed, with keys and values, as nodes 1, 2, ... in a line."""
         self.capacity = capacity
         self._nodes: dict[NodeId, _Node] = {ROOT: _Node(ROOT, ROOT, TokenId(0), position=-1, committed=True)}
-        for place, token in enumerate(read):
-            node = _Node(NodeId(place + 1), NodeId(place), TokenId(token), place, committed=True, placed=True)
-            self._nodes[node.id] = node
+        ids, tokens = cast(Sequence[NodeId], range(len(read) + 1)), cast(Sequence[TokenId], read)
+        line = map(_Node, ids[1:], ids, tokens, ids, repeat(True), repeat(True))  # a turn's first token waits for this
+        self._nodes.update(zip(ids[1:], line, strict=True))
         self._speculative: dict[NodeId, _Node] = {}
         self._highest = NodeId(len(read))
         self._keep = self._highest

@@ -4,9 +4,10 @@ import asyncio
 import random
 import socket
 import statistics
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
+from itertools import islice
 
 from rich.console import Console
 from rich.table import Table
@@ -120,19 +121,19 @@ async def _links(count: int, delay: float) -> AsyncIterator[list[list[str]]]:
     """For each of so many nodes, the options that put it behind a link of its own, `delay` seconds away."""
     async with AsyncExitStack() as links:
         options = []
-        for _ in range(count):
-            target = Address("127.0.0.1", _free_port())
+        for port in islice(_free_ports(), count):
+            target = Address("127.0.0.1", port)
             link = await links.enter_async_context(Link(target, delay=delay))
             options.append(["--listen", str(target), "--announce", str(link.address)])
         yield options
 
 
-def _free_port() -> int:
-    """One that nobody listens on, of those that the system gives to no outgoing connection meanwhile."""
-    while True:
-        port = random.choice(range(20_000, 32_000))
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
+def _free_ports() -> Iterator[int]:
+    """Different ones that nobody listens on, of those that the system gives to no outgoing connection meanwhile."""
+    for port in random.sample(range(20_000, 32_000), 1000):
+        with suppress(OSError):
+            socket.create_server(("127.0.0.1", port)).close()
+            yield port
 
 
 def _row(results: Sequence[Result]) -> Sequence[str]:

@@ -27,6 +27,8 @@ class RunAhead:
         self._matcher = matcher
         self._expected: FrameNode | None = None
         self._computing: asyncio.Task[Computed | None] | None = None
+        self._is_unconfirmed = False
+        """No frame has come since that began."""
 
     def begin(self, tree: StageTree, frame: Frame, verdicts: Sequence[Verdict]) -> None:
         """With what follows a frame that has just been judged."""
@@ -41,6 +43,14 @@ class RunAhead:
             self._computing = asyncio.create_task(
                 self._engine.compute(tree, self._memory, following, None, self._rule, self._matcher)
             )
+            self._is_unconfirmed = True
+
+    def arrived(self, frame: Frame) -> None:
+        """Give up at once if the next frame is not the expected one. It reuses the foreseen node's id, so an engine that got to
+        ours now would compute that node twice."""
+        if self._is_unconfirmed and self._computing is not None and frame.nodes != (self._expected,):
+            self._computing.cancel()
+        self._is_unconfirmed = False
 
     async def take(self, frame: Frame) -> "asyncio.Task[Computed | None] | None":
         """What is computed, or was, for this very frame."""

@@ -210,6 +210,7 @@ class ServedSession:
         hidden = self._hidden(message, len(frame.nodes))
         if frame.keep > self._kept_to:
             self._kept_to, self.progress_at = frame.keep, self.last_frame_at
+        self._ahead.arrived(frame)
         self._tree.register(frame)
         now = time.perf_counter()  # a loop's own clock may tick in whole milliseconds
         await self._inbox.put(Arrived(frame, hidden, time_from_wire(message), message.draining, now))

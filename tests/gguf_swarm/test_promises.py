@@ -43,6 +43,12 @@ async def test_another_token_than_the_expected_one_is_judged_as_ever(one_stage: 
     await run_ahead.test_another_token_than_the_expected_one_is_judged_as_ever(one_stage, target)
 
 
+async def test_what_was_foreseen_is_not_computed_once_another_token_has_come(
+    one_stage: InProcessSwarm, target: Twin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await run_ahead.test_what_was_foreseen_is_not_computed_once_another_token_has_come(one_stage, target, monkeypatch)
+
+
 async def test_a_client_with_another_file_is_told_so(one_stage: InProcessSwarm, target: Twin, drafter: Twin) -> None:
     """A fine-tune has the same tensors, with other weights in them."""
     with pytest.raises(Refused, match=r"serves another model, .*; name that one with --model, or join peers") as told:

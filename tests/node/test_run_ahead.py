@@ -1,9 +1,12 @@
 """A node with the whole model computes the next token of plain decoding before it is asked for."""
 
+import asyncio
+
 import pytest
 
 from dsd_core.decoding.frames import Frame
 from dsd_node.engine import Engine
+from dsd_node.run_ahead import RunAhead
 from tests.conftest import InProcessSwarm, TinyModel, eventually
 from tests.node.conftest import RawSession, open_raw
 
@@ -52,6 +55,32 @@ async def test_another_token_than_the_expected_one_is_judged_as_ever(one_stage: 
             [last] = await session.send_run([token], last, keep=last)
             text.append(token)
             assert (await session.verdict()).choice == target.greedy(text, 1).token_ids[0]
+
+
+async def test_what_was_foreseen_is_not_computed_once_another_token_has_come(
+    one_stage: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The engine gets to it between that token's arrival and its turn. Both have the same id."""
+    node, has_come, compute, take = len(PROMPT) + 5, asyncio.Event(), Engine.compute, RunAhead.take
+
+    async def compute_late(engine, tree, memory, frame, *others):
+        if frame.nodes[0].id == node:
+            await has_come.wait()
+        return await compute(engine, tree, memory, frame, *others)
+
+    async def take_later(ahead, frame):
+        if frame.nodes and frame.nodes[0].id == node:
+            has_come.set()
+            await asyncio.sleep(0.05)
+        return await take(ahead, frame)
+
+    monkeypatch.setattr(Engine, "compute", compute_late)
+    monkeypatch.setattr(RunAhead, "take", take_later)
+    async with open_raw(one_stage.nodes) as session:
+        *text, expected = PROMPT + await plainly(session, 5)
+        await session.send_run([expected + 1], node - 1, keep=node - 1)
+        assert (await session.verdict()).choice == target.greedy([*text, expected + 1], 1).token_ids[0]
+        assert list(one_stage.nodes[0].service._sessions.values())[-1]._tree.held == node
 
 
 async def test_stages_that_hold_a_part_wait_for_their_frames(two_stages: InProcessSwarm, computed: list[int]) -> None:

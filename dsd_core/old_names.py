@@ -1,13 +1,16 @@
-"""Modules by the names that they had in the first release, so that programs written for it go on."""
+"""Modules and arguments by the names that they had in the first release, so that programs written for it go on."""
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import wraps
 from importlib import import_module
 from importlib.abc import InspectLoader, Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from types import CodeType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
+
+Function = TypeVar("Function", bound=Callable[..., Any])
 
 MODULES: Final = {
     "dsd_client.bench.paired_loss": "dsd_client.bench.acceptance_report",
@@ -112,3 +115,17 @@ class OldNames(MetaPathFinder, Loader):
         assert spec is not None
         assert isinstance(spec.loader, InspectLoader)
         return spec.loader.get_code(spec.name)
+
+
+def old_keywords(**today: str) -> Callable[[Function], Function]:
+    """A decorator for a function whose arguments were renamed: with `place="plan"`, `place=` is passed on as `plan=`."""
+
+    def decorate(function: Function) -> Function:
+        @wraps(function)
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            renamed = {new: keywords.pop(old) for old, new in today.items() if old in keywords}
+            return function(*arguments, **keywords, **renamed)
+
+        return cast(Function, call)
+
+    return decorate

@@ -26,6 +26,7 @@ from dsd_core.errors import DsdError, PeerLost
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Output, SessionMemory, Span, TreeRows, compute_alone
+from dsd_core.old_names import old_keywords
 from dsd_core.wire.hidden import HiddenStates
 from dsd_node.absences import Absences
 
@@ -108,6 +109,7 @@ class Engine:
         self.times = LineFit()
         """Seconds that a pass through the span takes, by how many nodes it has."""
 
+    @old_keywords(slots="nodes")
     async def reserve(self, nodes: int) -> SessionMemory:
         """Memory for a session. Raises OutOfCapacity."""
         reserved = self._thread.submit(lambda: self.span.reserve(nodes))

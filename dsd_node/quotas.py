@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from dsd_core.errors import OutOfCapacity, Refused, UsageError
 from dsd_core.membership.ids import PeerId
+from dsd_core.old_names import old_keywords
 from dsd_node.memory_shares import STRANGERS_SHARE, MemoryShares, share_of
 from dsd_node.retry_hints import RETRY_SECONDS as RETRY_SECONDS
 from dsd_node.retry_hints import Refusals
@@ -140,6 +141,7 @@ class Quotas:
         """The most bytes that a session of this peer may grow to."""
         return self._memory.largest_promise(stranger=peer not in self._known)
 
+    @old_keywords(nbytes="first")
     def open_session(self, session_id: bytes, owner: PeerId, first: int, most: int | None = None) -> None:
         """Claim a place for a session, and `first` bytes; with `most` it may grow to as many. Raises OutOfCapacity."""
         stranger = owner not in self._known

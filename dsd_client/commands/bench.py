@@ -42,9 +42,11 @@ class Bench:
         if self.out is not None:
             require_place(self.out)
 
-    async def measure(self, options: AnswerOptions, prompts: Sequence[str], modes: Sequence[Mode], report: Report) -> None:
-        """Publish what the modes made of the prompts, or what was complete when something ended the rest. Progress goes to
-        stderr."""
+    async def measure(
+        self, options: AnswerOptions, prompts: Sequence[str], modes: Sequence[Mode], report: Report | None = None
+    ) -> tuple[str, Comparison]:
+        """The target's name, and what the modes made of the prompts. A `report` of what is complete is published even if
+        something ends the rest. Progress goes to stderr."""
         comparison = Comparison()
         async with Client(**{**options.client, "keep": False}) as client:  # every mode is to read its prompts
             fits = fitting(client.target, prompts, options.max_new_tokens)
@@ -65,8 +67,9 @@ class Bench:
                 with Console(stderr=True).status("measuring") as status:
                     await compare(client, plan, say=status.update, into=comparison)
             finally:
-                if comparison.figures:
+                if report and comparison.figures:
                     self.publish(report(f"{client.target.name}, prompts: {len(fits)}", comparison))
+            return client.target.name, comparison
 
     def publish(self, report: ComparisonReport) -> None:
         console = Console()

@@ -23,7 +23,7 @@ class Directory:
         """Peers that load, leave or are suspected: in no chain, and looked at where somebody wants to see all peers."""
         self._earlier: Mapping[PeerId, tuple[PeerRecord, float]] = {}
         """Peers that served by an earlier list, and when: a node that has just come back knows nobody yet."""
-        self._suspected: Set[PeerId] = frozenset()
+        self._suspected: Mapping[PeerId, Address] = {}
         self._disputed: Set[Address] = frozenset()
         """Addresses that more than one peer claims."""
         self._heard_at = -math.inf
@@ -36,7 +36,7 @@ class Directory:
         others = [record for record in found.alive if record.state is not State.SERVING]
         self.serving = _by_peer(few_of_each_span(record for record in found.alive if record.state is State.SERVING))
         self.aside = _by_peer(few_of_each_span([*others, *found.suspected]))
-        self._suspected = {record.peer for record in found.suspected}
+        self._suspected = {record.peer: record.addresses[0] for record in found.suspected}
         claims = Counter(record.addresses[0] for record in (*found.alive, *found.suspected))
         self._disputed = {address for address, count in claims.items() if count > 1}
 
@@ -63,9 +63,9 @@ class Directory:
     def records(self) -> Records:
         return {**self.aside, **self.serving}
 
-    def is_suspected(self, peer: PeerId | None) -> bool:
+    def is_suspected(self, peer: PeerId | Address | None) -> bool:
         """Whether others say that it does not answer. Whoever answers us is not to be suspected."""
-        return peer in self._suspected
+        return peer in self._suspected or peer in self._suspected.values()
 
     def lasting(self, answered: Collection[Contact]) -> list[Contact]:
         """Who serves, to be asked first another time: whoever has `answered`. At an address where nobody has, it is who was

@@ -17,6 +17,7 @@ from dsd_client.peers.informants import Informants
 from dsd_client.peers.stage import CALL_SECONDS as CALL_SECONDS
 from dsd_client.peers.stage import Stage
 from dsd_client.remote_drafter import DrafterPeer
+from dsd_core.address import Address
 from dsd_core.chains.needs import WantedModel, served_models
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
@@ -27,6 +28,7 @@ from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.transport import Secure, Transport
+from dsd_core.old_names import old_keywords
 
 log = logging.getLogger(__name__)
 
@@ -164,8 +166,10 @@ class Swarm:
             await self._remember()
         return self._directory.records, answers
 
-    def is_suspected(self, peer: PeerId | None) -> bool:
-        """Whether others say of a peer that it does not answer. Whoever answers us is not to be suspected."""
+    @old_keywords(address="peer")
+    def is_suspected(self, peer: PeerId | Address | None) -> bool:
+        """Whether others say of a peer, or of any at an address, that it does not answer. Whoever answers us is not to be
+        suspected."""
         return self._directory.is_suspected(peer)
 
     async def served_models(self) -> list[WantedModel]:

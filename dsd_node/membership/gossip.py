@@ -37,6 +37,7 @@ from dsd_core.network.signed_record import require_signature, sign
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
+from dsd_core.old_names import old_keywords
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.gossip import request_to_wire, response_from_wire
@@ -78,6 +79,7 @@ class Gossiper:
         """Of all members that seem not to be, and may yet refute it."""
         return self._membership.suspected(_now())
 
+    @old_keywords(statement="own_record")
     def say(self, own_record: Callable[[], OwnRecord]) -> None:
         """Tell the swarm at once; from then on `own_record` is asked whenever our record is signed anew."""
         self._own_record = own_record

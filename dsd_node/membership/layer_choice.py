@@ -10,6 +10,7 @@ from functools import partial
 
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
+from dsd_core.old_names import old_keywords
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.serving_plan import ServingPlan
@@ -47,6 +48,7 @@ class LayerChoice:
                     await asyncio.sleep(self.round_seconds / 2)
         return self.records
 
+    @old_keywords(place="plan")
     async def settle(self, plan: ServingPlan, claim: Callable[[range], OwnRecord]) -> range:
         """Claim layers, hear what others claim, and choose anew until the choice stands. Raises OutOfCapacity."""
         elders = frozenset(record.peer for record in self.records)
@@ -63,6 +65,7 @@ class LayerChoice:
         return layers
 
 
+@old_keywords(newcomer="choice", place="plan")
 async def needed_elsewhere(choice: LayerChoice, plan: ServingPlan, layers: range) -> range:
     """Returns the layers to go over to, once two looks on end have found that the swarm would do much better so."""
     pause = choice.round_seconds * LOOK_ROUNDS * (1 + _lot(choice.peer))

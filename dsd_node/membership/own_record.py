@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from dsd_core.address import Address
 from dsd_core.membership.record import Capacity, Holding, Role, State
 from dsd_core.model.interface import Model
+from dsd_core.old_names import old_keywords
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
 from dsd_node.engine import Engine
@@ -32,6 +33,7 @@ def serving_record(
     return OwnRecord(addresses, role, state, holding, _capacity(engine, quotas))
 
 
+@old_keywords(place="plan")
 def joining_record(role: Role, addresses: tuple[Address, ...], plan: ServingPlan, layers: range) -> OwnRecord:
     """Of a node that is about to load these layers."""
     holding = _holding(plan.source, layers, plan.runtime.dtype)

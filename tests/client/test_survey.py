@@ -10,6 +10,7 @@ import pytest
 from dsd_client import Client
 from dsd_client.commands.status import status
 from dsd_client.peers.swarm import LOOK_SECONDS
+from dsd_core.address import Address
 from dsd_core.errors import NoPeers, NotCovered, Refused
 from dsd_core.membership.ids import handle_of
 from tests.client.test_discovery import Members, members
@@ -98,6 +99,8 @@ async def test_the_gateways_page_is_told_the_same(members: Members, target: Tiny
         assert {peer.address: peer.state for peer in await client.peers()} == {
             first.address: "serving", gone.address: "suspected", leaving.address: "draining"
         }  # fmt: skip
+        assert client._swarm.is_suspected(address=Address.parse(gone.address))
+        assert not client._swarm.is_suspected(Address.parse(first.address))
         # It is in no chain, so nobody waits for it.
         assert (await client.generate("the quick", max_new_tokens=3)).stats.reroutes == 0
 

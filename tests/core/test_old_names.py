@@ -6,7 +6,9 @@ from importlib import import_module
 
 import pytest
 
+from dsd_core.errors import OutOfCapacity
 from dsd_core.old_names import MODULES, NAMES, OldNames
+from dsd_node.quotas import Limits, Quotas
 
 
 @pytest.mark.parametrize("old", MODULES)
@@ -45,3 +47,13 @@ def test_a_command_runs_by_its_old_name(name: str) -> None:
     command = [sys.executable, "-m", f"dsd_core.embedded.{name}", "--help"]
     said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     assert f"python -m dsd_training.{name}" in said
+
+
+def test_an_argument_is_taken_by_its_old_name_but_not_by_both() -> None:
+    quotas = Quotas(Limits(kv_bytes=8000, sessions=16, calls=32))
+    quotas.open_session(b"small", "alice", nbytes=1000)
+    assert b"small" in quotas
+    with pytest.raises(OutOfCapacity):
+        quotas.open_session(b"large", "bob", nbytes=9000)
+    with pytest.raises(TypeError, match="first"):
+        quotas.open_session(b"both", "bob", nbytes=1, first=1)

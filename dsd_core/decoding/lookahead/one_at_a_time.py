@@ -27,11 +27,11 @@ useful."""
 class OneAtATime(Lookahead):
     """Draft, send the tip and its drafts, wait for the verdicts. Who stalls while drafting is not waited for long."""
 
-    def __init__(self, in_flight: InFlight, frame_nodes: int = MOST_NODES) -> None:
-        self._in_flight = in_flight
-        self._length = BestLength(in_flight.estimates, frame_nodes)
+    def __init__(self, traffic: InFlight, frame_nodes: int = MOST_NODES) -> None:
+        self._in_flight = traffic
+        self._length = BestLength(traffic.estimates, frame_nodes)
         self._blocking = Blocking(self._length, most=frame_nodes - 1)
-        self._tree = BestTree(in_flight.estimates.reliability)
+        self._tree = BestTree(traffic.estimates.reliability)
         self._most = frame_nodes - 1
         self._drafts_overdue_at = 0.0
 

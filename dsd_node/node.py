@@ -20,7 +20,7 @@ from dsd_core import embedded
 from dsd_core.address import Address
 from dsd_core.chains.needs import wanted_model
 from dsd_core.errors import InvalidSpan, NoPeers
-from dsd_core.llama.process import SPIN_ALONE, SPIN_VARIABLE
+from dsd_core.llama.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.model.interface import Model, Span
@@ -109,8 +109,8 @@ class Node:
 
     async def _listen(self, lock: DirectoryLock, ending: AsyncExitStack) -> None:
         """Before the layers are there: others are to hear that they will be."""
-        if not self._config.listen.is_loopback:
-            os.environ.setdefault(SPIN_VARIABLE, SPIN_ALONE)  # several nodes of one machine are for trying things out
+        # On loopback the whole swarm is on this machine.
+        os.environ.setdefault(SPIN_VARIABLE, SPIN_SHARED if self._config.listen.is_loopback else SPIN_ALONE)
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=[self._admission])
         server.add_generic_rpc_handlers((self._late,))
         if self._membership:

@@ -25,8 +25,12 @@ PATIENCE = 600.0
 
 SPIN_VARIABLE, SPIN = "GOMP_SPINCOUNT", "100000"
 """Turns that a thread of the library waits awake for its next task. With fewer, threads sleep in the midst of a frame that
-comes after a pause, as between machines, and it takes three times as long; with more they take the core from other nodes of the
-machine. Three nodes on two cores, together and 10 ms apart, ms a token: 10,000 22, 94; 100,000 25, 77; 1,000,000 68, 83."""
+comes after a pause; with more they take the core from other programs. A client's drafter has this value, between those of
+nodes."""
+
+SPIN_SHARED = "10000"
+"""The same, for nodes that share a machine. With drafts they compute at the same time, and a thread that spins keeps the one it
+waits for from a core. Two nodes of SmolLM2 on two cores, `streaming`, in tokens/s: 10,000 56; 30,000 41; 100,000 37."""
 
 SPIN_ALONE = "1000000"
 """The same, for a node that shares its machine with no other one: its threads stay awake from one frame to the next. Ten layers

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
 from dsd_core.decoding.frames import NO_TIME, ComputeTime, Frame, Verdict
 from dsd_core.decoding.ids import ROOT, DraftId, LaneId, NodeId, TokenId
 
@@ -93,6 +94,8 @@ class LaneOpened:
     """The highest number that any of its stages has given: some have kept more than others."""
     capacity: int | None = None
     """Positions that its stages have for the session, where that may be less than it needs. Another lane takes over then."""
+    costs: PipelineCosts = UNKNOWN_COSTS
+    """The cost curves that its stages advertise, and which processes share cores."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -188,6 +188,7 @@ class Session:
                 self._take_verdicts(event, now)
             case LaneOpened():
                 self._lanes.opened(event)
+                self._policy.on_lane_opened(event.lane, event.costs)
             case LaneLost():
                 self._lanes.lost(event.lane)
             case LaneDraining():

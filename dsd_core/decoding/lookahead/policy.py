@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Protocol
 
+from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.ids import LaneId, NodeId, TokenId
 from dsd_core.decoding.lane import Lane
@@ -104,6 +105,9 @@ class Lookahead:
 
     def moves(self, view: View) -> Sequence[Move]:
         raise NotImplementedError
+
+    def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
+        """A lane has opened on a pipeline that advertises `costs`."""
 
     def on_drafted(self, tokens: int, seconds: float) -> None:
         """The drafter has proposed so many tokens, so long after it was asked. It had no prompt to read."""

@@ -1,0 +1,51 @@
+"""Cost curves: how long a forward pass takes, by its number of rows. Nodes advertise them, and clients plan with them."""
+
+from bisect import bisect_left
+from dataclasses import dataclass
+from itertools import pairwise
+
+MAX_POINTS = 32
+MAX_PASS_SECONDS = 3600.0
+
+
+@dataclass(frozen=True, slots=True)
+class CostCurve:
+    """The measured cost of a decode pass through one stage. It need not be linear: kernels change with the row count."""
+
+    points: tuple[tuple[int, float], ...]
+    """(rows, seconds), with rows increasing from 1."""
+
+    def __post_init__(self) -> None:
+        rows = [count for count, _ in self.points]
+        if not 0 < len(rows) <= MAX_POINTS or rows[0] != 1 or any(left >= right for left, right in pairwise(rows)):
+            raise ValueError(f"a cost curve needs 1 to {MAX_POINTS} points whose row counts increase from 1")
+        if not all(0 < seconds <= MAX_PASS_SECONDS for _, seconds in self.points):
+            raise ValueError(f"every pass of a cost curve must take more than 0 and at most {MAX_PASS_SECONDS:g} seconds")
+
+    def seconds(self, rows: int) -> float:
+        """Interpolate the cost of a pass. Beyond the last point, continue the line from the first point through it."""
+        if len(self.points) == 1:
+            return rows * self.points[0][1]
+        above = max(1, bisect_left(self.points, (rows, 0.0)))
+        if above == len(self.points):
+            (_, first), (last_rows, last) = self.points[0], self.points[-1]
+            return last + (rows - last_rows) * max(0.0, last - first) / (last_rows - 1)
+        (low_rows, low), (high_rows, high) = self.points[above - 1 : above + 1]
+        return low + (rows - low_rows) * (high - low) / (high_rows - low_rows)
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineCosts:
+    """What a client knows about a pipeline before it sends a frame. It is a prior, which measurements correct."""
+
+    stages: tuple[CostCurve | None, ...] = ()
+    """One curve per stage, in order; None for a stage that advertises none."""
+    network_seconds: float | None = None
+    """The sum of the one-way delays of all hops, from the client back to the client; None if unknown."""
+    stages_share_cores: bool = False
+    """Two or more stages run on one machine."""
+    drafter_shares_cores: bool = False
+    """A draft model runs on the same machine as a stage."""
+
+
+UNKNOWN_COSTS = PipelineCosts()

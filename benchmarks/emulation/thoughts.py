@@ -3,6 +3,9 @@
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, field
 
+import numpy as np
+from numpy.typing import NDArray
+
 from benchmarks.emulation.recorded import Thought
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
@@ -11,7 +14,7 @@ from dsd_core.decoding.frames import Frame, FrameNode, Verdict
 from dsd_core.decoding.ids import ROOT, NodeId, TokenId
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.model.interface import Output, Span, TreeRows
+from dsd_core.model.interface import Output, Span, TreeRows, compute_alone
 
 
 def rule_at(temperature: float) -> ChoiceRule:
@@ -26,10 +29,11 @@ REPEATED = 12
 Tokens = tuple[TokenId, ...]
 
 
-class _Line:
+class Line:
     """One text on a span. Of the next one only what differs is read."""
 
     def __init__(self, span: Span, positions: int) -> None:
+        self._span = span
         self.memory = span.reserve(positions)
         self._tree = StageTree(positions)
         self._tokens: list[TokenId] = []
@@ -51,6 +55,12 @@ class _Line:
         self._tree.register(frame)
         return TreeRows.placed(self.memory, frame, self._tree.place(frame))
 
+    def logits(self, text: Tokens) -> NDArray[np.float32]:
+        """Compute the logits [vocab] that follow the text."""
+        scores = compute_alone(self._span, self.rows(text)).scores
+        assert scores is not None, "the span ends the model"
+        return scores.reshape(-1)
+
 
 class Thoughts:
     """Asked one text at a time, and about each computed once."""
@@ -58,7 +68,7 @@ class Thoughts:
     def __init__(self, span: Span, positions: int, known: Sequence[Thought] = ()) -> None:
         """Texts have at most so many. What was recorded is known."""
         self._span = span
-        self._line = _Line(span, positions)
+        self._line = Line(span, positions)
         self._known = {text: thought for answer in known for text, thought in answer.after()}
 
     def after(self, text: Tokens) -> Verdict:
@@ -72,7 +82,7 @@ class _Answer:
     """One under way."""
 
     prompt: Tokens
-    line: _Line
+    line: Line
     thoughts: list[Verdict] = field(default_factory=list)
 
     @property
@@ -88,7 +98,7 @@ def answers(
     while waiting or live:
         while waiting and len(live) < at_once:
             prompt = waiting.pop()
-            live.append(_Answer(prompt, _Line(span, len(prompt) + tokens)))
+            live.append(_Answer(prompt, Line(span, len(prompt) + tokens)))
         thoughts = _thoughts(span, [answer.line.rows(answer.prompt + answer.tokens) for answer in live], rule)
         for answer, thought in zip(tuple(live), thoughts, strict=True):
             answer.thoughts.append(thought)

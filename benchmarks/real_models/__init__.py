@@ -1,0 +1,1 @@
+"""Speculation on real models: live over emulated links, and replayed from recordings in virtual time."""

@@ -1,0 +1,83 @@
+"""Prompts of GSM8K, HumanEval and MT-Bench, read from the files that their authors publish."""
+
+import gzip
+import json
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any
+
+from benchmarks.emulation.thoughts import Tokens
+from dsd_client.chat.history import ChatHistory
+from dsd_client.target_model import TargetModel
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.ids import TokenId
+from dsd_core.errors import UsageError
+
+FILE_NAMES = {
+    "gsm8k": ("gsm8k_test.jsonl", "gsm8k.jsonl", "test.jsonl"),
+    "humaneval": ("humaneval.jsonl",),
+    "mt_bench": ("mt_bench.jsonl", "question.jsonl"),
+}
+"""Matched without regard to case, with or without `.gz`."""
+SOURCES = {
+    "gsm8k": "grade_school_math/data/test.jsonl of github.com/openai/grade-school-math",
+    "humaneval": "data/HumanEval.jsonl.gz of github.com/openai/human-eval",
+    "mt_bench": "fastchat/llm_judge/data/mt_bench/question.jsonl of github.com/lm-sys/FastChat",
+}
+DATASETS = tuple(FILE_NAMES)
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    """The prompt number `index` of a dataset, tokenised."""
+
+    dataset: str
+    index: int
+    tokens: Tokens
+
+    def sampling(self, temperature: float) -> SamplingParams:
+        """Return the parameters that every mode uses for this prompt, live or replayed."""
+        return SamplingParams(temperature=temperature, seed=self.index)
+
+
+def load_prompts(directory: Path, datasets: Sequence[str], indices: range, target: TargetModel) -> list[Prompt]:
+    """Return these prompts of each dataset, interleaved so that an interrupted run covers all datasets. Raises UsageError."""
+    texts = {dataset: read_texts(directory, dataset) for dataset in datasets}
+    for dataset, found in texts.items():
+        if len(found) < indices.stop:
+            raise UsageError(f"{dataset} in {directory} has {len(found)} prompts and {indices.stop} are needed; lower --prompts")
+    return [Prompt(name, index, _tokenise(name, texts[name][index], target)) for index in indices for name in datasets]
+
+
+def _tokenise(dataset: str, text: str, target: TargetModel) -> Tokens:
+    # In a chat, a model starts by copying HumanEval's signature and docstring, which any drafter predicts.
+    is_completion = dataset == "humaneval" or target.tokenizer.chat_template is None
+    return tuple(map(TokenId, target.tokens(text.rstrip()) if is_completion else ChatHistory(target).prompt(text)))
+
+
+def read_texts(directory: Path, dataset: str) -> list[str]:
+    """Return a dataset's prompts in file order, except that MT-Bench's categories take turns. Raises UsageError."""
+    categories = defaultdict[str, list[str]](list)
+    for record in read_records(directory, dataset):
+        match record:
+            case {"question": str(text)} | {"turns": [str(text), *_]} | {"prompt": str(text) | [str(text), *_]}:
+                categories[str(record.get("category"))].append(text)
+            case _:
+                raise UsageError(f"a line of {dataset} in {directory} has no prompt; use {SOURCES[dataset]}")
+    return [text for turn in zip_longest(*categories.values()) for text in turn if text is not None]
+
+
+def read_records(directory: Path, dataset: str) -> list[Any]:
+    """Return the parsed lines of a dataset's file. Raises UsageError."""
+    files = {path.name.lower().removesuffix(".gz"): path for path in sorted(directory.glob("*"))}
+    path = next((files[name] for name in FILE_NAMES[dataset] if name in files), None)
+    if path is None:
+        raise UsageError(f"{directory} has no {dataset} file; put {SOURCES[dataset]} there, or name another --data")
+    try:
+        content = gzip.decompress(path.read_bytes()) if path.suffix.lower() == ".gz" else path.read_bytes()
+        return [json.loads(line) for line in content.splitlines() if line.strip()]
+    except (OSError, EOFError, ValueError) as error:
+        raise UsageError(f"{path} cannot be read as JSON lines ({error}); use {SOURCES[dataset]}") from None

@@ -19,7 +19,7 @@ SCHEMAS = {
     drafter_pb2: ROOT / "proto/dsd/v1/drafter.proto",
 }
 METHODS = {
-    stage_pb2: {"Describe", "OpenSession", "CloseSession", "StreamFrames", "StreamVerdicts"},
+    stage_pb2: {"Describe", "OpenSession", "CloseSession", "StreamFrames", "StreamVerdicts", "StreamPrunes", "CheckProgress"},
     peer_pb2: {"Exchange", "Probe", "ListPeers", "DialBack"},
     drafter_pb2: {"DescribeDrafter", "StreamDrafts"},
 }

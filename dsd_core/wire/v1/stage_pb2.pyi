@@ -49,17 +49,21 @@ class DescribeRequest(google.protobuf.message.Message):
 
     PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     OLDEST_PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
+    CPU_SALT_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The newest that the caller speaks. Peers speak the newest that they have in common; a stage refuses if there is none."""
     oldest_protocol_version: builtins.int
     """The oldest that the caller speaks; absent: the newest alone."""
+    cpu_salt: builtins.bytes
+    """16 random bytes, the same for all stages whose `cpu_tag` the caller will compare."""
     def __init__(
         self,
         *,
         protocol_version: builtins.int = ...,
         oldest_protocol_version: builtins.int = ...,
+        cpu_salt: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["oldest_protocol_version", b"oldest_protocol_version", "protocol_version", b"protocol_version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cpu_salt", b"cpu_salt", "oldest_protocol_version", b"oldest_protocol_version", "protocol_version", b"protocol_version"]) -> None: ...
 
 global___DescribeRequest = DescribeRequest
 
@@ -82,6 +86,11 @@ class DescribeResponse(google.protobuf.message.Message):
     LLGUIDANCE_FIELD_NUMBER: builtins.int
     SESSIONS_GROW_FIELD_NUMBER: builtins.int
     MOST_CAPACITY_FIELD_NUMBER: builtins.int
+    PASS_ROWS_FIELD_NUMBER: builtins.int
+    PASS_MICROS_FIELD_NUMBER: builtins.int
+    CPU_TAG_FIELD_NUMBER: builtins.int
+    ACCEPTS_PRUNES_FIELD_NUMBER: builtins.int
+    SHARES_PREFIXES_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The newest that the stage speaks."""
     model: builtins.str
@@ -114,6 +123,18 @@ class DescribeResponse(google.protobuf.message.Message):
     """The most positions that a growing session of this caller can be promised, however empty the stage is. It spares the caller
     refusals. Absent: it has to try.
     """
+    cpu_tag: builtins.bytes
+    """16 bytes of an HMAC of `cpu_salt`, equal for processes that compute on the same cores. Absent on a GPU."""
+    accepts_prunes: builtins.bool
+    """The stage implements StreamPrunes."""
+    shares_prefixes: builtins.bool
+    """The prefix cache is on, and includes the prompts of sessions that are still open."""
+    @property
+    def pass_rows(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The cost of a decode pass with logits for every row: columns of equal length, at most 32, with rows increasing from 1."""
+
+    @property
+    def pass_micros(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     def __init__(
         self,
         *,
@@ -132,8 +153,13 @@ class DescribeResponse(google.protobuf.message.Message):
         llguidance: builtins.str = ...,
         sessions_grow: builtins.bool = ...,
         most_capacity: builtins.int = ...,
+        pass_rows: collections.abc.Iterable[builtins.int] | None = ...,
+        pass_micros: collections.abc.Iterable[builtins.int] | None = ...,
+        cpu_tag: builtins.bytes = ...,
+        accepts_prunes: builtins.bool = ...,
+        shares_prefixes: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "cpu_tag", b"cpu_tag", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
 
@@ -152,6 +178,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
     CALLER_TAG_FIELD_NUMBER: builtins.int
     KEEP_FIELD_NUMBER: builtins.int
     BEGINNING_FIELD_NUMBER: builtins.int
+    REPORTS_PREFILL_FIELD_NUMBER: builtins.int
     session_id: builtins.bytes
     """16 bytes that no other session has. They begin with the milliseconds from 1970 to now, six bytes, highest first; the others are
     random. Where memory is short, sessions go on in the order of their ids, at all stages.
@@ -176,6 +203,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
     """Who asks, where the caller's identity serves several, or is no secret. What is kept is filed by both."""
     keep: builtins.bool
     """Whether the session's keys and values may be kept when it ends, for another that begins with the same tokens."""
+    reports_prefill: builtins.bool
+    """Asks the last stage to send `prefilled`."""
     @property
     def sampling(self) -> global___Sampling:
         """Set at the last stage only."""
@@ -198,9 +227,10 @@ class OpenSessionRequest(google.protobuf.message.Message):
         caller_tag: builtins.bytes = ...,
         keep: builtins.bool = ...,
         beginning: global___Beginning | None = ...,
+        reports_prefill: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["beginning", b"beginning", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_peer", b"downstream_peer", "idle_seconds", b"idle_seconds", "keep", b"keep", "most_capacity", b"most_capacity", "sampling", b"sampling", "session_id", b"session_id", "upstream_peer", b"upstream_peer"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_peer", b"downstream_peer", "idle_seconds", b"idle_seconds", "keep", b"keep", "most_capacity", b"most_capacity", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "session_id", b"session_id", "upstream_peer", b"upstream_peer"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
 
@@ -419,6 +449,69 @@ class StreamFramesResponse(google.protobuf.message.Message):
 global___StreamFramesResponse = StreamFramesResponse
 
 @typing.final
+class StreamPrunesRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SESSION_ID_FIELD_NUMBER: builtins.int
+    NODES_FIELD_NUMBER: builtins.int
+    session_id: builtins.bytes
+    """In the first message of a stream."""
+    @property
+    def nodes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """At most 512 nodes that will never be committed. They need not have arrived yet."""
+
+    def __init__(
+        self,
+        *,
+        session_id: builtins.bytes = ...,
+        nodes: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["nodes", b"nodes", "session_id", b"session_id"]) -> None: ...
+
+global___StreamPrunesRequest = StreamPrunesRequest
+
+@typing.final
+class StreamPrunesResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___StreamPrunesResponse = StreamPrunesResponse
+
+@typing.final
+class CheckProgressRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SESSION_ID_FIELD_NUMBER: builtins.int
+    session_id: builtins.bytes
+    def __init__(
+        self,
+        *,
+        session_id: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["session_id", b"session_id"]) -> None: ...
+
+global___CheckProgressRequest = CheckProgressRequest
+
+@typing.final
+class CheckProgressResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ADVANCING_FIELD_NUMBER: builtins.int
+    advancing: builtins.bool
+    """The stage is completing passes, or waits for memory or for its own downstream stage."""
+    def __init__(
+        self,
+        *,
+        advancing: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["advancing", b"advancing"]) -> None: ...
+
+global___CheckProgressResponse = CheckProgressResponse
+
+@typing.final
 class Frame(google.protobuf.message.Message):
     """A few nodes of the session's tree. The first four fields are columns of equal length, a row for each node."""
 
@@ -531,12 +624,15 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     SLOWEST_MICROS_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
     WAITING_FIELD_NUMBER: builtins.int
+    PREFILLED_FIELD_NUMBER: builtins.int
     compute_micros: builtins.int
     slowest_micros: builtins.int
     draining: builtins.bool
     """A stage of the lane will soon be gone: move the session while it is there."""
     waiting: builtins.bool
     """A stage of the lane waits for room. It lives, and will go on."""
+    prefilled: builtins.int
+    """In a message without verdicts: every stage has prefilled the path to this node."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     @property
@@ -562,8 +658,9 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         slowest_micros: builtins.int = ...,
         draining: builtins.bool = ...,
         waiting: builtins.bool = ...,
+        prefilled: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["choices", b"choices", "compute_micros", b"compute_micros", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "slowest_micros", b"slowest_micros", "statistics", b"statistics", "waiting", b"waiting"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["choices", b"choices", "compute_micros", b"compute_micros", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "prefilled", b"prefilled", "slowest_micros", b"slowest_micros", "statistics", b"statistics", "waiting", b"waiting"]) -> None: ...
 
 global___StreamVerdictsResponse = StreamVerdictsResponse
 

@@ -60,6 +60,16 @@ class StageServiceStub(object):
                 request_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamVerdictsRequest.SerializeToString,
                 response_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamVerdictsResponse.FromString,
                 _registered_method=True)
+        self.StreamPrunes = channel.stream_unary(
+                '/dsd.v1.StageService/StreamPrunes',
+                request_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPrunesRequest.SerializeToString,
+                response_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPrunesResponse.FromString,
+                _registered_method=True)
+        self.CheckProgress = channel.unary_unary(
+                '/dsd.v1.StageService/CheckProgress',
+                request_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressRequest.SerializeToString,
+                response_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressResponse.FromString,
+                _registered_method=True)
 
 
 class StageServiceServicer(object):
@@ -102,6 +112,21 @@ class StageServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def StreamPrunes(self, request_iterator, context):
+        """Refuted drafts, from the session's owner directly to each stage, so that the message overtakes the frames that carry them.
+        It only saves work: the output is the same without it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckProgress(self, request, context):
+        """Whether a session is advancing. Its upstream stage asks while a write is blocked, to tell a slow stage from a frozen one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StageServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -129,6 +154,16 @@ def add_StageServiceServicer_to_server(servicer, server):
                     servicer.StreamVerdicts,
                     request_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamVerdictsRequest.FromString,
                     response_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamVerdictsResponse.SerializeToString,
+            ),
+            'StreamPrunes': grpc.stream_unary_rpc_method_handler(
+                    servicer.StreamPrunes,
+                    request_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPrunesRequest.FromString,
+                    response_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPrunesResponse.SerializeToString,
+            ),
+            'CheckProgress': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckProgress,
+                    request_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressRequest.FromString,
+                    response_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -267,6 +302,60 @@ class StageService(object):
             '/dsd.v1.StageService/StreamVerdicts',
             dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamVerdictsRequest.SerializeToString,
             dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamVerdictsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StreamPrunes(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/dsd.v1.StageService/StreamPrunes',
+            dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPrunesRequest.SerializeToString,
+            dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPrunesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckProgress(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/dsd.v1.StageService/CheckProgress',
+            dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressRequest.SerializeToString,
+            dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressResponse.FromString,
             options,
             channel_credentials,
             insecure,

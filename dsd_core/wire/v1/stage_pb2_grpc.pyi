@@ -58,6 +58,20 @@ class StageServiceStub:
     ]
     """The target's choices, from the last stage straight to the client."""
 
+    StreamPrunes: grpc.StreamUnaryMultiCallable[
+        dsd_core.wire.v1.stage_pb2.StreamPrunesRequest,
+        dsd_core.wire.v1.stage_pb2.StreamPrunesResponse,
+    ]
+    """Refuted drafts, from the session's owner directly to each stage, so that the message overtakes the frames that carry them.
+    It only saves work: the output is the same without it.
+    """
+
+    CheckProgress: grpc.UnaryUnaryMultiCallable[
+        dsd_core.wire.v1.stage_pb2.CheckProgressRequest,
+        dsd_core.wire.v1.stage_pb2.CheckProgressResponse,
+    ]
+    """Whether a session is advancing. Its upstream stage asks while a write is blocked, to tell a slow stage from a frozen one."""
+
 class StageServiceAsyncStub:
     """One contiguous span of a model's layers."""
 
@@ -92,6 +106,20 @@ class StageServiceAsyncStub:
         dsd_core.wire.v1.stage_pb2.StreamVerdictsResponse,
     ]
     """The target's choices, from the last stage straight to the client."""
+
+    StreamPrunes: grpc.aio.StreamUnaryMultiCallable[
+        dsd_core.wire.v1.stage_pb2.StreamPrunesRequest,
+        dsd_core.wire.v1.stage_pb2.StreamPrunesResponse,
+    ]
+    """Refuted drafts, from the session's owner directly to each stage, so that the message overtakes the frames that carry them.
+    It only saves work: the output is the same without it.
+    """
+
+    CheckProgress: grpc.aio.UnaryUnaryMultiCallable[
+        dsd_core.wire.v1.stage_pb2.CheckProgressRequest,
+        dsd_core.wire.v1.stage_pb2.CheckProgressResponse,
+    ]
+    """Whether a session is advancing. Its upstream stage asks while a write is blocked, to tell a slow stage from a frozen one."""
 
 class StageServiceServicer(metaclass=abc.ABCMeta):
     """One contiguous span of a model's layers."""
@@ -137,5 +165,23 @@ class StageServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[dsd_core.wire.v1.stage_pb2.StreamVerdictsResponse], collections.abc.AsyncIterator[dsd_core.wire.v1.stage_pb2.StreamVerdictsResponse]]:
         """The target's choices, from the last stage straight to the client."""
+
+    @abc.abstractmethod
+    def StreamPrunes(
+        self,
+        request_iterator: _MaybeAsyncIterator[dsd_core.wire.v1.stage_pb2.StreamPrunesRequest],
+        context: _ServicerContext,
+    ) -> typing.Union[dsd_core.wire.v1.stage_pb2.StreamPrunesResponse, collections.abc.Awaitable[dsd_core.wire.v1.stage_pb2.StreamPrunesResponse]]:
+        """Refuted drafts, from the session's owner directly to each stage, so that the message overtakes the frames that carry them.
+        It only saves work: the output is the same without it.
+        """
+
+    @abc.abstractmethod
+    def CheckProgress(
+        self,
+        request: dsd_core.wire.v1.stage_pb2.CheckProgressRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[dsd_core.wire.v1.stage_pb2.CheckProgressResponse, collections.abc.Awaitable[dsd_core.wire.v1.stage_pb2.CheckProgressResponse]]:
+        """Whether a session is advancing. Its upstream stage asks while a write is blocked, to tell a slow stage from a frozen one."""
 
 def add_StageServiceServicer_to_server(servicer: StageServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -15,12 +15,27 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.choice.sampling import SamplingParams, adjusted, all_tokens, at_most_nth_best, kept_tokens, log_probs
+from dsd_core.decoding.choice.sampling import (
+    COLDEST,
+    SamplingParams,
+    adjusted,
+    all_tokens,
+    at_most_nth_best,
+    kept_tokens,
+    log_probs,
+    nth_best,
+)
 from dsd_core.decoding.ids import TokenId
 
 _MASK = 2**64 - 1
 _GOLDEN = 0x9E3779B97F4A7C15
 """SplitMix64's step: 2^64 over the golden ratio. Every seed's text depends on it."""
+MIN_PRUNED_TOKENS = 4096
+"""Below this many tokens, computing all noise is faster than finding the tokens that need none."""
+RARE_NOISE = 4.0
+"""The Gumbel noise, in nats, that 2 % of tokens exceed."""
+_RARE_BITS = np.uint64(math.exp(-math.exp(0.001 - RARE_NOISE)) * 2**52)
+"""Random bits below this value give less than RARE_NOISE, with a margin for rounding."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,12 +75,14 @@ def scores(
     answer_at: int = 0,
     allowed: NDArray[np.int64] | None = None,
     normalised: bool = True,
+    count: int | None = None,
 ) -> Scores:
     """Perturbed scores for the token at `position`, given logits [vocab] and the ids of all tokens before it, of which those
     from `answer_at` on are the answer's. Where only some tokens are `allowed`, ascending, the others are not there.
 
     `params.seed` must be set unless the temperature is 0, where the scores are the log-probabilities: up to a constant if they
-    need not be `normalised`, since whoever only compares them needs no sum over the vocabulary.
+    need not be `normalised`, since whoever only compares them needs no sum over the vocabulary. With `count`, a token that
+    cannot be among the `count` best may get the score -inf.
     """
     shaped = adjusted(logits, history, params, answer_at)
     tokens = all_tokens(shaped.size) if allowed is None else allowed
@@ -74,12 +91,21 @@ def scores(
     if params.temperature == 0:
         heights = log_probs(shaped, 0.0) if normalised else shaped
         return Scores(tokens, heights, heights)
-    everything = log_probs(shaped, params.temperature)
-    kept = kept_tokens(everything, params.top_k, params.top_p, params.min_p)
-    tokens, left = tokens[kept], everything[kept]
-    left = left - np.log(np.exp(left).sum())
+    kept = kept_tokens(shaped, params.top_k, params.top_p, params.min_p, max(params.temperature, COLDEST))
+    if kept.size < tokens.size:
+        tokens, shaped = tokens[kept], shaped[kept]
+    left = log_probs(shaped, params.temperature)
     assert params.seed is not None, "whoever opens a session draws its seed"
-    return Scores(tokens, left, left + gumbel_noise(params.seed, choice_index, position, tokens))
+    bits = _random_bits(params.seed, choice_index, position, tokens)
+    if count is None or tokens.size < max(count, MIN_PRUNED_TOKENS) or math.isnan(left[0]):
+        return Scores(tokens, left, left + _gumbel(bits))
+    # The likeliest tokens set a score to beat. Another token beats it only if it is nearly as likely or its noise is rare.
+    likeliest = np.flatnonzero(left >= at_most_nth_best(left, count))
+    to_beat = nth_best(left[likeliest] + _gumbel(bits[likeliest]), count)
+    contenders = np.flatnonzero((left >= to_beat - RARE_NOISE) | (bits >= _RARE_BITS))
+    perturbed = np.full_like(left, -np.inf)
+    perturbed[contenders] = left[contenders] + _gumbel(bits[contenders])
+    return Scores(tokens, left, perturbed)
 
 
 def greedy(logits: NDArray[np.float32]) -> tuple[TokenId, float]:
@@ -96,13 +122,23 @@ def gumbel_noise(seed: int, choice_index: int, position: int, tokens: NDArray[np
 
     Logarithms are taken in float64 and rounded: float32 logarithms differ between libraries in a third of all values.
     """
+    return _gumbel(_random_bits(seed, choice_index, position, tokens))
+
+
+def _random_bits(seed: int, choice_index: int, position: int, tokens: NDArray[np.int64]) -> NDArray[np.uint64]:
+    """Return 52 pseudo-random bits for each token."""
     key = _mix(_mix(_mix(seed) + choice_index) + position)
     hashed = tokens.astype(np.uint64)
     hashed *= np.uint64(_GOLDEN)
     hashed += np.uint64(key)
     _mix_in_place(hashed)
     hashed >>= np.uint64(12)
-    uniform = hashed.astype(np.float64)
+    return hashed
+
+
+def _gumbel(bits: NDArray[np.uint64]) -> NDArray[np.float32]:
+    """Map 52 random bits to standard Gumbel noise, monotonically."""
+    uniform = bits.astype(np.float64)
     uniform += 0.5
     uniform *= 2.0**-52  # odd multiples of 2^-53: never 0 or 1
     for _ in range(2):

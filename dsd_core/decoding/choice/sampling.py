@@ -24,6 +24,11 @@ MOST_PENALTY, MOST_BIAS = 100.0, 1000.0
 COLUMNS = 256
 """Columns that logits are folded into. The best of each column give a lower bound for the k-th best logit, for every k up to
 this number: enough for each `top_k` and top count in use."""
+SHORTLIST_DIVISORS = (2**10, 2**15, math.inf)
+"""The successive shortlists of top-p hold the tokens whose probability is at least (1 - top_p) / divisor."""
+MAX_SUM_ERROR = 2e-6
+"""A bound on the relative error of a softmax denominator that is computed in float32."""
+MAX_FLOAT32 = float(np.finfo(np.float32).max)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,15 +126,22 @@ def all_tokens(vocab_size: int) -> NDArray[np.int64]:
     return tokens
 
 
-def kept_tokens(log_probs: NDArray[np.float64], top_k: int, top_p: float, min_p: float = 0.0) -> NDArray[np.int64]:
-    """The tokens that top-k, then top-p and min-p, leave, in growing order. Ties at the border of top-k all stay."""
-    tokens = all_tokens(log_probs.size)
-    if 0 < top_k < log_probs.size:
-        tokens = tokens[log_probs >= nth_best(log_probs, top_k)]
+def kept_tokens(
+    log_probs: NDArray[np.floating[Any]], top_k: int, top_p: float, min_p: float = 0.0, temperature: float = 1.0
+) -> NDArray[np.int64]:
+    """Return the ascending ids that top-k, then top-p and min-p, leave. Ties at the border of top-k all stay.
+
+    `log_probs` [vocab] need not be normalised, so logits will do; they are divided by `temperature`.
+    """
+    tokens, logits = all_tokens(log_probs.size), log_probs
+    if 0 < top_k < logits.size:
+        tokens = np.flatnonzero(logits >= nth_best(logits, top_k))
+        logits = logits[tokens]
     if top_p < 1.0:
-        tokens = np.sort(tokens[_nucleus(log_probs[tokens], top_p)])
+        inside = _nucleus(logits, top_p, temperature)
+        tokens, logits = tokens[inside], logits[inside]
     if min_p > 0.0:
-        tokens = tokens[log_probs[tokens] >= log_probs.max() + math.log(min_p)]
+        tokens = tokens[logits.astype(np.float64) >= float(logits.max()) + temperature * math.log(min_p)]
     return tokens
 
 
@@ -150,10 +162,33 @@ def at_most_nth_best(values: NDArray[np.floating[Any]], count: int) -> float:
     return float(np.partition(columns, -count)[-count])
 
 
-def _nucleus(log_probs: NDArray[np.float64], top_p: float) -> NDArray[np.int64]:
-    """The smallest set of most likely entries whose share reaches `top_p`."""
-    order = np.argsort(-log_probs, kind="stable")
-    share = np.exp(log_probs[order])
-    before = np.cumsum(share) - share
-    size = int((before < top_p * share.sum()).sum())
-    return order[: max(1, size)]
+def _nucleus(logits: NDArray[np.floating[Any]], top_p: float, temperature: float) -> NDArray[np.int64]:
+    """Return the ascending indices of the fewest best logits whose probability reaches `top_p`; ties go to the lowest index."""
+    best = float(logits.max())
+    if not math.isfinite(best):  # the logits of a broken model: there is no distribution to cut
+        return np.array([np.argmax(logits)])
+
+    def weights(values: NDArray[np.floating[Any]]) -> NDArray[np.floating[Any]]:
+        scaled = values - best
+        with np.errstate(over="ignore"):
+            scaled /= min(temperature, MAX_FLOAT32)
+        return np.exp(scaled, out=scaled)
+
+    total = float(weights(logits).sum())
+    low, high = top_p * total * (1 - MAX_SUM_ERROR), top_p * total * (1 + MAX_SUM_ERROR)
+    # Only a shortlist is sorted. It grows until it holds `top_p`.
+    for divisor in SHORTLIST_DIVISORS:
+        floor = best + temperature * min(0.0, math.log((1 - top_p) * total) - math.log(divisor))
+        shortlist = np.flatnonzero(logits >= max(floor, -MAX_FLOAT32))
+        values = logits[shortlist]
+        descending = np.sort(values)[::-1]
+        cumulative = np.cumsum(weights(descending.astype(np.float64)))
+        if cumulative[-1] >= high:
+            break
+    last = int(np.searchsorted(cumulative, low))
+    if last != np.searchsorted(cumulative, high):  # a seed's text must not depend on how float32 rounds
+        last = int(np.searchsorted(cumulative, top_p * weights(logits.astype(np.float64)).sum()))
+    border = descending[min(last, descending.size - 1)]
+    inside = values > border
+    inside[np.flatnonzero(values == border)[: last + 1 - np.count_nonzero(inside)]] = True
+    return shortlist[inside]

@@ -66,3 +66,7 @@ def test_systemd_reads_the_unit(tmp_path: Path) -> None:
     command = ["systemd-analyze", "verify", "--user", "--man=no", str(unit)]
     done = subprocess.run(command, env=os.environ | {"XDG_RUNTIME_DIR": str(tmp_path)}, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_stopping_the_service_spares_the_worker_during_the_drain() -> None:
+    assert "KillMode=mixed" in UNIT.partition("[Service]")[2].partition("[Install]")[0].splitlines()

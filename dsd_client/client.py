@@ -107,11 +107,11 @@ class Client:
     def __init__(
         self,
         join: Sequence[str] = (),
-        model: str | None = None,
-        drafter: str | DrafterSource | None = None,
+        model: str | os.PathLike[str] | None = None,
+        drafter: str | os.PathLike[str] | DrafterSource | None = None,
         *,
         timeout: float = TIMEOUT_SECONDS,
-        data_dir: Path | None = None,
+        data_dir: str | os.PathLike[str] | None = None,
         insecure_loopback: bool = False,
         audit: float | None = FLOOR,
         memory_of_answers: bool = True,
@@ -121,7 +121,7 @@ class Client:
             raise UsageError(f"the timeout is {timeout}; it must be above 0 seconds")
         if audit is not None and not 0 < audit <= 1:
             raise UsageError(f"the share of audited blocks is {audit}; it must be above 0 and at most 1, or off")
-        data_dir = data_dir.expanduser() if data_dir else None
+        data_dir = Path(data_dir).expanduser() if data_dir else None
         self._audit = audit
         self._auditor: Auditor | None = None
         self._auditing: asyncio.Task[None] | None = None
@@ -130,8 +130,8 @@ class Client:
         self._seeds = self._last.seeds(join)
         self._data_dir = data_dir
         self._insecure_loopback = insecure_loopback
-        self._model = model
-        self._drafts = drafter
+        self._model = None if model is None else os.fspath(model)
+        self._drafts = os.path.abspath(os.path.expanduser(drafter)) if isinstance(drafter, os.PathLike) else drafter
         self._timeout = timeout
         self._memory_of_answers = memory_of_answers
         self._keeps = keep

@@ -45,14 +45,14 @@ class LocalSwarm:
 
     def __init__(
         self,
-        model: str,
+        model: str | os.PathLike[str],
         spans: Sequence[str],
         *,
         threads: int | None = None,
         options: Sequence[Sequence[str]] = (),
         program: str = "dsd_node",
     ) -> None:
-        self._model = model
+        self._model = os.fspath(model)
         self._spans = spans
         self._options = options or [()] * len(spans)
         self._program = program

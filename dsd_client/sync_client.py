@@ -6,7 +6,6 @@ import threading
 from collections.abc import AsyncGenerator, Collection, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
 
 from dsd_client import forks
@@ -36,11 +35,11 @@ class SyncClient:
     def __init__(
         self,
         join: Sequence[str] = (),
-        model: str | None = None,
-        drafter: str | None = None,
+        model: str | os.PathLike[str] | None = None,
+        drafter: str | os.PathLike[str] | None = None,
         *,
         timeout: float = TIMEOUT_SECONDS,
-        data_dir: Path | None = None,
+        data_dir: str | os.PathLike[str] | None = None,
         insecure_loopback: bool = False,
         audit: float | None = FLOOR,
         memory_of_answers: bool = True,

@@ -29,7 +29,7 @@ class Address:
     @property
     def is_loopback(self) -> bool:
         """Only programs of this machine can reach it."""
-        if self.host == "localhost":
+        if self.host.lower() == "localhost":
             return True
         try:
             return ipaddress.ip_address(self.host).is_loopback

@@ -89,7 +89,7 @@ def read_records(path: Path, limit: int | None = None) -> list[tuple[str, Any]]:
         with path.open("rb") as file:
             encoding = encoding_of(file.read(2))
         with path.open(encoding=encoding) as lines:
-            filled = ((number, line) for number, line in enumerate(lines, 1) if line.strip())
+            filled = ((number, line) for number, line in enumerate(lines, 1) if line.strip()[:1] not in ("", "#"))
             records = [_record(line, f"{path}, line {number}") for number, line in islice(filled, limit)]
     except (OSError, UnicodeError) as error:
         raise UsageError(f"{path} cannot be read ({error}); name a file of JSON lines") from None

@@ -50,7 +50,7 @@ def create_app(gateway: Gateway) -> FastAPI:
     if gateway.config.cors_origins:
         app.add_middleware(
             CORSMiddleware,
-            allow_origins=gateway.config.cors_origins,
+            allow_origins=[origin.lower() for origin in gateway.config.cors_origins],  # browsers send lower case
             allow_methods=["GET", "POST", "DELETE"],
             allow_headers=["*"],
             expose_headers=["X-Request-Id", "Retry-After"],

@@ -2,6 +2,7 @@
 
 import hashlib
 import hmac
+import re
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -30,7 +31,10 @@ class Keys:
 
 
 def read_keys(file: Path) -> list[str]:
-    """One a line. Raises UsageError, for a file without any too: it would leave the gateway open."""
+    """Read one API key per line. A `#` at the start of a line or after a blank starts a comment.
+
+    Raises UsageError for a malformed line, and for a file without a key, which would leave the gateway open.
+    """
     try:
         with file.open("rb") as opened:
             content = opened.read(MOST_KEY_BYTES + 1)
@@ -38,8 +42,15 @@ def read_keys(file: Path) -> list[str]:
         raise UsageError(f"the API keys in {file} cannot be read ({error.strerror}); name a file with --api-keys") from None
     if len(content) > MOST_KEY_BYTES:
         raise UsageError(f"{file} has more than {MOST_KEY_BYTES} bytes; name a file with an API key on each line")
-    lines = (line.strip() for line in content.decode(encoding_of(content), errors="replace").splitlines())
-    keys = [_sound(line) for line in lines if line]
+    keys = []
+    # Not splitlines(): it also breaks at form feeds and U+2028, which would turn the rest of a comment into a key.
+    lines = re.split(r"\r\n?|\n", content.decode(encoding_of(content), errors="replace"))
+    for number, line in enumerate(lines, 1):
+        key = re.sub(r"(^|\s)#.*", "", line).strip()
+        if not re.fullmatch(r"[!-~]*", key):
+            raise UsageError(f"{file}, line {number} is not an API key; write ASCII without blanks, and # before a comment")
+        if key:
+            keys.append(key)
     if not keys:
         raise UsageError(f"there is no API key in {file}; write one on each line")
     return keys

@@ -54,3 +54,8 @@ def test_a_file_that_holds_none_is_refused(file: Path, tmp_path: Path) -> None:
         read_prompts(file)
     with pytest.raises(UsageError, match="cannot be read"):
         read_prompts(tmp_path / "nowhere")
+
+
+def test_comment_lines_are_not_prompts(tmp_path: Path) -> None:
+    (file := tmp_path / "prompts.jsonl").write_text('# chat\n"# a heading"\n  # "left out"\n')
+    assert read_prompts(file) == ["# a heading"]

@@ -305,9 +305,10 @@ def test_an_address_in_use() -> None:
 
 async def test_each_key_of_a_file_is_a_caller(client: Client, tmp_path: Path) -> None:
     file = tmp_path / "keys"
-    file.write_text("first key\n\n second \n")
+    file.write_text("# team\nfirst#key\n\n#\n #revoked\n second  # laptop\n# page\fthird\n")
     async with served(client, api_keys=read_keys(file)) as gateway, httpx.AsyncClient(base_url=gateway.url) as http:
-        for key, status in (("first key", 200), ("second", 200), ("third", 401)):
+        refused = dict.fromkeys(["#", "# team", "#revoked", "revoked", "first", "third"], 401)
+        for key, status in {"first#key": 200, "second": 200, **refused}.items():
             assert (await http.get("/v1/models", headers={"Authorization": f"Bearer {key}"})).status_code == status
 
 
@@ -317,7 +318,7 @@ def test_keys_as_windows_saves_them(encoding: str, tmp_path: Path) -> None:
     assert read_keys(file) == ["first", "second"]
 
 
-@pytest.mark.parametrize("content", ["", "\n \n", "schlüssel\n"])
+@pytest.mark.parametrize("content", ["", "\n \n", "schlüssel\n", "# only\n#comments\n"])
 def test_a_file_that_leaves_a_gateway_open_is_refused(content: str, tmp_path: Path) -> None:
     (file := tmp_path / "keys").write_text(content)
     with pytest.raises(UsageError, match="API key"):
@@ -331,3 +332,18 @@ async def test_a_picture_is_refused_as_one(openai: AsyncOpenAI, model: str) -> N
     item: Any = {"role": "user", "content": [{"type": "input_image", "image_url": "data:image/png;base64,AAAA"}]}
     with pytest.raises(sdk.BadRequestError, match="input_image cannot be read here"):
         await openai.responses.create(model=model, input=[item])
+
+
+def test_a_line_with_a_blank_is_refused_by_its_number_and_not_shown(tmp_path: Path) -> None:
+    (file := tmp_path / "keys").write_text("# team\nfirst\nhunter2 laptop\n")
+    with pytest.raises(UsageError, match="line 3 is not an API key") as refused:
+        read_keys(file)
+    assert "hunter2" not in str(refused.value)
+
+
+async def test_host_names_compare_without_case(client: Client) -> None:
+    async with served(client, cors_origins=["https://Chat.Example.org"]) as gateway, httpx.AsyncClient() as http:
+        headers = {"Host": "LOCALHOST:4180", "Origin": "https://chat.example.org"}
+        response = await http.get(f"{gateway.url}/v1/models", headers=headers)
+    assert response.status_code == 200
+    assert response.headers["access-control-allow-origin"] == "https://chat.example.org"

@@ -80,3 +80,7 @@ def test_beyond_loopback_nothing_is_done_in_the_clear(host: str) -> None:
         Address(host, 4100).require_loopback()
     with pytest.raises(UsageError, match="not a loopback address"):
         PLAIN.channel(Address(host, 4100), PLAIN.peer_id)
+
+
+def test_localhost_is_loopback_in_any_case() -> None:
+    assert Address.parse("LocalHost:4100").is_loopback

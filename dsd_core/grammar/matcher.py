@@ -64,6 +64,17 @@ class Matcher:
             raise UsageError("the schema cannot be written with this model's tokens; change it")
         return tokens
 
+    def valid_length(self, path: NDArray[np.int64]) -> int:
+        """Count the leading tokens of `path` that obey the grammar, without computing a mask. Raises as `allowed` does."""
+        is_valid = self._go_to(path)
+        length = len(self._path)
+        if is_valid or path[length] not in self._ends:
+            return length
+        ended = self._matcher.deep_copy()
+        if not ended.is_accepting():  # A grammar may spell out the end token itself.
+            ended.try_consume_tokens([int(path[length])])
+        return length + ended.is_accepting()
+
     def forced(self, path: NDArray[np.int64]) -> Sequence[int]:
         """The tokens that must follow `path`, as many as are certain. Raises as `allowed` does."""
         tokens = self._matcher.compute_ff_tokens() if self._go_to(path) else []
@@ -89,6 +100,7 @@ class Matcher:
         within = new[: ended[0]] if ended.size else new
         taken = self._matcher.try_consume_tokens(within.tolist())
         self._path = path[: kept + taken]
+        self._require_sound()  # Running out of fuel must not pass for an illegal draft, below which any token is allowed.
         return kept + taken == len(path)
 
     def _require_sound(self) -> None:

@@ -1,11 +1,12 @@
 """A model's vocabulary as llguidance wants it, from either engine's tokenizer."""
 
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any
 
 from llguidance import LLTokenizer, TokenizerWrapper
 
+from dsd_core.errors import UsageError
 from dsd_core.model.interface import Tokenizer
 
 
@@ -20,19 +21,54 @@ def read_vocabulary(tokenizer: Tokenizer, width: int) -> LLTokenizer:
 MOST_TEXTS = 8192
 """The most texts whose tokens are remembered: what a schema forces is asked for again at each answer, and where another process
 has the vocabulary to ask takes a millisecond, or a hundred where that has to wait for a processor."""
+MAX_MATCH_BYTES = 32
+"""The longest token that greedy tokenization looks for."""
+SENTINEL = "\n"
+"""Encoded in front of a text to absorb the space that SentencePiece prepends."""
 
 
 class _Source:
-    """As TokenizerWrapper asks for it."""
+    """A tokenizer with the attributes that TokenizerWrapper reads."""
 
     bos_token_id = None
+    tokens: list[bytes]
+    special_token_ids: list[int]
 
     def __call__(self, text: bytes) -> list[int]:
         return list(self.encode(text))
 
     def encode(self, text: bytes) -> tuple[int, ...]:
-        """Control tokens that a schema spells out are text."""
+        """Return ordinary tokens that spell exactly `text`, as the middle of an output.
+
+        llguidance forces these tokens without checking them, but tokenizers prepend spaces, normalise Unicode and find
+        control tokens in plain text.
+        """
+        for prefix in ("", SENTINEL):
+            skipped = len(self._tokenize(prefix)) if prefix else 0
+            tokens = self._tokenize(prefix + text.decode())[skipped:]
+            is_text = all(token < len(self.tokens) and token not in self._special for token in tokens)
+            if is_text and b"".join(self.tokens[token] for token in tokens) == text:
+                return tuple(tokens)
+        return self._longest_matches(text)
+
+    def _tokenize(self, text: str) -> list[int]:
         raise NotImplementedError
+
+    def _longest_matches(self, text: bytes) -> tuple[int, ...]:
+        """Tokenize greedily, up to the first byte that no token spells."""
+        tokens = list[int]()
+        while length := next((end for end in range(min(len(text), MAX_MATCH_BYTES), 0, -1) if text[:end] in self._ids), 0):
+            tokens.append(self._ids[text[:length]])
+            text = text[length:]
+        return tuple(tokens)
+
+    @cached_property
+    def _special(self) -> frozenset[int]:
+        return frozenset(self.special_token_ids)
+
+    @cached_property
+    def _ids(self) -> dict[bytes, int]:
+        return {piece: token for token, piece in enumerate(self.tokens) if token not in self._special}
 
 
 class _OfGguf(_Source):
@@ -43,8 +79,8 @@ class _OfGguf(_Source):
         self.special_token_ids = sorted(tokenizer.marks)
         self._tokenizer = tokenizer
 
-    def encode(self, text: bytes) -> tuple[int, ...]:
-        return tuple(self._tokenizer.encode(text.decode(), add_special_tokens=False, split_special_tokens=True))
+    def _tokenize(self, text: str) -> list[int]:
+        return list(self._tokenizer.encode(text, add_special_tokens=False, split_special_tokens=True))
 
 
 class _OfTransformers(_Source):
@@ -55,7 +91,10 @@ class _OfTransformers(_Source):
         import tokenizers
 
         self.eos_token_id = end_of(tokenizer)
-        read = LLTokenizer(file, n_vocab=width, eos_token=self.eos_token_id)
+        try:
+            read = LLTokenizer(file, n_vocab=width, eos_token=self.eos_token_id)
+        except ValueError:
+            raise UsageError("schemas and tools need a byte-level or byte-fallback tokenizer; use another model") from None
         self.tokens = [read.decode_bytes([token]) for token in range(width)]
         self.special_token_ids = [token for token in range(width) if read.is_special_token(token)]
         self._words = tokenizers.Tokenizer.from_str(file)
@@ -63,8 +102,8 @@ class _OfTransformers(_Source):
         self._words.no_truncation()
         self._words.encode_special_tokens = True
 
-    def encode(self, text: bytes) -> tuple[int, ...]:
-        return tuple(self._words.encode(text.decode(), add_special_tokens=False).ids)
+    def _tokenize(self, text: str) -> list[int]:
+        return list(self._words.encode(text, add_special_tokens=False).ids)
 
 
 def end_of(tokenizer: Tokenizer) -> int:

@@ -18,6 +18,7 @@ from dsd_client.auditing import Auditor
 from dsd_client.drafting import SessionDrafter
 from dsd_client.lane_link import LaneLink
 from dsd_client.lane_source import LaneSource
+from dsd_client.peers.pipeline_costs import pipeline_costs
 from dsd_client.peers.stage import Stage, are_near
 from dsd_client.tracing import RequestTrace
 from dsd_core.decoding.drafting.contexts import Contexts
@@ -281,7 +282,9 @@ class Conversation:
 
     def _opened(self, link: LaneLink) -> LaneOpened:
         is_short = link.capacity < self.session.config.capacity
-        return LaneOpened(link.lane, *link.held, capacity=link.capacity if is_short else None)
+        drafts_locally = self._drafter is not None and self._drafter.is_local and self._drafter.name != "ngram"
+        costs = pipeline_costs(link.stages, drafts_locally=drafts_locally)
+        return LaneOpened(link.lane, *link.held, capacity=link.capacity if is_short else None, costs=costs)
 
     async def _first_lane(self) -> LaneLink | None:
         """The conversation's first lane, or None if it has had one. Raises the stages' refusal, which the caller is to see."""

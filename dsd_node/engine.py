@@ -19,7 +19,6 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule, verdict
 from dsd_core.decoding.frames import Frame, Verdict
-from dsd_core.decoding.ids import ROOT
 from dsd_core.decoding.lookahead.line_fit import LineFit
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError, PeerLost
@@ -27,8 +26,9 @@ from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Output, SessionMemory, Span, TreeRows, compute_alone
 from dsd_core.old_names import old_keywords
-from dsd_core.wire.hidden import HiddenStates
+from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_node.absences import Absences
+from dsd_node.pass_costs import PassCosts
 
 log = logging.getLogger(__name__)
 
@@ -98,8 +98,14 @@ class Engine:
     """Gives each session its turn. It asks for its next frame only when it has the last one, so all go on alike however long
     their queues are."""
 
-    def __init__(self, span: Span) -> None:
+    def __init__(self, span: Span, device: str = "cpu") -> None:
         self.span = span
+        self.uses_cpu = device == "cpu" and span.weight_bytes > 0
+        """Whether its passes compete for this machine's cores. An emulated span has no weights, and sleeps."""
+        self.costs = PassCosts()
+        self.frames_submitted = 0
+        self.row_seconds = 0.0
+        """The time per row of the latest probe or prefill pass."""
         self._thread = ComputeThread("engine")
         self._queue: deque[_Waiting | _Work] = deque()
         self._at_work = False
@@ -131,6 +137,7 @@ class Engine:
         """Compute a registered frame when its turn comes; None if by then none of its nodes is alive. Raises PeerLost if its
         memory is not. `matcher` is that of the rule's grammar."""
         waiting = _Waiting(tree, memory, frame, hidden, rule, matcher, asyncio.get_running_loop().create_future())
+        self.frames_submitted += 1
         self._enqueue(waiting)
         return await waiting.result
 
@@ -169,7 +176,17 @@ class Engine:
         Raises whatever keeps sessions from being served.
         """
         if asyncio.get_running_loop().time() - self._computed_at >= unless_within:
-            self._note(1, await self.run(lambda: _send_canary(self.span)))
+            seconds = await self.run(lambda: _time_synthetic_pass(self.span, 1))
+            self._note(1, seconds)
+            self.costs.add_pass(1, seconds)
+
+    async def probe(self, rows: int) -> float:
+        """Time a synthetic decode pass, add it to the cost curve, and return its seconds. Raises OutOfCapacity."""
+        seconds = await self.run(lambda: _time_synthetic_pass(self.span, rows))
+        self._note(rows, seconds)
+        self.costs.add_probe(rows, seconds)
+        self.row_seconds = seconds / rows
+        return seconds
 
     @property
     def part(self) -> int:
@@ -287,7 +304,13 @@ class Engine:
     def _tell(
         self, turns: Sequence[_Turn], found: Sequence[tuple[Verdict, ...] | HiddenStates | Exception], seconds: float
     ) -> None:
-        self._note(sum(len(turn.frame.nodes) for turn in turns), seconds)
+        rows = sum(len(turn.frame.nodes) for turn in turns)
+        self._note(rows, seconds)
+        if not any(isinstance(result, Exception) for result in found):
+            if rows == sum(len(turn.rows.asked) for turn in turns):
+                self.costs.add_pass(rows, seconds)
+            else:
+                self.row_seconds = seconds / rows
         now = asyncio.get_running_loop().time()
         for turn, became in zip(turns, found, strict=True):
             self._absences.left(turn.waiting.tree, now)
@@ -341,13 +364,19 @@ def _pass_on(done: "asyncio.Future[Any]", result: "asyncio.Future[Any]") -> None
         result.set_result(done.result())
 
 
-def _send_canary(span: Span) -> float:
-    """Returns the seconds that it took."""
-    memory, one = span.reserve(1), np.ones(1, dtype=np.int64)
-    zeros = HiddenStates(span.states, 1, span.hidden_size, bytes(span.hidden_size * span.states.itemsize))
+def _time_synthetic_pass(span: Span, rows: int) -> float:
+    """Return the seconds of a pass over a chain of `rows` tokens, with logits for each."""
+    positions = np.arange(rows, dtype=np.int64)
+    hidden = None
+    if not span.starts:
+        # Identical rows would all be routed to the same experts, and look too cheap.
+        values = np.random.default_rng(0).random((rows, span.hidden_size), dtype=np.float32) - np.float32(0.5)
+        data = values.view(np.uint16)[:, 1::2] if span.states is DType.BFLOAT16 else values.astype(span.states.value)
+        hidden = HiddenStates(span.states, rows, span.hidden_size, data.tobytes())
+    memory, tokens = span.reserve(rows), positions % span.vocab_size
     started = time.perf_counter()
     try:
-        compute_alone(span, TreeRows(memory, one, one * ROOT, one * 0, (), one * 0, None if span.starts else zeros, [0]))
+        compute_alone(span, TreeRows(memory, positions + 1, positions, positions, (), tokens, hidden, list(range(rows))))
         return time.perf_counter() - started
     finally:
         memory.close()

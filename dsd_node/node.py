@@ -32,6 +32,7 @@ from dsd_core.network.transport import Secure, Transport
 from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.v1 import drafter_pb2_grpc, peer_pb2_grpc, stage_pb2_grpc
 from dsd_node.admission import Admission
+from dsd_node.calibration import calibrate, recalibrate_when_idle
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.draft_service import DraftService
 from dsd_node.engine import Engine
@@ -170,8 +171,10 @@ class Node:
 
     async def _answer_for(self, plan: ServingPlan, span: Span, ending: AsyncExitStack) -> Loaded:
         """Share out the memory that the layers leave, and open the services that need them."""
-        engine = Engine(span)
+        engine = Engine(span, plan.runtime.device)
         ending.callback(engine.close)
+        await engine.canary()  # The first pass pages the weights in, so it says little about speed.
+        await calibrate(engine)
         free, limit = session_bytes(span, plan.source), self._config.memory
         self._quotas.grant(free if limit is None else max(0, min(free, limit - span.weight_bytes)))
         given = plan.source, engine, self._ends, self._quotas, self._metrics
@@ -193,11 +196,11 @@ class Node:
         """Until we are told to stop, or the swarm needs other layers of us."""
         needed: range | None = None
         try:
-            await loaded.engine.canary()  # so that what we say of our speed is measured
             token = self._tell_the_swarm(loaded)
             _say_ready(self._config, loaded.plan.source, loaded.engine.span, self._addresses[0], self._ends.peer_id, token)
             async with asyncio.TaskGroup() as tasks:
                 jobs = [loaded.service.close_idle(), loaded.service.tidy(), self._admission.watch_bans(), loaded.health.watch()]
+                jobs.append(recalibrate_when_idle(loaded.engine))
                 jobs += [_end_of(self._in_swarm)] if self._in_swarm else []
                 watching = [tasks.create_task(job) for job in jobs]
                 stop = stop_signal()

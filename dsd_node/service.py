@@ -18,10 +18,12 @@ from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.membership.record import State
 from dsd_core.model.interface import Model, SessionMemory, Span
 from dsd_core.model.memory import give_back
+from dsd_core.network.cpu_tag import cpu_tag
 from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.transport import EVERYBODY, Transport
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.codec import beginning_from_wire, caller_tag_from_wire, rule_from_wire, session_id_from_wire
+from dsd_core.wire.costs import costs_to_wire
 from dsd_core.wire.hidden import dtype_to_wire
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_core.wire.versions import versions_from_wire
@@ -86,6 +88,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         theirs = versions_from_wire(request.protocol_version, request.oldest_protocol_version)
         VERSIONS.agree(theirs, peer="the caller")
         span, shape = self._engine.span, self._source.shape
+        pass_rows, pass_micros = costs_to_wire(self._engine.costs.curve())
         return stage_pb2.DescribeResponse(
             protocol_version=VERSIONS.newest,
             oldest_protocol_version=VERSIONS.oldest,
@@ -102,6 +105,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             llguidance=RELEASE,
             sessions_grow=True,
             most_capacity=self._quotas.largest_promise(self._transport.caller(context)) // span.kv_bytes(1),
+            pass_rows=pass_rows,
+            pass_micros=pass_micros,
+            cpu_tag=cpu_tag(request.cpu_salt) if self._engine.uses_cpu else b"",
         )
 
     async def OpenSession(self, request: stage_pb2.OpenSessionRequest, context: Context) -> stage_pb2.OpenSessionResponse:

@@ -1,6 +1,7 @@
 """A peer that holds a span of the model, and what it must not say."""
 
 import asyncio
+import secrets
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
@@ -9,15 +10,18 @@ from dsd_client.peers.peer_list import require_true
 from dsd_core.address import Address
 from dsd_core.chains.routing import Offer
 from dsd_core.chains.ways import has_room, stage_seconds
+from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import DsdError, ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.channels import settled
+from dsd_core.network.cpu_tag import TAG_BYTES
 from dsd_core.network.shared_channels import SharedChannel
 from dsd_core.network.status import errors_of, unreachable
 from dsd_core.network.stubs import stage_stub
 from dsd_core.wire import VERSIONS
+from dsd_core.wire.costs import costs_from_wire
 from dsd_core.wire.hidden import DType, dtype_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_core.wire.versions import versions_from_wire
@@ -29,6 +33,8 @@ NEAR_SECONDS = 0.010
 take, and more than stages of one slow machine, which answer in 4 to 6 ms."""
 UNKNOWN_NODE_SECONDS = 0.001
 """Seconds that a token more of a frame is taken to need at a stage that has not measured it."""
+CPU_SALT = secrets.token_bytes(TAG_BYTES)
+"""Sent to every stage, so that this process can compare their CPU tags."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +55,9 @@ class Stage:
         cls, address: Address, peer: PeerId, channel: SharedChannel, model: ModelShape, record: PeerRecord | None = None
     ) -> "Stage":
         """Ask. Raises NoPeers where nobody answers, and what is wrong with the answer."""
-        request = stage_pb2.DescribeRequest(protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest)
+        request = stage_pb2.DescribeRequest(
+            protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest, cpu_salt=CPU_SALT
+        )
         clock = asyncio.get_running_loop().time
         deadline = clock() + CALL_SECONDS
         try:
@@ -85,6 +93,11 @@ class Stage:
     @property
     def dtype(self) -> DType:
         return dtype_from_wire(self.description.dtype)
+
+    @property
+    def costs(self) -> CostCurve | None:
+        """The advertised cost of a decode pass by row count, if any."""
+        return costs_from_wire(self.description)
 
     @property
     def offer(self) -> Offer:

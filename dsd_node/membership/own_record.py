@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from dsd_core.address import Address
+from dsd_core.chains.ways import FRAME_NODES
 from dsd_core.membership.record import Capacity, Holding, Role, State
 from dsd_core.model.interface import Model
 from dsd_core.old_names import old_keywords
@@ -56,9 +57,13 @@ def _holding(source: Model, layers: range, dtype: DType) -> Holding:
 
 def _capacity(engine: Engine, quotas: Quotas) -> Capacity:
     position_bytes = engine.span.kv_bytes(1)
+    # Records have room only for a line: the one through the costs of a single token and of a typical frame.
+    curve = engine.costs.curve()
+    single, typical = (curve.seconds(1), curve.seconds(FRAME_NODES)) if curve else (0.0, 0.0)
+    per_row = min(single, max(0.0, typical - single) / (FRAME_NODES - 1))
     return Capacity(
         free_positions=quotas.free_bytes // position_bytes,
         total_positions=quotas.total_bytes // position_bytes,
-        frame_seconds=engine.times.at(0),
-        node_seconds=engine.times.slope,
+        frame_seconds=single - per_row,
+        node_seconds=per_row,
     )

@@ -1,0 +1,38 @@
+"""What the stages of a pipeline advertise, combined into the prior that speculation plans with."""
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+from dsd_client.peers.chain_choice import links_of
+from dsd_client.peers.stage import CPU_SALT, Stage
+from dsd_core.decoding.costs import PipelineCosts
+from dsd_core.network.cpu_tag import TAG_BYTES, cpu_tag
+
+
+def pipeline_costs(stages: Sequence[Stage], *, drafts_locally: bool) -> PipelineCosts:
+    """Combine cost curves, link delays and CPU tags. `drafts_locally` says whether this process runs a draft model."""
+    curves = tuple(stage.costs for stage in stages)
+    own_tag, tags = cpu_tag(CPU_SALT), list[bytes]()
+    for stage, curve in zip(stages, curves, strict=True):
+        if len(stage.description.cpu_tag) == TAG_BYTES:
+            tags.append(stage.description.cpu_tag)
+        elif curve is None and stage.address.is_loopback:  # An older node advertises nothing, so its address has to do.
+            tags.append(own_tag)
+    return PipelineCosts(
+        stages=curves,
+        network_seconds=_network_seconds(stages),
+        stages_share_cores=len(set(tags)) < len(tags),
+        drafter_shares_cores=drafts_locally and own_tag in tags,
+    )
+
+
+def _network_seconds(stages: Sequence[Stage]) -> float:
+    """Sum the one-way delays. Routing assumes the worst of an unmeasured link; a plan needs the likeliest value."""
+    stated = links_of(stages).stated
+    round_trips = stages[0].round_trip + stages[-1].round_trip
+    for one, other in pairwise(stages):
+        measured = [stated[ends] for ends in ((one, other), (other, one)) if ends in stated]
+        # The path through the client bounds the direct one from both sides, whatever the peers claim.
+        shortest, longest = abs(one.round_trip - other.round_trip), one.round_trip + other.round_trip
+        round_trips += min(max(min(measured, default=longest / 2), shortest), longest)
+    return round_trips / 2

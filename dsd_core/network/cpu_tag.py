@@ -1,0 +1,47 @@
+"""CPU tags, which tell a client which processes compete for the same cores without identifying their machine.
+
+A tag is an HMAC of the client's random salt, keyed by a secret that never leaves the machine. Tags for different salts cannot
+be linked, and a client never sends its own.
+"""
+
+import hmac
+import os
+import secrets
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from dsd_core import data_dirs
+from dsd_core.errors import DsdError
+from dsd_core.network import private_file
+
+TAG_BYTES = 16
+"""The length of a tag and of a salt."""
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+"""Linux draws it at boot, and all users and containers of a machine see the same value."""
+
+
+def cpu_tag(salt: bytes) -> bytes:
+    """Return this process's tag, or no bytes for a malformed salt. Processes pinned to different cores get different tags."""
+    if len(salt) != TAG_BYTES:
+        return b""
+    cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
+    return hmac.digest(_machine_secret(), b"dsd-cpu-v1:" + salt + str(cores).encode(), "sha256")[:TAG_BYTES]
+
+
+def machine_secret_file() -> Path:
+    """Return the path of the machine's secret. Outside Linux it is a file of this user, created on first use if possible."""
+    if BOOT_ID.exists():
+        return BOOT_ID
+    path = data_dirs.default("machine") / "secret"
+    with suppress(DsdError):
+        private_file.create(path, secrets.token_bytes(32))
+    return path
+
+
+@cache
+def _machine_secret() -> bytes:
+    try:
+        return machine_secret_file().read_bytes()
+    except OSError:  # This process then appears to have a machine to itself, which affects only speed.
+        return secrets.token_bytes(32)

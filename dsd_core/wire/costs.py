@@ -1,0 +1,21 @@
+"""The wire form of a stage's cost curve. A curve is only a hint, so a malformed one is ignored rather than refused."""
+
+from dsd_core.decoding.costs import MAX_POINTS, CostCurve
+from dsd_core.wire.v1 import stage_pb2
+
+
+def costs_to_wire(curve: CostCurve | None) -> tuple[list[int], list[int]]:
+    """Return the columns `pass_rows` and `pass_micros`."""
+    points = curve.points if curve else ()
+    return [rows for rows, _ in points], [max(1, round(seconds * 1e6)) for _, seconds in points]
+
+
+def costs_from_wire(description: stage_pb2.DescribeResponse) -> CostCurve | None:
+    """Return the advertised curve, or None if there is no valid one."""
+    rows, micros = description.pass_rows, description.pass_micros
+    if len(rows) != len(micros) or len(rows) > MAX_POINTS:
+        return None
+    try:
+        return CostCurve(tuple((count, time / 1e6) for count, time in zip(rows, micros, strict=True)))
+    except ValueError:
+        return None

@@ -5,6 +5,8 @@
 
 from typing import TYPE_CHECKING, Any
 
+import dsd_core  # noqa: F401 (makes old module paths importable)
+
 if TYPE_CHECKING:
     from dsd_client.chat.chat_answer import Call as Call
     from dsd_client.chat.chat_answer import ChatAnswer as ChatAnswer

@@ -1,8 +1,10 @@
-"""Programs written for the first release find what they import, and its documented commands run."""
+"""Programs written for a released version find what they import, and its documented commands run."""
 
 import subprocess
 import sys
 from importlib import import_module
+from pkgutil import resolve_name
+from unittest import mock
 
 import pytest
 
@@ -11,17 +13,39 @@ from dsd_core.old_names import MODULES, NAMES, OldNames
 from dsd_node.quotas import Limits, Quotas
 
 
-@pytest.mark.parametrize("old", MODULES)
-def test_a_module_is_found_by_its_old_name(old: str) -> None:
-    module, holder = import_module(old), import_module(MODULES[old])
-    assert module.__name__ == old
-    assert module.__doc__ == holder.__doc__
+def test_every_old_module_path_imports() -> None:
+    for old, new in MODULES.items():
+        assert new not in MODULES
+        assert import_module(old).__doc__ == import_module(new).__doc__
 
 
-@pytest.mark.parametrize("old", NAMES)
-def test_what_has_another_name_is_found_too(old: str) -> None:
-    module, _, name = old.rpartition(".")
-    assert getattr(import_module(module), name) is getattr(import_module(MODULES[module]), NAMES[old])
+@pytest.mark.parametrize("old", ["dsd_node.appointments", "dsd_client.bench.prompt_file", "dsd_core.cleanup"])
+def test_an_old_path_works_as_the_first_import_of_a_process(old: str) -> None:
+    done = subprocess.run([sys.executable, "-s", "-c", f"import {old}; print({old}.__doc__)"], capture_output=True, text=True)
+    assert done.stdout == f"{import_module(MODULES[old]).__doc__}\n", done.stderr
+
+
+def test_every_old_name_is_the_current_object() -> None:
+    for old, new in NAMES.items():
+        module, _, name = old.rpartition(".")
+        current = new if ":" in new else f"{MODULES.get(module, module)}:{new}"
+        assert getattr(import_module(module), name) == resolve_name(current), old
+
+
+@pytest.mark.parametrize(("old", "name"), [("dsd_core.network.address", "Address"), ("dsd_node.appointments", "Appointments")])
+def test_a_star_import_brings_the_old_names(old: str, name: str) -> None:
+    namespace = {}
+    exec(f"from {old} import *", namespace)
+    assert namespace[name] is getattr(import_module(old), name)
+
+
+def test_patching_an_old_name_reaches_the_current_one() -> None:
+    holder = import_module(MODULES["dsd_node.appointments"])
+    original = holder.RetryHints
+    with mock.patch("dsd_node.appointments.Appointments") as stand_in:
+        assert holder.RetryHints is stand_in
+    assert holder.RetryHints is original
+    assert import_module("dsd_core.network.address") is import_module("dsd_core.address")
 
 
 def test_what_it_held_is_the_same_and_no_copy() -> None:

@@ -1,16 +1,6 @@
-"""Modules and arguments by the names that they had in the first release, so that programs written for it go on."""
+"""The names that released versions used, and where each of them is today."""
 
-import sys
-from collections.abc import Callable, Sequence
-from functools import wraps
-from importlib import import_module
-from importlib.abc import InspectLoader, Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
-from types import CodeType, ModuleType
-from typing import Any, Final, TypeVar, cast
-
-Function = TypeVar("Function", bound=Callable[..., Any])
+from typing import Final
 
 MODULES: Final = {
     "dsd_client.bench.paired_loss": "dsd_client.bench.acceptance_report",
@@ -61,7 +51,7 @@ MODULES: Final = {
     "dsd_node.membership.statement": "dsd_node.membership.own_record",
     "dsd_node.openings": "dsd_node.early_streams",
 }
-"""Where what they held is today."""
+"""Old module path -> current module path."""
 
 NAMES: Final = {
     "dsd_core.decoding.chains.flow.Held": "HeldSpan",
@@ -82,50 +72,12 @@ NAMES: Final = {
     "dsd_node.membership.statement.serving_statement": "serving_record",
     "dsd_node.openings.Openings": "EarlyStreams",
 }
-"""What of it has another name there."""
+"""`module.OldName` -> `NewName` in the same module, or `other.module:NewName`."""
 
+MEMBERS: Final[dict[str, dict[str, str]]] = {
+}
+"""`module:Class` -> its renamed methods and attributes, old to new."""
 
-class OldNames(MetaPathFinder, Loader):
-    """Finds the modules of the table. Whatever is asked of one is looked up in the module that holds it today."""
-
-    @classmethod
-    def install(cls) -> None:
-        if not any(isinstance(finder, cls) for finder in sys.meta_path):
-            sys.meta_path.insert(0, cls())  # else a folder that a checkout left behind would be taken for a package
-
-    def find_spec(
-        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        if name not in MODULES:
-            return None
-        is_package = any(other.startswith(f"{name}.") for other in MODULES)
-        return ModuleSpec(name, self, origin=MODULES[name], is_package=is_package)
-
-    def exec_module(self, module: ModuleType) -> None:
-        holder = import_module(MODULES[module.__name__])
-
-        def look_up(name: str) -> Any:
-            return getattr(holder, NAMES.get(f"{module.__name__}.{name}", name))
-
-        vars(module).update(__doc__=holder.__doc__, __getattr__=look_up)
-
-    def get_code(self, name: str) -> CodeType | None:
-        """What `python -m` runs: today's module itself."""
-        spec = find_spec(MODULES[name])
-        assert spec is not None
-        assert isinstance(spec.loader, InspectLoader)
-        return spec.loader.get_code(spec.name)
-
-
-def old_keywords(**today: str) -> Callable[[Function], Function]:
-    """A decorator for a function whose arguments were renamed: with `place="plan"`, `place=` is passed on as `plan=`."""
-
-    def decorate(function: Function) -> Function:
-        @wraps(function)
-        def call(*arguments: Any, **keywords: Any) -> Any:
-            renamed = {new: keywords.pop(old) for old, new in today.items() if old in keywords}
-            return function(*arguments, **keywords, **renamed)
-
-        return cast(Function, call)
-
-    return decorate
+KEYWORDS: Final[dict[str, dict[str, str]]] = {
+}
+"""`module:function` or `module:Class.method` -> its renamed arguments, old to new."""

@@ -1,0 +1,6 @@
+"""Keep the module paths, names and keyword arguments of released versions working, so that no other module mentions them."""
+
+from dsd_core.old_names.finder import Function, OldNames, old_keywords
+from dsd_core.old_names.tables import MODULES, NAMES
+
+__all__ = ["MODULES", "NAMES", "Function", "OldNames", "old_keywords"]

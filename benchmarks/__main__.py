@@ -15,7 +15,7 @@ NAMES = (
     "adaptive", "adaptive_speed", "communication", "tls", "simulated", "latency",
     "shared_cores", "drafters", "margins", "second_edit", "gguf", "structured", "talks", "sampling",
 )  # fmt: skip
-OF_FILES = ("record", "recall", "adaptive_recall")
+OF_FILES = ("real_models", "record", "recall", "adaptive_recall")
 
 
 async def main() -> None:

@@ -40,7 +40,8 @@ class LocalSwarm:
     """A model cut into contiguous spans, one process each. Use `async with`: leaving it ends every process.
 
     `spans` are layers as the command line takes them; `threads` is how many cores each node computes on. `options` are
-    further ones of the command line, a sequence for each node; `program` is the module that takes them.
+    further ones of the command line, a sequence for each node; `program` is the module that takes them. With
+    `default_threads`, each node chooses its own thread count, as it does when a user starts it.
     """
 
     def __init__(
@@ -51,12 +52,14 @@ class LocalSwarm:
         threads: int | None = None,
         options: Sequence[Sequence[str]] = (),
         program: str = "dsd_node",
+        default_threads: bool = False,
     ) -> None:
         self._model = os.fspath(model)
         self._spans = spans
         self._options = options or [()] * len(spans)
         self._program = program
-        self._threads = threads or max(1, (os.cpu_count() or 1) // len(spans))
+        threads = threads or max(1, (os.cpu_count() or 1) // len(spans))
+        self._thread_limit = {} if default_threads else {"OMP_NUM_THREADS": str(threads)}
         self._keys = tempfile.TemporaryDirectory(prefix="dsd-")
         self.nodes: list[LocalNode] = []
 
@@ -104,7 +107,7 @@ class LocalSwarm:
             stderr=log,
             stdin=asyncio.subprocess.DEVNULL,
             # What is compared is asked again and again, and each answer is to read its prompt. `options` may say otherwise.
-            env=os.environ | {"OMP_NUM_THREADS": str(self._threads), "DSD_KEEP": "0"},
+            env=os.environ | self._thread_limit | {"DSD_KEEP": "0"},
             start_new_session=True,  # Ctrl-C in the terminal reaches us alone; we stop the nodes.
         )  # fmt: skip
         try:

@@ -33,13 +33,15 @@ async def linked_swarm(
     model: str = str(embedded.TARGET),
     options: Sequence[str] = (),
     program: str = "dsd_node",
-    threads: int = 1,
+    threads: int | None = 1,
 ) -> AsyncIterator[LinkedSwarm]:
-    """`lanes` chains of `stages` nodes each, each behind a link of its own, with so many `threads`."""
+    """`lanes` chains of `stages` nodes each, each behind a link of its own, with so many `threads` (None: default)."""
     layers = spans(find_model(model).shape.num_layers, stages) * lanes
     async with LinkProcess(len(layers)) as links:
         behind_links = [[*place, *options] for place in links.node_options]
-        async with LocalSwarm(model, layers, threads=threads, options=behind_links, program=program) as swarm:
+        async with LocalSwarm(
+            model, layers, threads=threads, options=behind_links, program=program, default_threads=threads is None
+        ) as swarm:
             yield LinkedSwarm(swarm, links)
 
 

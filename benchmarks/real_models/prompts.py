@@ -48,7 +48,7 @@ def load_prompts(directory: Path, datasets: Sequence[str], indices: range, targe
     texts = {dataset: read_texts(directory, dataset) for dataset in datasets}
     for dataset, found in texts.items():
         if len(found) < indices.stop:
-            raise UsageError(f"{dataset} in {directory} has {len(found)} prompts and {indices.stop} are needed; lower --prompts")
+            raise UsageError(f"{dataset} in {directory} has {len(found)} of {indices.stop} needed prompts; lower --prompts")
     return [Prompt(name, index, _tokenise(name, texts[name][index], target)) for index in indices for name in datasets]
 
 

@@ -91,8 +91,9 @@ class RecordedRequest:
 
 
 def read_recording(path: Path) -> list[RecordedRequest]:
-    """Return the requests recorded so far; none if there is no such file."""
-    return list(map(RecordedRequest.from_json, path.read_text().splitlines())) if path.exists() else []
+    """Return the latest recording of each request; none if there is no such file."""
+    requests = map(RecordedRequest.from_json, path.read_text().splitlines() if path.exists() else ())
+    return list({(each.prompt.dataset, each.prompt.index, each.temperature): each for each in requests}.values())
 
 
 def record(

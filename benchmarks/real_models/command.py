@@ -1,0 +1,155 @@
+"""Speculation on real models, with prompts of GSM8K, HumanEval and MT-Bench.
+
+    python -m benchmarks real_models [STEP ...] --data DIR
+
+    record    answer the prompts once, saving the target's choices and the drafter's scores; resumes where it stopped
+    costs     time forward passes by row count; needs an idle machine
+    replay    run the recording in virtual time: one machine per stage (--settings cpu, gpu) or shared cores (shared)
+    live      run three computing nodes over emulated links; needs an idle machine, and hours for the whole grid
+    report    print the saved results, or the datasets, temperatures and delays of them that the options select
+    plot      draw the same as SVG and PNG
+
+Without a step, all of these run. Missing model files are downloaded, converted and quantised, which needs llama.cpp's
+`llama-quantize` on PATH. Ratios are geometric means over requests; `wasted` is rejected rows per output token.
+"""
+
+import argparse
+import asyncio
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from importlib import import_module
+from itertools import product
+
+from benchmarks.real_models.costs import GPU_LIKE, ROW_COUNTS, Costs, measure_costs
+from benchmarks.real_models.live import run_live
+from benchmarks.real_models.options import Options, add_options
+from benchmarks.real_models.plot import draw
+from benchmarks.real_models.prompts import read_texts
+from benchmarks.real_models.recording import read_recording, record
+from benchmarks.real_models.replay import Pipeline, replay
+from benchmarks.real_models.report import print_report
+from benchmarks.real_models.results import Measurement, read_measurements
+from dsd_client.recalling import known_at_first
+from dsd_client.target_model import TargetModel
+from dsd_core.errors import DsdError, UsageError
+from dsd_core.model.find import find_model
+from dsd_core.model.interface import Span
+
+REPLAY_LOOKAHEADS = (1, 2, 3, 4, 5, 7, 11, 15)
+RECORDING, COSTS, RESULTS = "recording.jsonl", "costs.json", "results.jsonl"
+
+
+async def main(arguments: Sequence[str]) -> None:
+    try:
+        if arguments and arguments[0] == "adaptive":
+            await import_module("benchmarks.real_models.adaptive").main(arguments[1:])
+        else:
+            await _run_steps(arguments)
+    except (DsdError, OSError) as error:
+        sys.exit(f"real_models: {error}")
+
+
+async def _run_steps(arguments: Sequence[str]) -> None:
+    steps = {"record": _record, "costs": _costs, "replay": _replay, "live": _live, "report": _report, "plot": _plot}
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks real_models", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("steps", nargs="*", metavar="STEP")
+    add_options(parser)
+    given = vars(parser.parse_args(arguments))
+    names = given.pop("steps") or list(steps)
+    options = Options(**given)
+    if unknown := set(names) - steps.keys():
+        parser.error(f"there is no step {min(unknown)!r}; choose from {', '.join(steps)}")
+    if options.drafter and not options.target:
+        parser.error("--drafter needs --target")
+    if {"record", "live"} & set(names):
+        for dataset in options.datasets:  # Fail before gigabytes are downloaded.
+            read_texts(options.data_directory(), dataset)
+    options.out.mkdir(parents=True, exist_ok=True)
+    for name in names:
+        await steps[name](options)
+
+
+async def _record(options: Options) -> None:
+    pair, path = options.model_files(), options.path(RECORDING)
+    model = TargetModel.load(pair.target)
+    prompts = options.load_prompts(model)
+    done = {
+        (request.prompt, request.temperature)
+        for request in read_recording(path)
+        if len(request.answer) >= options.tokens or request.answer[-1] in model.end_tokens
+    }
+    with ExitStack() as stack:
+        target = stack.enter_context(closing(_load(pair.target)))
+        drafter = stack.enter_context(closing(_load(pair.drafter))) if pair.drafter else None
+        for prompt in prompts:
+            missing = [temperature for temperature in options.temperatures if (prompt, temperature) not in done]
+            for request in record(target, drafter, prompt, missing, options.tokens, model.end_tokens):
+                with path.open("a") as file:
+                    file.write(request.to_json() + "\n")
+                print(f"recorded {prompt.dataset} {prompt.index} at temperature {request.temperature:g}", file=sys.stderr)
+            await asyncio.sleep(0)  # Lets a signal end the run.
+
+
+def _load(name: str) -> Span:
+    model = find_model(name)
+    return model.runtime().load(range(model.shape.num_layers))
+
+
+async def _costs(options: Options) -> None:
+    pair = options.model_files()
+    costs = measure_costs(pair.target, pair.drafter)
+    costs.write(options.path(COSTS))
+    print(f"{options.names}: ms per pass of {', '.join(map(str, ROW_COUNTS))} rows")
+    for name, spans in (("all stages", costs.stages), ("drafter", [costs.drafter] if costs.drafter else [])):
+        if spans:
+            passes = ", ".join(f"{1000 * sum(span.decode.seconds(rows) for span in spans):.1f}" for rows in ROW_COUNTS)
+            print(f"{name}: {passes}; prefill {1000 * sum(span.prefill_row_seconds for span in spans):.1f} per row")
+
+
+async def _replay(options: Options) -> None:
+    requests = [
+        replace(request, verdicts=request.verdicts[: options.tokens])
+        for request in read_recording(options.path(RECORDING))
+        if options.selects(request.prompt.dataset, request.prompt.index, request.temperature)
+    ]
+    if not requests:
+        raise UsageError(f"{options.path(RECORDING)} has none of these requests; run the step `record` first")
+    if set(options.settings) != {"gpu"} and not options.path(COSTS).exists():
+        raise UsageError(f"{options.path(COSTS)} is missing; run the step `costs` first")
+    shipped = known_at_first(TargetModel.load(options.model_files().target))
+    for setting in options.settings:
+        costs = GPU_LIKE if setting == "gpu" else Costs.read(options.path(COSTS))
+        measurements = []
+        for delay, temperature, mode in product(options.delays, options.temperatures, options.grid_modes(REPLAY_LOOKAHEADS)):
+            selected = [request for request in requests if request.temperature == temperature]
+            for request, timing in replay(selected, Pipeline(costs, delay, setting == "shared"), mode, shipped):
+                prompt = request.prompt
+                measurements.append(Measurement(setting, delay, mode, prompt.dataset, prompt.index, temperature, timing))
+                measurements[-1].append_to(options.path(RESULTS))
+            await asyncio.sleep(0)
+        print_report(str(options.names), measurements)
+
+
+async def _live(options: Options) -> None:
+    print_report(str(options.names), await run_live(options, options.path(RESULTS)))
+
+
+async def _report(options: Options) -> None:
+    print_report(str(options.names), _saved(options))
+
+
+async def _plot(options: Options) -> None:
+    draw(str(options.names), _saved(options), options.path("svg"))
+    print(f"wrote {options.path('svg')} and {options.path('png')}")
+
+
+def _saved(options: Options) -> list[Measurement]:
+    saved = read_measurements(options.path(RESULTS))
+    selected = [each for each in saved if options.selects(*each.request) and each.delay_ms in options.delays]
+    if not selected:
+        raise UsageError(f"{options.path(RESULTS)} has no such results; run the step `replay` or `live` first")
+    return selected

@@ -1,0 +1,71 @@
+"""Draw the speed-ups over plain decoding, with live and replayed results in separate panels."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from benchmarks.real_models.results import Measurement, summarise
+from dsd_client.bench.report import require_plots
+from dsd_core.errors import UsageError
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+PANELS = {
+    "live": ("Live", "three nodes share one CPU, emulated links"),
+    "deterministic": ("Live, --deterministic", "three nodes share one CPU, emulated links"),
+    "cpu": ("Replayed in virtual time", "one machine per stage, measured CPU costs"),
+    "gpu": ("Replayed in virtual time", "one machine per stage, assumed GPU-like costs"),
+}
+BARS = {
+    "recall": ("DSD without a draft model", "#8ec1e8"),
+    "blocking": ("blocking speculation, best lookahead", "#e3a03b"),
+    "default": ("DSD with the draft model", "#14599c"),
+}
+DATASET_TITLES = {"gsm8k": "GSM8K", "humaneval": "HumanEval", "mt_bench": "MT-Bench"}
+BAR_WIDTH = 0.29
+
+
+def draw(title: str, measurements: Sequence[Measurement], path: Path) -> None:
+    """Write the cold clients' results to the SVG file `path`, and as PNG beside it. Raises UsageError."""
+    require_plots()
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    cold = [each for each in measurements if not each.mode.is_warm]
+    settings = [setting for setting in PANELS if any(each.setting == setting for each in cold)]
+    if not settings:
+        raise UsageError("there is nothing to plot; measure cold clients live, or replay them with --settings cpu,gpu")
+    figure = Figure(figsize=(11, 4.4), layout="constrained")
+    panels = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
+    legend = {}
+    for axes, setting in zip(panels, settings, strict=True):
+        _draw_panel(axes, setting, [each for each in cold if each.setting == setting])
+        handles, labels = axes.get_legend_handles_labels()
+        legend |= dict(zip(labels, handles, strict=True))
+    panels[0].set_ylabel("decode speed-up (geometric mean)")
+    datasets = ", ".join(DATASET_TITLES[name] for name in sorted({each.dataset for each in cold}))
+    figure.suptitle(f"{title}, three stages; {datasets}; cold client", fontsize=12)
+    figure.legend(legend.values(), legend.keys(), loc="outside lower center", ncols=len(legend), frameon=False)
+    with rc_context({"svg.hashsalt": "dsd"}):  # The same results give the same file.
+        figure.savefig(path, metadata={"Date": None})
+    figure.savefig(path.with_suffix(".png"))
+
+
+def _draw_panel(axes: "Axes", setting: str, measurements: Sequence[Measurement]) -> None:
+    delays = sorted({each.delay_ms for each in measurements})
+    axes.axhline(1.0, color="#555555", linestyle="--", linewidth=1, label="plain decoding", zorder=0)
+    for place, delay in enumerate(delays):
+        speedups = {row.mode.name: row.speedup for row in summarise(each for each in measurements if each.delay_ms == delay)}
+        bars = [(speedup, *BARS[name]) for name in BARS if (speedup := speedups.get(name))]
+        for number, (speedup, label, colour) in enumerate(bars):
+            centre = place + (number - (len(bars) - 1) / 2) * BAR_WIDTH
+            bar = axes.bar(centre, speedup, BAR_WIDTH * 0.94, color=colour, label=label)
+            axes.bar_label(bar, fmt="%.2f", fontsize=8, padding=2, bbox={"color": "white", "pad": 0})
+    heading, detail = PANELS[setting]
+    axes.set_title(heading, fontweight="bold", fontsize=11, pad=20)
+    axes.text(0.5, 1.02, detail, transform=axes.transAxes, ha="center", fontsize=9.5)
+    axes.set_xticks(range(len(delays)), [f"{delay:g} ms" for delay in delays])
+    axes.set_xlabel("one-way delay per link")
+    axes.margins(y=0.1)
+    axes.spines[["top", "right"]].set_visible(False)

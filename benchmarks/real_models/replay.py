@@ -1,0 +1,171 @@
+"""Replay recorded requests in virtual time. The session, its policy, the draft cache and the stage trees are the real ones."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from benchmarks.emulation.cores import Cores
+from benchmarks.emulation.virtual_time import Acceptance, Cell, World
+from benchmarks.real_models.costs import Costs
+from benchmarks.real_models.recorded_drafter import RecordedDrafter
+from benchmarks.real_models.recording import RecordedRequest
+from benchmarks.real_models.results import Mode, Timing
+from dsd_client.peers.stage import NEAR_SECONDS
+from dsd_client.session_setup import BRANCH_SLACK, PIPELINED_PROMPT_NODES
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.costs import PipelineCosts
+from dsd_core.decoding.drafting.belief import Sharpness
+from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
+from dsd_core.decoding.drafting.recall import Beside, Memory, Recall
+from dsd_core.decoding.drafting.successors import WIDTH, Successors
+from dsd_core.decoding.events import Ask, Draft, Event, LaneOpened
+from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
+from dsd_core.decoding.ids import ROOT, LaneId, NodeId, TokenId
+from dsd_core.decoding.lookahead.best_tree import TreeAtATime
+from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Lookahead, Plain
+from dsd_core.decoding.lookahead.streaming import Experience, Streaming
+from dsd_core.decoding.session import Session, SessionConfig
+
+HOP_OVERHEAD_MS = 0.7
+"""Serialisation and the event loop, added to every link's delay."""
+DRAFT_OVERHEAD_MS = 0.25
+"""The hand-over to the drafter's thread and back."""
+UNRECORDED = TokenId(0)
+"""The target's choice on a wrong branch. It never arrives before the verdict that refutes the branch."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pipeline:
+    """Stages behind links. With `shares_cores`, overlapping passes of stages and drafter split one machine evenly."""
+
+    costs: Costs
+    delay_ms: float
+    shares_cores: bool = False
+
+
+class ClientState:
+    """What a client carries from one request to the next. A new one is cold: it has only the `shipped` draft cache."""
+
+    def __init__(self, shipped: Successors | None) -> None:
+        self.experience = Experience()
+        self.sharpness = Sharpness()
+        self.memory = Memory(Successors(beneath=shipped))
+
+
+def replay(
+    requests: Sequence[RecordedRequest], pipeline: Pipeline, mode: Mode, shipped: Successors | None
+) -> Iterator[tuple[RecordedRequest, Timing]]:
+    """Replay requests with distinct prompts. A warm client has served the earlier ones, or for the first, the last one."""
+    client = ClientState(shipped)
+    for number, request in enumerate(requests):
+        if not mode.is_warm:
+            client = ClientState(shipped)
+        elif number < 2:
+            if len(requests) == 1:
+                return
+            client = ClientState(shipped)
+            ReplayWorld(requests[number - 1], pipeline, mode, client).answer()
+        yield request, ReplayWorld(request, pipeline, mode, client).answer()
+
+
+def _policy(mode: Mode, client: ClientState, has_model: bool) -> Lookahead:
+    if mode.name == "off":
+        return Plain()
+    if mode.lookahead is None:
+        return Streaming(experience=client.experience)
+    return Blocking(FixedLength(mode.lookahead)) if has_model else TreeAtATime(mode.lookahead)
+
+
+class ReplayWorld(World):
+    """One recorded request, drafted as a client would in `mode`. A `policy` replaces the mode's own."""
+
+    def __init__(
+        self, request: RecordedRequest, pipeline: Pipeline, mode: Mode, client: ClientState, policy: Lookahead | None = None
+    ) -> None:
+        self._request = request
+        self._pipeline = pipeline
+        self._text = request.prompt.tokens + request.answer
+        capacity = len(self._text) + BRANCH_SLACK
+        has_model = bool(request.drafts) and mode.name in ("default", "blocking")
+        policy = policy or _policy(mode, client, has_model)
+        cell = Cell(len(pipeline.costs.stages), pipeline.delay_ms + HOP_OVERHEAD_MS, 0.0, 0.0, 0.0)
+        super().__init__(policy, cell, Acceptance(range(len(self._text)), (), (0.0,)))
+
+        self._rule = ChoiceRule(request.prompt.sampling(request.temperature), top_count=WIDTH // 2 if has_model else WIDTH)
+        cost = pipeline.costs.drafter
+        self._model = RecordedDrafter(request, cost, client.sharpness, capacity) if has_model and cost else None
+        self._drafter = MultiStep(WithNgrams(self._model) if self._model else NgramGuesser())
+        self._beside = Beside(client.memory, self._rule)
+        recall = None if mode.name in ("off", "ngram") else Recall(client.memory, self._rule, capacity)
+        asks_drafter = has_model or recall is None
+        config = SessionConfig(capacity, BRANCH_SLACK, PIPELINED_PROMPT_NODES, round_seconds=1e6, asks_drafter=asks_drafter)
+        self.session = Session(policy, config, None, recall)
+
+        self._cores = Cores(1, self)
+        self._held_draft: Callable[[], None] | None = None
+        self._depths: dict[NodeId, int] = {ROOT: 0}
+        """The number of tokens up to each node that lies on the recorded text."""
+
+    def answer(self) -> Timing:
+        self._step(Ask(self._request.prompt.tokens, len(self._request.verdicts)))
+        while not self._finished:
+            self._advance()
+        first, last = 1000 * self.committed_at[0], 1000 * self.committed_at[-1]
+        tokens = [each.token for each in self.committed]
+        return Timing(first, (last - first) / max(1, len(tokens) - 1), self.session.counts.wasted, tokens)
+
+    def call_in(self, seconds: float, happen: Callable[[], None]) -> None:
+        self._later(1000 * seconds, happen)
+
+    def _advertised(self) -> PipelineCosts:
+        return PipelineCosts(
+            stages=tuple(stage.decode for stage in self._pipeline.costs.stages),
+            network_seconds=(self._cell.stages + 1) * self._cell.delay / 1000,
+            stages_share_cores=self._pipeline.shares_cores,
+            drafter_shares_cores=self._pipeline.shares_cores and self._model is not None,
+        )
+
+    def _step(self, event: Event) -> None:
+        super()._step(replace(event, costs=self._advertised()) if isinstance(event, LaneOpened) else event)
+        if self._held_draft is not None and self.committed:
+            start, self._held_draft = self._held_draft, None
+            start()
+
+    def _work(self, milliseconds: float, done: Callable[[], None]) -> None:
+        if self._pipeline.shares_cores:
+            self._cores.run(milliseconds, done)
+        else:
+            self._later(milliseconds, done)
+
+    def _draft(self, draft: Draft) -> None:
+        contexts = self.session.tree.contexts(draft.parents)
+        proposals = self._drafter.propose(contexts, steps=draft.steps, candidates=draft.candidates, least=draft.least)
+        milliseconds = DRAFT_OVERHEAD_MS
+        if self._model is not None:
+            proposals = self._beside.added(contexts, proposals, draft.candidates)
+            milliseconds += 1000 * self._model.seconds
+            self._model.seconds = 0.0
+        start = partial(self._work, milliseconds, partial(self._step, draft.answered(proposals)))
+        if not self.committed and 2 * self._cell.delay / 1000 < NEAR_SECONDS:
+            self._held_draft = start  # As in `Conversation`: beside near stages, the drafter waits for the first token.
+        else:
+            start()
+
+    def _occupy(self, lane: LaneId, number: int, frame: Frame, time: ComputeTime) -> None:
+        self._lanes[lane][number].busy = True
+        began = self.now
+        milliseconds = 1000 * self._pipeline.costs.stages[number].seconds(frame)
+        self._work(milliseconds, lambda: self._pass_on(lane, number, frame, time.plus(self.now - began)))
+
+    def _verdicts(self, lane: LaneId, frame: Frame) -> tuple[Verdict, ...]:
+        for node in frame.nodes:
+            depth = self._depths.get(node.parent)
+            if depth is not None and depth + 1 < len(self._text) and self._text[depth] == node.token:
+                self._depths[node.id] = depth + 1
+        return tuple(self._verdict(node.id) for node in frame.nodes if node.wants_verdict)
+
+    def _verdict(self, node: NodeId) -> Verdict:
+        if node not in self._depths:
+            return Verdict(node, UNRECORDED, margin=1.0)
+        recorded = self._request.verdicts[self._depths[node] - len(self._request.prompt.tokens)]
+        return replace(recorded, node=node, top=recorded.top[: self._rule.top_count])

@@ -1,0 +1,150 @@
+"""Measured requests, live or replayed: their file of JSON lines, and the ratios between modes."""
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from statistics import geometric_mean
+
+from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.prefix import common_prefix
+
+SETTINGS = {
+    "live": "live, three nodes on one machine",
+    "deterministic": "live, three --deterministic nodes on one machine",
+    "cpu": "replayed, one machine per stage, measured CPU costs",
+    "gpu": "replayed, one machine per stage, assumed GPU-like costs",
+    "shared": "replayed, shared cores, measured CPU costs",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Mode:
+    """`name` is off, blocking, default (streaming with the draft model), recall or ngram. Only blocking has a lookahead."""
+
+    name: str
+    lookahead: int | None = None
+    is_warm: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.name}{f' k={self.lookahead}' if self.lookahead else ''}{' warm' if self.is_warm else ''}"
+
+
+OFF = Mode("off")
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """The outcome of one request. `wasted_rows` are drafts that were sent and not committed."""
+
+    ttft_ms: float
+    tpot_ms: float
+    wasted_rows: int
+    tokens: Sequence[TokenId]
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """One request of the grid."""
+
+    setting: str
+    delay_ms: float
+    mode: Mode
+    dataset: str
+    index: int
+    temperature: float
+    timing: Timing
+
+    @property
+    def request(self) -> tuple[str, int, float]:
+        return self.dataset, self.index, self.temperature
+
+    def append_to(self, path: Path) -> None:
+        with path.open("a") as file:
+            file.write(json.dumps(asdict(self), separators=(",", ":")) + "\n")
+
+
+def read_measurements(path: Path) -> list[Measurement]:
+    """Return the latest measurement of each request of the grid; none if there is no such file."""
+    latest = {}
+    for fields in map(json.loads, path.read_text().splitlines() if path.exists() else ()):
+        each = Measurement(**fields | {"mode": Mode(**fields["mode"]), "timing": Timing(**fields["timing"])})
+        latest[each.setting, each.delay_ms, each.mode, each.request] = each
+    return list(latest.values())
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """One mode at one delay. Ratios are geometric means over the requests that both modes served; None without any."""
+
+    mode: Mode
+    requests: int
+    tpot_ms: float
+    speedup: float | None
+    """Over `off`."""
+    over_blocking: float | None
+    """Over the fastest lookahead of the sweep."""
+    over_ngram: float | None
+    worst_speedup: float | None
+    ttft_ratio: float | None
+    """TTFT divided by that of `off`: lower is better."""
+    wasted_rows: float
+    """Per output token."""
+
+
+Timings = dict[tuple[str, int, float], Timing]
+
+
+def summarise(measurements: Iterable[Measurement]) -> list[Summary]:
+    """Compare the modes of one setting and delay. Of a blocking sweep only the best lookahead is returned."""
+    modes = defaultdict[Mode, Timings](dict)
+    for each in measurements:
+        if len(each.timing.tokens) > 1:  # A single token has no TPOT.
+            modes[each.mode][each.request] = each.timing
+    off = modes.get(OFF, {})
+    summaries = []
+    for mode, timings in modes.items():
+        blocking = _best_blocking(modes, mode.is_warm)
+        if mode.name == "blocking" and mode != blocking:
+            continue
+        tokens = sum(len(each.tokens) for each in timings.values())
+        summary = Summary(
+            mode=mode,
+            requests=len(timings),
+            tpot_ms=geometric_mean(each.tpot_ms for each in timings.values()),
+            speedup=_mean(_speedups(timings, off)),
+            over_blocking=_mean(_speedups(timings, modes[blocking])) if blocking else None,
+            over_ngram=_mean(_speedups(timings, modes.get(Mode("ngram", is_warm=mode.is_warm), {}))),
+            worst_speedup=min(_speedups(timings, off), default=None),
+            ttft_ratio=_mean([each.ttft_ms / off[key].ttft_ms for key, each in timings.items() if key in off]),
+            wasted_rows=sum(each.wasted_rows for each in timings.values()) / tokens,
+        )
+        summaries.append(summary)
+    return sorted(summaries, key=lambda each: (each.mode != OFF, each.mode.name, each.mode.is_warm))
+
+
+def _best_blocking(modes: dict[Mode, Timings], is_warm: bool) -> Mode | None:
+    """Choose the fastest lookahead on the requests that all of them served. A warm client may use a cold one's too."""
+    sweep = [mode for mode in modes if mode.name == "blocking" and mode.is_warm <= is_warm]
+    if not sweep:
+        return None
+    common = [key for key in modes[sweep[0]] if all(key in modes[mode] for mode in sweep)]
+    return min(sweep, key=lambda mode: geometric_mean(modes[mode][key].tpot_ms for key in common or modes[mode]))
+
+
+def _speedups(timings: Timings, baseline: Timings) -> list[float]:
+    return [baseline[key].tpot_ms / each.tpot_ms for key, each in timings.items() if key in baseline]
+
+
+def _mean(ratios: Sequence[float]) -> float | None:
+    return geometric_mean(ratios) if ratios else None
+
+
+def divergences(measurements: Sequence[Measurement]) -> list[tuple[Measurement, int]]:
+    """Find the answers that differ from the longest one to the same request, at any delay, and the first token that does."""
+    references: dict[tuple[str, int, float], Sequence[TokenId]] = {}
+    for each in sorted(measurements, key=lambda each: (-len(each.timing.tokens), each.mode != OFF)):
+        references.setdefault(each.request, each.timing.tokens)
+    agreed = [(each, common_prefix(each.timing.tokens, references[each.request])) for each in measurements]
+    return [(each, length) for each, length in agreed if length < len(each.timing.tokens)]

@@ -7,9 +7,10 @@ from functools import lru_cache
 from typing import Any
 
 from dsd_client.chat.call_format import CallFormat
+from dsd_client.chat.template import template_source
 
-TAG = re.compile(r"<[^<>\s]+>|\[/?[A-Z_]+\]")
-"""The form of a tag that may be a token of its own."""
+TAG = re.compile(r"｜DSML｜|<(?!/?｜DSML｜)[^<>\s]+>|\[/?[A-Z_]+\]")
+"""The form of a tag that may be a token of its own. Of DeepSeek's DSML tags only the namespace is one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +27,9 @@ KNOWN = {
     "[THINK]": Thoughts("[THINK]", "[/THINK]"),
     "<|channel>": Thoughts("<|channel>thought\n", "<channel|>"),
     "<|channel|>": GPT_OSS_THOUGHTS,
+    "<seed:think>": Thoughts("<seed:think>", "</seed:think>"),
+    "<|START_THINKING|>": Thoughts("<|START_THINKING|>", "<|END_THINKING|>"),
+    "<|inner_prefix|>": Thoughts("<|inner_prefix|>", "<|inner_suffix|>"),
 }
 """How models mark their thoughts, by a tag that only their template has."""
 GPT_OSS_TEXT = "<|channel|>final<|message|>"
@@ -63,8 +67,8 @@ class AnswerFormat:
 @lru_cache(maxsize=8)
 def own_thoughts(tokenizer: Any) -> AnswerFormat:
     """Those that the model's template knows, or that have a token of their own."""
-    template, numbers = str(getattr(tokenizer, "chat_template", None) or ""), tokenizer.get_vocab()
-    thoughts = next((thoughts for tag, thoughts in KNOWN.items() if tag in template or tag in numbers), None)
+    places = template_source(tokenizer), tokenizer.get_vocab()  # A vocabulary may have tags that the model does not use.
+    thoughts = next((thoughts for place in places for tag, thoughts in KNOWN.items() if tag in place), None)
     return AnswerFormat(thoughts, text=GPT_OSS_TEXT if thoughts is GPT_OSS_THOUGHTS else "")
 
 

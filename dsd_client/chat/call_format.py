@@ -5,9 +5,12 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
+
+from dsd_client.chat.template import apply_template, template_source
+from dsd_core.errors import DsdError
 
 Message = Mapping[str, Any]
 
@@ -22,9 +25,15 @@ class Keyed:
     opens: str
     named: str
     closes: str
+    named_json: str = ""
+    """Replaces `named` before a value that is JSON, in formats that distinguish it from a raw string."""
 
     def written(self, arguments: Mapping[str, Any]) -> str:
-        return "".join(f"{self.opens}{name}{self.named}{_raw(value)}{self.closes}" for name, value in arguments.items())
+        text = ""
+        for name, value in arguments.items():
+            named = self.named if isinstance(value, str) else self.named_json or self.named
+            text += f"{self.opens}{name}{named}{_raw(value)}{self.closes}"
+        return text
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +53,15 @@ class Braced:
 
 
 @dataclass(frozen=True, slots=True)
+class CallId:
+    """An id that a model may write after a function's name. It is skipped: callers get a unique id instead."""
+
+    opens: str
+    pattern: str
+    example: str
+
+
+@dataclass(frozen=True, slots=True)
 class CallFormat:
     """What stands around a call's name and its arguments, which are JSON unless `arguments` says otherwise."""
 
@@ -57,17 +75,19 @@ class CallFormat:
     between: str = "\n"
     last: str = ""
     """Around all calls, and between them."""
+    call_id: CallId | None = None
 
     @property
     def tags(self) -> Sequence[str]:
         """All that stands around calls and their arguments."""
         keyed = self.arguments if isinstance(self.arguments, Keyed) else Keyed("", "", "")
         around = (keyed.opens, keyed.named, keyed.closes, QUOTE if isinstance(self.arguments, Braced) else "")
-        return (self.first, self.opens, self.named, self.closes, self.last, *around)
+        return (self.first, self.opens, self.named, self.closes, self.last, *around, self.call_id.opens if self.call_id else "")
 
     def written(self, name: str, arguments: str) -> str:
         """A single call, with arguments in the family's own way."""
-        return f"{self.first}{self.opens}{name}{self.named}{arguments}{self.closes}{self.last}"
+        call_id = self.call_id.opens + self.call_id.example if self.call_id else ""
+        return f"{self.first}{self.opens}{name}{call_id}{self.named}{arguments}{self.closes}{self.last}"
 
     def example(self, name: str, arguments: Mapping[str, Any]) -> str:
         """A call as a template writes it."""
@@ -96,12 +116,16 @@ CLOSE_GLM = CallFormat("<tool_call>", "", "</tool_call>", tag="<tool_call>", arg
 GEMMA = CallFormat("<|tool_call>call:", "", "<tool_call|>", tag="<|tool_call>", arguments=Braced(), between="")
 """The form of Gemma 4."""
 MISTRAL = CallFormat("[TOOL_CALLS]", "[ARGS]", "", tag="[TOOL_CALLS]", between="")
+"""The form of Ministral 3 and Devstral."""
+MISTRAL_WITH_ID = replace(MISTRAL, call_id=CallId("[CALL_ID]", "[a-zA-Z0-9]{9}", "call00001"))
+"""The form of Mistral Small 3.2."""
 MISTRAL_LIST = CallFormat(
     '{"name": "', '", "arguments": ', "}", tag="[TOOL_CALLS]", first="[TOOL_CALLS] [", between=", ", last="]"
 )
 """The form of Mistral's models of 2024."""
+MISTRAL_NEMO = replace(MISTRAL_LIST, first="[TOOL_CALLS][")
 PHI = CallFormat('{"name": "', '", "arguments": ', "}", tag="functools[", first="functools[", between=", ", last="]")
-"""The form of Phi-4-mini."""
+"""The form of Phi-4-mini and FireFunction v2."""
 DEEPSEEK = CallFormat(
     "<｜tool▁call▁begin｜>",
     "<｜tool▁sep｜>",
@@ -121,12 +145,44 @@ FENCED_DEEPSEEK = CallFormat(
     last="<｜tool▁calls▁end｜>",
 )
 """The form of DeepSeek V3 and R1."""
+DSML = CallFormat(
+    '<｜DSML｜invoke name="',
+    '">\n',
+    "</｜DSML｜invoke>",
+    tag="<｜DSML｜function_calls>",
+    arguments=Keyed('<｜DSML｜parameter name="', '" string="true">', "</｜DSML｜parameter>\n", '" string="false">'),
+    first="<｜DSML｜function_calls>\n",
+    last="\n</｜DSML｜function_calls>",
+)
+"""The form of DeepSeek V3.2."""
+DSML_V4 = replace(DSML, tag="<｜DSML｜tool_calls>", first="<｜DSML｜tool_calls>\n", last="\n</｜DSML｜tool_calls>")
+KIMI = CallFormat(
+    "<|tool_call_begin|>functions.",
+    "<|tool_call_argument_begin|>",
+    "<|tool_call_end|>",
+    tag="<|tool_calls_section_begin|>",
+    first="<|tool_calls_section_begin|>",
+    between="",
+    last="<|tool_calls_section_end|>",
+    call_id=CallId(":", "[0-9]{1,6}", "0"),
+)
+"""The form of Kimi K2."""
+SEED = CallFormat(
+    "<seed:tool_call>\n<function=",
+    ">\n",
+    "</function>\n</seed:tool_call>",
+    tag="<seed:tool_call>",
+    arguments=Keyed("<parameter=", ">", "</parameter>\n"),
+)
+"""The form of Seed-OSS."""
 GPT_OSS = CallFormat("<|channel|>commentary to=functions.", " <|constrain|>json<|message|>", "")
 
 TEMPLATES = {
     **{form: form for form in (TAGGED, WHOLE, FUNCTIONS, GLM, CLOSE_GLM, GEMMA, MISTRAL, DEEPSEEK, FENCED_DEEPSEEK)},
+    **{form: form for form in (MISTRAL_WITH_ID, PHI, DSML, DSML_V4, KIMI, SEED)},
     CallFormat(" to=functions.", "<|channel|>commentary json<|message|>", "<|call|>"): GPT_OSS,
     CallFormat('[TOOL_CALLS] [{"name": "', '", "arguments": ', ', "id": "call00001"}]'): MISTRAL_LIST,
+    CallFormat('[TOOL_CALLS][{"name": "', '", "arguments": ', ', "id": "call00001"}]'): MISTRAL_NEMO,
 }
 """The form in which a model writes calls, by what its template writes of earlier ones."""
 
@@ -156,20 +212,26 @@ class OwnFormat:
     """Whether it writes the calls that were made."""
     wants_text: bool = False
     """Whether it takes a call's arguments as JSON's text."""
+    tools_in_message: bool = False
+    """Whether it reads the tools from a field of the system message."""
 
 
 @lru_cache(maxsize=8)
 def own_format(tokenizer: Any) -> OwnFormat | None:
     """Found by what the template makes of a call. None where it has no calls, or writes them in a way that we cannot read."""
-    source = str(getattr(tokenizer, "chat_template", None) or "")
+    source = template_source(tokenizer)
     if "<|tool|>" in source:
-        return OwnFormat(PHI, describes=False, writes=False)
+        return OwnFormat(PHI, describes=False, writes=False, tools_in_message=True)
+    # Some of Kimi's templates write a call's id in place of its name.
+    call_id = f"functions.{PROBE}:0" if KIMI.tag in source else "call00001"
     for wants_text in (False, True) if source else ():
-        text = _rendered(tokenizer, _probe(wants_text))
+        text = _rendered(tokenizer, _probe(wants_text, call_id))
         found = next((form for written, form in TEMPLATES.items() if written.example(PROBE, PROBE_ARGUMENTS) in text), None)
         if found:
             describes = PROBE in _rendered(tokenizer, _probe(wants_text)[:1])
             return OwnFormat(found, describes, writes=True, wants_text=wants_text)
+    if FENCED_DEEPSEEK.tag in source and "```json" in source:  # R1's own template leaves a list of calls unclosed.
+        return OwnFormat(FENCED_DEEPSEEK, describes=False, writes=False)
     return OwnFormat(TAGGED, describes=True, writes=False) if source and _asks_for_tags(tokenizer) else None
 
 
@@ -182,17 +244,17 @@ def _asks_for_tags(tokenizer: Any) -> bool:
     return all(part in text for part in (PROBE, call, named, TAGGED.closes, PROBE_RESULT))
 
 
-def _probe(wants_text: bool) -> Sequence[Message]:
+def _probe(wants_text: bool, call_id: str = "call00001") -> Sequence[Message]:
     arguments = json.dumps(PROBE_ARGUMENTS) if wants_text else PROBE_ARGUMENTS
-    call = {"id": "call00001", "type": "function", "function": {"name": PROBE, "arguments": arguments}}
+    call = {"id": call_id, "type": "function", "function": {"name": PROBE, "arguments": arguments}}
     return {"role": "user", "content": "hello"}, {"role": "assistant", "content": "", "tool_calls": [call]}
 
 
 def _rendered(tokenizer: Any, messages: Sequence[Message]) -> str:
     """Nothing where the template does not take the messages."""
     try:
-        return str(tokenizer.apply_chat_template(list(messages), tools=[PROBE_TOOL], tokenize=False))
-    except Exception:  # Foreign code may raise anything.
+        return apply_template(tokenizer, messages, [PROBE_TOOL])
+    except DsdError:
         return ""
 
 

@@ -38,6 +38,8 @@ class CallReader:
         self.calls = 0
         """That have begun."""
         self._form = form
+        call_id = f"(?:{re.escape(form.call_id.opens)}{form.call_id.pattern})?" if form.call_id else ""
+        self._header = re.compile(f"(?P<name>{NAME.pattern}){call_id}{re.escape(form.named)}")
         self._tools = tools or {}
         self._held = ""
         self._said_text = False
@@ -107,13 +109,13 @@ class CallReader:
         opened = self._held.lstrip("\n") if self._may_begin else ""
         if not opened.startswith(self._opens):
             return None
-        name = NAME.match(opened, len(self._opens))
-        if name is None or not opened.startswith(self._form.named, name.end()) or name.end() == len(opened):
+        header = self._header.match(opened, len(self._opens))
+        if header is None or header.end("name") == len(opened):
             return None
-        self._held = opened[name.end() + len(self._form.named) :]
-        self._arguments = read_arguments(self._form, ArgumentSchema(self._tools.get(name.group())))
+        self._held = opened[header.end() :]
+        self._arguments = read_arguments(self._form, ArgumentSchema(self._tools.get(header["name"])))
         self.calls += 1
-        return CallPart(self.calls - 1, "", name.group(), f"call_{secrets.token_hex(12)}")
+        return CallPart(self.calls - 1, "", header["name"], f"call_{secrets.token_hex(12)}")
 
     def _more_arguments(self, arguments: Arguments) -> CallPart | None:
         said, self._held = arguments.take(self._held)

@@ -14,6 +14,7 @@ from typing import Any
 from jinja2 import Environment
 from jinja2.exceptions import TemplateSyntaxError
 
+from dsd_client.chat.template import template_source
 from dsd_client.target_model import TargetModel, require_text
 
 OPENED, CLOSED = "\ud800", "\ud801"
@@ -38,7 +39,7 @@ class ControlTokens:
     @classmethod
     def of(cls, tokenizer: Any) -> "ControlTokens":
         """Read once for each tokenizer and template."""
-        return _control_tokens(tokenizer, _source(tokenizer.chat_template))
+        return _control_tokens(tokenizer, template_source(tokenizer))
 
     def quote(self, said: Any) -> Any:
         """What was said, with every control token in it quoted: a text, or a message with all that is in it. Raises UsageError
@@ -48,16 +49,19 @@ class ControlTokens:
                 require_text(said)
                 return self.written.sub(rf"{OPENED}\g<0>{CLOSED}", said)
             case Mapping():
-                return {name: self.quote(value) for name, value in said.items()}
+                return {self.quote(name): self.quote(value) for name, value in said.items()}
             case list() | tuple():
                 return [self.quote(value) for value in said]
             case _:
                 return said
 
-    def encode(self, text: str, target: TargetModel, *, add_special_tokens: bool) -> list[int]:
-        """The tokens of a text with quotes in it."""
+    def encode(self, text: str, target: TargetModel, *, add_special_tokens: bool, continues: bool = False) -> list[int]:
+        """The tokens of a text with quotes in it. One that `continues` another gets no leading space from SentencePiece."""
         first, *rest = self.quoted.split(text)
-        tokens = target.encode(first, add_special_tokens=add_special_tokens)
+        if continues:
+            tokens = _continued(first, _encoder(target))
+        else:
+            tokens = target.encode(first, add_special_tokens=add_special_tokens)
         for quoted, following in zip(rest[::2], rest[1::2], strict=True):
             if quoted:
                 tokens += self._as_text(quoted, target)
@@ -106,11 +110,6 @@ def _never_cut(tokenizer: Any) -> Iterator[tuple[str, int, bool]]:
         yield from ((tokenizer.decode([number]), number, True) for number in tokenizer.all_special_ids)
     else:
         yield from ((token.content, number, token.special) for number, token in added.items())
-
-
-def _source(template: Any) -> str:
-    """Some models have several templates, by name."""
-    return "\n".join(template.values()) if isinstance(template, Mapping) else template or ""
 
 
 def _literals(template: str) -> Iterator[str]:

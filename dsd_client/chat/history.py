@@ -4,19 +4,19 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any
 
 from dsd_client.answer_text import AnswerText
 from dsd_client.chat.answer_format import AnswerFormat, own_thoughts
 from dsd_client.chat.answer_reader import AnswerReader, text_in, thoughts_in
-from dsd_client.chat.call_format import own_format
 from dsd_client.chat.control_tokens import ControlTokens
+from dsd_client.chat.rendering import Ending, render_chat
 from dsd_client.chat.talks import Talk
-from dsd_client.chat.told_tools import told
+from dsd_client.chat.template import ASSISTANT as ASSISTANT
+from dsd_client.chat.template import USER, template_source
 from dsd_client.target_model import TargetModel
-from dsd_core.errors import DsdError, UsageError
 
-USER, ASSISTANT = "User", "Assistant"
 END = 64
 """Characters at the end of a prompt in which a template may begin the answer."""
 NOT_VARIABLES = frozenset(
@@ -39,6 +39,7 @@ class ChatHistory:
     _tokens: list[int] = field(default_factory=list)
     _text: str = ""
     """Of the tokens, with every control token quoted that the template did not write."""
+    ending: Ending = Ending.NEW_TURN
 
     @property
     def stop(self) -> tuple[str, ...]:
@@ -50,7 +51,8 @@ class ChatHistory:
         self.messages.append({"role": "user", "content": said})
         text = self._render()
         if self._tokens and text.startswith(self._text):
-            self._tokens += self._encode(text[len(self._text) :])
+            self._tokens += self._control.encode(text[len(self._text) :], self.target, add_special_tokens=False, continues=True)
+            self._tokens = _with_one_bos(self._tokens, self.target.tokenizer)  # A saved chat may lack it.
         else:
             self._tokens = self._encode(text)
         self._text = text
@@ -64,6 +66,8 @@ class ChatHistory:
     @property
     def answer_format(self) -> AnswerFormat:
         """Of an answer to the last prompt, which may have begun it."""
+        if self.ending is Ending.CONTINUED:
+            return AnswerFormat()
         return own_thoughts(self.target.tokenizer).after(self._text[-END:])
 
     def answered(self, text: str, token_ids: list[int]) -> None:
@@ -125,37 +129,20 @@ class ChatHistory:
 
     @property
     def _has_template(self) -> bool:
-        return bool(getattr(self.target.tokenizer, "chat_template", None))
+        return bool(template_source(self.target.tokenizer))
 
     @property
     def _control(self) -> ControlTokens:
         return ControlTokens.of(self.target.tokenizer)
 
     def _render(self) -> str:
-        tokenizer = self.target.tokenizer
-        said = [_with_thoughts(message) for message in self._all_messages]
-        messages, tools = self._control.quote(said), self._control.quote(self.tools)
-        told_by_template = self._known_variables
-        if self.tools or any(message["role"] == "tool" or "tool_calls" in message for message in messages):
-            own = own_format(tokenizer)
-            messages = told(messages, tools, own)
-            if tools and own and own.describes:
-                told_by_template["tools"] = tools
-        if not self._has_template:
-            return _render_plainly(messages)
-        try:
-            return str(
-                tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True, **told_by_template)
-            )
-        except DsdError:
-            raise
-        except Exception as error:  # Foreign code may raise anything.
-            raise UsageError(f"the model's chat template does not allow these messages: {error}") from None
+        messages, tools = self._control.quote(self._all_messages), self._control.quote(self.tools)
+        return render_chat(self.target.tokenizer, messages, tools, self._known_variables, self.ending)
 
     @property
     def _known_variables(self) -> dict[str, Any]:
         """What a template does not name may mean something to whoever applies it."""
-        template = str(getattr(self.target.tokenizer, "chat_template", None) or "")
+        template = template_source(self.target.tokenizer)
         return {
             name: self._control.quote(value)
             for name, value in self.variables.items()
@@ -163,9 +150,30 @@ class ChatHistory:
         }
 
     def _encode(self, text: str) -> list[int]:
-        """A template writes its special tokens itself; without one the tokenizer may add its own, at the start alone."""
-        add_special_tokens = not self._has_template and not self._tokens
-        return self._control.encode(text, self.target, add_special_tokens=add_special_tokens)
+        return _with_one_bos(self._control.encode(text, self.target, add_special_tokens=False), self.target.tokenizer)
+
+
+def _with_one_bos(tokens: list[int], tokenizer: Any) -> list[int]:
+    """Start a prompt with exactly one BOS if the tokenizer adds one, however many the template wrote."""
+    bos = list(_added_prefix(tokenizer))
+    if not bos:
+        return tokens
+    start = place = 0
+    while place < len(tokens):
+        if tokens[place : place + len(bos)] == bos:
+            start = place = place + len(bos)
+        elif tokenizer.decode([tokens[place]]).strip():
+            break
+        else:  # A template may write white space before its BOS.
+            place += 1
+    return bos + tokens[start:]
+
+
+@lru_cache(maxsize=8)
+def _added_prefix(tokenizer: Any) -> tuple[int, ...]:
+    """Return the tokens that the tokenizer puts before every text: none, BOS, or GLM's two."""
+    bare, whole = (list(tokenizer.encode("a", add_special_tokens=added)) for added in (False, True))
+    return tuple(whole[: whole.index(bare[0])]) if bare and bare[0] in whole else ()
 
 
 def _apart(text: str, form: AnswerFormat) -> dict[str, str]:
@@ -174,24 +182,3 @@ def _apart(text: str, form: AnswerFormat) -> dict[str, str]:
     parts = [*reader.push(text), *reader.flush()]
     thoughts = thoughts_in(parts)
     return {"content": text_in(parts), **({"reasoning_content": thoughts} if thoughts else {})}
-
-
-def _with_thoughts(message: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Under both names that templates have for them."""
-    thoughts = message.get("reasoning_content")
-    return {**message, "thinking": thoughts} if thoughts else message
-
-
-def _render_plainly(messages: list[dict[str, str]]) -> str:
-    """What the model said stands there as it said it, leading space and all: the next prompt goes on from its tokens."""
-    return "\n".join([*(_plain_turn(message["role"], message["content"]) for message in messages), f"{ASSISTANT}:"])
-
-
-def _plain_turn(role: str, content: str) -> str:
-    match role:
-        case "user":
-            return f"{USER}: {content.strip()}"
-        case "assistant":
-            return f"{ASSISTANT}:{content}"
-        case _:
-            return content

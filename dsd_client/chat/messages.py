@@ -106,6 +106,8 @@ class Message(Body):
     tool_calls: list[ToolCall] | None = None
     tool_call_id: Text | None = None
     reasoning_content: Text | None = Field(None, description="Not OpenAI's. What an assistant thought before it answered.")
+    reasoning: Text | None = Field(None, description="Not OpenAI's. Another name for reasoning_content.")
+    name: Text | None = Field(None, description="The speaker, for templates that show it.")
     refusal: Text | None = Field(None, description="What an assistant said instead of an answer.")
     content: Text | list[Part] | None = Field(
         None, validate_default=True, description="Only an assistant and a tool may say nothing."
@@ -121,7 +123,7 @@ class Message(Body):
     @property
     def text(self) -> str:
         content = self.content or self.refusal or ""
-        return content if isinstance(content, str) else "".join(part.text for part in content)
+        return content if isinstance(content, str) else "\n".join(part.text for part in content)
 
 
 def as_templates_read_them(messages: Sequence[Message]) -> list[dict[str, Any]]:
@@ -144,8 +146,10 @@ def _message(message: Message) -> dict[str, Any]:
         said["tool_calls"] = [_call(call) for call in message.tool_calls]
     if message.tool_call_id:
         said["tool_call_id"] = message.tool_call_id
-    if message.reasoning_content:
-        said["reasoning_content"] = message.reasoning_content
+    if message.name:
+        said["name"] = message.name
+    if reasoning := message.reasoning_content or message.reasoning:
+        said["reasoning_content"] = reasoning
     return said
 
 

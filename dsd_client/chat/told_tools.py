@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from dsd_client.chat.call_format import PHI, TAGGED, CallFormat, OwnFormat
+from dsd_client.chat.call_format import TAGGED, CallFormat, OwnFormat
 
 Message = Mapping[str, Any]
 
@@ -16,11 +16,14 @@ To call one, write nothing but its name and its arguments, in this form:
 RESULTS = "The result then comes between <tool_response> and </tool_response>. "
 
 
-def told(messages: Sequence[Message], tools: Sequence[Mapping[str, Any]], own: OwnFormat | None) -> list[dict[str, Any]]:
-    """Messages as the template takes them, whose system message has the tools that it would leave out."""
+def told(
+    messages: Sequence[Message], tools: Sequence[Mapping[str, Any]], own: OwnFormat | None, *, calls_as_text: bool = False
+) -> list[dict[str, Any]]:
+    """Write the tools, calls and results that the template would leave out into the messages' text. With `calls_as_text` that
+    is done for all calls and results."""
     said = [dict(message) for message in messages]
-    if own is None:
-        said = _joined([_as_text(message) for message in messages])
+    if own is None or calls_as_text:
+        said = _joined([_as_text(message, own.calls if own else TAGGED) for message in messages])
     elif own.wants_text:
         said = [_with_arguments(message, _as_json) for message in said]
     elif not own.writes:
@@ -36,26 +39,29 @@ def _tell(said: list[dict[str, Any]], tools: Sequence[Mapping[str, Any]], own: O
     if not (said and said[0]["role"] == "system"):
         said.insert(0, {"role": "system", "content": ""})
     system, functions = said[0], [tool["function"] for tool in tools]
-    if own and own.calls is PHI:
+    if own and own.tools_in_message:
         system["tools"] = json.dumps(functions, ensure_ascii=False)
         return
     lines = "\n".join(json.dumps(function, ensure_ascii=False) for function in functions)
-    form = (own.calls if own else TAGGED).written("NAME", "ARGUMENTS")
+    calls = own.calls if own else TAGGED
+    form = calls.example("NAME", {"ARGUMENT": "VALUE"}) if calls.arguments else calls.written("NAME", "ARGUMENTS")
     introduction = INTRODUCTION.format(tools=lines, form=form, results="" if own else RESULTS)
     system["content"] = f"{system['content']}\n\n{introduction}".lstrip("\n")
 
 
-def _as_text(message: Message) -> dict[str, Any]:
+def _as_text(message: Message, form: CallFormat) -> dict[str, Any]:
     """Results of tools are the user's: no template has to know another role."""
     if message["role"] == "tool":
         return {"role": "user", "content": f"<tool_response>\n{message.get('content') or ''}\n</tool_response>"}
-    return _with_written_calls(message, TAGGED)
+    return _with_written_calls(message, form)
 
 
 def _with_written_calls(message: Message, form: CallFormat) -> dict[str, Any]:
     """With the calls as part of the text."""
     content = str(message.get("content") or "")
     calls = [_written(call["function"], form) for call in message.get("tool_calls") or ()]
+    if calls and form.last:
+        calls = [form.first + form.between.join(call[len(form.first) : -len(form.last)] for call in calls) + form.last]
     others = {name: value for name, value in message.items() if name != "tool_calls"}
     return {**others, "content": "\n".join([*([content] if content or not calls else []), *calls])}
 
@@ -69,6 +75,8 @@ def _with_arguments(message: dict[str, Any], form: Callable[[Any], Any]) -> dict
 
 
 def _written(function: Mapping[str, Any], form: CallFormat) -> str:
+    if form.arguments:
+        return form.example(function["name"], _by_name(function["arguments"]))
     return form.written(function["name"], _as_json(function["arguments"]))
 
 

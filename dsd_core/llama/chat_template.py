@@ -4,7 +4,8 @@ A template comes with the model, from whoever made the file: it is foreign code,
 """
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import deepcopy
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, NoReturn
@@ -13,7 +14,7 @@ from jinja2 import Template, TemplateError, TemplateSyntaxError, nodes
 from jinja2.exceptions import SecurityError
 from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
-from jinja2.sandbox import ImmutableSandboxedEnvironment
+from jinja2.sandbox import MAX_RANGE, ImmutableSandboxedEnvironment
 from jinja2.utils import Namespace
 
 from dsd_core.errors import UnsupportedModel, UsageError
@@ -38,12 +39,11 @@ def render(
         raise UsageError("there are no messages; write one")
     compiled = _compiled(template)
     try:
+        # The template may change lists and messages, so it gets copies.
         return compiled.render(
-            messages=[_as_templates_read_it(message) for message in messages],
-            tools=tools,
-            documents=documents,
+            messages=[AssignableMessage(deepcopy(_as_templates_read_it(message))) for message in messages],
             add_generation_prompt=add_generation_prompt,
-            **variables,
+            **deepcopy({"tools": tools, "documents": documents, **variables}),
         )
     except Exception as error:  # Foreign code may raise anything: TypeError, for one, where it adds a text to a list.
         raise UsageError(f"the model's chat template does not allow these messages: {_one_line(error)}") from error
@@ -60,13 +60,28 @@ def _compiled(template: str) -> Template:
 
 
 def _environment() -> ImmutableSandboxedEnvironment:
-    environment = ImmutableSandboxedEnvironment(trim_blocks=True, lstrip_blocks=True, extensions=[GenerationTag, loopcontrols])
+    environment = Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[GenerationTag, loopcontrols])
     environment.filters["tojson"] = _to_json
     environment.globals["raise_exception"] = _raise_exception
     environment.globals["strftime_now"] = _strftime_now
     environment.globals["dict"] = _make_dict
     environment.globals["namespace"] = PlainNamespace
     return environment
+
+
+class Sandbox(ImmutableSandboxedEnvironment):
+    """Also allows `append` and `pop` on lists, which templates written for llama.cpp use (Kimi K2)."""
+
+    def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
+        if type(obj) is list and attr in ("append", "pop"):
+            return len(obj) < MAX_RANGE
+        return super().is_safe_attribute(obj, attr, value)
+
+
+class AssignableMessage(dict[str, Any], Namespace):
+    """A dictionary that takes `{% set message.content = ... %}` as in llama.cpp. jinja2 allows that only for a Namespace."""
+
+    __getattribute__ = object.__getattribute__
 
 
 class GenerationTag(Extension):
@@ -113,6 +128,8 @@ def _to_json(
     sort_keys: bool = False,
 ) -> str:
     """Unlike jinja2's own filter it leaves `<` and `&` as they are: models read them."""
+    if isinstance(value, Iterator):  # the result of `map` or `select`
+        value = list(value)
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
 
 

@@ -180,7 +180,9 @@ def test_it_knows_the_day() -> None:
         ("{{ 1 / 0 }}", "division by zero"),
         ("{{ raise_exception('two\nlines') }}", "two lines"),
         ("{{ ''.__class__.__mro__ }}", "unsafe"),
-        ("{{ messages.append(1) }}", "'append' of 'list' object is unsafe"),
+        ("{{ messages.clear() }}", "'clear' of 'list' object is unsafe"),
+        ("{{ messages[0].__class__.__mro__ }}", "unsafe"),
+        ("{% set all = [0] * 99999 %}{% for _ in all %}{{ all.append(0) }}{% endfor %}", "'append' of 'list' object is unsafe"),
         ("{{ namespace(__class__=1) }}", "may not set '__class__'"),
         ("{% set ns = namespace() %}{% set ns.__init__ = 1 %}", "may not set '__init__'"),
     ],
@@ -212,3 +214,12 @@ def test_a_template_that_is_none_is_one_line(template: str, reason: str) -> None
 def test_no_messages_are_refused() -> None:
     with pytest.raises(UsageError, match="there are no messages; write one"):
         render(SMOLLM2, [])
+
+
+def test_a_template_changes_only_its_own_copies() -> None:
+    template = """{% set queue = [] %}{% for m in messages %}{% set m.content = m.content + '!' %}
+    {%- set _ = queue.append(m.tool_calls.pop()) %}{% endfor %}
+    {{- messages | map(attribute='content') | tojson }}{{ queue.pop(0) }}{{ tools.pop().name }}"""
+    messages, tools = [{"role": "assistant", "content": "a", "tool_calls": [7]}], [{"name": "f"}]
+    assert render(template, messages, tools=tools) == '["a!"]7f'
+    assert (messages, tools) == ([{"role": "assistant", "content": "a", "tool_calls": [7]}], [{"name": "f"}])

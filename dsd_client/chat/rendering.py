@@ -1,0 +1,161 @@
+"""Renders a chat so that the template loses none of it.
+
+What a template drops can depend on the whole history: Mistral Nemo's writes the system message only if a user speaks last. So
+each request is first rendered with a marker on every message, call and tool. If the template raises or a marker is missing,
+repairs are added until all markers appear, and those that turn out to be unnecessary are taken back.
+"""
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from enum import Enum, auto
+from typing import Any
+
+from dsd_client.chat import normalisation
+from dsd_client.chat.call_format import KIMI, own_format
+from dsd_client.chat.normalisation import Message
+from dsd_client.chat.template import apply_template
+from dsd_client.chat.told_tools import told
+from dsd_core.errors import UsageError
+
+Tool = Mapping[str, Any]
+
+MARKER = "qzmark{}qz"
+"""Letters and digits survive `trim` and `tojson`."""
+MARKERS = re.compile(MARKER.format("[0-9]+"))
+CONTINUE_HERE = MARKER.format("end")
+
+
+class Ending(Enum):
+    """How a prompt ends."""
+
+    NEW_TURN = auto()
+    """With the opening of an assistant turn (`add_generation_prompt`)."""
+    CLOSED = auto()
+    """After the last message."""
+    CONTINUED = auto()
+    """Inside the last message (`continue_final_message`)."""
+
+
+class Repair(Enum):
+    """Changes to a request, from the least intrusive to the most."""
+
+    SHORT_IDS = auto()
+    EMPTY_DESCRIPTIONS = auto()
+    EMPTY_REASONING = auto()
+    JOIN_SYSTEM = auto()
+    CALL_TEXT_AS_REASONING = auto()
+    RESULTS_AFTER_CALLS = auto()
+    LATER_SYSTEM_AS_USER = auto()
+    ONE_CALL_PER_TURN = auto()
+    ALTERNATE_ROLES = auto()
+    TOOLS_AS_TEXT = auto()
+    SYSTEM_AS_USER = auto()
+    CALLS_AS_TEXT = auto()
+
+
+BEFORE_TOOLS = {
+    Repair.SHORT_IDS: normalisation.nine_character_ids,
+    Repair.JOIN_SYSTEM: normalisation.join_leading_system,
+    Repair.RESULTS_AFTER_CALLS: normalisation.results_after_calls,
+    Repair.ONE_CALL_PER_TURN: normalisation.one_call_per_turn,
+    Repair.CALL_TEXT_AS_REASONING: normalisation.call_text_as_reasoning,
+}
+AFTER_TOOLS = {
+    Repair.LATER_SYSTEM_AS_USER: normalisation.later_system_as_user,
+    Repair.SYSTEM_AS_USER: normalisation.system_as_user,
+    Repair.ALTERNATE_ROLES: normalisation.alternate_roles,
+    Repair.EMPTY_REASONING: normalisation.fill_in_reasoning,
+}
+"""Roles are repaired last, because tools written as text add system and user messages."""
+
+
+def render_chat(
+    tokenizer: Any, messages: Sequence[Message], tools: Sequence[Tool], variables: Mapping[str, Any], ending: Ending
+) -> str:
+    """Return the prompt's text. Raises UsageError if the template refuses or drops something despite all repairs."""
+    variables = {**variables, "add_generation_prompt": ending is Ending.NEW_TURN}
+    if ending is Ending.CONTINUED:
+        messages = [*messages[:-1], {**messages[-1], "content": messages[-1]["content"] + CONTINUE_HERE}]
+    repairs = _needed_repairs(_Trial(tokenizer, messages, tools, variables))
+    text = apply_template(tokenizer, *_repaired(tokenizer, messages, tools, repairs), **variables)
+    return text.rpartition(CONTINUE_HERE)[0] if ending is Ending.CONTINUED else text
+
+
+class _Trial:
+    """A copy of a request with a marker on everything that must reach the prompt."""
+
+    def __init__(
+        self, tokenizer: Any, messages: Sequence[Message], tools: Sequence[Tool], variables: Mapping[str, Any]
+    ) -> None:
+        self._tokenizer = tokenizer
+        self._variables = variables
+        self._places: dict[str, str] = {}
+        self._messages = [self._mark_message(message, f"message {index}") for index, message in enumerate(messages)]
+        self._tools = [self._mark_function(tool, f"tool {index}") for index, tool in enumerate(tools)]
+        self._tried: list[tuple[object, str | None]] = []
+
+    def fault(self, repairs: Collection[Repair]) -> str | None:
+        """Return what the template refuses or drops after these repairs, or None."""
+        request = _repaired(self._tokenizer, self._messages, self._tools, repairs)
+        for earlier, fault in self._tried:  # Most repairs change nothing, and comparing is cheaper than rendering.
+            if earlier == request:
+                return fault
+        try:
+            found = set(MARKERS.findall(apply_template(self._tokenizer, *request, **self._variables)))
+            lost = next((place for marker, place in self._places.items() if marker not in found), None)
+            fault = lost and f"the model's chat template drops {lost}; leave it out, or use another model"
+        except UsageError as error:
+            fault = MARKERS.sub("", str(error))
+        self._tried.append((request, fault))
+        return fault
+
+    def _mark_message(self, message: Message, place: str) -> Message:
+        # Reasoning, and an assistant's remark beside its calls, are left to the template: many omit them by design.
+        if calls := message.get("tool_calls"):
+            return {**message, "tool_calls": [self._mark_function(call, f"a call in {place}") for call in calls]}
+        return {**message, "content": self._mark(message["content"], place)} if message.get("content") else message
+
+    def _mark_function(self, entry: Mapping[str, Any], place: str) -> Mapping[str, Any]:
+        return {**entry, "function": {**entry["function"], "name": self._mark(entry["function"]["name"], place)}}
+
+    def _mark(self, text: str, place: str) -> str:
+        marker = MARKER.format(len(self._places))
+        self._places[marker] = place
+        return text + marker
+
+
+def _needed_repairs(trial: _Trial) -> set[Repair]:
+    untried, added = list(Repair), list[Repair]()
+    while fault := trial.fault(added):
+        if not untried:
+            raise UsageError(fault)
+        added.append(untried.pop(0))
+    needed = set(added)
+    for repair in reversed(added):
+        if not trial.fault(needed - {repair}):
+            needed.remove(repair)
+    return needed
+
+
+def _repaired(
+    tokenizer: Any, messages: Sequence[Message], tools: Sequence[Tool], repairs: Collection[Repair]
+) -> tuple[Sequence[Message], Sequence[Tool]]:
+    """Return the messages and tools to pass to the template."""
+    for repair, rewrite in BEFORE_TOOLS.items():
+        if repair in repairs:
+            messages = rewrite(messages)
+    if Repair.EMPTY_DESCRIPTIONS in repairs:
+        tools = [{**tool, "function": {"description": "", **tool["function"]}} for tool in tools]
+    if tools or any(message["role"] == "tool" or "tool_calls" in message for message in messages):
+        own = own_format(tokenizer)
+        if own and own.calls is KIMI:
+            messages = normalisation.numbered_ids(messages)
+        if own and Repair.TOOLS_AS_TEXT in repairs:
+            own = replace(own, describes=False, tools_in_message=False)
+        messages = told(messages, tools, own, calls_as_text=Repair.CALLS_AS_TEXT in repairs)
+        tools = tools if own and own.describes else ()
+    for repair, rewrite in AFTER_TOOLS.items():
+        if repair in repairs:
+            messages = rewrite(messages)
+    return messages, tools

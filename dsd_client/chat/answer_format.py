@@ -78,8 +78,23 @@ def _marks(tokenizer: Any, form: AnswerFormat) -> frozenset[int]:
     if form.calls:
         texts += form.calls.tags
     parts = tokens_in(" ".join(texts), tokenizer.get_vocab())
-    special = set(tokenizer.all_special_ids) - {tokenizer.eos_token_id}
+    special = _special_ids(tokenizer) - {tokenizer.eos_token_id}
     return frozenset(part for part in parts if isinstance(part, int) and part in special)
+
+
+@lru_cache(maxsize=8)
+def tag_ids(tokenizer: Any) -> Mapping[str, int]:
+    """Return the tags that a grammar must name by token id: special tokens, and those in angle brackets. llguidance matches all
+    other tokens by their text."""
+    special = _special_ids(tokenizer).union(getattr(tokenizer, "marks", ()))
+    tags = {text: id_ for text, id_ in tokenizer.get_vocab().items() if TAG.fullmatch(text)}
+    return {text: id_ for text, id_ in tags.items() if id_ in special or text.startswith("<")}
+
+
+def _special_ids(tokenizer: Any) -> set[int]:
+    """Return the tokens that decoding skips. transformers leaves unnamed ones, such as Mistral's, out of `all_special_ids`."""
+    added = getattr(tokenizer, "added_tokens_decoder", {})
+    return {*tokenizer.all_special_ids, *(id_ for id_, token in added.items() if token.special)}
 
 
 def tokens_in(text: str, numbers: Mapping[str, int]) -> Sequence[str | int]:

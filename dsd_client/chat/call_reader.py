@@ -49,6 +49,11 @@ class CallReader:
         self._in_list = False
         """Whether the next call needs no tag, or else the list ends."""
 
+    @property
+    def pending(self) -> int:
+        """The number of characters that were pushed and not yet returned."""
+        return len(self._held)
+
     def push(self, text: str) -> list[Part]:
         self._held += text
         parts: list[Part] = []

@@ -1,0 +1,32 @@
+"""What the chat layer needs of a client."""
+
+from collections.abc import AsyncGenerator, Collection, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Protocol, Unpack
+
+from dsd_client.answer import AnswerStream
+from dsd_client.conversation_options import ConversationOptions
+from dsd_client.results import Chunk
+from dsd_client.target_model import TargetModel
+from dsd_core.decoding.choice.target import Grammar
+
+
+class TextGenerator(Protocol):
+    """Generates text from token ids. `Client` implements and documents these methods."""
+
+    @property
+    def target(self) -> TargetModel: ...
+
+    async def answer_room(self, prompt_tokens: int) -> int: ...
+
+    async def require_obeyable(self, *, grammar: str | None = None) -> Grammar | None: ...
+
+    def question(
+        self,
+        prompt: Sequence[int],
+        *,
+        max_new_tokens: int,
+        stop: Sequence[str],
+        marks: Collection[int],
+        **options: Unpack[ConversationOptions],
+    ) -> AbstractAsyncContextManager[tuple[AsyncGenerator[Chunk, None], AnswerStream]]: ...

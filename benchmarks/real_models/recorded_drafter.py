@@ -11,14 +11,14 @@ from dsd_core.decoding.drafting.draft_tree import DraftTree
 
 
 class RecordedDrafter:
-    """Implements `Guesser`. `seconds` sums what its forward passes would have cost.
+    """Implements `Guesser`. `passes` collects what its forward passes would have cost, in seconds.
 
     A wrong branch that was not recorded borrows the scores of a recorded position of the same request, if possible one that
     follows the same token. So the drafter is about as confident there as anywhere, and a policy cannot spot wrong branches.
     """
 
     def __init__(self, request: RecordedRequest, cost: SpanCost, sharpness: Sharpness, capacity: int) -> None:
-        self.seconds = 0.0
+        self.passes: list[float] = []
         self._request = request
         self._cost = cost
         self._sharpness = sharpness
@@ -32,7 +32,7 @@ class RecordedDrafter:
         for belief, choice in self._tree.enter(contexts):
             self._sharpness.learn(belief, choice)
         for frame, _ in self._tree.frames():
-            self.seconds += self._cost.seconds(frame)
+            self.passes.append(self._cost.seconds(frame))
             for node in frame.nodes:
                 if node.wants_verdict:
                     path = tuple(self._tree.stage.path(node.id)[len(self._request.prompt.tokens) :].tolist())

@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from benchmarks.emulation.cores import Cores
 from benchmarks.emulation.virtual_time import Acceptance, Cell, World
 from benchmarks.real_models.costs import Costs
 from benchmarks.real_models.recorded_drafter import RecordedDrafter
@@ -36,7 +35,7 @@ UNRECORDED = TokenId(0)
 
 @dataclass(frozen=True, slots=True)
 class Pipeline:
-    """Stages behind links. With `shares_cores`, overlapping passes of stages and drafter split one machine evenly."""
+    """Stages behind links. With `shares_cores`, the passes of stages and drafter take turns on one CPU, in order of arrival."""
 
     costs: Costs
     delay_ms: float
@@ -101,7 +100,7 @@ class ReplayWorld(World):
         config = SessionConfig(capacity, BRANCH_SLACK, PIPELINED_PROMPT_NODES, round_seconds=1e6, asks_drafter=asks_drafter)
         self.session = Session(policy, config, None, recall)
 
-        self._cores = Cores(1, self)
+        self._cpu_free_at = 0.0
         self._held_draft: Callable[[], None] | None = None
         self._depths: dict[NodeId, int] = {ROOT: 0}
         """The number of tokens up to each node that lies on the recorded text."""
@@ -113,9 +112,6 @@ class ReplayWorld(World):
         first, last = 1000 * self.committed_at[0], 1000 * self.committed_at[-1]
         tokens = [each.token for each in self.committed]
         return Timing(first, (last - first) / max(1, len(tokens) - 1), self.session.counts.wasted, tokens)
-
-    def call_in(self, seconds: float, happen: Callable[[], None]) -> None:
-        self._later(1000 * seconds, happen)
 
     def _advertised(self) -> PipelineCosts:
         return PipelineCosts(
@@ -131,21 +127,23 @@ class ReplayWorld(World):
             start, self._held_draft = self._held_draft, None
             start()
 
-    def _work(self, milliseconds: float, done: Callable[[], None]) -> None:
-        if self._pipeline.shares_cores:
-            self._cores.run(milliseconds, done)
-        else:
-            self._later(milliseconds, done)
+    def _work(self, passes: Sequence[float], done: Callable[[], None]) -> None:
+        """Run forward passes of these durations in seconds, one after the other."""
+        if not passes:
+            return done()
+        start = max(self.now, self._cpu_free_at) if self._pipeline.shares_cores else self.now
+        self._cpu_free_at = start + passes[0]
+        self._at(self._cpu_free_at, partial(self._work, passes[1:], done))
 
     def _draft(self, draft: Draft) -> None:
         contexts = self.session.tree.contexts(draft.parents)
         proposals = self._drafter.propose(contexts, steps=draft.steps, candidates=draft.candidates, least=draft.least)
-        milliseconds = DRAFT_OVERHEAD_MS
+        passes: list[float] = []
         if self._model is not None:
             proposals = self._beside.added(contexts, proposals, draft.candidates)
-            milliseconds += 1000 * self._model.seconds
-            self._model.seconds = 0.0
-        start = partial(self._work, milliseconds, partial(self._step, draft.answered(proposals)))
+            passes, self._model.passes = self._model.passes, []
+        deliver = partial(self._step, draft.answered(proposals))
+        start = partial(self._work, passes, partial(self._later, DRAFT_OVERHEAD_MS, deliver))
         if not self.committed and 2 * self._cell.delay / 1000 < NEAR_SECONDS:
             self._held_draft = start  # As in `Conversation`: beside near stages, the drafter waits for the first token.
         else:
@@ -154,8 +152,8 @@ class ReplayWorld(World):
     def _occupy(self, lane: LaneId, number: int, frame: Frame, time: ComputeTime) -> None:
         self._lanes[lane][number].busy = True
         began = self.now
-        milliseconds = 1000 * self._pipeline.costs.stages[number].seconds(frame)
-        self._work(milliseconds, lambda: self._pass_on(lane, number, frame, time.plus(self.now - began)))
+        seconds = self._pipeline.costs.stages[number].seconds(frame)
+        self._work([seconds], lambda: self._pass_on(lane, number, frame, time.plus(self.now - began)))
 
     def _verdicts(self, lane: LaneId, frame: Frame) -> tuple[Verdict, ...]:
         for node in frame.nodes:

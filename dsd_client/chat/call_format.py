@@ -148,14 +148,15 @@ FENCED_DEEPSEEK = CallFormat(
 DSML = CallFormat(
     '<｜DSML｜invoke name="',
     '">\n',
-    "</｜DSML｜invoke>",
+    "</｜DSML｜invoke>\n",
     tag="<｜DSML｜function_calls>",
     arguments=Keyed('<｜DSML｜parameter name="', '" string="true">', "</｜DSML｜parameter>\n", '" string="false">'),
     first="<｜DSML｜function_calls>\n",
-    last="\n</｜DSML｜function_calls>",
+    between="",
+    last="</｜DSML｜function_calls>",
 )
 """The form of DeepSeek V3.2."""
-DSML_V4 = replace(DSML, tag="<｜DSML｜tool_calls>", first="<｜DSML｜tool_calls>\n", last="\n</｜DSML｜tool_calls>")
+DSML_V4 = replace(DSML, tag="<｜DSML｜tool_calls>", first="<｜DSML｜tool_calls>\n", last="</｜DSML｜tool_calls>")
 KIMI = CallFormat(
     "<|tool_call_begin|>functions.",
     "<|tool_call_argument_begin|>",

@@ -97,8 +97,9 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def listing(self) -> bytes:
-        files = [{"type": "file", "path": path.name, "oid": "0", "size": 1} for path in self.hub.directory.iterdir()]
-        return json.dumps(files).encode()
+        """Without sizes, as some mirrors send it."""
+        files = [{"rfilename": path.name} for path in self.hub.directory.iterdir()]
+        return json.dumps({"id": MODEL, "sha": COMMIT, "siblings": files}).encode()
 
     def send_file(self, path: Path, with_body: bool) -> None:
         """All of it, a part with two ends, as for a header, or the rest of what was torn."""
@@ -149,6 +150,8 @@ def etag(path: Path) -> str:
 
 
 class _Server(ThreadingHTTPServer):
+    request_queue_size = 32  # samples are requested in parallel
+
     def handle_error(self, *_: Any) -> None:
         """Whoever asked may be killed meanwhile."""
 

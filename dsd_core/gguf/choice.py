@@ -12,8 +12,10 @@ from dsd_core.model.nearest import advice
 FAVOURITE = "Q4_K_M"
 """The quantisation that is taken where none is named, as in llama.cpp."""
 BESIDE_MODELS = ("mmproj", "imatrix")
-"""Parts of the names of files that only help a model, or that it was quantised with."""
-_QUANTISATION = re.compile(r"(?:^|[-._])((?:UD-)?(?:I?Q|TQ)\d\w*|MXFP4\w*|NVFP4\w*|B?F16|FP16|F32)$", re.IGNORECASE)
+"""Words in the names of vision projectors and importance matrices. Models quantised with a matrix may have the second too."""
+DRAFT_HEADS = ("mtp", "dflash", "eagle3", "dspark")
+"""First words of the names of draft heads. Elsewhere in a name they may belong to a full model."""
+_QUANTISATION = re.compile(r"(?:^|[-._])((?:UD-)?(?:I?Q|TQ)\d\w*|MXFP4\w*|NVFP4\w*|B?F16|FP16|F32)(?=$|[-.])", re.IGNORECASE)
 _PART = re.compile(r"-\d{5}-of-\d{5}$")
 
 
@@ -25,12 +27,31 @@ def choose(files: Iterable[str], wanted: str, place: str) -> list[str]:
     models = models_among(files)
     if not models:
         raise ModelNotFound(f"{place} has no GGUF model in it; name another")
-    fitting = [name for name in models if _is_named(name, wanted or FAVOURITE)]
-    if not wanted and not fitting:
-        fitting = models
+    fitting = matching(models, wanted)
     if len(fitting) == 1:
         return part_names_of(fitting[0])
-    raise _unclear(models, wanted, place)
+    if fitting:
+        raise _ambiguous(fitting, place)
+    known = sorted({quantisation(name) for name in _without_draft_heads(models)})
+    raise ModelNotFound(f"{place} has no {wanted[:100]}; {advice(wanted, known, 'there are: ' + ', '.join(known))}")
+
+
+def matching(files: Iterable[str], wanted: str) -> list[str]:
+    """Return the first part of each model that fits `wanted` best: a quantisation, a file name, or "" for the default."""
+    models = models_among(files)
+    full_models = _without_draft_heads(models)
+    tag = (wanted or FAVOURITE).lower()
+    fitting = (
+        [name for name in models if tag in (name.lower(), _stem(name).lower())]
+        or [name for name in full_models if quantisation(name).lower() == tag]
+        or [name for name in full_models if quantisation(name).lower() == f"ud-{tag}"]
+        or ([] if wanted else full_models)
+    )
+    plain = [name for name in fitting if {*DRAFT_HEADS, *BESIDE_MODELS}.isdisjoint(re.split(r"[-._/]", name.lower()))]
+    fitting = plain or fitting
+    # A model that is there both whole and split counts once.
+    whole = {(_stem(name), quantisation(name)) for name in fitting if part_names_of(name) == [name]}
+    return [name for name in fitting if part_names_of(name) == [name] or (_stem(name), quantisation(name)) not in whole]
 
 
 def to_convert(files: Iterable[str], wanted: str, place: str) -> str:
@@ -43,7 +64,7 @@ def to_convert(files: Iterable[str], wanted: str, place: str) -> str:
     if not wanted or not any(PurePosixPath(name).suffix == ".safetensors" for name in names if "/" not in name):
         return ""
     if wanted.upper() in QUANTISATIONS:
-        return "" if any(_is_named(name, wanted) for name in models) else wanted.upper()
+        return "" if matching(models, wanted) else wanted.upper()
     if not models:
         *others, last = QUANTISATIONS
         made = f"its safetensors can be quantised to {', '.join(others)} or {last}"
@@ -53,10 +74,7 @@ def to_convert(files: Iterable[str], wanted: str, place: str) -> str:
 
 def models_among(files: Iterable[str]) -> list[str]:
     """The first or only part of each model, without what merely lies beside models."""
-    models = (
-        name for name in files if name.lower().endswith(".gguf") and not any(what in name.lower() for what in BESIDE_MODELS)
-    )
-    return sorted({part_names_of(name)[0] for name in models if ".." not in name and not name.startswith("/")})
+    return sorted({part_names_of(name)[0] for name in files if _is_model(name)})
 
 
 def part_names_of(name: str) -> list[str]:
@@ -67,18 +85,35 @@ def part_names_of(name: str) -> list[str]:
 
 def quantisation(name: str) -> str:
     """What a file's name, or its folder's, says of how it is quantised; else the name."""
-    stem = _PART.sub("", PurePosixPath(name).stem)
-    match = _QUANTISATION.search(stem) or _QUANTISATION.search(PurePosixPath(name).parent.name)
-    return match[1] if match else stem
+    found: list[str] = _QUANTISATION.findall(_stem(name)) or _QUANTISATION.findall(PurePosixPath(name).parent.name)
+    return found[-1] if found else _stem(name)
 
 
-def _is_named(name: str, wanted: str) -> bool:
-    return wanted.lower() in (quantisation(name).lower(), _PART.sub("", PurePosixPath(name).stem).lower())
+def names_quantisation(name: str) -> bool:
+    """Return whether the name of a file or folder contains a quantisation."""
+    return _QUANTISATION.search(name) is not None
 
 
-def _unclear(models: list[str], wanted: str, place: str) -> DsdError:
-    known = sorted({quantisation(name) for name in models})
-    there = ", ".join(known)
-    if not wanted:
-        return ModelNotFound(f"{place} has several models: {there}; add the one that you want, as in NAME:{known[0]}")
-    return ModelNotFound(f"{place} has no {wanted[:100]}; {advice(wanted, known, f'there are: {there}')}")
+def _is_model(name: str) -> bool:
+    path = PurePosixPath(name.lower())
+    if path.suffix != ".gguf" or ".." in name or path.is_absolute():
+        return False
+    is_macos_metadata = path.name.startswith("._")
+    is_importance_matrix = "imatrix" in path.name and not names_quantisation(path.name)
+    return not (is_macos_metadata or is_importance_matrix or "mmproj" in name.lower())
+
+
+def _without_draft_heads(models: list[str]) -> list[str]:
+    """If every file is named like a draft head, that is just the model's name."""
+    return [name for name in models if _stem(name).lower().partition("-")[0] not in DRAFT_HEADS] or models
+
+
+def _stem(name: str) -> str:
+    return _PART.sub("", PurePosixPath(name).stem)
+
+
+def _ambiguous(models: list[str], place: str) -> DsdError:
+    """List the models by the shortest kind of name that tells them apart."""
+    spellings = (set(map(quantisation, models)), set(map(_stem, models)), set(models))
+    names = sorted(next(each for each in spellings if len(each) == len(models)))
+    return ModelNotFound(f"{place} has several models: {', '.join(names)}; add the one that you want, as in NAME:{names[0]}")

@@ -92,11 +92,15 @@ class StoredFile(Protocol):
     def is_here(self) -> bool:
         """Whether all of it can be read without a network."""
 
+    @property
+    def identity(self) -> str:
+        """A string that no file with other content has. Cached spans are keyed by it."""
+
     def beginning(self, count: int) -> bytes:
         """Its first bytes."""
 
     def sample(self, start: int, count: int) -> bytes:
-        """A few bytes by which a model is known."""
+        """Read a short range that identifies the model. Thread-safe."""
 
     def read(self, start: int, count: int) -> bytes:
         """Exactly so many bytes. Raises InvalidWeights where the file has fewer."""

@@ -5,19 +5,22 @@ from pathlib import Path
 
 from dsd_core.errors import InvalidWeights
 from dsd_core.gguf.format import MAGIC, damaged
-from dsd_core.model.checksums import listed, of_blob
+from dsd_core.model.checksums import listed, of_blob, require_intact
+from dsd_core.model.file_stamp import file_stamp, require_unchanged
 
 
 @dataclass(frozen=True, slots=True)
 class LocalFile:
     path: Path
     size: int
+    stamp: str = ""
+    """The `file_stamp` that it had when it was opened."""
 
     @classmethod
     def open(cls, path: Path) -> "LocalFile":
         """Raises InvalidWeights where there is nothing to be read."""
         try:
-            return cls(path, path.stat().st_size)
+            return cls(path, path.stat().st_size, file_stamp(path))
         except OSError as error:
             raise _unreadable(path, error) from error
 
@@ -34,6 +37,18 @@ class LocalFile:
         of_ollama = self.path.name.removeprefix("sha256-")
         return of_blob(self.path.with_name(of_ollama)) or of_blob(self.path) or listed(self.path.parent, self.path.name)
 
+    @property
+    def identity(self) -> str:
+        """It includes the expected checksum, so that a new one is verified although a span is cached."""
+        return f"{self.path.resolve()} {self.stamp or file_stamp(self.path)} {self.checksum}"
+
+    def require_intact(self) -> None:
+        """Raise InvalidWeights if the file fails its checksum, or has changed since it was opened."""
+        if (checksum := self.checksum) is not None:
+            require_intact(self.path, checksum)
+        if self.stamp:
+            require_unchanged(self.path, self.stamp)
+
     def beginning(self, count: int) -> bytes:
         return self.read(0, count)
 
@@ -49,6 +64,8 @@ class LocalFile:
             raise _unreadable(self.path, error) from error
         if len(content) < count:
             raise damaged(str(self), "it became shorter while it was read")
+        if self.stamp:
+            require_unchanged(self.path, self.stamp)
         return content
 
     def close(self) -> None:

@@ -20,7 +20,7 @@ from dsd_core.model.interface import Tokenizer
 from dsd_core.model.shape import ModelShape
 
 SAMPLE_BYTES = 1 << 14
-"""Bytes of the last layer's queries that tell fine-tunes of one model apart."""
+"""Bytes of the last layer's queries that the manifest hash covers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,9 +32,10 @@ class GgufModel:
     shape: ModelShape
     weights: Weights = field(repr=False)
     cutter: Cutter = field(repr=False)
+    revision: str = ""
 
     @classmethod
-    def of(cls, name: str, weights: Weights) -> "GgufModel":
+    def of(cls, name: str, weights: Weights, revision: str = "") -> "GgufModel":
         """Raises InvalidWeights, or UnsupportedModel where its architecture is not served."""
         model = Hyperparameters.of(weights.header, str(weights.file))
         weights.require_layers(model.stored_layers)
@@ -42,8 +43,9 @@ class GgufModel:
         width, rows = weights.tensors["token_embd.weight"].shape
         if width != model.number("embedding_length"):
             raise InvalidWeights(f"{weights.file} has an embedding of another width than it says; download it again")
-        shape = ModelShape(_manifest_hash(model, weights), model.num_layers, width, rows, model.number("context_length"))
-        return cls(name, shape, weights, cutter)
+        sizes = model.num_layers, width, rows, model.number("context_length")
+        shape = ModelShape(_manifest_hash(model, weights), *sizes, fingerprint=weights.fingerprint())
+        return cls(name, shape, weights, cutter, revision)
 
     @property
     def arithmetic(self) -> str:

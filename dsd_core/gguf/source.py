@@ -4,13 +4,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from dsd_core.errors import InvalidWeights, ModelNotFound
-from dsd_core.gguf.choice import choose, models_among, to_convert
+from dsd_core.gguf.choice import choose, matching, models_among, names_quantisation, to_convert
 from dsd_core.gguf.conversion.file import convert
 from dsd_core.gguf.format import StoredFile
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.model import GgufModel
 from dsd_core.gguf.weights import Weights, part_names
-from dsd_core.model.names import HUB_NAME, SHORT_NAMES, is_hub_name
+from dsd_core.model.names import SHORT_NAMES, HubName, expand_short_name
 from dsd_core.model.nearest import advice
 from dsd_core.model.repository import Directory
 
@@ -29,53 +29,56 @@ def find(name: str) -> GgufModel | None:
     Raises ModelNotFound, InvalidWeights or UnsupportedModel.
     """
     try:
-        files = _files(SHORT_NAMES.get(name, name))
+        files, commit = _files(expand_short_name(name))
     except ModelNotFound as error:
         if name not in SHORT_NAMES:
             raise
         repository_id = SHORT_NAMES[name].partition(":")[0]
         raise type(error)(f"{str(error).partition(';')[0]}; fetch it once with: hf download {repository_id}") from error
-    return None if files is None else GgufModel.of(name, Weights.of(files))
+    return GgufModel.of(name, Weights.of(files), commit) if files else None
 
 
-def _files(name: str) -> Sequence[StoredFile] | None:
-    """All parts of the model's file."""
+def _files(name: str) -> tuple[Sequence[StoredFile], str]:
+    """Return all parts of the model's file, none if it is not a GGUF model, and their hub commit if they have one."""
     path = _path(name)
     if path is not None and path.is_file():
         if path.suffix == ".safetensors":
             raise ModelNotFound(f"{name} is one file of a model; name the directory that it lies in")
-        return _parts(path)
+        return _parts(path), ""
     if path is not None and path.is_dir():
-        return _in_directory(path, "")
+        return _in_directory(path, ""), ""
     place, _, quantisation = name.rpartition(":")
     path = _path(place) if place else None
     if path is not None and path.is_dir():
-        return _in_directory(path, quantisation)
-    if name.lower().endswith(".gguf"):
+        return _in_directory(path, quantisation), ""
+    hub = HubName.parse(name) if "/" in name else None
+    if name.lower().endswith(".gguf") and not (hub and hub.quantisation):
         raise _missing(name)
-    match = HUB_NAME.fullmatch(name) if is_hub_name(name) and "/" in name else None
-    if match is None or not (match["quantisation"] or "gguf" in name.lower()):
-        return None
-    return _on_the_hub(match["id"], match["revision"] or match["late_revision"] or "main", match["quantisation"] or "")
+    if hub is None or not (hub.quantisation or "gguf" in name.lower()):
+        return [], ""
+    return _on_the_hub(hub)
 
 
-def _in_directory(directory: Path, wanted: str) -> Sequence[StoredFile] | None:
-    """None where no quantisation is wanted and it has no GGUF model, or is one of safetensors with others beside it."""
+def _in_directory(directory: Path, wanted: str) -> Sequence[StoredFile]:
+    """Returns no files if no quantisation is wanted and the directory has safetensors, or no GGUF model."""
     files = [each.name for each in directory.iterdir()]
+    if not matching(files, wanted):
+        folders = [name for name in files if names_quantisation(name)]
+        files += [f"{folder}/{path.name}" for folder in folders for path in (directory / folder).glob("*")]
     if quantisation := to_convert(files, wanted, str(directory)):
         return [convert(Directory(directory), lambda file: LocalFile.open(directory / file), quantisation)]
     if not wanted and (not models_among(files) or any(file.endswith(".safetensors") for file in files)):
-        return None
+        return []
     return _parts(directory / choose(files, wanted, str(directory))[0])
 
 
-def _on_the_hub(repository_id: str, revision: str, wanted: str) -> Sequence[StoredFile]:
+def _on_the_hub(name: HubName) -> tuple[Sequence[StoredFile], str]:
     from dsd_core.gguf.hub import HubFiles
 
-    found = HubFiles.find(repository_id, revision)
-    if quantisation := to_convert(found.sizes, wanted, repository_id):
-        return [convert(found.repository, found.open, quantisation)]
-    return [found.open(part) for part in choose(found.sizes, wanted, repository_id)]
+    found = HubFiles.find(name.repository_id, name.revision or "main")
+    if quantisation := to_convert(found.sizes, name.quantisation, name.repository_id):
+        return [convert(found.repository, found.open, quantisation)], found.commit
+    return [found.open(part) for part in choose(found.sizes, name.quantisation, name.repository_id)], found.commit
 
 
 def _path(name: str) -> Path | None:

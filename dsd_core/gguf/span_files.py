@@ -1,10 +1,12 @@
 """Span files on this machine's disk: made once, checked at each start, shared by its nodes, and removed when they are stale.
 
-    HF_HOME/dsd/spans/MANIFEST/10-20.gguf              layers 10:20, as llama.cpp loads them
-                               10-20.gguf.incomplete   the same while it is made; after a break it is gone on with
-                               10-20.sums              a line for each tensor that is whole: its SHA-256 and its name
-                               10-20.lock              held by who makes, checks or removes it
-                               10-20.served            held by all who serve it
+    HF_HOME/dsd/spans/MANIFEST-SOURCE/10-20.gguf              layers 10:20, as llama.cpp loads them
+                                      10-20.gguf.incomplete   the same while it is made; after a break it is gone on with
+                                      10-20.sums              a line for each tensor that is whole: its SHA-256 and its name
+                                      10-20.lock              held by who makes, checks or removes it
+                                      10-20.served            held by all who serve it
+
+SOURCE identifies the exact files that the span was cut from: a fine-tune can share its base model's manifest.
 
 Who makes a file lets go of its lock only when it serves it, so nobody removes it in between.
 """
@@ -44,9 +46,9 @@ def provide(
 ) -> tuple[Path, Lease]:
     """The file of a span, made or checked, and the lease that keeps it there until it is closed.
 
-    Raises StorageFull, and what reading the model raises.
+    The hash of the source is appended to the name of `directory`. Raises StorageFull, and what reading the model raises.
     """
-    path = directory / f"{span.start}-{span.stop}.gguf"
+    path = directory.with_name(f"{directory.name}-{weights.source_hash[:32]}") / f"{span.start}-{span.stop}.gguf"
     try:
         making = Lease.take(path.with_suffix(".lock"), alone=True)
         try:
@@ -115,6 +117,7 @@ class _Making:
         if is_there and len(sound) == len(self._sources):
             return
         self._require_room(self._total - self._loaded)
+        self._weights.require_intact(source for name, source in self._sources.items() if name not in sound)
         if is_there:  # damaged, or made by other rules than ours
             os.replace(self._path, self._incomplete)
         try:

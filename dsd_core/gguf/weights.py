@@ -1,7 +1,9 @@
 """A model's weights: the tensors of one file, or of the parts that a large one was split into."""
 
+import hashlib
+import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -9,7 +11,7 @@ from typing import NamedTuple
 from dsd_core.errors import InvalidWeights
 from dsd_core.gguf.format import Header, StoredFile, StoredTensor, damaged, read_header
 from dsd_core.gguf.local_file import LocalFile
-from dsd_core.model.checksums import require_intact
+from dsd_core.model.fingerprint import fingerprint, sample_range
 
 PIECE_BYTES = 8 << 20
 """Bytes that are read at once. After each piece progress is told of."""
@@ -65,6 +67,21 @@ class Weights:
         file.close()
         return sample
 
+    def fingerprint(self) -> str:
+        """Hash samples of every kind of tensor. The result is the same for every copy, whole or split."""
+
+        def read_sample(name: str) -> bytes:
+            file, tensor = self.places[name]
+            return file.sample(*sample_range(tensor.start, tensor.nbytes))
+
+        return fingerprint(self.places, read_sample)
+
+    @property
+    def source_hash(self) -> str:
+        """Hex SHA-256 that identifies these very files. Unlike the fingerprint, it changes with any byte of them."""
+        identities = sorted(file.identity for file in {place.file for place in self.places.values()})
+        return hashlib.sha256(os.fsencode("\n".join(identities))).hexdigest()
+
     @property
     def are_here(self) -> bool:
         """Whether all of them can be read without a network."""
@@ -79,11 +96,11 @@ class Weights:
         is_whole = len(paths) == len(files) and {path.name for path in paths} <= set(names)
         return paths[0].with_name(names[0]) if is_whole else None
 
-    def require_intact(self) -> None:
-        """Raises InvalidWeights where a local file is not what its publisher made, as far as somebody says what that is."""
-        for file in {place.file for place in self.places.values()}:
-            if isinstance(file, LocalFile) and (checksum := file.checksum) is not None:
-                require_intact(file.path, checksum)
+    def require_intact(self, tensors: Iterable[str] | None = None) -> None:
+        """Verify the local files that hold `tensors`, or all of them. Raises InvalidWeights."""
+        for file in {self.places[name].file for name in (self.places if tensors is None else tensors)}:
+            if isinstance(file, LocalFile):
+                file.require_intact()
 
     def close(self) -> None:
         """Nothing more is read for now."""

@@ -13,7 +13,8 @@ import torch
 
 from dsd_core.errors import InvalidWeights
 from dsd_core.model.checksums import require_intact
-from dsd_core.model.source import ModelSource
+from dsd_core.model.file_stamp import require_unchanged
+from dsd_core.model.stored_model import StoredModel
 from dsd_core.model.weight_file import WeightFile
 
 Progress = Callable[[int, int], None]
@@ -48,7 +49,7 @@ class Piece:
 class Checkpoint:
     """The names in a model's checkpoint."""
 
-    def __init__(self, source: ModelSource, embedding: str) -> None:
+    def __init__(self, source: StoredModel, embedding: str) -> None:
         self._source = source
         self._prefix = _find_prefix(source.tensors, embedding)
 
@@ -94,6 +95,8 @@ class Checkpoint:
                 loaded += piece.into.nbytes
                 if progress is not None:
                     progress(loaded, total)
+            if file in self._source.stamps:
+                require_unchanged(self._source.repository.directory / file, self._source.stamps[file])
 
     def _check(self, piece: Piece) -> None:
         stored = self._source.tensors.get(piece.name)

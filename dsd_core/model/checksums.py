@@ -3,11 +3,11 @@
 import hashlib
 import os
 import re
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterator
 from pathlib import Path
 
 from dsd_core.errors import InvalidWeights
+from dsd_core.written_text import encoding_of
 
 CHECKSUMS = "SHA256SUMS"
 _LINE = re.compile(r"[ \t]*(?P<escaped>\\?)(?P<sum>[0-9a-fA-F]{64})[ \t][ *]?(?P<name>.+)", re.DOTALL)
@@ -31,8 +31,6 @@ def listed(directory: Path, file: str) -> str | None:
         return None
     except OSError as error:
         raise InvalidWeights(f"{sums} cannot be read; make it anew, or delete it") from error
-    if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):  # as PowerShell redirects
-        raise InvalidWeights(f"{sums} cannot be read, as it is UTF-16; save it as UTF-8, or delete it")
     path = os.path.realpath(directory / file)
     found = {checksum for name, checksum in _lines(content) if os.path.realpath(directory / name) == path}
     if len(found) > 1:
@@ -44,7 +42,9 @@ def listed(directory: Path, file: str) -> str | None:
 
 def _lines(content: bytes) -> Iterator[tuple[str, str]]:
     """Each name, which may be a path, and its sum."""
-    for line in os.fsdecode(content).split("\n"):
+    encoding = encoding_of(content)
+    text = content.decode(encoding, "surrogateescape" if encoding == "utf-8-sig" else "replace")  # file names may be any bytes
+    for line in text.split("\n"):
         match = _TAGGED_LINE.fullmatch(line.removesuffix("\r")) or _LINE.fullmatch(line.removesuffix("\r"))
         if match is None or "\0" in line:  # a remark, or what no file can be called
             continue

@@ -21,7 +21,7 @@ from dsd_core.model.linear import PLAIN, Layout, Layouts
 from dsd_core.model.memory import available_bytes, give_back
 from dsd_core.model.repository import one_line
 from dsd_core.model.shortcuts import AskedRows
-from dsd_core.model.source import ModelSource
+from dsd_core.model.stored_model import StoredModel
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class Decoder:
 
 
 def load_decoder(
-    source: ModelSource, layers: range, dtype: torch.dtype, device: torch.device, progress: Progress | None
+    source: StoredModel, layers: range, dtype: torch.dtype, device: torch.device, progress: Progress | None
 ) -> Decoder:
     """Read the tensors of `layers` alone. Raises InvalidWeights, or OutOfCapacity before anything is read."""
     family = family_of(source.config)
@@ -164,7 +164,7 @@ def _name_in_model(name: str, first_layer: int) -> str:
     return re.sub(r"^layers\.(\d+)\.", lambda match: f"layers.{int(match[1]) + first_layer}.", name)
 
 
-def _head_name(source: ModelSource, family: Family, checkpoint: Checkpoint) -> str:
+def _head_name(source: StoredModel, family: Family, checkpoint: Checkpoint) -> str:
     """The head's own tensor comes first: a checkpoint may have one that differs, whatever its config says of tying."""
     own = checkpoint.head_name(family.head)
     if own is None and not source.config.tie_word_embeddings:
@@ -173,7 +173,7 @@ def _head_name(source: ModelSource, family: Family, checkpoint: Checkpoint) -> s
 
 
 def _materialize_head(
-    source: ModelSource, pieces: list[Piece], name: str, dtype: torch.dtype, device: torch.device
+    source: StoredModel, pieces: list[Piece], name: str, dtype: torch.dtype, device: torch.device
 ) -> torch.Tensor:
     """The head's memory, which is the embedding's where one tensor fills both; adds what has to be read."""
     for piece in pieces:

@@ -12,22 +12,22 @@ from dsd_core.model.checkpoint import Checkpoint
 from dsd_core.model.families import family_of
 from dsd_core.model.interface import Progress
 from dsd_core.model.memory import usable_bytes
-from dsd_core.model.source import ModelSource
 from dsd_core.model.span import Span, choose_device, choose_dtype, kv_layout
+from dsd_core.model.stored_model import StoredModel
 from dsd_core.model.weight_file import DTYPES
 from dsd_core.wire.hidden import DType
 
 
 @dataclass(frozen=True, slots=True)
 class TorchRuntime:
-    source: ModelSource
+    source: StoredModel
     torch_device: torch.device
     torch_dtype: torch.dtype
 
     other_devices = ()
 
     @classmethod
-    def choose(cls, source: ModelSource, device: str, dtype: str) -> "TorchRuntime":
+    def choose(cls, source: StoredModel, device: str, dtype: str) -> "TorchRuntime":
         """Raises UsageError for a device or dtype that is not to be had."""
         chosen = choose_device(device)
         return cls(source, chosen, choose_dtype(dtype, chosen, source))
@@ -57,7 +57,7 @@ class TorchRuntime:
         return Span.load(self.source, layers, device=self.device, dtype=self.dtype.value, progress=progress)
 
 
-def model_size(source: ModelSource, dtype: torch.dtype, kv_slots: int) -> ModelSize:
+def model_size(source: StoredModel, dtype: torch.dtype, kv_slots: int) -> ModelSize:
     """Bytes of the weights in `dtype` and, for each layer, of the keys and values of `kv_slots` positions.
 
     Raises InvalidWeights where the checkpoint has no model in it.

@@ -16,6 +16,8 @@ class ModelShape:
     """The longest context that the model is made for."""
     formerly_stated: int | None = field(default=None, compare=False)
     """What earlier releases take for the longest context, where they are wrong."""
+    fingerprint: str = ""
+    """Hex SHA-256 over samples of every kind of tensor, which tells fine-tunes apart; "" if unknown."""
 
     @property
     def stated_positions(self) -> int:

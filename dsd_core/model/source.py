@@ -8,27 +8,28 @@ import hashlib
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
+from threading import Lock
 from typing import TYPE_CHECKING, Any
 
 from dsd_core import embedded
-from dsd_core.errors import InvalidWeights, ModelNotFound, UnsupportedModel
+from dsd_core.errors import ModelNotFound, UnsupportedModel
 from dsd_core.model import families
+from dsd_core.model.file_stamp import file_stamp
+from dsd_core.model.fingerprint import fingerprint, sample_range
 from dsd_core.model.names import is_hub_id
 from dsd_core.model.nearest import advice, directories_beside, known_models
-from dsd_core.model.repository import Directory, Repository, one_line
-from dsd_core.model.shape import ModelShape
+from dsd_core.model.pretrained_tokenizer import load_tokenizer
+from dsd_core.model.repository import CONFIG, Directory, Repository, one_line, read_json, weight_files
+from dsd_core.model.stored_model import StoredModel
 from dsd_core.model.weight_header import TensorShape
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
     from dsd_core.model.runtime import TorchRuntime
-
-CONFIG = "config.json"
-SINGLE_FILE = "model.safetensors"
-INDEX = "model.safetensors.index.json"
 
 VOLATILE_SETTINGS = frozenset({"transformers_version", "_name_or_path", "dtype", "torch_dtype", "use_cache"})
 """Settings that differ between copies of the same model, or that do not change what it computes."""
@@ -38,19 +39,8 @@ _QUERIES = re.compile(r"[\w.]*layers\.(\d{1,4})\.\w+\.(q_proj|qkv_proj|query_key
 
 
 @dataclass(frozen=True, slots=True)
-class ModelSource:
-    """A model that was found and that we can serve: what it is, and where its files are."""
-
-    name: str
-    """What the user called it."""
-    config: "PretrainedConfig"
-    """Of the text decoder."""
-    tensors: Mapping[str, TensorShape] = field(repr=False)
-    files: Mapping[str, str] = field(repr=False)
-    """The file that holds each tensor."""
-    repository: Repository = field(repr=False)
-    manifest_hash: str
-    """Hex SHA-256 over config, tensors and some weights, equal for the same model on any machine."""
+class ModelSource(StoredModel):
+    """Implements `Model` for the torch backend."""
 
     arithmetic = ""
 
@@ -62,8 +52,6 @@ class ModelSource:
 
     def tokenizer(self) -> "PreTrainedTokenizerBase":
         """Raises ModelNotFound if the model comes without a usable one."""
-        from dsd_core.model.tokenizer import load_tokenizer
-
         return load_tokenizer(self)
 
     def generation_settings(self) -> Mapping[str, Any]:
@@ -71,28 +59,6 @@ class ModelSource:
         settings = read_json(self.repository, "generation_config.json") or {}
         named = settings.get("eos_token_id")
         return settings | {"eos_token_id": self.config.eos_token_id if named is None else named}
-
-    @property
-    def shape(self) -> ModelShape:
-        stated = families.formerly_stated_positions(self.config)
-        return ModelShape(self.manifest_hash, self.num_layers, self.hidden_size, self.vocab_size, self.max_positions, stated)
-
-    @property
-    def num_layers(self) -> int:
-        return int(self.config.num_hidden_layers)
-
-    @property
-    def hidden_size(self) -> int:
-        return int(self.config.hidden_size)
-
-    @property
-    def vocab_size(self) -> int:
-        return int(self.config.vocab_size)
-
-    @property
-    def max_positions(self) -> int:
-        """The longest context that the model is made for."""
-        return families.max_positions(self.config)
 
 
 def resolve(model: str) -> ModelSource:
@@ -102,14 +68,21 @@ def resolve(model: str) -> ModelSource:
     """
     name = embedded.name_of(model)
     repository = Directory(embedded.DIRECTORIES[name]) if name in embedded.DIRECTORIES else _repository(model)
+    if {Path(file).suffix for file in repository.files} & {".gguf", ".safetensors"} == {".gguf"}:
+        raise ModelNotFound(f"{repository} has only GGUF weights; add a quantisation, as in {repository}:Q4_K_M")
     settings = read_json(repository, CONFIG)
     if settings is None:
         raise ModelNotFound(f"{repository} has no {CONFIG}; name the directory or repository of a model")
     config = _text_config(settings, repository)
-    files, tensors = _read_tensors(repository)
+    shards = weight_files(repository)
+    stamps = {} if repository.commit else {file: file_stamp(repository.directory / file) for file in shards}
+    headers = {file: repository.header(file) for file in shards}
+    files = {tensor: file for file, header in headers.items() for tensor in header}
+    tensors = {tensor: shape for header in headers.values() for tensor, shape in header.items()}
     sampled = _last_queries(tensors)
     sample = b"" if sampled is None else repository.beginning(files[sampled], sampled)
-    return ModelSource(name, config, tensors, files, repository, _manifest_hash(settings, tensors, sample))
+    manifest_hash = _manifest_hash(settings, tensors, sample)
+    return ModelSource(name, config, tensors, files, repository, manifest_hash, _fingerprint(repository, files), stamps)
 
 
 def _repository(model: str) -> Repository:
@@ -122,7 +95,7 @@ def _repository(model: str) -> Repository:
         raise ModelNotFound(f"{model[:100]!r} can be neither a directory nor an id; check the spelling") from None
     if is_directory:
         return Directory(path)
-    if exists or model.startswith((".", "/", "~")) or model.count("/") > 1:
+    if exists or model.startswith((".", "/", "~")) or model.partition("@")[0].count("/") > 1:
         what_to_do = advice(str(path), directories_beside(path), "check the path, or give a hub id like Qwen/Qwen3-8B")
         raise ModelNotFound(f"there is no model directory {model}; {what_to_do}")
     if not is_hub_id(model):
@@ -131,20 +104,6 @@ def _repository(model: str) -> Repository:
     from dsd_core.model.hub import HubRepository
 
     return HubRepository.find(model)
-
-
-def read_json(repository: Repository, file: str) -> dict[str, Any] | None:
-    """A JSON object of the repository, or None if it has no such file."""
-    path = repository.fetch(file)
-    if path is None:
-        return None
-    try:
-        content = json.loads(path.read_bytes())
-    except (OSError, ValueError, RecursionError) as error:
-        raise InvalidWeights(f"{file} of {repository} cannot be read as JSON; download it again") from error
-    if not isinstance(content, dict):
-        raise InvalidWeights(f"{file} of {repository} is not a JSON object; download it again")
-    return content
 
 
 def _text_config(settings: dict[str, Any], repository: Repository) -> "PretrainedConfig":
@@ -172,31 +131,16 @@ def _build_config(settings: dict[str, Any], family: str, repository: Repository)
     return config
 
 
-def _read_tensors(repository: Repository) -> tuple[dict[str, str], dict[str, TensorShape]]:
-    """The file and the shape of every tensor."""
-    headers = {file: repository.header(file) for file in weight_files(repository)}
-    files = {name: file for file, header in headers.items() for name in header}
-    tensors = {name: shape for header in headers.values() for name, shape in header.items()}
-    return files, tensors
+def _fingerprint(repository: Repository, files: Mapping[str, str]) -> str:
+    """Fingerprint the tensors of `files`, which maps each tensor to its file."""
+    layout, lock = cache(repository.layout), Lock()
 
+    def read_sample(name: str) -> bytes:
+        with lock:  # so that a header is parsed once, not once by each thread
+            stored = layout(files[name])[name]
+        return repository.sample(files[name], *sample_range(stored.start, stored.nbytes))
 
-def weight_files(repository: Repository) -> list[str]:
-    if SINGLE_FILE in repository.files:
-        return [SINGLE_FILE]
-    index = read_json(repository, INDEX)
-    if index is None:
-        raise InvalidWeights(
-            f"{repository} has no safetensors weights ({SINGLE_FILE}); convert it, pickled weights are never opened"
-        )
-    files = index.get("weight_map")
-    if not isinstance(files, dict) or not all(_is_plain_name(file) for file in files.values()):
-        raise InvalidWeights(f"{INDEX} of {repository} is malformed; download it again")
-    return sorted(set(files.values()))
-
-
-def _is_plain_name(file: object) -> bool:
-    """An index comes from a stranger: it may name files beside itself and no others."""
-    return isinstance(file, str) and file.endswith(".safetensors") and "/" not in file and "\\" not in file
+    return fingerprint(files, read_sample)
 
 
 def _last_queries(tensors: Mapping[str, TensorShape]) -> str | None:

@@ -21,7 +21,7 @@ from dsd_core.model.families import family_of, fixed_positions
 from dsd_core.model.interface import Output, SessionMemory, TreeRows
 from dsd_core.model.kv import KvLayout, KvStore
 from dsd_core.model.memory import available_bytes
-from dsd_core.model.source import ModelSource
+from dsd_core.model.stored_model import StoredModel
 from dsd_core.model.weight_file import DTYPES
 from dsd_core.wire.hidden import DType
 
@@ -74,7 +74,7 @@ class SpanInput:
 class Span:
     """Layers in memory. Not thread-safe: one thread calls `forward` and `logits`."""
 
-    def __init__(self, source: ModelSource, layers: range, decoder: Decoder, dtype: torch.dtype, device: torch.device) -> None:
+    def __init__(self, source: StoredModel, layers: range, decoder: Decoder, dtype: torch.dtype, device: torch.device) -> None:
         """Use `load`."""
         self.layers = layers
         self.starts = layers.start == 0
@@ -92,7 +92,7 @@ class Span:
     @classmethod
     def load(
         cls,
-        source: ModelSource,
+        source: StoredModel,
         layers: range,
         *,
         device: str = "auto",
@@ -244,7 +244,7 @@ def choose_device(device: str) -> torch.device:
     return chosen
 
 
-def choose_dtype(dtype: str, device: torch.device, source: ModelSource) -> torch.dtype:
+def choose_dtype(dtype: str, device: torch.device, source: StoredModel) -> torch.dtype:
     """`auto` is fp32 on a CPU, elsewhere that of the checkpoint's embedding. Raises UsageError for an unknown name."""
     if dtype in DTYPE_NAMES:
         return DTYPE_NAMES[dtype]
@@ -257,14 +257,14 @@ def choose_dtype(dtype: str, device: torch.device, source: ModelSource) -> torch
     return DTYPES.get(stored.dtype, torch.float32)
 
 
-def _require_layers(source: ModelSource, layers: range) -> None:
+def _require_layers(source: StoredModel, layers: range) -> None:
     if layers.step != 1 or not 0 <= layers.start < layers.stop <= source.num_layers:
         raise InvalidSpan(
             f"{source.name} has the layers 0:{source.num_layers}, not {layers.start}:{layers.stop}; choose among them"
         )
 
 
-def kv_layout(source: ModelSource, layers: range, dtype: torch.dtype) -> KvLayout:
+def kv_layout(source: StoredModel, layers: range, dtype: torch.dtype) -> KvLayout:
     """What a slot of these layers consists of."""
     config = source.config
     heads = getattr(config, family_of(config).key_heads) or config.num_attention_heads

@@ -2,7 +2,10 @@
 
 import json
 import math
+import sys
+from collections.abc import Callable
 from dataclasses import dataclass
+from io import BytesIO
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -48,9 +51,27 @@ def read_header(path: Path) -> dict[str, StoredTensor]:
 def read_beginning(path: Path, name: str) -> bytes:
     """The first bytes of a tensor. Raises InvalidWeights."""
     stored = read_header(path)[name]
-    with path.open("rb") as file:
-        file.seek(stored.start)
-        return file.read(min(stored.nbytes, SAMPLE_BYTES))
+    return read_range(path, stored.start, min(stored.nbytes, SAMPLE_BYTES))
+
+
+def read_range(path: Path, start: int, count: int) -> bytes:
+    """Read `count` bytes at offset `start`. Raises InvalidWeights."""
+    try:
+        with path.open("rb") as file:
+            file.seek(start)
+            return file.read(count)
+    except OSError as error:
+        raise InvalidWeights(f"cannot read {path}: {error.strerror or error}; check the file") from error
+
+
+def read_remote_header(beginning: Callable[[int], bytes], file_bytes: int, name: str) -> dict[str, StoredTensor]:
+    """Parse the header of a file whose first n bytes are `beginning(n)`. `file_bytes` is 0 if unknown, as on some mirrors."""
+    file_bytes = file_bytes or sys.maxsize
+    content = beginning(min(8, file_bytes))
+    length = int.from_bytes(content, "little")
+    if length <= min(MAX_HEADER_BYTES, file_bytes - 8):
+        content = beginning(8 + length)
+    return parse_header(BytesIO(content), file_bytes, name)
 
 
 def parse_header(file: BinaryIO, file_bytes: int, path: Path | str) -> dict[str, StoredTensor]:

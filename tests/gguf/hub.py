@@ -17,6 +17,8 @@ from huggingface_hub import close_session, constants, hf_api
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 REPOSITORY = "someone/small-GGUF"
+CHECKPOINT = "someone/small"
+"""The same repository, by a name that does not suggest GGUF."""
 
 
 @dataclass
@@ -31,6 +33,24 @@ class Hub:
     sends_parts: bool = True
     status: int | None = None
     """Refuse everything with it."""
+    refusals: list[tuple[int, dict[str, str]]] = field(default_factory=list)
+    """Status and headers of the next responses, which have no body."""
+    is_silent: bool = False
+    """Accept requests and never respond."""
+    lookups: list[str] = field(default_factory=list)
+    """Paths of the API requests."""
+    ranges: list[str] = field(default_factory=list)
+    commits: dict[str, Path] = field(default_factory=dict)
+    """The files of each commit after the first."""
+    history: list[str] = field(default_factory=lambda: [COMMIT])
+    """The commits of the main branch, newest first."""
+
+    def upload(self, directory: Path, *, pull_request: bool = False) -> str:
+        commit = f"{len(self.commits) + 1:040x}"
+        self.commits[commit] = directory
+        if not pull_request:
+            self.history.insert(0, commit)
+        return commit
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -42,9 +62,25 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         path = unquote(self.path.split("?")[0])
-        file = self.hub.directory / path.rpartition(f"/resolve/{COMMIT}/")[2]
-        if self.hub.status is not None or REPOSITORY not in path:
-            self.answer(self.hub.status or 404, b"", {"X-Error-Code": "RepoNotFound"})
+        named = re.search(r"[0-9a-f]{40}", path)
+        self.commit = named[0] if named else self.hub.history[0]
+        self.directory = self.hub.commits.get(self.commit, self.hub.directory)
+        file = self.directory / path.rpartition(f"/resolve/{self.commit}/")[2]
+        if path.startswith("/api/models/"):
+            self.hub.lookups.append(path)
+        if self.hub.is_silent:
+            self.rfile.read()  # until the caller hangs up
+        elif self.hub.refusals:
+            status, headers = self.hub.refusals.pop(0)
+            self.answer(status, b"", headers)
+        elif self.hub.status is not None:
+            self.answer(self.hub.status, b"", {})
+        elif CHECKPOINT not in path:
+            self.answer(404, b"", {"X-Error-Code": "RepoNotFound"})
+        elif self.commit not in (COMMIT, *self.hub.commits):
+            self.answer(404, b"", {"X-Error-Code": "RevisionNotFound"})
+        elif "/commits/" in path:
+            self.answer(200, json.dumps([{"id": commit} for commit in self.hub.history]).encode(), {})
         elif path.startswith("/api/"):
             self.answer(200, json.dumps(self.description()).encode(), {"Content-Type": "application/json"})
         elif not file.is_file():
@@ -53,30 +89,32 @@ class Handler(BaseHTTPRequestHandler):
             self.send_file(file)
 
     def description(self) -> dict[str, Any]:
-        files = filter(Path.is_file, self.hub.directory.rglob("*"))
-        return {"id": REPOSITORY, "sha": COMMIT, "siblings": [self.entry(path) for path in files]}
+        files = filter(Path.is_file, self.directory.rglob("*"))
+        return {"id": REPOSITORY, "sha": self.commit, "siblings": [self.entry(path) for path in files]}
 
     def entry(self, path: Path) -> dict[str, Any]:
         content = path.read_bytes()
         large = {"sha256": hashlib.sha256(content).hexdigest(), "size": len(content), "pointerSize": 134}
-        name = path.relative_to(self.hub.directory).as_posix()
+        name = path.relative_to(self.directory).as_posix()
         return {"rfilename": name, "size": len(content), "blobId": "0", "lfs": large}
 
     def send_file(self, path: Path) -> None:
         content = path.read_bytes()
-        requested = re.fullmatch(r"bytes=(\d+)-", self.headers.get("Range", ""))
+        requested = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))
         start = int(requested[1]) if requested and self.hub.sends_parts else 0
         if self.command == "GET":
             self.hub.requests.append(f"{path.name} {start}")
         if requested is None:
-            self.answer(200, content, {"ETag": f'"{path.name}"'})
+            self.answer(200, content, {"ETag": f'"{hashlib.sha256(content).hexdigest()}"'})
             return
-        part = {"Content-Range": f"bytes {start}-{len(content) - 1}/{len(content)}"}
-        self.answer(206 if self.hub.sends_parts else 200, content[start:], part)
+        self.hub.ranges.append(requested[0])
+        end = min(int(requested[2]) + 1, len(content)) if requested[2] and self.hub.sends_parts else len(content)
+        part = {"Content-Range": f"bytes {start}-{end - 1}/{len(content)}"}
+        self.answer(206 if self.hub.sends_parts else 200, content[start:end], part)
 
     def answer(self, status: int, content: bytes, headers: dict[str, str]) -> None:
         self.send_response(status)
-        for name, value in {**headers, "Content-Length": str(len(content)), "X-Repo-Commit": COMMIT}.items():
+        for name, value in {**headers, "Content-Length": str(len(content)), "X-Repo-Commit": self.commit}.items():
             self.send_header(name, value)
         self.end_headers()
         if "Content-Range" in headers:
@@ -90,6 +128,8 @@ class Handler(BaseHTTPRequestHandler):
 
 
 class _Server(ThreadingHTTPServer):
+    request_queue_size = 32  # samples are requested in parallel
+
     def handle_error(self, *_: Any) -> None:
         """Whoever asked may have heard enough."""
 

@@ -164,7 +164,7 @@ def test_each_quantisation_is_a_model(tiny: TinyModel) -> None:
 
 def test_a_hub_is_asked_for_the_span_alone(tiny: TinyModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """And gives the model that a directory with the same files is."""
-    monkeypatch.setattr("dsd_core.gguf.hub.SMALL_GAP", 0)
+    monkeypatch.setattr("dsd_core.model.hub_file.SMALL_GAP", 0)
     local = found(f"{tiny.directory}:Q8_0")
     expected = span_file(local, range(1, 2))
     with serving(tiny.directory, tmp_path / "other home", monkeypatch) as hub:

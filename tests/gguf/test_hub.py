@@ -7,7 +7,6 @@ import pytest
 from huggingface_hub import close_session, constants
 
 from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound
-from dsd_core.gguf import hub as gguf_hub
 from dsd_core.gguf.format import read_header
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.runtime import GgufRuntime
@@ -25,8 +24,8 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     write_model(directory / "Q4_K_M" / "small-Q4_K_M.gguf", parts=3)
     (directory / "mmproj-F16.gguf").write_bytes(b"GGUF")
     (directory / "README.md").write_text("small")
-    monkeypatch.setattr(gguf_hub, "PAUSES", (0.0, 0.0))
-    monkeypatch.setattr(gguf_hub, "SMALL_GAP", 64)
+    monkeypatch.setattr("dsd_core.model.hub_errors.PAUSES", (0.0, 0.0))
+    monkeypatch.setattr("dsd_core.model.hub_file.SMALL_GAP", 64)
     monkeypatch.setattr("dsd_core.gguf.format.FIRST_BYTES", 1024)
     with serving(directory, tmp_path / "home", monkeypatch) as hub:
         yield hub

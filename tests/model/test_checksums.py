@@ -84,7 +84,7 @@ def test_a_list_that_leaves_the_file_out(listed_model: Path, text: str) -> None:
 
 def test_a_list_that_is_not_text(listed_model: Path) -> None:
     (listed_model / CHECKSUMS).write_bytes(b"\xff\xfe")
-    with pytest.raises(InvalidWeights, match="cannot be read"):
+    with pytest.raises(InvalidWeights, match="has no line for model.safetensors"):
         listed(listed_model, WEIGHTS)
 
 
@@ -173,3 +173,12 @@ def test_the_pair_that_ships_is_as_listed(directory: Path) -> None:
     expected = checksums.listed(directory, WEIGHTS)
     assert expected is not None
     require_intact(directory / WEIGHTS, expected)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+def test_a_list_in_any_encoding_with_commented_out_lines(tmp_path: Path, encoding: str) -> None:
+    lines = [f"{'a' * 64}  módel.gguf", f"#{'b' * 64}  módel.gguf", f"# SHA256 (old.gguf) = {'c' * 64}", ""]
+    (tmp_path / "SHA256SUMS").write_bytes("\r\n".join(lines).encode(encoding))
+    assert listed(tmp_path, "módel.gguf") == "a" * 64
+    with pytest.raises(InvalidWeights, match="has no line for old"):
+        listed(tmp_path, "old.gguf")

@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from huggingface_hub import close_session, constants, hf_api
+from huggingface_hub import close_session, constants, hf_api, hf_hub_download
 
 from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound, ModelUnavailable, StorageFull
+from dsd_core.model.pretrained_tokenizer import load_tokenizer
 from dsd_core.model.source import ModelSource, resolve
 from dsd_core.model.span import Span
-from dsd_core.model.tokenizer import load_tokenizer
 from tests import hub_server
 from tests.hub_server import MODEL, Hub
 from tests.model.conftest import LAYERS, MakeTiny, Tiny, TreeSession, assert_same_scores
@@ -122,6 +122,7 @@ def test_a_hub_that_does_not_list_its_files(hub: Hub) -> None:
 def test_a_model_that_another_program_fetched(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     online = resolve(MODEL)
     Span.load(online, range(LAYERS))
+    hf_hub_download(MODEL, "config.json")
     shutil.rmtree(tmp_path / "home" / "dsd")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert resolve(MODEL).manifest_hash == online.manifest_hash
@@ -143,6 +144,7 @@ def test_an_overloaded_hub_keeps_nobody_from_a_model_of_the_cache(
     """Whichever program has fetched it."""
     online = resolve(MODEL)
     Span.load(online, range(LAYERS))
+    hf_hub_download(MODEL, "config.json")
     shutil.rmtree(tmp_path / "home" / "dsd")
     hub.error = (status, "")
     again = resolve(MODEL)
@@ -186,7 +188,7 @@ def test_a_repository_without_safetensors(hub: Hub) -> None:
 def test_a_weight_file_that_is_not_safetensors(hub: Hub) -> None:
     for path in hub.directory.glob("*.safetensors"):
         path.write_bytes(b"\xff" * 200_000)
-    assert "has no sound safetensors weights" in refusal(InvalidWeights)
+    assert "is not a sound safetensors file" in refusal(InvalidWeights)
 
 
 def test_only_tokenizer_files_are_downloaded_for_a_tokenizer(hub: Hub) -> None:
@@ -201,11 +203,11 @@ def test_only_tokenizer_files_are_downloaded_for_a_tokenizer(hub: Hub) -> None:
 @pytest.mark.parametrize("damaged", ["{", "[]", '{"w": 1}'])
 def test_remembered_headers_that_are_damaged_are_asked_for_again(hub: Hub, tmp_path: Path, damaged: str) -> None:
     source = resolve(MODEL)
-    records = list((tmp_path / "home" / "dsd").rglob("model-*.json"))
-    assert len(records) == len(set(source.files.values()))
+    records = list((tmp_path / "home" / "dsd").rglob("model-*"))
+    assert len(records) > len(set(source.files.values()))
     for record in records:
         record.write_text(damaged)
-    assert resolve(MODEL).manifest_hash == source.manifest_hash
+    assert resolve(MODEL).shape == source.shape
 
 
 # -- downloads that are torn -------------------------------------------------------------------------------------------

@@ -7,8 +7,8 @@ from tokenizers import Regex, Tokenizer, models, pre_tokenizers
 from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from dsd_core.errors import ModelNotFound
+from dsd_core.model.pretrained_tokenizer import load_tokenizer
 from dsd_core.model.source import resolve
-from dsd_core.model.tokenizer import load_tokenizer
 from tests.model.conftest import MakeTiny, Tiny
 from tests.model.test_source import change_config
 

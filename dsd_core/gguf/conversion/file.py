@@ -4,11 +4,10 @@ So a node that serves a span fetches and converts the weights of that span alone
 of a GGUF file is made of this one: the manifest, the vocabulary, the span files with their checksums.
 """
 
-import sys
+import hashlib
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from io import BytesIO
 from math import prod
 
 import numpy as np
@@ -21,9 +20,7 @@ from dsd_core.gguf.conversion.tokenizer import TokenizerFiles
 from dsd_core.gguf.format import StoredFile, TensorShape, encode, lay_out
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.model import weight_header
-from dsd_core.model.checksums import require_intact
-from dsd_core.model.repository import Repository
-from dsd_core.model.source import CONFIG, read_json, weight_files
+from dsd_core.model.repository import CONFIG, Repository, read_json, weight_files
 
 ROPE_FACTORS = "rope_freqs.weight"
 CONVERTED_ELEMENTS = 1 << 20
@@ -81,6 +78,14 @@ class ConvertedFile:
     def is_here(self) -> bool:
         return all(source.file.is_here for source in self._sources.values() if isinstance(source, Source))
 
+    @property
+    def identity(self) -> str:
+        """The checkpoint's files, and a hash of what its config and the quantisation decide."""
+        computed = [source for source in self._sources.values() if isinstance(source, bytes)]
+        files = {source.file for source in self._sources.values() if isinstance(source, Source)}
+        settings = hashlib.sha256(b"".join([self._layout.header, *computed])).hexdigest()
+        return "\n".join([settings, *sorted(file.identity for file in files)])
+
     def beginning(self, count: int) -> bytes:
         """Of the header alone, which is all that anybody reads without asking for a tensor."""
         return self._layout.header[:count]
@@ -95,7 +100,8 @@ class ConvertedFile:
         first, last = offset // head_bytes, (offset + count - 1) // head_bytes
         rows = range(first * source.head_rows, (last + 1) * source.head_rows)
         skipped = offset - first * head_bytes
-        return source.convert(rows, tensor.type, source.file.sample)[skipped : skipped + count]
+        with np.errstate(all="ignore"):  # the checksum, which reports damaged weights, is verified only before serving
+            return source.convert(rows, tensor.type, source.file.sample)[skipped : skipped + count]
 
     def read(self, start: int, count: int) -> bytes:
         """A part of one tensor. Raises InvalidWeights where the checkpoint is damaged."""
@@ -133,8 +139,8 @@ class ConvertedFile:
         """Once, before anything of a local file is served."""
         if file in self._intact:
             return
-        if isinstance(file, LocalFile) and (checksum := file.checksum) is not None:
-            require_intact(file.path, checksum)
+        if isinstance(file, LocalFile):
+            file.require_intact()
         self._intact.add(file)
 
 
@@ -184,11 +190,7 @@ def _require_plain(file: StoredFile, name: str, stored: weight_header.StoredTens
 def _header(file: StoredFile) -> Mapping[str, weight_header.StoredTensor]:
     if isinstance(file, LocalFile):
         return weight_header.read_header(file.path)
-    length = int.from_bytes(file.beginning(8), "little")
-    beginning = file.beginning(8 + min(length, weight_header.MAX_HEADER_BYTES))
-    file.close()
-    size = file.size or sys.maxsize  # not every hub says it
-    return weight_header.parse_header(BytesIO(beginning), size, str(file))
+    return weight_header.read_remote_header(file.beginning, file.size, str(file))
 
 
 def _tokenizer(repository: Repository, rows: int) -> dict[str, bytes]:

@@ -1,0 +1,43 @@
+"""Hub metadata cached in `HF_HOME/dsd/commits`, so that a node restarts without the network."""
+
+import contextlib
+import json
+import uuid
+from pathlib import Path
+from typing import Any
+
+from huggingface_hub import constants
+
+
+def recall(commit: str, name: str) -> Any:
+    """Return what `remember` stored, or None if it is missing or unreadable."""
+    try:
+        return json.loads(cache_path(commit, f"{name}.json").read_bytes())
+    except (OSError, ValueError):
+        return None
+
+
+def remember(commit: str, name: str, content: Any) -> None:
+    """Store `content` as JSON."""
+    store(cache_path(commit, f"{name}.json"), json.dumps(content).encode())
+
+
+def cache_path(commit: str, name: str) -> Path:
+    return Path(constants.HF_HOME, "dsd", "commits", commit, name)
+
+
+def store(path: Path, content: bytes) -> None:
+    """Write a cache file atomically, since the nodes of one machine share the cache."""
+    fresh = path.with_name(f".{uuid.uuid4().hex}")
+    with contextlib.suppress(OSError):  # a full or read-only disk only costs another request
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            fresh.write_bytes(content)
+            fresh.replace(path)
+        finally:
+            fresh.unlink(missing_ok=True)
+
+
+def download_directory(repository_id: str) -> Path:
+    """Return the directory in which huggingface_hub keeps a repository's `blobs`, `refs` and `snapshots`."""
+    return Path(constants.HF_HUB_CACHE, f"models--{repository_id.replace('/', '--')}")

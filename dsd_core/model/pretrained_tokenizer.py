@@ -1,0 +1,47 @@
+"""Load the tokenizer of a safetensors model with transformers, from the same place and commit as its weights."""
+
+from typing import TYPE_CHECKING
+
+from dsd_core.errors import ModelNotFound
+from dsd_core.model.repository import one_line
+from dsd_core.model.stored_model import StoredModel
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+TOKENIZER_FILES = (
+    "tokenizer_config.json",
+    "tokenizer.json",
+    "tokenizer.model",
+    "vocab.json",
+    "merges.txt",
+    "added_tokens.json",
+    "special_tokens_map.json",
+    "chat_template.jinja",
+    "generation_config.json",
+)
+"""All that a tokenizer can need, and the sampling defaults. A repository has some of them."""
+
+
+def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
+    """Fetch and load the tokenizer alone. Raises ModelNotFound if the model comes without a usable one."""
+    from transformers import AutoTokenizer
+
+    for file in TOKENIZER_FILES:
+        source.repository.fetch(file)
+    try:
+        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
+            source.repository.directory,
+            local_files_only=True,
+            trust_remote_code=False,
+            fix_mistral_regex=True,  # of those alone that were published with a wrong one, which transformers knows
+        )
+    except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
+        raise ModelNotFound(
+            f"{source.repository} has no usable tokenizer ({one_line(error)}); choose a model that comes with one"
+        ) from error
+    # Answers come token by token, so nothing may take spaces out of them later. Some configs ask for that, as SmolLM3's does.
+    tokenizer.clean_up_tokenization_spaces = False
+    # A text that is too long is refused in our own words, so transformers need not warn of it: this says that it has.
+    tokenizer.deprecation_warnings["sequence-length-is-longer-than-the-specified-maximum"] = True
+    return tokenizer

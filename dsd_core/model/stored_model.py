@@ -1,0 +1,60 @@
+"""A safetensors model as it is stored: its config, its tensors and their files. The torch backend loads spans from this."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from dsd_core.model import families
+from dsd_core.model.repository import Repository
+from dsd_core.model.shape import ModelShape
+from dsd_core.model.weight_header import TensorShape
+
+if TYPE_CHECKING:
+    from transformers import PretrainedConfig
+
+
+@dataclass(frozen=True, slots=True)
+class StoredModel:
+    """What is known of a model before its weights are loaded."""
+
+    name: str
+    """What the user called it."""
+    config: "PretrainedConfig"
+    """Of the text decoder."""
+    tensors: Mapping[str, TensorShape] = field(repr=False)
+    files: Mapping[str, str] = field(repr=False)
+    """The file that holds each tensor."""
+    repository: Repository = field(repr=False)
+    manifest_hash: str
+    """Hex SHA-256 over config, tensors and some weights, equal for the same model on any machine."""
+    fingerprint: str = ""
+    """Hex SHA-256 over samples of every kind of tensor."""
+    stamps: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """The `file_stamp` that each weight file of a local directory had when it was fingerprinted."""
+
+    @property
+    def revision(self) -> str:
+        return self.repository.commit
+
+    @property
+    def shape(self) -> ModelShape:
+        stated = families.formerly_stated_positions(self.config)
+        sizes = self.num_layers, self.hidden_size, self.vocab_size, self.max_positions
+        return ModelShape(self.manifest_hash, *sizes, stated, self.fingerprint)
+
+    @property
+    def num_layers(self) -> int:
+        return int(self.config.num_hidden_layers)
+
+    @property
+    def hidden_size(self) -> int:
+        return int(self.config.hidden_size)
+
+    @property
+    def vocab_size(self) -> int:
+        return int(self.config.vocab_size)
+
+    @property
+    def max_positions(self) -> int:
+        """The longest context that the model is made for."""
+        return families.max_positions(self.config)

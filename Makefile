@@ -11,7 +11,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo test check types style proto proto-check bench faults night versions clean
 
-demo: $(INSTALLED) $(FETCHED)
+demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
 
 # Two at a time: the tests wait more than they compute. A file stays together, and shares its swarm.
@@ -60,12 +60,10 @@ $(INSTALLED): pyproject.toml constraints.txt
 	@touch $@
 
 # 271 MB, once, into the model cache (HF_HOME). Without a network all else works, and the next call tries again.
-CHAT_MODEL = HuggingFaceTB/SmolLM2-135M-Instruct
-
 $(FETCHED): $(INSTALLED)
-	@echo "Fetching $(CHAT_MODEL), a small chat model ..."
-	@if $(BIN)/hf download $(CHAT_MODEL) >/dev/null; then touch $@; else \
-		echo "The hub cannot be reached: the demo answers with the embedded model, and tests of this one are left out."; fi
+	@echo "Fetching SmolLM2-135M-Instruct, a small chat model ..."
+	@if $(BIN)/python -c 'from dsd_client.commands.demo import fetch_chat_model; fetch_chat_model()' 2>/dev/null; then touch $@; \
+		else echo "It cannot be fetched, so its tests are skipped; make demo says why."; fi
 
 # The stubs are committed. They come from an old generator, so that they import under protobuf 5, 6 and 7.
 GENERATE = .venv-protoc/bin/python -m grpc_tools.protoc -Idsd_core/wire/v1=proto/dsd/v1 \

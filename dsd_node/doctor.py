@@ -34,6 +34,7 @@ from dsd_node.membership.lan import addresses_of_this_machine
 from dsd_node.membership.serving_plan import ServingPlan, plan_serving
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.node_config import NodeConfig, parse_layers
+from dsd_node.revision_pin import read_pin
 
 CALL_SECONDS = 5.0
 """Seconds that a peer may take to answer, in which it may have to dial this machine first."""
@@ -88,7 +89,8 @@ def _show(found: Sequence[Finding]) -> None:
 async def _machine(config: NodeConfig) -> list[Finding]:
     found = [_libraries()]
     try:
-        plan = await asyncio.to_thread(plan_serving, config.model, config.device, config.dtype, config.memory, [])
+        pin = read_pin(config.data_dir, config.model)
+        plan = await asyncio.to_thread(plan_serving, config.model, config.device, config.dtype, config.memory, [], pin)
     except DsdError as error:
         return [*found, Finding("model", Level.WRONG, str(error))]
     found.append(Finding("model", Level.OK, f"{plan.source.name}, {plan.source.shape.num_layers} layers"))

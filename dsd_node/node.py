@@ -23,6 +23,7 @@ from dsd_core.errors import InvalidSpan, NoPeers
 from dsd_core.llama.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
+from dsd_core.model.find import pinnable
 from dsd_core.model.interface import Model, Span
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
@@ -47,6 +48,7 @@ from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.quotas import Limits, Quotas
+from dsd_node.revision_pin import read_pin, write_pin
 from dsd_node.service import StageService, session_bytes
 
 log = logging.getLogger(__name__)
@@ -59,6 +61,8 @@ SEED_ROUNDS = 30.0
 """Rounds of gossip that a node waits for the peers that were named, which may say what to serve. They may still be starting."""
 LAN_ROUNDS = 3.0
 """The same for peers on the LAN. There may be none, and then the first node of a swarm waits in vain."""
+REVISION_ROUNDS = 5.0
+"""Rounds of gossip that a node waits for named peers if it needs only the model's revision from them."""
 
 Load: TypeAlias = Callable[[ServingPlan, range], Span]
 """Gets the layers of a model. It runs in a thread."""
@@ -136,7 +140,7 @@ class Node:
         model = config.model or (membership.model if membership and wanted_model(records) is None else None)
         if config.join and model is None and not records:
             raise NoPeers("nobody that --join names answers and says what to serve; check that they run, or name a --model")
-        plan = await asyncio.to_thread(plan_serving, model, config.device, config.dtype, config.memory, records)
+        plan = await asyncio.to_thread(self._plan, model, records)
         claim = partial(joining_record, config.role, self._addresses, plan)
         if config.layers is not None:
             layers = parse_layers(config.layers)
@@ -151,20 +155,28 @@ class Node:
         """A whole model, whatever the swarm serves. Raises InvalidSpan for a part of one."""
         config = self._config
         model = config.model or embedded.DRAFTER_NAME
-        plan = await asyncio.to_thread(plan_serving, model, config.device, config.dtype, config.memory, [])
+        plan = await asyncio.to_thread(self._plan, model, [])
         if config.layers is not None and parse_layers(config.layers) != plan.all_layers:
             raise InvalidSpan(f"a drafter holds a whole model, and {config.layers} is a part of one; leave --layers out")
         if self._membership:
             self._membership.gossiper.say(partial(joining_record, config.role, self._addresses, plan, plan.all_layers))
         return plan, plan.all_layers
 
+    def _plan(self, model: str | None, records: list[PeerRecord]) -> ServingPlan:
+        """Find the model at the swarm's or the pinned revision, and pin that. Runs in a thread."""
+        config = self._config
+        plan = plan_serving(model, config.device, config.dtype, config.memory, records, read_pin(config.data_dir, model))
+        write_pin(config.data_dir, plan.source.name, plan.source.revision)
+        return plan
+
     def _patience(self, membership: SwarmMembership) -> float:
         """Rounds of gossip to wait for others before we go on alone."""
         config = self._config
-        if config.model is not None and config.layers is not None:
+        is_configured = config.model is not None and config.layers is not None
+        if is_configured and not pinnable(config.model or ""):
             return 0.0  # nothing hangs on them
         if membership.has_seeds:
-            return SEED_ROUNDS
+            return REVISION_ROUNDS if is_configured else SEED_ROUNDS
         return LAN_ROUNDS if config.lan and not config.listen.is_loopback else 0.0
 
     # -- serve ---------------------------------------------------------------------------------------------------------

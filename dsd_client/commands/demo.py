@@ -6,7 +6,7 @@ import socket
 import statistics
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 
 from rich.console import Console
@@ -20,8 +20,9 @@ from dsd_client.local_swarm import LocalSwarm, spans
 from dsd_client.results import Result
 from dsd_core import embedded
 from dsd_core.address import Address
-from dsd_core.errors import ModelNotFound, UsageError
+from dsd_core.errors import ModelNotFound, StorageFull, UsageError
 from dsd_core.model.find import find_model
+from dsd_core.model.hub import download_checkpoint
 
 NODES = 3
 """Nodes of the demo: the fewest with a first, a middle and a last stage."""
@@ -73,13 +74,25 @@ async def demo(delay_ms: float = DELAY_MS, *, chat: bool = True) -> None:
     await _show(console, EMBEDDED, delay_ms)
 
 
+def fetch_chat_model() -> str:
+    """Download the chat model, and return its name with the commit, which nodes and client resolve without the hub.
+
+    Raises UsageError before the weights are downloaded if llama.cpp is not installed.
+    """
+    model = find_model(CHAT_MODEL)
+    model.runtime()
+    pinned = f"{CHAT_MODEL}@{model.revision}"
+    download_checkpoint(pinned)
+    return pinned
+
+
 async def _chat(console: Console, delay_ms: float) -> None:
     try:
-        await asyncio.to_thread(lambda: find_model(CHAT_MODEL).runtime())
-    except (ModelNotFound, UsageError) as error:
+        model = await asyncio.to_thread(fetch_chat_model)
+    except (ModelNotFound, StorageFull, UsageError) as error:
         console.print(f"{error}. Until then the embedded model answers.\n", highlight=False, markup=False, soft_wrap=True)
     else:
-        await _show(console, CHAT, delay_ms)
+        await _show(console, replace(CHAT, model=model), delay_ms)
 
 
 async def _show(console: Console, part: _Part, delay_ms: float) -> None:

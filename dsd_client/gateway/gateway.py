@@ -67,6 +67,7 @@ class Gateway:
         self.client = client
         self.config = config
         self.model = served_name(client.target.name)
+        self._unlisted_names = (client.target.name, self.model.removesuffix(".gguf"))
         self.admission = Admission(config.admission)
         self.metrics = Metrics(self.admission)
         self.remembered = RememberedResponses()
@@ -204,7 +205,7 @@ class Gateway:
 
     def require_model(self, name: str | None) -> None:
         """None means whatever there is."""
-        if name is not None and name not in self.models:
+        if name is not None and name not in (*self.models, *self._unlisted_names):
             raise ModelNotFound(f"there is no such model here; there is {' and '.join(map(repr, self.models))}")
 
     def _envelope(self, prefix: str) -> Envelope:
@@ -265,5 +266,9 @@ class Gateway:
 
 
 def served_name(model: str) -> str:
-    """What callers call the model: a directory's name, without the path on this machine."""
-    return Path(model).resolve().name if Path(model).is_dir() else model
+    """Return the model's name for callers: of a file, a directory or DIRECTORY:QUANTISATION, the last part of the path."""
+    path = Path(model).expanduser()
+    if path.exists():
+        return path.resolve().name if path.is_dir() else path.name  # a file may be a link to a blob that is named by its hash
+    directory, _, quantisation = model.rpartition(":")
+    return f"{served_name(directory)}:{quantisation}" if directory and Path(directory).expanduser().is_dir() else model

@@ -13,7 +13,7 @@ from dsd_core.chains.ways import has_room, stage_seconds
 from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import DsdError, ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.membership.record import PeerRecord
+from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.channels import settled
 from dsd_core.network.cpu_tag import TAG_BYTES
@@ -145,16 +145,18 @@ def require_model(said: stage_pb2.DescribeResponse, address: Address, model: Mod
     How long a context may be is not compared: releases differ in what they conclude from the same files. The smaller counts: we
     ask for no more than we know of, and a stage grants no more than it does.
     """
-    if said.manifest_hash.hex() != model.manifest_hash:
+    if not is_same_model(_model(said), model):
+        detail = " (same architecture, different weights)" if said.manifest_hash.hex() == model.manifest_hash else ""
         other = Refused(
-            f"the peer at {address} serves another model, {said.model!r}; "
+            f"the peer at {address} serves another model, {said.model!r}{detail}; "
             "name that one with --model, or join peers that serve yours"
         )
         other.serves_another_model = True
         raise other
-    if replace(_model(said), max_positions=model.max_positions) != model:
+    if replace(_model(said), max_positions=model.max_positions, fingerprint=model.fingerprint) != model:
         raise ProtocolError(f"the peer at {address} describes the model otherwise than its files do; join another")
 
 
 def _model(said: stage_pb2.DescribeResponse) -> ModelShape:
-    return ModelShape(said.manifest_hash.hex(), said.num_layers, said.hidden_size, said.vocab_size, said.max_positions)
+    sizes = said.num_layers, said.hidden_size, said.vocab_size, said.max_positions
+    return ModelShape(said.manifest_hash.hex(), *sizes, fingerprint=said.fingerprint.hex())

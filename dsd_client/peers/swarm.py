@@ -21,7 +21,7 @@ from dsd_core.address import Address
 from dsd_core.chains.needs import WantedModel, served_models
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
-from dsd_core.membership.record import PeerRecord
+from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.last_swarm import LastSwarm
@@ -172,15 +172,15 @@ class Swarm:
         suspected."""
         return self._directory.is_suspected(peer)
 
-    async def served_models(self) -> list[WantedModel]:
+    async def served_models(self, *, wait: bool = True) -> list[WantedModel]:
         """Those that can be asked; none where nobody answers, or says what it serves. Nodes that were just started may still be
-        finding out."""
+        finding out; `wait` gives them time."""
         clock = asyncio.get_running_loop().time
         until, is_said = clock() + CHOOSING_SECONDS, False
         while self._gossips:
             if found := await self._informants.stages(""):
                 return served_models(found.alive)
-            if not self._dialler.answered or clock() + PAUSE_SECONDS > until:
+            if not wait or not self._dialler.answered or clock() + PAUSE_SECONDS > until:
                 break
             if not is_said:
                 log.info("the swarm does not say yet which model it serves; waiting for that, %.0f s at most", CHOOSING_SECONDS)
@@ -212,6 +212,7 @@ class Swarm:
             self._directory.forget_expired(now)
             return False
         self._looked_at = now
+        found = found.of(lambda record: is_same_model(record.holding, model))
         self._directory.hear(found, asyncio.get_running_loop().time())
         return True
 

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
+from typing import Protocol
 
 from dsd_core.address import Address
 from dsd_core.membership.ids import Handle, PeerId, handle_of
@@ -25,6 +26,22 @@ class State(Enum):
     """Not any more."""
 
 
+class ModelIdentity(Protocol):
+    """The two hashes by which peers compare models."""
+
+    @property
+    def manifest_hash(self) -> str: ...
+
+    @property
+    def fingerprint(self) -> str: ...
+
+
+def is_same_model(one: ModelIdentity, other: ModelIdentity) -> bool:
+    """Compare the manifest hashes, and the fingerprints if both sides have one. Earlier releases have none."""
+    is_fine_tune = one.fingerprint and other.fingerprint and one.fingerprint != other.fingerprint
+    return one.manifest_hash == other.manifest_hash and not is_fine_tune
+
+
 @dataclass(frozen=True, slots=True)
 class Holding:
     """The part of a model that a peer holds."""
@@ -41,6 +58,10 @@ class Holding:
     vocab_size: int
     max_positions: int
     """The longest session that the model's positions allow."""
+    fingerprint: str = ""
+    """Hex SHA-256 over samples of every kind of tensor; "" from earlier releases."""
+    revision: str = ""
+    """The hub commit that the model was loaded from; "" for local files and from earlier releases."""
 
 
 @dataclass(frozen=True, slots=True)

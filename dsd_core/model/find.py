@@ -1,49 +1,115 @@
 """A model by whatever name people call it by: the one place where it is decided which engine serves it."""
 
+import logging
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
 from dsd_core import embedded
 from dsd_core.chains.needs import WantedModel
 from dsd_core.errors import InvalidWeights, ModelNotFound, ModelUnavailable, UnsupportedModel
 from dsd_core.gguf.source import find
+from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Model
-from dsd_core.model.names import is_hub_name, without_address
+from dsd_core.model.names import HubName, expand_short_name, is_commit, is_hub_name, without_address
+
+log = logging.getLogger(__name__)
 
 TRIED_NAMES = 3
 """The most names that are tried of those by which strangers call a model. Each may cost a question to the hub."""
 
 
-def find_model(name: str) -> Model:
-    """By directory, file, hub id or ID@REVISION, or one of the models that are known by a name of their own.
+def find_model(name: str, commit: str = "") -> Model:
+    """Find a model by directory, file, hub id, ID@REVISION or short name. `commit` replaces the revision of a hub model.
 
     Raises ModelNotFound, UnsupportedModel, or InvalidWeights where its files are not sound.
     """
     name = without_address(name)
-    if (found := find(name)) is not None:
-        return found
+    hub = pinnable(name) if commit else None
+    exact = str(replace(hub, revision=commit)) if hub else name
+    if (found := find(exact)) is not None:
+        return replace(found, name=name)
     from dsd_core.model.source import resolve  # torch, which who serves or asks GGUF alone does without
 
-    return resolve(name)
+    return replace(resolve(exact), name=name) if hub else resolve(name)
+
+
+def pinnable(name: str) -> HubName | None:
+    """Parse the name of a hub model whose revision can move. Returns None for a local model or an explicit commit."""
+    hub = _hub_name(name)
+    is_local = name in embedded.DIRECTORIES or (hub is not None and os.path.exists(hub.repository_id))
+    return None if hub is None or is_local or is_commit(hub.revision) else hub
+
+
+def find_pinned(name: str, served: Sequence[WantedModel], last_commit: str = "") -> Model:
+    """Find a model that the user named: at the commit that the swarm serves, else at `last_commit`, else at the newest."""
+    hub = pinnable(name)
+    if hub is None:
+        return find_model(name)
+    from dsd_core.model.hub_listing import is_in_history
+
+    own = _find_at(name, last_commit) if last_commit else None
+    unconfirmed = ""
+    for wanted, commit in islice(_announced_commits(hub, served), TRIED_NAMES):
+        if own is not None and is_same_model(own.shape, wanted):
+            return own
+        if not is_in_history(hub.repository_id, hub.revision or "main", commit):
+            unconfirmed = unconfirmed or commit
+        elif (found := _find_at(name, commit)) is not None and is_same_model(found.shape, wanted):
+            return found
+    found = own or find_model(name)
+    if unconfirmed and not any(is_same_model(found.shape, wanted) for wanted in served):
+        exact = replace(hub, revision=unconfirmed)
+        log.warning("peers serve a commit that the hub does not confirm for %s; if you trust it, name %s", name, exact)
+    return found
+
+
+def _announced_commits(hub: HubName, served: Sequence[WantedModel]) -> Iterator[tuple[WantedModel, str]]:
+    """Yield the commits of the same repository that peers serve. An explicit branch or tag matches only itself."""
+    for wanted in served:
+        for name, commit in wanted.revisions.items():
+            theirs = _hub_name(name)
+            if theirs is None or theirs.repository_id.lower() != hub.repository_id.lower():
+                continue
+            if hub.revision in ("", theirs.revision or "main"):
+                yield wanted, commit
+
+
+def _find_at(name: str, commit: str) -> Model | None:
+    try:
+        return find_model(name, commit)
+    except (ModelNotFound, UnsupportedModel, InvalidWeights) as error:
+        log.warning("%s cannot be used at commit %s: %s", name, commit, error)
+        return None
+
+
+def _hub_name(name: str) -> HubName | None:
+    return HubName.parse(expand_short_name(without_address(name)))
 
 
 def find_wanted(wanted: WantedModel | None) -> Model:
     """The model that a swarm serves; where it serves none, the embedded one.
 
-    It is known by its manifest: peers may call one model by many names, and a name from a stranger proves nothing.
+    It is known by its hashes: peers may call one model by many names, and a name from a stranger proves nothing.
     Raises ModelNotFound where it is not to be had here.
     """
     if wanted is None:
         return find_model(embedded.TARGET_NAME)
     unavailable: ModelUnavailable | None = None
-    for name in [*filter(_may_be_tried, wanted.names[:TRIED_NAMES]), embedded.TARGET_NAME]:
+    names = [*filter(_may_be_tried, wanted.names[:TRIED_NAMES]), embedded.TARGET_NAME]
+    # The announced commit may have been squashed away, while the newest one still has the same weights.
+    pinned = [(name, wanted.revisions[name]) for name in names if name in wanted.revisions]
+    for name, commit in [*pinned, *((name, "") for name in names)]:
         try:
-            source = find_model(name)
+            source = find_model(name, commit)
         except ModelUnavailable as error:
             unavailable = error
             continue
         except (ModelNotFound, UnsupportedModel, InvalidWeights):
             continue
-        if source.shape.manifest_hash == wanted.manifest_hash:
+        if is_same_model(source.shape, wanted):
             return source
     if unavailable is not None:
         raise unavailable

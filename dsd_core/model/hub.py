@@ -1,17 +1,22 @@
 """A repository of the Hugging Face hub as a place of files."""
 
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dsd_core.errors import InvalidWeights
+from dsd_core.errors import InvalidWeights, ModelNotFound
 from dsd_core.model.checksums import of_blob
 from dsd_core.model.download import download
 from dsd_core.model.hub_cache import recall
 from dsd_core.model.hub_errors import hub_errors
 from dsd_core.model.hub_file import HubFile
 from dsd_core.model.hub_listing import Listing
+from dsd_core.model.names import HubName, expand_short_name
+from dsd_core.model.repository import weight_files
 from dsd_core.model.weight_header import SAMPLE_BYTES, StoredTensor, TensorShape, read_header, read_range, read_remote_header
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,3 +86,18 @@ class HubRepository:
 
     def _remote(self, file: str) -> HubFile:
         return HubFile(Listing(self.repository_id, self.commit, {file: self.sizes.get(file, 0)}, {}), file)
+
+
+def download_checkpoint(model: str) -> None:
+    """Download the safetensors weights of a hub model whole, so that any of its layers can be served offline.
+
+    Other formats in the repository, such as ONNX, are skipped. Raises ModelNotFound or StorageFull.
+    """
+    name = HubName.parse(expand_short_name(model))
+    if name is None:
+        raise ModelNotFound(f"{model[:100]!r} is not the name of a hub model; check the spelling")
+    repository = HubRepository.of(Listing.find(name.repository_id, name.revision or "main"))
+    for file in weight_files(repository):
+        if not (repository.directory / file).is_file():
+            log.info("downloading %s of %s", file, repository)
+            repository.fetch(file)

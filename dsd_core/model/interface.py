@@ -226,6 +226,10 @@ class Model(Protocol):
     def shape(self) -> ModelShape: ...
 
     @property
+    def revision(self) -> str:
+        """The hub commit that its files belong to; "" for local files."""
+
+    @property
     def arithmetic(self) -> str:
         """How its products are rounded, where that does not follow from `Runtime.dtype`: "quantised"; else ""."""
 

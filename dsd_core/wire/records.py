@@ -22,6 +22,7 @@ MAX_MODEL_CHARACTERS = 128
 MAX_SWARM_BYTES = 64
 MAX_TTL_SECONDS = 86_400
 HASH_BYTES = 32
+COMMIT_BYTES = 20
 SIGNATURE_BYTES = 64
 
 _ROLE_TO_WIRE = {Role.TARGET: peer_pb2.ROLE_TARGET, Role.DRAFTER: peer_pb2.ROLE_DRAFTER}
@@ -55,6 +56,8 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
             hidden_size=holding.hidden_size,
             vocab_size=holding.vocab_size,
             max_positions=holding.max_positions,
+            fingerprint=bytes.fromhex(holding.fingerprint),
+            revision=bytes.fromhex(holding.revision),
         ),
         capacity=peer_pb2.Capacity(
             free_positions=capacity.free_positions,
@@ -147,6 +150,8 @@ def _holding(said: peer_pb2.Holding) -> Holding:
         raise ProtocolError(f"a model's name has at most {MAX_MODEL_CHARACTERS} characters, all of them printable")
     if len(said.manifest_hash) != HASH_BYTES:
         raise ProtocolError(f"a manifest hash has {HASH_BYTES} bytes, not {len(said.manifest_hash)}")
+    if len(said.fingerprint) not in (0, HASH_BYTES) or len(said.revision) not in (0, COMMIT_BYTES):
+        raise ProtocolError(f"a fingerprint has {HASH_BYTES} bytes, and a revision {COMMIT_BYTES}")
     has_layers = said.first_layer < said.end_layer <= said.num_layers
     if not (has_layers and said.hidden_size and said.vocab_size and said.max_positions):
         raise ProtocolError("a peer record describes a span that cannot be")
@@ -159,6 +164,8 @@ def _holding(said: peer_pb2.Holding) -> Holding:
         hidden_size=said.hidden_size,
         vocab_size=said.vocab_size,
         max_positions=said.max_positions,
+        fingerprint=said.fingerprint.hex(),
+        revision=said.revision.hex(),
     )
 
 

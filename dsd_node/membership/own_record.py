@@ -6,6 +6,7 @@ from dsd_core.address import Address
 from dsd_core.chains.ways import FRAME_NODES
 from dsd_core.membership.record import Capacity, Holding, Role, State
 from dsd_core.model.interface import Model
+from dsd_core.model.names import is_commit
 from dsd_core.old_names import old_keywords
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
@@ -52,6 +53,8 @@ def _holding(source: Model, layers: range, dtype: DType) -> Holding:
         hidden_size=shape.hidden_size,
         vocab_size=shape.vocab_size,
         max_positions=shape.max_positions,
+        fingerprint=shape.fingerprint,
+        revision=source.revision if is_commit(source.revision) else "",
     )
 
 

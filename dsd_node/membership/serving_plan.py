@@ -3,12 +3,12 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from dsd_core.chains.needs import claims, layer_seconds, wanted_model
+from dsd_core.chains.needs import claims, held_models, layer_seconds
 from dsd_core.chains.placement import LayerClaim, Machine, ModelSize, better_span, binding, choose_span
 from dsd_core.membership.ids import PeerId
-from dsd_core.membership.record import PeerRecord
+from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.model.find import TRIED_NAMES as TRIED_NAMES
-from dsd_core.model.find import find_model, find_wanted
+from dsd_core.model.find import find_pinned, find_wanted
 from dsd_core.model.interface import Model, Runtime
 
 SESSIONS = 4
@@ -46,7 +46,7 @@ class ServingPlan:
         return better_span(machine, self.size, machine.holding(layers), others)
 
     def _of_it(self, records: Iterable[PeerRecord]) -> list[PeerRecord]:
-        return [record for record in records if record.holding.manifest_hash == self.source.shape.manifest_hash]
+        return [record for record in records if is_same_model(record.holding, self.source.shape)]
 
     def _claims(self, records: Iterable[PeerRecord]) -> list[LayerClaim]:
         return claims(records, self.source.shape.manifest_hash, self.source.shape.num_layers)
@@ -56,14 +56,18 @@ class ServingPlan:
         return Machine(peer, self.memory, layer_seconds(records))
 
 
-def plan_serving(model: str | None, device: str, dtype: str, memory: int | None, records: Iterable[PeerRecord]) -> ServingPlan:
+def plan_serving(
+    model: str | None, device: str, dtype: str, memory: int | None, records: Iterable[PeerRecord], last_commit: str = ""
+) -> ServingPlan:
     """`model` of None is the one that the swarm serves, or the embedded one; `memory` of None is what is free, with headroom.
+    `last_commit` is the hub commit at which this node served `model` before.
 
     Downloads headers, no weights. Raises ModelNotFound, UnsupportedModel, InvalidWeights or UsageError.
     """
-    wanted = wanted_model(records)
-    source = find_model(model) if model else find_wanted(wanted)
-    joins = wanted is not None and wanted.manifest_hash == source.shape.manifest_hash
+    held = held_models(records)
+    wanted = held[0] if held else None
+    source = find_pinned(model, held, last_commit) if model else find_wanted(wanted)
+    joins = wanted is not None and is_same_model(wanted, source.shape)
     runtime = source.runtime(device, wanted.dtype if wanted and joins and dtype == "auto" else dtype)
     size = runtime.size(SESSIONS * min(source.shape.max_positions, SESSION_POSITIONS))
     usable = runtime.usable_bytes() if memory is None else memory

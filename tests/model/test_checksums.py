@@ -84,7 +84,7 @@ def test_a_list_that_leaves_the_file_out(listed_model: Path, text: str) -> None:
 
 def test_a_list_that_is_not_text(listed_model: Path) -> None:
     (listed_model / CHECKSUMS).write_bytes(b"\xff\xfe")
-    with pytest.raises(InvalidWeights, match="has no line for model.safetensors"):
+    with pytest.raises(InvalidWeights, match="has no line for model"):
         listed(listed_model, WEIGHTS)
 
 

@@ -158,7 +158,7 @@ async def test_a_model_that_is_not_in_the_cache_is_not_fetched(
     config: NodeConfig, target: TinyModel, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     cached = replace(target.source, repository=Directory(tmp_path))
-    monkeypatch.setattr("dsd_node.membership.serving_plan.find_model", lambda name: cached)
+    monkeypatch.setattr("dsd_core.model.find.find_model", lambda name: cached)
     level, says = (await found(replace(config, join=[]), capsys))["computing"]
     assert level == "warning"
     assert says.startswith("not tried")

@@ -143,6 +143,8 @@ class Holding(google.protobuf.message.Message):
     HIDDEN_SIZE_FIELD_NUMBER: builtins.int
     VOCAB_SIZE_FIELD_NUMBER: builtins.int
     MAX_POSITIONS_FIELD_NUMBER: builtins.int
+    FINGERPRINT_FIELD_NUMBER: builtins.int
+    REVISION_FIELD_NUMBER: builtins.int
     model: builtins.str
     manifest_hash: builtins.bytes
     dtype: dsd_core.wire.v1.stage_pb2.DataType.ValueType
@@ -152,6 +154,10 @@ class Holding(google.protobuf.message.Message):
     hidden_size: builtins.int
     vocab_size: builtins.int
     max_positions: builtins.int
+    fingerprint: builtins.bytes
+    """32 bytes, or absent: see DescribeResponse."""
+    revision: builtins.bytes
+    """The hub commit that the model was loaded from, 20 bytes. Absent for local files."""
     def __init__(
         self,
         *,
@@ -164,8 +170,10 @@ class Holding(google.protobuf.message.Message):
         hidden_size: builtins.int = ...,
         vocab_size: builtins.int = ...,
         max_positions: builtins.int = ...,
+        fingerprint: builtins.bytes = ...,
+        revision: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dtype", b"dtype", "end_layer", b"end_layer", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "num_layers", b"num_layers", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "num_layers", b"num_layers", "revision", b"revision", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___Holding = Holding
 

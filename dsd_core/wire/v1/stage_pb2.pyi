@@ -74,6 +74,7 @@ class DescribeResponse(google.protobuf.message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     MODEL_FIELD_NUMBER: builtins.int
     MANIFEST_HASH_FIELD_NUMBER: builtins.int
+    FINGERPRINT_FIELD_NUMBER: builtins.int
     FIRST_LAYER_FIELD_NUMBER: builtins.int
     END_LAYER_FIELD_NUMBER: builtins.int
     NUM_LAYERS_FIELD_NUMBER: builtins.int
@@ -97,6 +98,8 @@ class DescribeResponse(google.protobuf.message.Message):
     """What the stage's owner calls the model; the manifest hash is what counts."""
     manifest_hash: builtins.bytes
     """SHA-256 over the model's configuration and the names, shapes and types of its tensors."""
+    fingerprint: builtins.bytes
+    """SHA-256 over samples of every kind of tensor, which tells fine-tunes apart. Absent: only the manifest hash is compared."""
     first_layer: builtins.int
     """The span is [first_layer, end_layer)."""
     end_layer: builtins.int
@@ -141,6 +144,7 @@ class DescribeResponse(google.protobuf.message.Message):
         protocol_version: builtins.int = ...,
         model: builtins.str = ...,
         manifest_hash: builtins.bytes = ...,
+        fingerprint: builtins.bytes = ...,
         first_layer: builtins.int = ...,
         end_layer: builtins.int = ...,
         num_layers: builtins.int = ...,
@@ -159,7 +163,7 @@ class DescribeResponse(google.protobuf.message.Message):
         accepts_prunes: builtins.bool = ...,
         shares_prefixes: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "cpu_tag", b"cpu_tag", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "cpu_tag", b"cpu_tag", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
 

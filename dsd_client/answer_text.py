@@ -35,7 +35,7 @@ class AnswerText:
     ) -> None:
         self.stopped = False
         self._tokenizer = tokenizer
-        self._hidden = frozenset(tokenizer.all_special_ids).difference(marks) if marks else frozenset[int]()
+        self._hidden = frozenset(special_ids(tokenizer)).difference(marks) if marks else frozenset[int]()
         self._stop = [text for text in stop if text]
         self._window = self._context(list(prompt))
         self._shown = self._whole_characters(self._window)
@@ -94,6 +94,12 @@ class AnswerText:
         keep = max((overlap(self._held, text) for text in self._stop), default=0)
         certain, self._held = self._held[: len(self._held) - keep], self._held[len(self._held) - keep :]
         return certain
+
+
+def special_ids(tokenizer: Tokenizer) -> set[int]:
+    """Return the tokens that decoding skips. transformers leaves unnamed ones, such as Mistral's, out of `all_special_ids`."""
+    added = getattr(tokenizer, "added_tokens_decoder", {})
+    return {*tokenizer.all_special_ids, *(id_ for id_, token in added.items() if token.special)}
 
 
 def overlap(text: str, stop: str) -> int:

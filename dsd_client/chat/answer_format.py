@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
+from dsd_client.answer_text import special_ids
 from dsd_client.chat.call_format import CallFormat
 from dsd_client.chat.template import template_source
 
@@ -78,7 +79,7 @@ def _marks(tokenizer: Any, form: AnswerFormat) -> frozenset[int]:
     if form.calls:
         texts += form.calls.tags
     parts = tokens_in(" ".join(texts), tokenizer.get_vocab())
-    special = _special_ids(tokenizer) - {tokenizer.eos_token_id}
+    special = special_ids(tokenizer) - {tokenizer.eos_token_id}
     return frozenset(part for part in parts if isinstance(part, int) and part in special)
 
 
@@ -86,15 +87,9 @@ def _marks(tokenizer: Any, form: AnswerFormat) -> frozenset[int]:
 def tag_ids(tokenizer: Any) -> Mapping[str, int]:
     """Return the tags that a grammar must name by token id: special tokens, and those in angle brackets. llguidance matches all
     other tokens by their text."""
-    special = _special_ids(tokenizer).union(getattr(tokenizer, "marks", ()))
+    special = special_ids(tokenizer).union(getattr(tokenizer, "marks", ()))
     tags = {text: id_ for text, id_ in tokenizer.get_vocab().items() if TAG.fullmatch(text)}
     return {text: id_ for text, id_ in tags.items() if id_ in special or text.startswith("<")}
-
-
-def _special_ids(tokenizer: Any) -> set[int]:
-    """Return the tokens that decoding skips. transformers leaves unnamed ones, such as Mistral's, out of `all_special_ids`."""
-    added = getattr(tokenizer, "added_tokens_decoder", {})
-    return {*tokenizer.all_special_ids, *(id_ for id_, token in added.items() if token.special)}
 
 
 def tokens_in(text: str, numbers: Mapping[str, int]) -> Sequence[str | int]:

@@ -72,8 +72,8 @@ class KeyedArguments:
     def take(self, held: str) -> tuple[str, str]:
         said = ""
         while (argument := self._next(held)) is not None:
-            name, text, held = argument
-            said += f"{', ' if self._count else '{'}{json.dumps(name)}: {self._schema.value(name).written(text)}"
+            name, value, held = argument
+            said += f"{', ' if self._count else '{'}{json.dumps(name)}: {value}"
             self._count += 1
         if held.startswith(self._end):
             self.is_complete = True
@@ -81,12 +81,16 @@ class KeyedArguments:
         return said, held
 
     def _next(self, held: str) -> tuple[str, str, str] | None:
-        """Its name, its value and what follows."""
-        if not held.startswith(self._form.opens):
+        """Return the next complete argument's name, its value as JSON, and the text that follows."""
+        form = self._form
+        named = "|".join(re.escape(each) for each in (form.named, form.named_json) if each)
+        header = re.match(f"{re.escape(form.opens)}(.*?)({named})", held, re.DOTALL)
+        if header is None or form.closes not in held[header.end() :]:
             return None
-        name, named, rest = held.removeprefix(self._form.opens).partition(self._form.named)
-        text, closed, rest = rest.partition(self._form.closes)
-        return (name, text, rest) if named and closed else None
+        name, (text, _, rest) = header[1], held[header.end() :].partition(form.closes)
+        if not form.named_json:
+            return name, self._schema.value(name).written(text), rest
+        return name, text if header[2] == form.named_json else json.dumps(text, ensure_ascii=False), rest
 
 
 class BracedArguments:

@@ -39,6 +39,13 @@ def answer_grammar(
     return rules.joined()
 
 
+def no_call_grammar(form: AnswerFormat, vocabulary: Mapping[str, int], calls: CallFormat) -> str:
+    """Return a grammar for reasoning and free text in which no tool call of the format `calls` can start."""
+    rules = _Rules(form, vocabulary)
+    rules.add("start", f"{rules.thoughts(is_free=True)} {rules.without_calls(calls)}")
+    return rules.joined()
+
+
 class _Rules:
     """Grow as they need further ones."""
 
@@ -124,6 +131,9 @@ class _Rules:
                 return f"TEXT? ({self.calls(form, tools, parallel)} TEXT?)?"
             self._add_call(form, tools, form.opens)
             return f"TEXT? {'(call TEXT?)*' if parallel else 'call?'}"
+        if tokens_in(form.tag, self._vocabulary) != [form.tag]:  # DSML has a token inside its tag.
+            group = self.calls(form, tools, parallel).removeprefix(self.literal(form.first))
+            return f"{self._until(form.first)} {group} | TEXT?"
         self.add("text_and_tag[lazy]", f"/{ANYTHING}{_pattern(form.tag)}/")
         if form.first:
             group = self.calls(form, tools, parallel).removeprefix(self.literal(form.first))
@@ -131,12 +141,21 @@ class _Rules:
         self._add_call(form, tools, form.opens.removeprefix(form.tag))
         return "(text_and_tag call)* TEXT?" if parallel else "text_and_tag call | TEXT?"
 
+    def without_calls(self, form: CallFormat) -> str:
+        """Free text that does not spell out a call's start. Text never matches a tag that is a token."""
+        start = ANYTHING + _pattern(form.tag) if form.tag else r"\s*" + _pattern(form.opens)
+        return f"{self.literal(self._form.text)} {self._terminal(f'TEXT & ~/{start}{ANYTHING}/')}?"
+
     def _add_call(self, form: CallFormat, tools: Mapping[str, Schema], opens: str) -> None:
         """`opens` is what is still to be written before a name."""
         for index, (name, schema) in enumerate(tools.items()):
             arguments = self._arguments(form, ArgumentSchema(schema), index)
             said = f"({arguments})" if arguments else ""
-            self.add(f"call_{index}", f"{self.literal(opens + name + form.named)} {said} {self.literal(form.closes)}")
+            header = self.literal(opens + name + form.named)
+            if form.call_id:
+                call_id = f"({self.literal(form.call_id.opens)} /{form.call_id.pattern}/)?"
+                header = f"{self.literal(opens + name)} {call_id} {self.literal(form.named)}"
+            self.add(f"call_{index}", f"{header} {said} {self.literal(form.closes)}")
         self.add("call", " | ".join(f"call_{index}" for index in range(len(tools))))
 
     # -- arguments -----------------------------------------------------------------------------------------------------------
@@ -164,14 +183,25 @@ class _Rules:
     def _keyed_members(self, keyed: Keyed, case: Case) -> str:
         """In the schema's order."""
         case.require_only("object", "properties", "additionalProperties", "required")
-        opens, named = self.literal(keyed.opens), self.literal(keyed.named)
+        opens = self.literal(keyed.opens)
         if not case.properties:
-            return f"({opens} {NAME} {named} {self._keyed_value(keyed, case.others)})*" if case.others else ""
+            return f"({opens} {NAME} {self._named_value(keyed, case.others)})*" if case.others else ""
         parts = []
         for name, value in case.properties.items():
-            part = f"({opens} {_text(name)} {named} {self._keyed_value(keyed, value)})"
+            part = f"({opens} {_text(name)} {self._named_value(keyed, value)})"
             parts.append(part if name in case.required else f"{part}?")
         return " ".join(parts)
+
+    def _named_value(self, keyed: Keyed, value: ArgumentSchema) -> str:
+        """All that follows an argument's name. DSML says there whether a raw string or JSON follows."""
+        if not keyed.named_json:
+            return f"{self.literal(keyed.named)} {self._keyed_value(keyed, value)}"
+        as_json = f"{self.literal(keyed.named_json)} {self.schema(value.definition)} {self.literal(keyed.closes)}"
+        texts = [self._text_of(case, keyed.closes) for case in value.cases if "string" in case.kinds]
+        if not texts:
+            return as_json
+        text = " | ".join(f"({each})" for each in dict.fromkeys(texts)) if all(texts) else ""
+        return f"({self.literal(keyed.named)} {self._until(keyed.closes, text)} | {as_json})"
 
     def _keyed_value(self, keyed: Keyed, value: ArgumentSchema) -> str:
         """A text, or JSON of anything else. Where it may be both, what reads like JSON of another kind is that."""

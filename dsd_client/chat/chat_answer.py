@@ -3,22 +3,20 @@
 import json
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
 from dsd_client.chat.answer_reader import AnswerPart, Thought
 from dsd_client.chat.call_reader import CallPart
+from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.messages import FunctionTool, Message
 from dsd_client.chat.question import ToolChoice, chat_question
-from dsd_client.conversation_options import MAX_NEW_TOKENS
+from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, SchemaClass
 from dsd_client.less_room import less_room
 from dsd_client.results import Result
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import OutOfCapacity, UsageError
-
-if TYPE_CHECKING:
-    from dsd_client.client import Client, ConversationOptions, SchemaClass
 
 _MESSAGES, _TOOLS = TypeAdapter(list[Message]), TypeAdapter(list[FunctionTool])
 
@@ -86,14 +84,14 @@ class ChatChunk:
 
 
 async def chat(
-    client: "Client",
+    client: TextGenerator,
     messages: Sequence[Mapping[str, Any]],
     tools: Sequence[Mapping[str, Any]],
     tool_choice: str | None,
     template: Mapping[str, Any],
     max_new_tokens: int | None,
     stop: Sequence[str],
-    options: "ConversationOptions",
+    options: ConversationOptions,
 ) -> AsyncGenerator[ChatChunk, None]:
     """`Client.stream_chat`. The last chunk has the whole answer, with its result."""
     schema = options.get("schema")
@@ -129,7 +127,7 @@ def _chunk(before: ChatAnswer, parts: Sequence[AnswerPart]) -> ChatChunk:
     return ChatChunk(answer.text[len(before.text) :], answer.thoughts[len(before.thoughts) :], answer)
 
 
-def _value(schema: "Mapping[str, Any] | SchemaClass", answer: ChatAnswer, result: Result) -> Any:
+def _value(schema: Mapping[str, Any] | SchemaClass, answer: ChatAnswer, result: Result) -> Any:
     if answer.calls or result.finish_reason is not FinishReason.STOP:
         return None
     if isinstance(schema, Mapping):

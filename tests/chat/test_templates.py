@@ -56,6 +56,29 @@ CALLS: dict[str, tuple[CallFormat, str]] = {
         forms.MISTRAL_LIST,
         '[TOOL_CALLS] [{"name": "{{ f.name }}", "arguments": {{ f.arguments | tojson }}, "id": "{{ call.id }}"}]',
     ),
+    "Mistral Nemo": (
+        forms.MISTRAL_NEMO,
+        '[TOOL_CALLS][{"name": "{{ f.name }}", "arguments": {{ f.arguments | tojson }}, "id": "{{ call.id }}"}]',
+    ),
+    "Mistral Small": (forms.MISTRAL_WITH_ID, "[TOOL_CALLS]{{ f.name }}[CALL_ID]{{ call.id }}[ARGS]{{ f.arguments | tojson }}"),
+    "Kimi K2": (
+        forms.KIMI,
+        "<|tool_calls_section_begin|><|tool_call_begin|>{{ call.id }}<|tool_call_argument_begin|>{{ f.arguments | tojson }}"
+        "<|tool_call_end|><|tool_calls_section_end|>",
+    ),
+    "Seed-OSS": (
+        forms.SEED,
+        "<seed:tool_call>\n<function={{ f.name }}>\n"
+        + KEYED.replace("PART", f"<parameter={{{{ name }}}}>{VALUE}</parameter>\n")
+        + "</function>\n</seed:tool_call>",
+    ),
+    "DeepSeek R1": (forms.FENCED_DEEPSEEK, "{% if m.content is none %}<｜tool▁calls▁begin｜>```json{% endif %}"),
+    "DeepSeek V3.2": (
+        forms.DSML,
+        '<｜DSML｜function_calls>\n<｜DSML｜invoke name="{{ f.name }}">\n'
+        + KEYED.replace("PART", '<｜DSML｜parameter name="{{ name }}" string="true">{{ value }}</｜DSML｜parameter>\n')
+        + "</｜DSML｜invoke>\n</｜DSML｜function_calls>",
+    ),
     "DeepSeek V3.1": (
         forms.DEEPSEEK,
         "{{ '<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>' + f.name + '<｜tool▁sep｜>' + f.arguments }}"
@@ -148,6 +171,9 @@ def test_phi_is_told_of_tools_beside_its_system_message() -> None:
         ("{# <think> #}", "\nSeven.", ""),
         ("<think>\n", "It is\n7.\n</think>\n\nSeven.", "It is\n7."),
         ("<think>\n\n</think>\n\n", "Seven.", ""),
+        ("{# <seed:think> #}", "<seed:think>It is 7.</seed:think>Seven.", "It is 7."),
+        ("<|START_THINKING|>", "It is 7.<|END_THINKING|>Seven.", "It is 7."),
+        ("{# <|inner_prefix|> #}", "<|inner_prefix|>It is 7.<|inner_suffix|>Seven.", "It is 7."),
         ("{# [THINK] #}", "[THINK]It is 7.[/THINK]Seven.", "It is 7."),
         ("{# <|channel> #}", "<|channel>thought\nIt is 7.<channel|>Seven.", "It is 7."),
         (

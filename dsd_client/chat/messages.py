@@ -144,7 +144,7 @@ def _message(message: Message) -> dict[str, Any]:
     said: dict[str, Any] = {"role": "system" if message.role == "developer" else message.role, "content": message.text}
     if message.tool_calls:
         said["tool_calls"] = [_call(call) for call in message.tool_calls]
-    if message.tool_call_id:
+    if message.tool_call_id is not None:
         said["tool_call_id"] = message.tool_call_id
     if message.name:
         said["name"] = message.name

@@ -3,19 +3,19 @@
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from dsd_client.chat.answer_format import AnswerFormat
+from dsd_client.chat.answer_format import AnswerFormat, tag_ids
 from dsd_client.chat.answer_reader import AnswerReader
 from dsd_client.chat.call_format import TAGGED, own_format
-from dsd_client.chat.call_grammar import answer_grammar
+from dsd_client.chat.call_grammar import answer_grammar, no_call_grammar
+from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, as_templates_read_them
+from dsd_client.chat.rendering import Ending
+from dsd_client.chat.truncation import truncate
 from dsd_core.errors import UsageError
 from dsd_core.grammar.schema import ANY_OBJECT, Schema, schema_grammar
-
-if TYPE_CHECKING:
-    from dsd_client.client import Client
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class ToolChoice:
         if twice := next((name for name in names if names.count(name) > 1), None):
             raise InvalidRequest(f"there are two tools {twice!r}; give each a name of its own", "tools")
         if choice == "none":
-            return cls()
+            return cls(told=tools)
         if choice in (None, "auto"):
             return cls(tools, tools, parallel=parallel is not False)
         if not tools:
@@ -74,42 +74,61 @@ class ToolChoice:
 
 
 async def chat_question(
-    client: "Client",
+    client: TextGenerator,
     messages: Sequence[Message],
     choice: ToolChoice,
     answer: Schema | None = None,
     template: Mapping[str, Any] | None = None,
+    *,
+    ending: Ending = Ending.NEW_TURN,
+    truncate_to: int | None = None,
 ) -> ChatQuestion:
-    """`answer` is what an answer without calls is JSON of; `template` has further variables of the model's template. Raises
-    InvalidRequest, which names the field, and what else keeps the client from asking."""
+    """`answer` is what an answer without calls is JSON of; `template` has further variables of the model's template. Old turns
+    are dropped from a prompt of more than `truncate_to` tokens. Raises InvalidRequest, which names the field, and DsdError."""
     if not messages:
         raise InvalidRequest("there are no messages; write one", "messages")
+    if ending is Ending.CONTINUED:
+        _require_continuable(messages[-1], is_constrained=answer is not None or choice.required)
     target = client.target
     tools = [tool.as_templates_read_it for tool in choice.told]
-    history = ChatHistory(target, messages=as_templates_read_them(messages), tools=tools, variables=template or {})
+    turns = as_templates_read_them(messages)
+    history = ChatHistory(target, messages=turns, tools=tools, variables=template or {}, ending=ending)
     try:
+        if truncate_to is not None:
+            history = await asyncio.to_thread(truncate, history, truncate_to)
         prompt = await asyncio.to_thread(history.whole_prompt)
     except UsageError as error:
         raise InvalidRequest(str(error), "messages") from None
     form = history.answer_format
     schemas: Mapping[str, Schema] = {}
+    own = own_format(target.tokenizer) if choice.told or choice.tools else None
+    calls = own.calls if own else TAGGED
     if choice.tools:
-        own = own_format(target.tokenizer)
-        form = replace(form, calls=own.calls if own else TAGGED)
+        form = replace(form, calls=calls)
         grammar, schemas = await _grammar_of_calls(client, form, choice, answer)
     elif answer is not None:
         grammar = await _grammar_of_answer(client, form, answer)
+    elif choice.told:
+        grammar = no_call_grammar(form, tag_ids(target.tokenizer), calls)
     else:
         grammar = None
     return ChatQuestion(prompt, history.stop, form, grammar, schemas, form.marks(target.tokenizer))
 
 
-async def _grammar_of_answer(client: "Client", form: AnswerFormat, answer: Schema) -> str:
+def _require_continuable(last: Message, *, is_constrained: bool) -> None:
+    param = "continue_final_message"
+    if last.role != "assistant" or last.tool_calls:
+        raise InvalidRequest(f"{param} needs an assistant's text as the last message; end with one", param)
+    if is_constrained:
+        raise InvalidRequest(f"{param} cannot be combined with a schema or a required call; leave out one of them", param)
+
+
+async def _grammar_of_answer(client: TextGenerator, form: AnswerFormat, answer: Schema) -> str:
     try:
         if form.is_plain:
             grammar = schema_grammar(answer)
         else:
-            grammar = answer_grammar(form, client.target.tokenizer.get_vocab(), answer=answer)
+            grammar = answer_grammar(form, tag_ids(client.target.tokenizer), answer=answer)
         await client.require_obeyable(grammar=grammar)
     except UsageError as error:
         raise InvalidRequest(str(error), "response_format") from None
@@ -117,11 +136,11 @@ async def _grammar_of_answer(client: "Client", form: AnswerFormat, answer: Schem
 
 
 async def _grammar_of_calls(
-    client: "Client", form: AnswerFormat, choice: ToolChoice, answer: Schema | None
+    client: TextGenerator, form: AnswerFormat, choice: ToolChoice, answer: Schema | None
 ) -> tuple[str, Mapping[str, Schema]]:
     """With the schemas that it holds calls to. One that cannot be held to is a description for the model, unless it is
     `strict`."""
-    vocabulary = client.target.tokenizer.get_vocab()
+    vocabulary = tag_ids(client.target.tokenizer)
 
     async def grammar(schemas: Mapping[str, Schema]) -> str:
         text = answer_grammar(

@@ -32,6 +32,9 @@ from dsd_core.grammar.schema import Schema
 
 log = logging.getLogger(__name__)
 
+TRUNCATION_DIVISOR = 8
+"""Truncation frees at most one part in this many of the context for the answer."""
+
 
 @dataclass(frozen=True, slots=True)
 class GatewayConfig:
@@ -86,10 +89,22 @@ class Gateway:
         self.require_model(request.model)
         if request.top_logprobs and not request.logprobs:
             raise InvalidRequest("top_logprobs needs logprobs to be true", "top_logprobs")
-        asked = await chat_question(
-            self.client, request.messages, request.chosen_tools, request.schema_wanted, request.template_variables
-        )
-        limit = request.max_completion_tokens or request.max_tokens or self.config.max_new_tokens or -1
+        limit = request.token_limit or self.config.max_new_tokens or -1
+        context = self.client.target.shape.max_positions
+        reserved = min(limit if limit > 0 else context, context // TRUNCATION_DIVISOR)
+        try:
+            asked = await chat_question(
+                self.client,
+                request.messages,
+                request.chosen_tools,
+                request.schema_wanted,
+                request.template_variables,
+                ending=request.ending,
+                truncate_to=context - reserved if request.truncation == "auto" else None,
+            )
+        except InvalidRequest as error:
+            param = request.schema_field if error.param == "response_format" else error.param
+            raise InvalidRequest(str(error), param) from None
         question = self._question(request, caller, [asked.prompt], limit, request.best_tokens, asked.stop)
         question.options["grammar"] = asked.grammar
         return replace(question, marks=asked.marks), asked
@@ -120,7 +135,7 @@ class Gateway:
             raise InvalidRequest("echo has no log-probabilities of the prompt; leave out logprobs", "echo")
         target = self.client.target
         prompts = [await self._tokens(partial(target.tokens, prompt), "prompt") for prompt in request.prompts]
-        question = self._question(request, caller, prompts, request.max_tokens, request.logprobs)
+        question = self._question(request, caller, prompts, request.token_limit, request.logprobs)
         question.options["schema"] = await self._obeyable_format(request)
         echoed = [self._prompt_text(prompt) for prompt in request.prompts if request.echo for _ in range(question.choices)]
         form = CompletionForm(self._envelope("cmpl"), target.tokenizer, request.logprobs, echoed)
@@ -134,7 +149,7 @@ class Gateway:
         try:
             await self.client.require_obeyable(schema=request.schema_wanted)
         except UsageError as error:
-            raise InvalidRequest(str(error), "response_format") from None
+            raise InvalidRequest(str(error), request.schema_field) from None
         return request.schema_wanted
 
     def _question(
@@ -172,6 +187,8 @@ class Gateway:
         """The request's parameters over the gateway's over the model's. The seed is drawn here: all choices share it."""
         names = ("temperature", "top_p", "top_k", "repetition_penalty", "min_p", "frequency_penalty", "presence_penalty")
         said = {name: value for name in names if (value := getattr(request, name)) is not None}
+        if request.repeat_penalty is not None and request.repetition_penalty in (None, 1):
+            said["repetition_penalty"] = request.repeat_penalty
         if request.logit_bias:
             said["logit_bias"] = tuple(sorted((int(token), bias) for token, bias in request.logit_bias.items()))
         if request.top_k == -1:
@@ -180,7 +197,7 @@ class Gateway:
             said |= {"top_p": 1.0, "top_k": 1}  # the best token alone
         params = replace(self.client.target.sampling, **{**self.config.sampling, **said})
         seed = params.seed if request.seed is None else request.seed % 2**64
-        return replace(params, seed=secrets.randbits(64) if seed is None else seed)
+        return replace(params, seed=secrets.randbits(64) if seed is None or request.seed == -1 else seed)
 
     def _room(self, prompt: int) -> int:
         """What the model has positions for, behind the prompt."""

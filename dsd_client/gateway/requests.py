@@ -3,15 +3,17 @@
 A field that is not known is ignored; one that is known but not obeyed is refused by name, never ignored.
 """
 
+import json
 from collections.abc import Mapping
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import Field, StrictBool, model_validator
-from pydantic_core import PydanticCustomError
+from pydantic import Field, StrictBool, field_validator, model_validator
 
 from dsd_client.chat.messages import Body, FunctionTool, Message, Text, ToolName
 from dsd_client.chat.messages import TextPart as TextPart
 from dsd_client.chat.question import ToolChoice
+from dsd_client.chat.rendering import Ending
+from dsd_client.gateway.unsupported import refusal, refuse_unsupported, refused
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import ANY_OBJECT, Schema
 from dsd_core.wire.codec import MAX_BIASES
@@ -30,26 +32,6 @@ TokenLimit = Annotated[int, Field(ge=1, le=2**31 - 1)] | Literal[-1]
 
 Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
 
-_UNSUPPORTED: dict[str, tuple[Any, ...]] = {
-    "audio": (),
-    "best_of": (1,),
-    "function_call": ("none", "auto"),
-    "functions": ([],),
-    "modalities": (["text"], []),
-    "suffix": ("",),
-    "tool_choice": ("none", "auto"),
-    "tools": ([],),
-}
-"""Fields that would change the answer and that we do not obey, with the values that ask for nothing."""
-
-
-def refused(unsupported: Mapping[str, tuple[Any, ...]], body: Any) -> Any:
-    """The body of a request, unless it asks for one of these."""
-    for name, values in unsupported.items() if isinstance(body, dict) else ():
-        if body.get(name) is not None and body[name] not in values:
-            raise PydanticCustomError("unsupported_parameter", "{name} is not supported here; leave it out", {"name": name})
-    return body
-
 
 class StreamOptions(Body):
     include_usage: StrictBool | None = None
@@ -62,6 +44,10 @@ class TelemetryOptions(Body):
     """Say of each token where it came from."""
 
 
+WRAPPER_FIELDS = frozenset({"name", "description", "schema", "strict"})
+"""The fields of OpenAI's object around a schema."""
+
+
 class JsonSchema(Body):
     name: Text | None = None
     description: Text | None = None
@@ -72,11 +58,21 @@ class JsonSchema(Body):
 class ResponseFormat(Body):
     type: Literal["text", "json_object", "json_schema"]
     json_schema: JsonSchema | None = None
+    definition: dict[str, Any] | None = Field(None, alias="schema", description="Not OpenAI's. The schema itself.")
+
+    @field_validator("json_schema", mode="before")
+    @classmethod
+    def _refuse_a_bare_schema(cls, given: Any) -> Any:
+        if isinstance(given, dict) and given.get("schema") is None and given.keys() - WRAPPER_FIELDS:
+            raise refusal("response_format.json_schema", 'is not the schema itself; send {"name": ..., "schema": ...}')
+        return given
 
     @model_validator(mode="after")
-    def _require_a_schema(self) -> "ResponseFormat":
-        if self.type == "json_schema" and self.json_schema is None:
+    def _require_one_schema(self) -> Self:
+        if self.type == "json_schema" and self.json_schema is None and self.definition is None:
             raise ValueError("a format of type json_schema needs a json_schema")
+        if self.definition and self.definition != self.wanted:
+            raise refusal("response_format.schema", "contradicts the rest of response_format; leave it out")
         return self
 
     @property
@@ -84,48 +80,166 @@ class ResponseFormat(Body):
         """None for any text."""
         if self.type == "text":
             return None
-        given = self.json_schema.definition if self.type == "json_schema" and self.json_schema else None
-        return ANY_OBJECT if given is None else given
+        if self.json_schema and self.json_schema.definition is not None:
+            return self.json_schema.definition
+        return self.definition or ANY_OBJECT
 
 
-class Asked(Body):
-    """What chat and completions have in common."""
+class StructuredOutputs(Body):
+    """vLLM's constraints, of which those for JSON are obeyed."""
+
+    definition: dict[str, Any] | Text | None = Field(None, alias="json")
+    json_object: StrictBool | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _refuse_other_constraints(cls, body: Any) -> Any:
+        others = ("regex", "choice", "grammar", "structural_tag", "whitespace_pattern", "disable_additional_properties")
+        return refused(dict.fromkeys(others, (False,)), body, "structured_outputs.")
+
+
+class Reasoning(Body):
+    effort: Effort | None = None
+    enabled: StrictBool | None = Field(None, description="Not OpenAI's.")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _refuse_a_budget(cls, body: Any) -> Any:
+        return refused({"max_tokens": (), "exclude": (False,)}, body, "reasoning.")
+
+
+class GenerationFields(Body):
+    """The fields that all three routes obey."""
 
     model: Text | None = Field(None, description="The one that is served, unless said.")
     max_tokens: TokenLimit | None = Field(None, description="An upper bound. -1 sets none.")
+    max_completion_tokens: TokenLimit | None = Field(None, description="Replaces max_tokens.")
+    n_predict: TokenLimit | None = Field(None, description="llama.cpp's max_tokens. With both, the lower one holds.")
     temperature: float | None = Field(None, ge=0, le=2)
     top_p: float | None = Field(None, ge=0, le=1, description="0 takes the best token alone.")
     top_k: int | None = Field(None, ge=-1, le=2**31 - 1, description="Not OpenAI's. 0 and -1 switch it off.")
     repetition_penalty: float | None = Field(None, ge=0.01, le=100, description="Not OpenAI's. 1 switches it off.")
+    repeat_penalty: float | None = Field(None, ge=0.01, le=100, description="llama.cpp's repetition_penalty.")
     min_p: float | None = Field(None, ge=0, le=1, description="Not OpenAI's. 0 switches it off.")
     frequency_penalty: float | None = Field(None, ge=-2, le=2)
     presence_penalty: float | None = Field(None, ge=-2, le=2)
     logit_bias: Annotated[dict[TokenNumber, Bias], Field(max_length=MAX_BIASES)] | None = None
-    seed: int | None = Field(None, ge=-(2**63), le=2**64 - 1)
+    seed: int | None = Field(None, ge=-(2**63), le=2**64 - 1, description="-1 draws a random one.")
     stop: Text | Annotated[list[Text], Field(max_length=MAX_STOPS)] | None = None
+    json_schema: dict[str, Any] | Text | None = Field(None, description="llama.cpp's. A schema for the answer.")
+    guided_json: dict[str, Any] | Text | None = Field(None, description="vLLM's. A schema for the answer.")
+    structured_outputs: StructuredOutputs | None = None
+
+    unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {"add_special_tokens": (False,)}
+    """Further fields that this route refuses, with their neutral values."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _refuse_what_is_not_obeyed(cls, body: Any) -> Any:
+        return refuse_unsupported(body, cls.model_fields, cls.unsupported)
+
+    @model_validator(mode="after")
+    def _refuse_contradictions(self) -> Self:
+        if len({self.repeat_penalty, self.repetition_penalty} - {None, 1}) > 1:
+            raise refusal("repeat_penalty", "contradicts repetition_penalty; send one of them")
+        for name, schema in self._schemas().items():
+            if schema not in (ANY_OBJECT, self.schema_wanted):
+                raise refusal(name, f"contradicts {self.schema_field}; send one schema")
+        return self
+
+    @property
+    def token_limit(self) -> int | None:
+        """The most tokens of an answer: -1 for no limit, None for the gateway's default."""
+        limits = [limit for limit in (self.max_completion_tokens or self.max_tokens, self.n_predict) if limit]
+        return min((limit for limit in limits if limit > 0), default=-1 if limits else None)
+
+    @property
+    def schema_field(self) -> str:
+        """The name of the field that holds `schema_wanted`."""
+        schemas = self._schemas()
+        return max(schemas, key=lambda name: schemas[name] != ANY_OBJECT, default="response_format")
+
+    @property
+    def schema_wanted(self) -> Schema | None:
+        """None for any text."""
+        return self._schemas().get(self.schema_field)
+
+    def _schemas(self) -> dict[str, Schema]:
+        """Return every schema that was sent for the answer, by its field."""
+        given: dict[str, Schema | str | None] = {"json_schema": self.json_schema, "guided_json": self.guided_json}
+        if outputs := self.structured_outputs:
+            given["structured_outputs.json"] = outputs.definition
+            given["structured_outputs.json_object"] = ANY_OBJECT if outputs.json_object else None
+        return {name: _bare_schema(name, schema) for name, schema in given.items() if schema not in (None, "")}
+
+
+def _bare_schema(name: str, given: Any) -> Schema:
+    """Read the schema in the field `name`. vLLM also takes one as a JSON string."""
+    try:
+        schema = json.loads(given) if isinstance(given, str) else given
+    except (ValueError, RecursionError):
+        schema = None
+    # Read as a schema, OpenAI's wrapper would allow any JSON.
+    if not isinstance(schema, dict) or ("schema" in schema and schema.keys() <= WRAPPER_FIELDS):
+        raise refusal(name, "is not a JSON schema; send the schema itself")
+    return schema
+
+
+class TemplateFields(Body):
+    """The fields that shape the prompt of a chat or a response."""
+
+    reasoning_effort: Effort | None = Field(None, description="For templates that know it; none switches thoughts off.")
+    reasoning: Reasoning | None = None
+    enable_thinking: StrictBool | None = Field(None, description="Not OpenAI's. Switches reasoning on or off.")
+    chat_template_kwargs: dict[str, Any] | None = Field(None, description="Not OpenAI's. Variables of the model's template.")
+    continue_final_message: StrictBool | None = Field(None, description="vLLM's. Continue the assistant's last message.")
+    add_generation_prompt: StrictBool | None = Field(None, description="vLLM's. false opens no turn for the assistant.")
+    truncation: Literal["auto", "disabled"] | None = Field(None, description="auto drops old turns that do not fit.")
+
+    @model_validator(mode="after")
+    def _require_one_ending(self) -> Self:
+        if self.continue_final_message and self.add_generation_prompt:
+            raise refusal("continue_final_message", "contradicts add_generation_prompt; set that to false")
+        return self
+
+    @property
+    def ending(self) -> Ending:
+        if self.continue_final_message:
+            return Ending.CONTINUED
+        return Ending.CLOSED if self.add_generation_prompt is False else Ending.NEW_TURN
+
+    @property
+    def template_variables(self) -> Mapping[str, Any]:
+        """The reasoning settings under the names that templates use. A switch overrides an effort."""
+        reasoning = self.reasoning or Reasoning()
+        effort = self.reasoning_effort or reasoning.effort
+        switches = (self.enable_thinking, reasoning.enabled, effort != "none" if effort else None)
+        enabled = next((switch for switch in switches if switch is not None), None)
+        variables: dict[str, Any] = {"reasoning_effort": effort} if effort else {}
+        if enabled is not None:
+            variables |= {"enable_thinking": enabled, "thinking": enabled}
+        if enabled is False:
+            variables |= {"thinking_budget": 0, "reasoning": False}  # Seed-OSS, Cohere
+        return variables | (self.chat_template_kwargs or {})
+
+
+class Asked(GenerationFields):
+    """What chat and completions have in common."""
+
     n: int | None = Field(None, ge=1, le=MAX_CHOICES)
     response_format: ResponseFormat | None = None
     stream: StrictBool | None = None
     stream_options: StreamOptions | None = None
     dsd: TelemetryOptions = Field(default_factory=TelemetryOptions, description="Not OpenAI's.")
 
-    obeyed: ClassVar[frozenset[str]] = frozenset()
-    """Of what is otherwise not."""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _refuse_what_is_not_obeyed(cls, body: Any) -> Any:
-        return refused({name: values for name, values in _UNSUPPORTED.items() if name not in cls.obeyed}, body)
-
     @property
     def stops(self) -> tuple[str, ...]:
         """Without empty ones: forms that were not filled in send them."""
         return tuple(filter(None, [self.stop] if isinstance(self.stop, str) else self.stop or ()))
 
-    @property
-    def schema_wanted(self) -> Schema | None:
-        """None for any text."""
-        return self.response_format.wanted if self.response_format else None
+    def _schemas(self) -> dict[str, Schema]:
+        wanted = self.response_format.wanted if self.response_format else None
+        return ({} if wanted is None else {"response_format": wanted}) | super()._schemas()
 
     @property
     def include_usage(self) -> bool:
@@ -153,18 +267,13 @@ class AllowedToolChoice(Body):
     allowed_tools: AllowedTools
 
 
-class ChatRequest(Asked):
+class ChatRequest(Asked, TemplateFields):
     messages: list[Message] = Field(min_length=1)
-    max_completion_tokens: TokenLimit | None = None
     logprobs: StrictBool | None = None
     top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
     tools: Annotated[list[FunctionTool], Field(max_length=MAX_TOOLS)] | None = None
     tool_choice: Literal["none", "auto", "required"] | NamedTool | AllowedToolChoice | None = None
     parallel_tool_calls: StrictBool | None = None
-    reasoning_effort: Effort | None = Field(None, description="For templates that know it; none switches thoughts off.")
-    chat_template_kwargs: dict[str, Any] | None = Field(None, description="Not OpenAI's. Variables of the model's template.")
-
-    obeyed: ClassVar[frozenset[str]] = frozenset({"tools", "tool_choice"})
 
     @property
     def best_tokens(self) -> int | None:
@@ -182,14 +291,6 @@ class ChatRequest(Asked):
             case choice:
                 return ToolChoice.of(tools, choice, parallel)
 
-    @property
-    def template_variables(self) -> Mapping[str, Any]:
-        """What templates call it when a model is to think, and how much."""
-        effort: dict[str, Any] = {"reasoning_effort": self.reasoning_effort} if self.reasoning_effort else {}
-        if self.reasoning_effort:
-            effort |= dict.fromkeys(("enable_thinking", "thinking"), self.reasoning_effort != "none")
-        return effort | (self.chat_template_kwargs or {})
-
 
 class CompletionRequest(Asked):
     prompt: Text | Annotated[list[Text], Field(min_length=1, max_length=MAX_CHOICES)] | TokenIds | Annotated[
@@ -197,6 +298,8 @@ class CompletionRequest(Asked):
     ]
     logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
     echo: StrictBool | None = Field(None, description="Begin each answer with its prompt. Not with logprobs.")
+
+    unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {"add_special_tokens": (True,)}
 
     @property
     def prompts(self) -> list[str | list[int]]:

@@ -214,7 +214,7 @@ def _body(request: ResponseRequest, model: str) -> Json:
         "tools": [tool.model_dump() for tool in request.tools or ()],
         "top_logprobs": request.best_tokens or 0,
         "top_p": request.top_p,
-        "truncation": "disabled",
+        "truncation": request.truncation or "disabled",
         "usage": None,
     }
 

@@ -1,21 +1,17 @@
 """What /v1/responses may be asked: its items are a chat's messages in other words."""
 
-from collections.abc import Sequence
-from typing import Annotated, Any, Literal
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, StrictBool, TypeAdapter, model_validator
 
 from dsd_client.chat.messages import Body, InvalidRequest, Text, TextAlone, ToolName
-from dsd_client.gateway.requests import MAX_TOOLS, ChatRequest, Effort, JsonSchema, TokenLimit, refused
+from dsd_client.gateway.requests import MAX_TOOLS, ChatRequest, GenerationFields, JsonSchema, TemplateFields, TokenLimit
+from dsd_client.gateway.requests import Reasoning as Reasoning
 from dsd_core.decoding.frames import MAX_TOP_COUNT
+from dsd_core.grammar.schema import Schema
 
 LOGPROBS = "message.output_text.logprobs"
-_UNSUPPORTED: dict[str, tuple[Any, ...]] = {
-    "background": (False,),
-    "conversation": (),
-    "prompt": (),
-}
-"""Fields that would change the answer and that we do not obey, with the values that ask for nothing."""
 
 
 # -- items -----------------------------------------------------------------------------------------------------------------
@@ -35,7 +31,8 @@ class MessageItem(Body):
 
     @property
     def text(self) -> str:
-        return self.content if isinstance(self.content, str) else "".join(part.text or part.refusal for part in self.content)
+        content = self.content
+        return content if isinstance(content, str) else "\n".join(part.text or part.refusal for part in content)
 
 
 class CallItem(Body):
@@ -55,7 +52,7 @@ class OutputItem(Body):
     @property
     def text(self) -> str:
         output = self.output or ""
-        return output if isinstance(output, str) else "".join(part.text for part in output)
+        return output if isinstance(output, str) else "\n".join(part.text for part in output)
 
 
 class ThoughtPart(Body):
@@ -71,7 +68,7 @@ class ReasoningItem(Body):
 
     @property
     def text(self) -> str:
-        return "".join(part.text for part in self.content or self.summary or ())
+        return "\n".join(part.text for part in self.content or self.summary or ())
 
 
 class Reference(Body):
@@ -154,12 +151,7 @@ class TextOptions(Body):
     format: TextFormat | None = None
 
 
-class Reasoning(Body):
-    effort: Effort | None = None
-
-
-class ResponseRequest(Body):
-    model: Text | None = Field(None, description="The one that is served, unless said.")
+class ResponseRequest(GenerationFields, TemplateFields):
     input: Text | list[Item | Reference] = Field(default_factory=list)
     instructions: Text | None = None
     previous_response_id: Text | None = Field(None, description="Go on from there: `input` has only what is new.")
@@ -168,19 +160,23 @@ class ResponseRequest(Body):
     tool_choice: Literal["none", "auto", "required"] | FlatNamedTool | FlatAllowedTools | None = None
     parallel_tool_calls: StrictBool | None = None
     text: TextOptions | None = None
-    reasoning: Reasoning | None = None
     max_output_tokens: TokenLimit | None = Field(None, description="An upper bound. -1 sets none.")
-    temperature: float | None = Field(None, ge=0, le=2)
-    top_p: float | None = Field(None, ge=0, le=1, description="0 takes the best token alone.")
     metadata: dict[Text, Text] | None = None
     include: list[Text] | None = Field(None, description=f"{LOGPROBS} tells them; what we do not have is left out.")
     top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
     stream: StrictBool | None = None
 
-    @model_validator(mode="before")
-    @classmethod
-    def _refuse_what_is_not_obeyed(cls, body: Any) -> Any:
-        return refused(_UNSUPPORTED, body)
+    unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {
+        **GenerationFields.unsupported,
+        "background": (False,),
+        "conversation": (),
+        "prompt": (),
+    }
+
+    def _schemas(self) -> dict[str, Schema]:
+        form = self.text.format if self.text else None
+        wanted = form.definition if form and form.type != "text" else None
+        return ({} if wanted is None else {"text.format": wanted}) | super()._schemas()
 
     @property
     def best_tokens(self) -> int | None:
@@ -203,16 +199,13 @@ class ResponseRequest(Body):
             messages.insert(0, {"role": "developer", "content": f"{self.instructions}{led}"})
         form = self.text.format if self.text else None
         asked = {
-            "model": self.model,
+            **{name: getattr(self, name) for name in GenerationFields.model_fields | TemplateFields.model_fields},
             "messages": messages,
             "tools": [{"type": "function", "function": tool.model_dump(exclude={"type"})} for tool in self.tools or ()],
             "tool_choice": self._tool_choice,
             "parallel_tool_calls": self.parallel_tool_calls,
             "response_format": form and {"type": form.type, "json_schema": form.model_dump(by_alias=True, exclude={"type"})},
-            "reasoning_effort": self.reasoning and self.reasoning.effort,
-            "max_completion_tokens": self.max_output_tokens,
-            "temperature": self.temperature,
-            "top_p": self.top_p,
+            "max_completion_tokens": self.max_output_tokens or self.max_completion_tokens,
             "logprobs": self.best_tokens is not None,
             "top_logprobs": self.best_tokens,
         }

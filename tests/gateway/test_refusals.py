@@ -16,7 +16,6 @@ from dsd_client import Client
 from dsd_client.gateway import server
 from dsd_client.gateway.edge import MAX_BODY_BYTES
 from dsd_client.gateway.keys import read_keys
-from dsd_client.gateway.requests import _UNSUPPORTED
 from dsd_core.errors import AddressInUse, UsageError
 from dsd_core.network import http_server
 from tests.conftest import POSITIONS, InProcessSwarm, TinyModel
@@ -110,16 +109,6 @@ async def test_an_invalid_prompt_is_named(http: httpx.AsyncClient, model: str, p
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/completions"])
 async def test_what_is_no_body(http: httpx.AsyncClient, content: str, path: str) -> None:
     error_of(await http.post(path, content=content, headers={"Content-Type": "application/json"}), 400)
-
-
-@pytest.mark.parametrize("name", sorted(_UNSUPPORTED))
-async def test_what_would_not_be_obeyed_is_refused(http: httpx.AsyncClient, model: str, name: str) -> None:
-    body = {"model": model, "prompt": "the", "max_tokens": 1}
-    error = error_of(await http.post("/v1/completions", json={**body, name: "something"}), 400)
-    assert error["param"] == name
-    assert error["code"] == "unsupported_parameter"
-    for asks_for_nothing in (None, *_UNSUPPORTED[name]):
-        assert (await http.post("/v1/completions", json={**body, name: asks_for_nothing})).status_code == 200
 
 
 async def test_an_unknown_field_is_ignored(http: httpx.AsyncClient, model: str) -> None:

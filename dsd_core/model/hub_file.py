@@ -1,6 +1,7 @@
 """A file on the hub, read with HTTP range requests: a node downloads only the layers that it serves."""
 
 import contextlib
+import sys
 from collections.abc import Iterator
 
 from huggingface_hub import constants, hf_hub_url
@@ -67,7 +68,7 @@ class HubFile:
 
     def read(self, start: int, count: int) -> bytes:
         """Read `count` bytes, resuming after interruptions. Raises ModelNotFound if the hub does not come back."""
-        return self._read(start, count, self.size or start + count)
+        return self._read(start, count, self.size or sys.maxsize)
 
     def close(self) -> None:
         """End the open request. The file can still be read afterwards."""

@@ -66,3 +66,16 @@ def test_an_unmeasured_peer_is_taken_for_a_usual_one() -> None:
 
 def test_where_nobody_has_measured_all_are_alike() -> None:
     assert layer_seconds([peer(capacity=UNMEASURED)]) == LAYER_SECONDS
+
+
+def test_a_fine_tune_does_not_complete_its_base_but_an_earlier_release_does() -> None:
+    base, tuned = peer(span=range(2), fingerprint=ONE), peer(span=range(1, 4), fingerprint=OTHER)
+    assert [model.fingerprint for model in served_models([base, tuned])] == [ONE, OTHER]
+    assert [model.fingerprint for model in served_models([base, tuned, peer(span=range(1))])] == [OTHER]
+
+
+def test_the_commit_of_most_peers_is_wanted() -> None:
+    commits = ["", "", "", "a" * 40, "b" * 40, "b" * 40]
+    wanted = wanted_model([peer(model="org/m", revision=commit) for commit in commits])
+    assert wanted is not None
+    assert wanted.revisions == {"org/m": "b" * 40}

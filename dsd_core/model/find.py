@@ -57,7 +57,7 @@ def find_pinned(name: str, served: Sequence[WantedModel], last_commit: str = "")
             return own
         if not is_in_history(hub.repository_id, hub.revision or "main", commit):
             unconfirmed = unconfirmed or commit
-        elif (found := _find_at(name, commit)) is not None and is_same_model(found.shape, wanted):
+        elif (found := _find_at(name, commit, has_fallback=own is not None)) and is_same_model(found.shape, wanted):
             return found
     found = own or find_model(name)
     if unconfirmed and not any(is_same_model(found.shape, wanted) for wanted in served):
@@ -77,10 +77,13 @@ def _announced_commits(hub: HubName, served: Sequence[WantedModel]) -> Iterator[
                 yield wanted, commit
 
 
-def _find_at(name: str, commit: str) -> Model | None:
+def _find_at(name: str, commit: str, *, has_fallback: bool = False) -> Model | None:
+    """Return None if the commit is gone or unusable. An outage raises instead, so that it does not move a pin."""
     try:
         return find_model(name, commit)
     except (ModelNotFound, UnsupportedModel, InvalidWeights) as error:
+        if isinstance(error, ModelUnavailable) and not has_fallback:
+            raise
         log.warning("%s cannot be used at commit %s: %s", name, commit, error)
         return None
 

@@ -7,7 +7,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_core.chains.needs import WantedModel
-from dsd_core.errors import UsageError
+from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.model.find import find_model, find_pinned, find_wanted
 from dsd_node.revision_pin import FILE, read_pin, write_pin
 from tests.gguf.hub import CHECKPOINT, COMMIT, REPOSITORY, serving
@@ -82,3 +82,13 @@ def test_a_pin_holds_for_its_model_only(tmp_path):
     (tmp_path / FILE).write_text(f"{NAME} main")
     with pytest.raises(UsageError, match="is damaged; delete it"):
         read_pin(tmp_path, NAME)
+
+
+def test_an_outage_does_not_move_a_pin(hub, tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_core.model.hub_errors.PAUSES", ())
+    newest = hub.upload(tmp_path / "new")
+    find_model(NAME)
+    hub.status = 503
+    with pytest.raises(ModelUnavailable):
+        find_pinned(NAME, [], COMMIT)
+    assert find_pinned(NAME, [served(hub.directory, COMMIT)], newest).revision == newest

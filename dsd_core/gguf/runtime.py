@@ -4,7 +4,7 @@ import weakref
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from dsd_core.chains.placement import ModelSize
 from dsd_core.errors import UsageError
@@ -40,6 +40,7 @@ class GgufRuntime:
     cutter: Cutter = field(repr=False)
     other_devices: Sequence[str] = ()
     """That could have been chosen too."""
+    is_deterministic: bool = False
 
     @classmethod
     def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
@@ -57,6 +58,11 @@ class GgufRuntime:
     @property
     def dtype(self) -> DType:
         return DType.FLOAT32
+
+    def deterministic(self) -> "GgufRuntime":
+        if self.chosen.kind != CPU:
+            raise UsageError(f"--deterministic does not work on {self.device}; add --device cpu, or leave it out")
+        return replace(self, is_deterministic=True)
 
     def size(self, positions: int) -> ModelSize:
         """Weights as they are stored, keys and values as the engine keeps them."""
@@ -89,7 +95,7 @@ class GgufRuntime:
     def load(self, layers: range, progress: Progress | None = None) -> LlamaSpan:
         file, lease = self.span_file(layers, progress)
         try:
-            span = LlamaSpan(file, self.device)
+            span = LlamaSpan(file, self.device, deterministic=self.is_deterministic)
         except BaseException:
             if lease is not None:
                 lease.close()

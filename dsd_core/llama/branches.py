@@ -74,6 +74,8 @@ class Branches:
         self.number = 0
         self.tips: dict[int, Node] = {}
         """The last node of each of its sequences."""
+        self.parked: dict[int, Node] = {}
+        """Sequences that no leaf needs, each with the last node of the prefix that it still holds."""
         self.waiting: list[Node] = []
         """Nodes that came and were not computed yet."""
         self.deepest = -1
@@ -151,6 +153,16 @@ def sequence_through(node: Node) -> int:
     while node.sequence is None:
         node = next(child for child in node.children if child.cached)
     return node.sequence
+
+
+def common_ancestor(first: Node, second: Node) -> Node:
+    """The deepest node on the paths of both."""
+    while first is not second:
+        if first.position > second.position:
+            first = first.above
+        else:
+            second = second.above
+    return first
 
 
 def tail_of(tip: Node, stop: Node) -> list[Node]:

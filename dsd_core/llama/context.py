@@ -2,13 +2,14 @@
 
 Requests, in the order in which they make sense:
 
-    load        path, device, threads, entry, exit, ends
+    load        path, device, threads, entry, exit, ends, deterministic
                 -> window: positions that its sliding layers see, or 0; free: bytes left on the device, or None
     resize      cells, sequences: a cache of this size, with all that was in the old one unless `empty`
                 -> rows, asked: the most of a pass; free
     compute     operations int32 [n, 5], positions int32 [rows], counts int32 [rows], sequences int32 [sum of counts],
                 marks int8 [rows] of what is to come out, and tokens int32 [rows] or hidden states float32 [rows, width]
                 -> hidden states float32 [rows, width], or scores float32 [marked rows, vocabulary]
+    check       of an empty cache: refuses unless rows give the same bits in one pass and in several
     threads     threads
     put away    number, sequence, length
                 -> nbytes: of the sequence's first positions, which are held here as bytes under that number
@@ -19,18 +20,22 @@ Requests, in the order in which they make sense:
 import ctypes as C
 import os
 from collections.abc import Callable
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel
+from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel, UsageError
+from dsd_core.llama.batch_invariance import MAX_ROWS_WITH_BLAS, AppendOnlyCache, use_reference_kernels
+from dsd_core.llama.cpu_turns import CpuTurns, queue_directory, usable_cores
 from dsd_core.llama.devices import CPU, Device, choose, devices_of, has_helper
+from dsd_core.llama.kv_cache import KvCache, State
 from dsd_core.llama.layouts import Batch
 from dsd_core.llama.library import Library, OnTensor
 from dsd_core.llama.messages import Answer, Message
-from dsd_core.model.memory import private_block
 
 Array = NDArray[Any]
 
@@ -44,13 +49,11 @@ would make room for sessions."""
 MOST_ROWS = 512
 """The most rows of a pass. More at once is not faster, and takes more memory."""
 
-MOST_ALIKE_ROWS = 63
-"""The most rows of a pass on the CPU. From 64 on the library attends by another kernel, which rounds otherwise: 36 of 1,000
-choices of SmolLM2 were others than in short frames. Below, its scores are equal bit for bit however a text is cut into frames.
-That costs long prompts up to half their speed: the first 2,000 tokens are read at 121 a second instead of 201."""
+TILE_ROWS = 64
+"""Rows of a flash attention tile on a CPU. Shorter passes attend at a fraction of the speed."""
 
-MOST_UNHELPED_ROWS = 31
-"""The same where the library has BLAS, which multiplies from 32 rows on and rounds otherwise too."""
+NO_FREE_CELLS = 1
+"""The result of llama_decode for rows that do not fit the KV cache, which it leaves unchanged."""
 
 OUTPUT_BYTES = 64 << 20
 """Bytes for scores, or a sixteenth of the weights if that is more. The library has room for those of each row that comes out,
@@ -73,6 +76,7 @@ def answers(library: Library) -> dict[str, Answer]:
         "load": span.load,
         "resize": span.resize,
         "compute": span.compute,
+        "check": span.check_invariance,
         "threads": span.use_threads,
         "put away": span.put_away,
         "bring back": span.bring_back,
@@ -88,8 +92,9 @@ class _Span:
         self._library = library
         self._model: int | None = None
         self._context: int | None = None
+        self._cache: KvCache
         self._size = (0, 0)
-        self._stored: dict[int, list[Array]] = {}
+        self._stored: dict[int, list[State]] = {}
 
     def load(self, request: Message) -> Message:
         fields = request.fields
@@ -98,6 +103,8 @@ class _Span:
         self._on_tensor = OnTensor(self._watch())  # kept, since the library keeps only its address
         self._threads: int = fields["threads"]
         self._device = choose(devices_of(self._library), fields["device"])
+        self._deterministic: bool = fields["deterministic"]
+        self._turns = CpuTurns(queue_directory() if self._device.kind == CPU else None, usable_cores())
         self._model = self._load_model(Path(fields["path"]), self._device)
         if self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model):
             raise UnsupportedModel("models with recurrent layers cannot take tokens back; choose one with attention alone")
@@ -110,7 +117,8 @@ class _Span:
         """The old cache goes before the new one comes, so that there need not be room for both."""
         fields = request.fields
         cells, sequences = fields["cells"], fields["sequences"]
-        had_one, state = self._context is not None, None if fields["empty"] else self._take_state()
+        had_one = self._context is not None
+        state = self._cache.save() if had_one and not fields["empty"] else None
         self._drop()
         if not self._open(cells, sequences):
             if had_one and not self._open(*self._size):
@@ -125,13 +133,30 @@ class _Span:
         operations, positions, counts, sequences, marks, rows = request.arrays
         for kind, *arguments in operations.tolist():
             if kind == REMOVE:
-                self._calls.llama_memory_seq_rm(self._memory, *arguments[:2], -1)
+                self._cache.remove(*arguments[:2])
             else:
-                self._calls.llama_memory_seq_cp(self._memory, *arguments)
+                self._cache.copy(*arguments)
         if not len(rows):
             return Message("computed", {}, [np.empty((0, self._width), np.float32)])
-        self._decode(positions, counts, sequences, marks, rows)
-        return Message("computed", {}, [self._scores(int(marks.sum())) if self._ends else self._output])
+        with self._turns.turn(self._threads):
+            output = self._decode(positions, counts, sequences, marks, rows)
+            if self._turns.is_shared:
+                self._library.release_threads()
+        return Message("computed", {}, [output])
+
+    def check_invariance(self, request: Message) -> Message:
+        """Kernels differ between processors and builds, so batch invariance is tested where it is promised."""
+        positions, ones = np.arange(9, dtype=np.int32), np.ones(9, np.int32)
+        hidden = np.random.default_rng(0).standard_normal((9, self._width), np.float32)
+        columns = positions, ones, ones * np.int32(self._spare), ones.astype(np.int8), hidden
+        outputs = set()
+        for cuts in ((0, 9), (0, 2, 5, 6, 9)):
+            passes = ([column[start:stop] for column in columns] for start, stop in pairwise(cuts))
+            outputs.add(b"".join(self._decode(*batch).tobytes() for batch in passes))
+            self._cache.remove(self._spare, 0)
+        if len(outputs) > 1:
+            raise UsageError("llama.cpp is not batch-invariant for this model on this processor; leave --deterministic out")
+        return Message("done")
 
     def use_threads(self, request: Message) -> Message:
         self._threads = request.fields["threads"]
@@ -142,9 +167,9 @@ class _Span:
         fields, step = request.fields, part_of(self._window)
         parts = []
         for start in range(0, fields["length"], step):
-            self._calls.llama_memory_seq_cp(self._memory, fields["sequence"], self._spare, start, start + step)
-            parts.append(self._bytes_of(self._spare))
-            self._calls.llama_memory_seq_rm(self._memory, self._spare, 0, -1)
+            self._cache.copy(fields["sequence"], self._spare, start, start + step)
+            parts.append(self._cache.save_sequence(self._spare))
+            self._cache.remove(self._spare, 0)
         self._stored[fields["number"]] = parts
         return Message("done", {"nbytes": sum(part.nbytes for part in parts)})
 
@@ -152,22 +177,16 @@ class _Span:
         fields, step = request.fields, part_of(self._window)
         length = fields["length"]
         for part in self._stored[fields["number"]][: -(-length // step)]:
-            if not self._calls.llama_state_seq_set_data(self._context, part.ctypes.data, part.nbytes, self._spare):
+            if not self._cache.write(min(step, length), partial(self._cache.restore_sequence, self._spare, part)):
                 raise MemoryError("there is no room in the cache for what was put away")
             for sequence in fields["sequences"]:
-                self._calls.llama_memory_seq_cp(self._memory, self._spare, sequence, 0, length)
-            self._calls.llama_memory_seq_rm(self._memory, self._spare, 0, -1)
+                self._cache.copy(self._spare, sequence, 0, length)
+            self._cache.remove(self._spare, 0)
         return Message("done")
 
     def forget(self, request: Message) -> Message:
         del self._stored[request.fields["number"]]
         return Message("done")
-
-    def _bytes_of(self, sequence: int) -> Array:
-        nbytes = self._calls.llama_state_seq_get_size(self._context, sequence)
-        state = np.frombuffer(private_block(nbytes), np.uint8)
-        self._calls.llama_state_seq_get_data(self._context, state.ctypes.data, nbytes, sequence)
-        return state
 
     @property
     def _spare(self) -> int:
@@ -188,14 +207,15 @@ class _Span:
         params.devices = C.cast(devices, C.c_void_p)
         for name, value in READ.items():
             setattr(params, name, value)  # ctypes lets one be set that is no field
+        params.use_extra_bufts = not self._deterministic  # repacked weights
         model: int | None = self._calls.llama_model_load_from_file(os.fsencode(path), params)
         if model is None:
             raise InvalidWeights(f"llama.cpp cannot load {path}; fetch the model again, choose another, or a newer llama.cpp")
         return model
 
     def _open(self, cells: int, sequences: int) -> bool:
-        """Make a context, with one more sequence. False if there is no memory for it."""
-        sequences += 1
+        """Make a context, with two more sequences: the spare, and one for garbage. False if there is no memory for it."""
+        sequences += 2
         params = self._calls.llama_context_default_params()
         params.n_ctx, params.n_seq_max, params.kv_unified = cells, sequences, True
         params.n_batch = params.n_ubatch = self._most_rows()
@@ -208,37 +228,33 @@ class _Span:
         self._context = self._calls.llama_init_from_model(self._model, params)
         if self._context is None:
             return False
-        self._memory = self._calls.llama_get_memory(self._context)
+        if self._deterministic:
+            use_reference_kernels(self._calls, self._context)
+            self._cache = AppendOnlyCache(self._calls, self._context, garbage=sequences - 1)
+        else:
+            self._cache = KvCache(self._calls, self._context)
         return True
-
-    def _take_state(self) -> Array | None:
-        """All that the cache holds."""
-        if self._context is None:
-            return None
-        state = np.empty(self._calls.llama_state_get_size(self._context), np.uint8)
-        self._calls.llama_state_get_data(self._context, state.ctypes.data, state.nbytes)
-        return state
 
     def _drop(self) -> None:
         if self._context is not None:
             self._calls.llama_free(self._context)
             self._context = None
 
-    def _put_state(self, state: Array | None) -> None:
-        if state is not None and not self._calls.llama_state_set_data(self._context, state.ctypes.data, state.nbytes):
-            raise MemoryError("the cache did not survive its move")
+    def _put_state(self, state: State | None) -> None:
+        if state is not None:
+            self._cache.restore(state)
 
     def _most_rows(self) -> int:
         """Of a pass. Each row of a span that does not end the model comes out, and takes room for scores."""
-        if self._device.kind == CPU:
-            return MOST_UNHELPED_ROWS if has_helper(self._library) else MOST_ALIKE_ROWS
+        if self._deterministic and has_helper(self._library):
+            return MAX_ROWS_WITH_BLAS
         if self._ends:
             return MOST_ROWS
         nbytes = max(OUTPUT_BYTES, self._calls.llama_model_size(self._model) // 16)
-        return max(32, min(MOST_ROWS, int(nbytes // (4 * self._vocabulary))))
+        return min(MOST_ROWS, TILE_ROWS * max(1, int(nbytes // (4 * self._vocabulary * TILE_ROWS))))
 
-    def _decode(self, positions: Array, counts: Array, sequences: Array, marks: Array, rows: Array) -> None:
-        """Compute the rows. What is wrong with them was found before they came here, so a failure ends the process."""
+    def _decode(self, positions: Array, counts: Array, sequences: Array, marks: Array, rows: Array) -> Array:
+        """Run one pass, and return its logits or hidden states. The rows were validated, so a failure ends the process."""
         firsts = np.cumsum(counts, dtype=np.int64) - counts
         lists = sequences.ctypes.data + firsts * sequences.itemsize  # [rows] addresses of each row's sequences
         if rows.ndim == 2 and self._entry:
@@ -247,9 +263,16 @@ class _Span:
         addresses = [array.ctypes.data for array in (positions, counts, lists, marks)]
         if not self._ends:
             self._output = np.empty((len(positions), self._width), np.float32)
-        code = self._calls.llama_decode(self._context, Batch(len(positions), tokens, embeddings, *addresses))
-        if code:
-            raise RuntimeError(f"llama_decode returned {code}")
+
+        def attempt() -> bool:
+            code = self._calls.llama_decode(self._context, Batch(len(positions), tokens, embeddings, *addresses))
+            if code not in (0, NO_FREE_CELLS):
+                raise RuntimeError(f"llama_decode returned {code}")
+            return not code
+
+        if not self._cache.write(len(positions), attempt):
+            raise MemoryError("the KV cache has no free cells")
+        return self._scores(int(marks.sum())) if self._ends else self._output
 
     def _watch(self) -> Callable[[int, bool, None], bool]:
         """What the library calls for each tensor, hundreds of times a pass: whether it is to stop there; then, once the tensor

@@ -10,6 +10,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from dsd_core.llama.layouts import CONTEXT_DEFAULTS, MODEL_DEFAULTS, RELEASES, B
 VARIABLE = "DSD_LLAMA_LIBRARY"
 INSTALL = "pip install 'xllamacpp==2026.10.11549'"
 SUFFIX = {"win32": ".dll", "darwin": ".dylib"}.get(sys.platform, ".so")
+OMP_PAUSE_SOFT = 1
 
 P, I32, SIZE = C.c_void_p, C.c_int32, C.c_size_t
 OnTensor = C.CFUNCTYPE(C.c_bool, P, C.c_bool, P)
@@ -74,6 +76,11 @@ class Library:
     release: Release
     calls: Any
 
+    def release_threads(self) -> None:
+        """End OpenMP's idle threads, which spin after a pass. The next pass starts new ones. Other builds keep none."""
+        if hasattr(self.calls, "omp_pause_resource_all"):
+            self.calls.omp_pause_resource_all(OMP_PAUSE_SOFT)
+
 
 def find() -> Path:
     """The library's file. Raises UsageError with the command that installs one."""
@@ -102,6 +109,8 @@ def open_library(path: Path, on_log: Any = None) -> Library:
         calls.declare({"llama_init_from_model": (P, P, release.context_params)})
     except (OSError, AttributeError) as error:
         raise UsageError(f"{path} cannot be used as llama.cpp's library ({error}); {_way_out()}") from None
+    with suppress(AttributeError):
+        calls.declare({"omp_pause_resource_all": (C.c_int, C.c_int)})
     _check("llama_model_params", calls.llama_model_default_params(), MODEL_DEFAULTS, path)
     _check("llama_context_params", calls.llama_context_default_params(), CONTEXT_DEFAULTS, path)
     if on_log is not None:

@@ -29,12 +29,11 @@ comes after a pause; with more they take the core from other programs. A client'
 nodes."""
 
 SPIN_SHARED = "10000"
-"""The same, for nodes that share a machine. With drafts they compute at the same time, and a thread that spins keeps the one it
-waits for from a core. Two nodes of SmolLM2 on two cores, `streaming`, in tokens/s: 10,000 56; 30,000 41; 100,000 37."""
+"""The same, for nodes on loopback, which share their cores with each other's event loops and with the client."""
 
 SPIN_ALONE = "1000000"
-"""The same, for a node that shares its machine with no other one: its threads stay awake from one frame to the next. Ten layers
-of SmolLM2 after a pause of 40 ms, in ms a token: 10,000 15.4; 100,000 9.8; 1,000,000 5.6."""
+"""The same, for other nodes: their threads stay awake between frames, unless another worker computes too (`cpu_turns.py`). Ten
+layers of SmolLM2 after a pause of 40 ms, in ms a token: 10,000 15.4; 100,000 9.8; 1,000,000 5.6."""
 
 
 class WorkerProcess:

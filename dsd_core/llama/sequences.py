@@ -11,6 +11,8 @@ Laws:
 4. A row that finds no sequence waits for the next pass. Each pass computes at least one row, so all of them get their turn.
 5. Where layers slide, llama.cpp gives cells away that one sequence alone holds and its last node does not see any more. Nodes
    that are freed take that back, and the row that comes instead misses them. So a guard holds each session's nodes as well.
+6. Copying or removing a prefix takes time in proportion to its length. So the sequence of a rejected branch is parked: it keeps
+   its live prefix for the session's next branch. Any session takes parked sequences before a leaf is evicted.
 
 Nothing here computes: passes are planned one at a time, and each is to be done before the next is asked for.
 """
@@ -19,7 +21,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 
-from dsd_core.llama.branches import ROOT, Arrival, Branches, Node, Row, is_awaited, sequence_through, subtree, tail_of
+from dsd_core.llama.branches import (
+    ROOT,
+    Arrival,
+    Branches,
+    Node,
+    Row,
+    common_ancestor,
+    is_awaited,
+    sequence_through,
+    subtree,
+    tail_of,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +125,7 @@ class Sequences:
         return _Planner(self, [], 0, 0).plan()
 
     def close(self, branches: Branches) -> None:
-        for sequence in branches.tips:
+        for sequence in (*branches.tips, *branches.parked):
             self._release(sequence)
         if branches.guard is not None:
             self._due.append(Remove(branches.guard, 0))
@@ -187,11 +200,13 @@ class Sequences:
             if gone.sequence is not None:
                 del branches.tips[gone.sequence]
                 ended.append(gone.sequence)
-        if ended and parent is not branches.root and not parent.is_held:
-            self._due.append(Remove(ended[0], parent.position + 1))
-            branches.end(ended.pop(0), parent)
+        ended += [sequence for sequence, last in branches.parked.items() if last.id not in branches.nodes]
         for sequence in ended:
-            self._release(sequence)
+            self._due.append(Remove(sequence, parent.position + 1))
+            branches.parked[sequence] = parent
+        if ended and parent is not branches.root and not parent.is_held:
+            del branches.parked[ended[0]]
+            branches.end(ended[0], parent)
 
 
 class _Planner:
@@ -277,20 +292,30 @@ class _Planner:
         while base.row is not None:  # it is computed in this very pass, and put into both sequences
             base.row.sequences.append(sequence)
             base = base.above
-        if base is not branches.root:
-            self._pass.operations.append(Copy(sequence_through(base), sequence, 0, base.position + 1))
+        last = branches.parked.pop(sequence, None)
+        shared = branches.root if last is None else common_ancestor(last, base)
+        if last is not None and last is not shared:
+            self._pass.operations.append(Remove(sequence, shared.position + 1))
+        if base is not shared:
+            self._pass.operations.append(Copy(sequence_through(base), sequence, shared.position + 1, base.position + 1))
         branches.end(sequence, node)
         return True
 
     def _take(self, branches: Branches, node: Node, is_bounded: bool) -> int | None:
-        """An empty sequence, or None: there is none, or one of the session's own was taken back to `node`."""
+        """An empty sequence or one that the session parked. None if there is none, or one was taken back to `node`."""
         share, own = self._sequences.share, len(branches.tips)
         if is_bounded and own >= share:
             return None
-        sequence = self._sequences.take_free()
+        sequence = next(reversed(branches.parked)) if branches.parked else self._sequences.take_free()
         if sequence is not None:
             return sequence
-        for other in self._sequences.richest():
+        others = self._sequences.richest()
+        for other in others:
+            if other.parked:
+                sequence, _ = other.parked.popitem()
+                self._pass.operations.append(Remove(sequence, 0))
+                return sequence
+        for other in others:
             if other is not branches and len(other.tips) > max(share, own + 1) and (idle := self._idle_tip(other)):
                 return self._evict(other, idle, other.root)
         idle = self._idle_tip(branches)

@@ -22,6 +22,7 @@ from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, Ti
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.llama.branches import Branches, Row
 from dsd_core.llama.context import COPY, REMOVE, part_of
+from dsd_core.llama.cpu_turns import usable_cores
 from dsd_core.llama.devices import CPU, choose, devices_in
 from dsd_core.llama.messages import Message
 from dsd_core.llama.process import PATIENCE, WorkerProcess
@@ -39,9 +40,9 @@ LEAST_CELLS = 512
 CELL_STEP = 256
 """Positions by which the cache grows. The library rounds up to a multiple of them."""
 
-FEW_SEQUENCES, ALL_SEQUENCES = 64, 255
+FEW_SEQUENCES, ALL_SEQUENCES = 64, 254
 """Sequences of a context, at first and where there are many sessions. The library keeps room for the scores of each. It has 256
-at most, and one is the worker's own."""
+at most, and two are the worker's own."""
 SEQUENCES_A_SESSION = 4
 """Sequences for each session, below which there are too few."""
 MOST_SESSIONS = ALL_SEQUENCES // 2
@@ -58,7 +59,7 @@ they save."""
 class LlamaSpan:
     """Implements `Span`."""
 
-    def __init__(self, file: SpanFile, device: str = "auto") -> None:
+    def __init__(self, file: SpanFile, device: str = "auto", *, deterministic: bool = False) -> None:
         """Starts the process and loads the file. Raises UsageError, InvalidWeights, UnsupportedModel or OutOfCapacity."""
         self.layers = file.layers
         self.starts = file.layers.start == 0
@@ -69,6 +70,7 @@ class LlamaSpan:
         self.states = DType.FLOAT32
         self._file = file
         self._device = device
+        self._deterministic = deterministic
         self._threads = _threads()
         self._memories: list[LlamaMemory] = []
         """That are in the cache."""
@@ -170,6 +172,8 @@ class LlamaSpan:
             while cells > LEAST_CELLS and not self._fits(cells):
                 cells //= 2
             self._empty_cache(cells)
+            if self._deterministic:
+                self._ask("check")
         except PeerLost as error:  # an assert: the file is not what the library expects
             self._worker.close()
             what, layers = str(error).rpartition("; ")[0], f"{self.layers.start}:{self.layers.stop}"
@@ -195,6 +199,7 @@ class LlamaSpan:
             ends=self.ends,
             device=device.name,
             threads=self._threads,
+            deterministic=self._deterministic,
         )
         self._window: int = loaded.fields["window"]
         self._free_bytes: int | None = loaded.fields["free"]
@@ -335,7 +340,8 @@ class LlamaSpan:
 
     def _needs(self, nodes: int, sessions: int) -> tuple[int, int]:
         """Cells and sequences, with so many more nodes and sessions."""
-        cells = -(-(self._reserved + nodes) // CELL_STEP) * CELL_STEP
+        slack = CELL_STEP if self._deterministic else 0  # a full append-only cache would be compacted at every pass
+        cells = -(-(self._reserved + nodes + slack) // CELL_STEP) * CELL_STEP
         are_few = (len(self._memories) + sessions) * SEQUENCES_A_SESSION > self._sequences.count
         return cells, ALL_SEQUENCES if are_few else self._sequences.count
 
@@ -386,7 +392,7 @@ def _threads() -> int:
     named = os.environ.get("OMP_NUM_THREADS", "")
     if named.isdecimal() and int(named):
         return int(named)
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return len(usable_cores())
 
 
 def _open(memory: SessionMemory) -> LlamaMemory:

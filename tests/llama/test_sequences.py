@@ -185,6 +185,16 @@ def test_branches_of_one_frame_share_its_trunk() -> None:
     assert [row.sequences for row in planned.rows] == [[0, 1], [0], [1]]
 
 
+def test_new_branches_reuse_the_prefix_of_rejected_ones() -> None:
+    sequences = Sequences(16, remembered=100)
+    branches = sequences.open(200)
+    list(sequences.plan([Arrival(branches, range(1, 109), [*range(100), *[100] * 8], [])], rows=512, asked=64))
+    sequences.free(branches, range(102, 109))
+    [planned] = sequences.plan([Arrival(branches, range(109, 117), [101] * 8, [])], rows=512, asked=64)
+    assert len(planned.rows) == 8
+    assert {operation.start for operation in planned.operations} == {100}
+
+
 def test_who_wants_more_than_its_share_does_not_keep_others_waiting() -> None:
     sequences, cache = Sequences(8, remembered=100), Cache(8)
     greedy, modest = (Session(number, sequences.open(100), random.Random(number)) for number in (1, 2))

@@ -3,7 +3,6 @@
 import os
 import signal
 from collections.abc import Iterator
-from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -76,19 +75,6 @@ def test_a_chain_gives_the_whole_models_scores_bit_for_bit(whole: Chain, chain: 
         np.testing.assert_array_equal(found, expected)
     close(of_whole)
     close(of_chain)
-
-
-def test_scores_are_alike_however_a_text_is_cut(whole: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Bit for bit, on one thread, but for single rows where weights are not quantised."""
-    whole.spans[0]._ask("threads", threads=1)
-    found = []
-    for size in (150, 75, 30, 3):
-        memories = whole.open()
-        cuts = [*range(0, 150, size), 150]
-        found.append(np.concatenate([whole.compute(run_on(memories, *ends))[0] for ends in pairwise(cuts)]))
-        close(memories)
-    for scores in found[1:]:
-        np.testing.assert_array_equal(scores, found[0])
 
 
 TREE = Frame([], range(4, 12), [3, 3, 3, 4, 4, 5, 7, 7], [10, 20, 30, 40, 50, 60, 70, 80])

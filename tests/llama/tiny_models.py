@@ -1,8 +1,9 @@
 """Tiny random GGUF models, and a chain of their spans as nodes would form it."""
 
+import ctypes as C
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import cycle, pairwise
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +15,7 @@ from dsd_core.gguf import source, span_files
 from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
 from dsd_core.gguf.runtime import GgufRuntime
 from dsd_core.llama.devices import CPU, Device
+from dsd_core.llama.library import find
 from dsd_core.llama.span import LlamaSpan
 from dsd_core.model.interface import Output, SessionMemory, TreeRows
 from dsd_core.wire.hidden import HiddenStates
@@ -52,24 +54,34 @@ LAYER: Mapping[str, tuple[int, ...]] = {
 GEMMA = {"attn_q_norm": (HEAD_DIM,), "attn_k_norm": (HEAD_DIM,), "post_attention_norm": (WIDTH,), "post_ffw_norm": (WIDTH,)}
 
 
-def write_model(path: Path, family: str, slides: Sequence[bool] = ()) -> Path:
-    """`family` is "llama", or "gemma3", whose layers slide where they are said to."""
+def write_model(path: Path, family: str, slides: Sequence[bool] = (), *, types: Sequence[int] = ()) -> Path:
+    """`family` is "llama", or "gemma3", whose layers slide where they are said to.
+
+    With `types`, the matrices take these ggml types in turn, and are wide enough for K-quants.
+    """
+    width = 256 if types else WIDTH
     settings = dict(METADATA)
     layer = dict(LAYER)
+    outer = {name: (width, *shape[1:]) for name, shape in OUTER.items()}
     if slides:
         settings |= {"attention.sliding_window": WINDOW, "attention.sliding_window_pattern": np.array(slides)}
         layer |= GEMMA
+    if types:
+        settings |= {"embedding_length": width, "feed_forward_length": width, "attention.head_count": width // HEAD_DIM}
+        layer = {name: tuple(width if size in (WIDTH, INNER) else size for size in shape) for name, shape in layer.items()}
     metadata = {f"{family}.{key}": value for key, value in settings.items()}
     metadata |= {"general.architecture": family, "tokenizer.ggml.model": "none"}
-    shapes = OUTER | {f"blk.{number}.{name}": shape for number in range(LAYERS) for name, shape in layer.items()}
-    tensors = {f"{name}.weight": TensorShape(0, shape) for name, shape in shapes.items()}
+    shapes = outer | {f"blk.{number}.{name}": shape for number in range(LAYERS) for name, shape in layer.items()}
+    following = cycle(types or [0])
+    tensors = {f"{name}.weight": TensorShape(next(following) if shape[1:] else 0, shape) for name, shape in shapes.items()}
     layout = lay_out({key: encode(value) for key, value in metadata.items()}, tensors)
     random = np.random.default_rng(0)
     with path.open("wb") as file:
         file.write(layout.header)
         for name, tensor in layout.tensors.items():
             file.seek(tensor.start)
-            file.write(_weights(name, tensor.shape, random).tobytes())
+            values = _weights(name, tensor.shape, random)
+            file.write(_quantised(values, tensor.type) if tensor.type else values.tobytes())
         file.truncate(layout.nbytes)
     return path
 
@@ -81,11 +93,18 @@ def _weights(name: str, shape: tuple[int, ...], random: np.random.Generator) -> 
     return values if name == "token_embd.weight" else values * np.float32(1.5 / shape[0] ** 0.5)
 
 
-def load(model: Path, *borders: int) -> list[LlamaSpan]:
+def _quantised(matrix: NDArray[np.float32], ggml_type: int) -> bytes:
+    quantize, blocks = C.CDLL(str(find())).ggml_quantize_chunk, C.create_string_buffer(matrix.nbytes)
+    quantize.argtypes = C.c_int, C.c_void_p, C.c_void_p, C.c_int64, C.c_int64, C.c_int64, C.c_void_p
+    nbytes = quantize(ggml_type, matrix.ctypes.data, blocks, 0, *matrix.shape, None)
+    return blocks.raw[:nbytes]
+
+
+def load(model: Path, *borders: int, deterministic: bool = False) -> list[LlamaSpan]:
     """The model's spans between the borders. Their files are kept beside it."""
     found = source.find(str(model))
     assert found is not None
-    runtime = GgufRuntime(PROCESSOR, found.shape, found.weights, found.cutter)
+    runtime = GgufRuntime(PROCESSOR, found.shape, found.weights, found.cutter, is_deterministic=deterministic)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(span_files, "root", lambda: model.parent)
         return [runtime.load(range(*ends)) for ends in pairwise([0, *borders, LAYERS])]
@@ -108,8 +127,8 @@ class Frame:
 class Chain:
     """Spans one after the other."""
 
-    def __init__(self, model: Path, *borders: int) -> None:
-        self.spans = load(model, *borders)
+    def __init__(self, model: Path, *borders: int, deterministic: bool = False) -> None:
+        self.spans = load(model, *borders, deterministic=deterministic)
 
     def open(self, nodes: int = 200) -> list[SessionMemory]:
         return [span.reserve(nodes) for span in self.spans]

@@ -1,0 +1,144 @@
+"""Turn-taking between the llama.cpp workers of one user on one machine.
+
+A forward pass has hundreds of thread barriers. When passes of several processes oversubscribe the cores, each barrier waits for
+a thread that is not running. So a pass takes a ticket, and waits until the passes with earlier tickets leave enough cores free.
+
+A ticket is a named pipe, `<time in ns>-<pid>-<threads>-<core mask>` in hexadecimal, which its owner holds open. Waiters sleep
+on it, and wake when the owner finishes or dies. Tickets of stopped processes are ignored, and every ticket expires.
+"""
+
+import os
+import select
+import stat
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+VARIABLE = "DSD_CPU_TURNS"
+"""Set to 0, it makes a process compute without taking turns."""
+
+MAX_TICKET_SECONDS = 3.0
+"""The age at which a ticket expires, and so the longest wait. A longer pass is a prefill: its barriers are far apart, and the
+operating system shares its cores well enough."""
+RECHECK_SECONDS = 0.1
+"""How often a waiter looks for expired tickets and stopped owners."""
+
+
+class Ticket(NamedTuple):
+    """A pass that is waiting or running. Tickets sort in order of arrival."""
+
+    taken_ns: int
+    pid: int
+    threads: int
+    cores: int
+    """Bit mask of the cores that its process may run on."""
+
+    @property
+    def name(self) -> str:
+        return "-".join(f"{number:x}" for number in self)
+
+    def is_stale(self) -> bool:
+        """Whether it has expired, or its owner is stopped."""
+        age = (time.time_ns() - self.taken_ns) / 1e9
+        with suppress(psutil.Error):  # the pipe tells of a dead owner
+            if age > RECHECK_SECONDS and psutil.Process(self.pid).status() == psutil.STATUS_STOPPED:
+                return True
+        return abs(age) > MAX_TICKET_SECONDS
+
+
+class CpuTurns:
+    """One process's access to the queue in `directory`. With None, or if the directory is unusable, passes never wait."""
+
+    def __init__(self, directory: Path | None, cores: set[int]) -> None:
+        self.is_shared = False
+        """Whether another process took a turn between the last two turns of this one, or was ahead of it."""
+        self._directory = directory
+        self._cores = sum(1 << core for core in cores)
+        self._left_ns = 0
+
+    @contextmanager
+    def turn(self, threads: int) -> Iterator[None]:
+        """Wait until `threads` cores are free, and hold them. A single thread meets no barriers, and does not queue."""
+        with ExitStack() as held:
+            if self._directory is not None and threads > 1:
+                ticket = Ticket(time.time_ns(), os.getpid(), threads, self._cores)
+                with suppress(OSError):  # turns only add speed
+                    self._take(self._directory / ticket.name, held)
+                    while _wait_for_one(self._directory, ticket):
+                        self.is_shared = True
+            yield
+
+    def _take(self, path: Path, held: ExitStack) -> None:
+        path.parent.mkdir(mode=0o700, exist_ok=True)  # each time: temporary directories get cleaned up
+        found = path.parent.lstat()
+        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
+            raise PermissionError(f"{path.parent} is not private")
+        self.is_shared = found.st_mtime_ns != self._left_ns
+        os.mkfifo(path, 0o600)
+        held.callback(self._leave, path, os.open(path, os.O_RDWR))
+
+    def _leave(self, path: Path, pipe: int) -> None:
+        with suppress(OSError):
+            path.unlink()
+            self._left_ns = path.parent.lstat().st_mtime_ns
+        os.write(pipe, b"\0")  # not every system wakes the readers of a named pipe when it is closed
+        os.close(pipe)
+
+
+def queue_directory() -> Path | None:
+    """Where this user's workers queue, or None if they take no turns."""
+    if sys.platform == "win32" or os.environ.get(VARIABLE) == "0":
+        return None
+    parent = "/dev/shm" if os.access("/dev/shm", os.W_OK) else tempfile.gettempdir()
+    return Path(parent) / f"dsd-cpu-turns-{os.getuid()}"
+
+
+def usable_cores() -> set[int]:
+    """The numbers of the cores that this process may run on."""
+    return os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set(range(os.cpu_count() or 1))
+
+
+def _wait_for_one(directory: Path, own: Ticket) -> bool:
+    """Sleep until an earlier pass ends, or briefly. Returns False at once if there are enough cores for `own`."""
+    with ExitStack() as pipes:
+        ahead = []
+        threads, cores = own.threads, own.cores
+        for ticket in _tickets(directory):
+            if ticket < own and ticket.cores & own.cores and (pipe := _open_if_held(directory / ticket.name, pipes)):
+                ahead.append(pipe)
+                threads, cores = threads + ticket.threads, cores | ticket.cores
+        if not ahead or threads <= cores.bit_count():
+            return False
+        select.select(ahead, [], [], RECHECK_SECONDS)
+        return True
+
+
+def _tickets(directory: Path) -> Iterator[Ticket]:
+    """Yield the valid tickets, and delete the stale ones."""
+    for path in directory.iterdir():
+        try:
+            ticket = Ticket(*(int(part, 16) for part in path.name.split("-")))
+        except (TypeError, ValueError):
+            continue
+        if ticket.is_stale():
+            path.unlink(missing_ok=True)
+        else:
+            yield ticket
+
+
+def _open_if_held(path: Path, pipes: ExitStack) -> int | None:
+    """The reading end of a ticket, or None if its owner has finished or died."""
+    with suppress(FileNotFoundError):
+        pipe = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        pipes.callback(os.close, pipe)
+        try:
+            os.read(pipe, 1)
+        except BlockingIOError:
+            return pipe
+    return None

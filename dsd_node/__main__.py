@@ -72,6 +72,7 @@ def cli() -> None:
 @click.option("--insecure-loopback", is_flag=True, help="No TLS; for programs of this machine alone.")
 @click.option("--device", default="auto", show_default=True, help="cpu, cuda, cuda:1, ...")
 @click.option("--dtype", type=click.Choice(["auto", "fp32", "bf16", "fp16"]), default="auto", show_default=True)
+@click.option("--deterministic", is_flag=True, help="Same logits in every mode and batch; slower prefill. GGUF on a CPU only.")
 @click.option("--metrics", metavar="HOST:PORT", help="Answer Prometheus there, over plain HTTP. [default: nowhere]")
 @click.option("--json", "as_json", is_flag=True, help="Print one line of JSON when ready.")
 @with_log_options
@@ -91,6 +92,7 @@ def start(
     insecure_loopback: bool,
     device: str,
     dtype: str,
+    deterministic: bool,
     metrics: str | None,
     as_json: bool,
 ) -> None:
@@ -129,6 +131,7 @@ def start(
         private=private,
         lan=not no_lan,
         metrics=watched,
+        deterministic=deterministic,
     )
     command.run(serve(node))
 

@@ -141,6 +141,8 @@ class Node:
         if config.join and model is None and not records:
             raise NoPeers("nobody that --join names answers and says what to serve; check that they run, or name a --model")
         plan = await asyncio.to_thread(self._plan, model, records)
+        if config.deterministic:
+            plan = replace(plan, runtime=plan.runtime.deterministic())
         claim = partial(joining_record, config.role, self._addresses, plan)
         if config.layers is not None:
             layers = parse_layers(config.layers)

@@ -48,6 +48,8 @@ class NodeConfig:
     role: Role = Role.TARGET
     metrics: Address | None = None
     """Where Prometheus may ask, if it may."""
+    deterministic: bool = False
+    """Compute with batch-invariant kernels. Drafters ignore it, since drafts do not change the text."""
 
     def __post_init__(self) -> None:
         if self.announce and (self.announce.is_unspecified or not self.announce.port):

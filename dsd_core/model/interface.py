@@ -172,6 +172,9 @@ class Runtime(Protocol):
     def dtype(self) -> DType:
         """Of the hidden states that its spans pass on."""
 
+    def deterministic(self) -> "Runtime":
+        """The same with batch-invariant output. Raises UsageError where the engine or the device cannot give that."""
+
     def size(self, positions: int) -> ModelSize:
         """What parts of the model take, with the keys and values of so many positions. Read from headers alone."""
 

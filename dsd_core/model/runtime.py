@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import torch
 
 from dsd_core.chains.placement import ModelSize
+from dsd_core.errors import UsageError
 from dsd_core.model import tensors
 from dsd_core.model.checkpoint import Checkpoint
 from dsd_core.model.families import family_of
@@ -39,6 +40,9 @@ class TorchRuntime:
     @property
     def dtype(self) -> DType:
         return tensors.wire_dtype(self.torch_dtype)
+
+    def deterministic(self) -> "TorchRuntime":
+        raise UsageError("--deterministic needs llama.cpp; serve a GGUF model or add :Q8_0 to the name, or leave it out")
 
     def size(self, positions: int) -> ModelSize:
         return model_size(self.source, self.torch_dtype, positions)

@@ -353,7 +353,7 @@ class Client:
         )  # fmt: skip
         try:
             async with Conversation(
-                session, link, source, drafter, timeout=self._timeout, auditor=self._auditor
+                session, link, source, drafter, timeout=self._timeout, auditor=self._auditor, on_prefill=given["on_prefill"]
             ) as conversation:
                 traced = Traced(self.target.name, given["speculation"])
                 yield AnswerStream(

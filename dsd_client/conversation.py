@@ -35,7 +35,9 @@ from dsd_core.decoding.events import (
     LaneDraining,
     LaneLost,
     LaneOpened,
+    LanePrefilled,
     OpenLane,
+    Prune,
     Send,
     Stop,
     Tick,
@@ -72,6 +74,7 @@ class Conversation:
         *,
         timeout: float,
         auditor: Auditor | None = None,
+        on_prefill: Callable[[int, int], None] | None = None,
     ) -> None:
         self.session = session
         self.finish_reason: FinishReason | None = None
@@ -85,6 +88,9 @@ class Conversation:
         self._drafter = drafter
         self._timeout = timeout
         self._auditor = auditor
+        self._on_prefill = on_prefill
+        self._unshared_prompt: Sequence[TokenId] = ()
+        """The prompt until its first token is committed. Other requests may then reuse its KV cache."""
         self._committed: list[CommittedToken] = []
         """What the reader of the answer has not taken yet: the rest of one answer at most."""
         self._asked = object()
@@ -156,7 +162,9 @@ class Conversation:
         self.finish_reason = None
         self.heard.clear()
         self._alone_since = None
-        self._act(Ask(tuple(TokenId(token) for token in prompt), max_new_tokens, end_tokens))
+        tokens = tuple(map(TokenId, prompt))
+        self._act(Ask(tokens, max_new_tokens, end_tokens))
+        self._unshared_prompt = tokens
         asked = self._asked = object()
         self._committed.clear()
         try:
@@ -188,6 +196,8 @@ class Conversation:
     def _act(self, event: Event) -> None:
         for action in self._step(event):
             self._perform(action)
+        if isinstance(event, LanePrefilled) and self._on_prefill and (done := self.session.prefilled_tokens()) is not None:
+            self._on_prefill(done, self.session.counts.prompt_tokens)
         self._set_alarm()
         if self.session.answering:
             self._answering.set()
@@ -205,6 +215,9 @@ class Conversation:
         match action:
             case Send():
                 self._send(action)
+            case Prune():
+                if link := self._links.get(action.lane):
+                    link.prune(action.nodes)
             case Draft():
                 self._start(self._draft, action, self.session.tree.contexts(action.parents))
             case OpenLane():
@@ -215,6 +228,10 @@ class Conversation:
                 self.finish_reason = action.reason
                 self._news.set()
             case Emit():
+                judge = action.tokens[0].judge
+                if self._unshared_prompt and judge in self._links:
+                    self._source.prefilled(self._links[judge], self._unshared_prompt[:-1])
+                self._unshared_prompt = ()
                 self._alone_since = None
                 self._committed += action.tokens
                 self._news.set()
@@ -341,7 +358,12 @@ class Conversation:
             self.trace.lost(lane)
         sent, received = self._closed_links_bytes
         self._closed_links_bytes = sent + link.bytes_sent, received + link.bytes_received
-        self._closing.start(self._give_up(link, *self.session.read_by(lane)))
+        end, tokens = self.session.read_by(lane)
+        if self._unshared_prompt:
+            # The prefill was interrupted. A stage in a long pass confirms the close too late for the retry.
+            self._source.prefilled(link, tokens)
+        # Older stages report no progress, but say on closing how much of the prompt they have cached.
+        self._closing.start(self._give_up(link, end, tokens or self._unshared_prompt))
 
     async def _give_up(self, link: LaneLink, end: NodeId, tokens: Sequence[TokenId]) -> None:
         """What the lane has read of the text ends at its node `end`. Its stages may keep that for the caller's next

@@ -1,6 +1,6 @@
 """The options of a conversation: a table of what each is, with its default and its limits, for the SDK and the commands."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol, TypedDict, cast
 
@@ -69,6 +69,8 @@ class ConversationOptions(TypedDict, total=False):
     """A JSON schema, or a pydantic model, whose JSON the answer is. None: any text."""
     grammar: Annotated[str | None, Option(None)]
     """What else the answer must be like, as llguidance's LLMatcher takes it; JSON schemas are parts of their own."""
+    on_prefill: Annotated[Callable[[int, int], None] | None, Option(None)]
+    """Called on the client's event loop with the tokens prefilled so far and the prompt's length, until the first token."""
 
 
 OPTIONS: Final[Mapping[str, Option]] = {

@@ -11,9 +11,10 @@ from typing import NoReturn, Self
 import grpc.aio
 
 from dsd_client.peers.stage import CALL_SECONDS, Stage
+from dsd_client.prune_stream import PruneStream
 from dsd_core.address import Address
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.events import LaneDraining, LaneWaiting, VerdictsArrived
+from dsd_core.decoding.events import LaneDraining, LanePrefilled, LaneWaiting, VerdictsArrived
 from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
 from dsd_core.decoding.ids import ROOT, LaneId, NodeId, TokenId
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut
@@ -21,6 +22,7 @@ from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.network.channels import break_noticed
 from dsd_core.network.status import error_of, errors_of
 from dsd_core.network.stubs import stage_stub
+from dsd_core.network.write_watchdog import WriteWatchdog
 from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.codec import (
     SESSION_ID_BYTES,
@@ -49,7 +51,7 @@ OUTBOX_FRAMES = 4096
 
 Frames = grpc.aio.StreamUnaryCall[stage_pb2.StreamFramesRequest, stage_pb2.StreamFramesResponse]
 Verdicts = grpc.aio.UnaryStreamCall[stage_pb2.StreamVerdictsRequest, stage_pb2.StreamVerdictsResponse]
-LaneEvent = VerdictsArrived | LaneDraining | LaneWaiting
+LaneEvent = VerdictsArrived | LaneDraining | LaneWaiting | LanePrefilled
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,7 @@ class LaneLink:
         self.capacity = capacity
         self.addresses = tuple(stage.address for stage in stages)
         self.route = tuple(map(str, self.addresses))
-        self.bytes_sent = 0
+        self._frame_bytes = 0
         self.bytes_received = 0
         self.refuted = ""
         """What its last stage has claimed though it cannot be."""
@@ -104,6 +106,16 @@ class LaneLink:
         """Begun by the first frame: a stage that refuses need not hear of any. Or by `expect_frames`."""
         self._verdicts: Verdicts | None = None
         self._outbox: asyncio.Queue[Frame] = asyncio.Queue(capacity + OUTBOX_FRAMES)
+        self._watchdog = WriteWatchdog(self._channels[0], self._session_id, CALL_SECONDS)
+        self._prunes = {
+            index: PruneStream(self._channels[index], self._session_id)
+            for index, stage in enumerate(stages)
+            if stage.description.accepts_prunes
+        }
+
+    @property
+    def bytes_sent(self) -> int:
+        return self._frame_bytes + sum(stream.bytes_sent for stream in self._prunes.values())
 
     def expect_frames(self) -> Self:
         """Itself, about to be sent its first frame: the stream is made meanwhile."""
@@ -148,10 +160,20 @@ class LaneLink:
         except asyncio.QueueFull:
             raise self._frozen() from None
 
+    def prune(self, nodes: Sequence[NodeId]) -> None:
+        """Tell each stage directly to skip these refuted drafts."""
+        for index, stream in self._prunes.items():
+            if index > 0 or self._outbox.empty():  # Otherwise the `keep` of the next frame tells the first stage as soon.
+                stream.send(nodes)
+
     async def serve(self, deliver: Callable[[LaneEvent], None]) -> NoReturn:
         """Write what is sent and deliver what comes, until it raises what ended the lane."""
         with errors_of(f"the stages of the lane by {self.route[0]}"):
-            await first_of(self._write_frames(), self._read_verdicts(deliver), self._hear_the_end())
+            await first_of(self._write_frames(), self._read_verdicts(deliver), self._hear_the_end(), self._watch_writes())
+
+    async def _watch_writes(self) -> NoReturn:
+        await self._watchdog.until_expired()
+        raise self._frozen()
 
     async def _write_frames(self) -> NoReturn:
         while True:
@@ -167,13 +189,11 @@ class LaneLink:
             session_id=self._session_id if first else b"", frame=frame_to_wire(frame, ComputeTime())
         )
         frames = self._frames or self._begin_frames()
-        self.bytes_sent += request.ByteSize()
+        self._frame_bytes += request.ByteSize()
         try:
-            async with asyncio.timeout(CALL_SECONDS):
+            with self._watchdog:
                 await frames.write(request)
             self.begun.set()
-        except TimeoutError:
-            raise self._frozen() from None
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             raise await self._reason() from None
 
@@ -184,6 +204,7 @@ class LaneLink:
             stage_pb2.StreamVerdictsRequest(session_id=self._session_id)
         )
         await self._reserved()
+        deliver(LanePrefilled(self.lane))
         draining = False
         try:
             async for message in self._verdicts:
@@ -193,6 +214,9 @@ class LaneLink:
                 self.bytes_received += message.ByteSize()
                 if message.waiting:
                     deliver(LaneWaiting(self.lane))
+                    continue
+                if message.prefilled:
+                    deliver(LanePrefilled(self.lane, NodeId(message.prefilled)))
                     continue
                 verdicts = self._believable(message)
                 self.answered.set()
@@ -221,6 +245,8 @@ class LaneLink:
         self.begun.set()
         self.answered.set()
         with self._using:
+            for stream in self._prunes.values():
+                await stream.close()
             # What is closed before it is open would open after that, and stay.
             await asyncio.wait(self._opening, timeout=CLOSE_SECONDS)
             await cancel_all(self._opening)
@@ -271,6 +297,7 @@ def _request(
         downstream_peer=public_bytes_of(downstream.peer) if downstream else b"",
         sampling=None if downstream else rule_to_wire(rule),
         idle_seconds=IDLE_SECONDS,
+        reports_prefill=downstream is None,
         caller_tag=keeping.tag(stages[index].peer) if keeping else b"",
         keep=keeping is not None,
         beginning=beginning_to_wire(keeping.text, is_expected=keeping.is_expected) if keeping and keeping.text else None,

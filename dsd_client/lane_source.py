@@ -27,6 +27,8 @@ others cannot have."""
 WORTH_ASKING = 512
 """Tokens of a prompt from which on stages are first asked what they have kept of it. To read so many again takes longer than a
 round trip."""
+WORTH_ASKING_ROUND_TRIPS, WORTH_ASKING_SECONDS = 25, 2.0
+"""Stages are also asked about a shorter prompt if its predicted prefill time exceeds both of these."""
 
 BROKEN_SECONDS, BROKEN_PAUSE_SECONDS = 5.0, 0.25
 """Seconds for which stages that answer are asked for a first lane though their connections broke, and seconds between two
@@ -83,7 +85,7 @@ class LaneSource:
             stages = self._swarm.worth_most(stages, known, self._usual)
             if length := known.get(names_of(stages), 0):
                 return self._begin(stages, text, text[:length], is_expected=True).expect_frames()
-        if self._kept is not None and len(text) >= WORTH_ASKING and all(stage.description.sessions_grow for stage in stages):
+        if self._kept is not None and _is_worth_asking(stages, len(text)):
             return await self.open_first(self._patience, text)
         return self._begin(stages, text).expect_frames()
 
@@ -182,6 +184,11 @@ class LaneSource:
         alike = [*others, *([self._first] if self._first is not None and self._first.is_open else [])]
         return alike[0].stages[0].dtype if alike else None
 
+    def prefilled(self, link: LaneLink, tokens: Sequence[TokenId]) -> None:
+        """Note that the stages of an open lane have prefilled `tokens`, so that the caller's next requests start from there."""
+        if all(stage.description.shares_prefixes for stage in link.stages):
+            self.ended(link, tokens)
+
     def ended(self, link: LaneLink, tokens: Sequence[TokenId]) -> None:
         """The stages of a lane that was closed have kept these tokens."""
         if self._kept is not None and tokens:
@@ -204,6 +211,15 @@ class LaneSource:
         if not self.has_opened:
             self._first = link
         return link
+
+
+def _is_worth_asking(stages: Sequence[Stage], tokens: int) -> bool:
+    """Return whether a prefix cache lookup, which costs a round trip, is cheap compared with prefilling `tokens`."""
+    if not all(stage.description.sessions_grow for stage in stages):
+        return False
+    seconds = max((curve.seconds(tokens) for stage in stages if (curve := stage.costs)), default=0.0)
+    round_trip = max(stage.round_trip for stage in stages)
+    return tokens >= WORTH_ASKING or seconds > max(WORTH_ASKING_SECONDS, WORTH_ASKING_ROUND_TRIPS * round_trip)
 
 
 def _taken(link: LaneLink) -> NoPeers:

@@ -10,11 +10,11 @@ from dsd_core.errors import DsdError, PeerLost, TimedOut
 from dsd_core.network.shared_channels import SharedChannel
 from dsd_core.network.status import error_of
 from dsd_core.network.stubs import stage_stub
+from dsd_core.network.write_watchdog import WriteWatchdog
 from dsd_core.wire.v1 import stage_pb2
 
 WRITE_SECONDS = 30.0
-"""Seconds that the next stage may leave a frame unread before the session ends. A stage whose inbox is full reads nothing
-either, so with fewer a busy one could lose sessions."""
+"""Seconds that the next stage may leave a frame unread without reporting progress, before the session ends."""
 
 
 class Downstream:
@@ -25,27 +25,32 @@ class Downstream:
         self._address = address
         self._session_id = session_id
         self._using = ExitStack()
-        self._call = stage_stub(self._using.enter_context(channel)).StreamFrames()
+        connection = self._using.enter_context(channel)
+        self._call = stage_stub(connection).StreamFrames()
         self._opened = False
-        self._sending_since: float | None = None
+        self._watchdog = WriteWatchdog(connection, session_id, WRITE_SECONDS)
 
     async def send(self, frame: stage_pb2.Frame) -> None:
-        """Raises the error that ended the stream. Its deadline is kept by whoever looks at `stuck` now and then: a timer for
-        each frame would cost a tenth of all that is done for it here."""
+        """Raises the error that ended the stream. `watch_writes` enforces its deadline."""
         request = stage_pb2.StreamFramesRequest(frame=frame)
         if not self._opened:
             request.session_id = self._session_id
             self._opened = True
-        self._sending_since = asyncio.get_running_loop().time()
         try:
-            await self._call.write(request)
+            with self._watchdog:
+                await self._call.write(request)
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             await self.watch()
-        self._sending_since = None
+
+    async def watch_writes(self) -> None:
+        """Raise TimedOut once the next stage neither reads nor makes progress."""
+        while not (error := self.stuck(asyncio.get_running_loop().time())):
+            await self._watchdog.until_expired()
+        raise error
 
     def stuck(self, now: float) -> TimedOut | None:
         """What to end the session with when the next stage has stopped reading."""
-        if self._sending_since is None or now - self._sending_since < WRITE_SECONDS:
+        if not self._watchdog.has_expired(now):
             return None
         return TimedOut(f"the stage at {self._address} has stopped reading; it may be frozen")
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, TypeVar
+from weakref import WeakKeyDictionary
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,6 +40,16 @@ PART_SECONDS = 0.1
 for no longer."""
 LEAST_PART = 16
 """The fewest nodes of such a part. Fewer would cost a prompt more than they spare others."""
+SOLO_PART = 64
+"""The same for a session that has the engine to itself. llama.cpp's tiled attention needs this many rows."""
+SOLO_SECONDS = 2.0
+"""A session has the engine to itself once no other has submitted a frame for this long."""
+MAX_PART_SECONDS = 3.0
+"""The time that the rows of a part may take on a slow stage. Progress is reported, and sessions open, only between parts."""
+SLOW_PART = 4
+"""The fewest rows of a part on such a stage."""
+STALL_SECONDS = 10.0
+"""A pass has stalled when it has taken this much longer than four times its predicted time."""
 
 SHARE_TO_WAIT = 0.1
 """Share of a pass's time that frames wait at most for those of sessions that were answered just now. Without it, of sixteen
@@ -112,6 +123,9 @@ class Engine:
         self._absences = Absences()
         self._waking: asyncio.TimerHandle | None = None
         self._computed_at = -math.inf
+        self._stalls_at = math.inf
+        self._submitted_at: WeakKeyDictionary[StageTree, float] = WeakKeyDictionary()
+        """When each open session last submitted a frame."""
         self.times = LineFit()
         """Seconds that a pass through the span takes, by how many nodes it has."""
 
@@ -138,6 +152,7 @@ class Engine:
         memory is not. `matcher` is that of the rule's grammar."""
         waiting = _Waiting(tree, memory, frame, hidden, rule, matcher, asyncio.get_running_loop().create_future())
         self.frames_submitted += 1
+        self._submitted_at[tree] = asyncio.get_running_loop().time()
         self._enqueue(waiting)
         return await waiting.result
 
@@ -191,8 +206,24 @@ class Engine:
     @property
     def part(self) -> int:
         """How many nodes of a long frame are computed at a time."""
-        slope = self.times.slope
-        return max(LEAST_PART, int((PART_SECONDS - self.times.at(0)) / slope)) if slope else 1 << 20
+        slope = self.times.slope or self.row_seconds
+        if not slope:
+            return 1 << 20
+        rows = int((PART_SECONDS - self.times.at(0)) / slope) // LEAST_PART * LEAST_PART
+        return min(max(LEAST_PART, rows), max(SLOW_PART, int(MAX_PART_SECONDS / slope)))
+
+    def part_for(self, tree: StageTree) -> int:
+        """Return the rows of this session's next part: a multiple of SOLO_PART, unless that would delay other sessions."""
+        since = asyncio.get_running_loop().time() - SOLO_SECONDS
+        is_alone = all(other is tree or at < since for other, at in self._submitted_at.items())
+        if is_alone and SOLO_PART * (self.times.slope or self.row_seconds) <= MAX_PART_SECONDS:
+            return max(SOLO_PART, self.part // SOLO_PART * SOLO_PART)
+        return self.part
+
+    @property
+    def has_stalled(self) -> bool:
+        """Whether the compute thread has been on one job for far longer than predicted."""
+        return self._at_work and asyncio.get_running_loop().time() > self._stalls_at
 
     def close(self) -> None:
         """Nobody is computed for any more; the span is given back."""
@@ -234,10 +265,14 @@ class Engine:
                 self._queue = deque(waiting for waiting in self._queue if isinstance(waiting, _Work))
                 self._begin_turns([turn for waiting in frames if (turn := _take_turn(waiting)) is not None])
 
+    def _occupy(self, rows: int) -> None:
+        self._at_work = True
+        self._stalls_at = asyncio.get_running_loop().time() + STALL_SECONDS + 4 * rows * self.row_seconds
+
     def _begin_work(self, work: _Work) -> None:
         if work.result.cancelled():
             return
-        self._at_work = True
+        self._occupy(rows=0)
         done = self._thread.submit(work.do)
         done.add_done_callback(partial(self._work_is_done, work.result))
 
@@ -249,7 +284,7 @@ class Engine:
     def _begin_turns(self, turns: Sequence[_Turn]) -> None:
         if not turns:
             return
-        self._at_work = True
+        self._occupy(sum(len(turn.frame.nodes) for turn in turns))
         done = self._thread.submit(partial(self._compute, turns, asyncio.get_running_loop()))
         done.add_done_callback(partial(self._turns_are_over, turns))
 

@@ -33,6 +33,8 @@ class KeptContext:
     text: KeptText
     memory: SessionMemory
     since: float
+    nodes: Sequence[int] | None = None
+    """The ids of the nodes, if they belong to an open session and so have not been renumbered yet."""
 
 
 class KeptContexts:
@@ -66,10 +68,12 @@ class KeptContexts:
             dropped += self._drop([max(self._contexts, key=lambda each: most[each.caller])])
         return dropped
 
-    def best(self, caller: Caller, beginning: Beginning) -> tuple[KeptContext | None, int]:
-        """The caller's context that has most of a beginning, and how many tokens of it. One that a session has taken can only
-        be copied."""
-        contexts = self._of(caller, (*self._contexts, *self._taken))
+    def best(
+        self, caller: Caller, beginning: Beginning, open_prompts: Sequence[KeptContext] = ()
+    ) -> tuple[KeptContext | None, int]:
+        """Return the caller's context with the longest prefix of `beginning`, and the length of that prefix. A context that
+        a session has taken, or one of `open_prompts`, can only be copied."""
+        contexts = self._of(caller, (*self._contexts, *self._taken, *open_prompts))
         found = [(context.text.shared(beginning), context) for context in contexts]
         length, context = max(found, key=lambda each: each[0], default=(0, None))
         return (context, length) if length else (None, 0)

@@ -7,13 +7,14 @@ The session lives as long as its stream of frames: whoever breaks that gives the
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.beginning import KeptText
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.frames import NO_TIME, Frame
 from dsd_core.decoding.ids import ROOT, NodeId
@@ -23,13 +24,13 @@ from dsd_core.grammar.matcher import Matcher
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.interface import SessionMemory
 from dsd_core.tasks import cancel_all, first_of
-from dsd_core.wire.codec import frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
+from dsd_core.wire.codec import MAX_FRAME_NODES, frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
 from dsd_core.wire.hidden import HiddenStates, hidden_from_wire, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.downstream import Downstream
-from dsd_node.engine import Computed, Engine, memory_lost
+from dsd_node.engine import SLOW_PART, Computed, Engine, memory_lost
 from dsd_node.inbox import Arrived, Inbox
-from dsd_node.kept_contexts import Caller
+from dsd_node.kept_contexts import Caller, KeptContext
 from dsd_node.metrics import Metrics
 from dsd_node.run_ahead import RunAhead
 
@@ -68,6 +69,7 @@ class ServedSession:
         read: Sequence[int] = (),
         most: int | None = None,
         grow: Grow | None = None,
+        reports_prefill: bool = False,
     ) -> None:
         """What it reads is kept for `caller`; for None it is not. It begins with tokens that were `read` before. Its memory may
         grow to `most` positions, by `grow`; without them it does not."""
@@ -103,6 +105,11 @@ class ServedSession:
         """The last node that the owner has committed, once it has said so."""
         self._read_to: NodeId | None = None
         """The last node that came out at the other end."""
+        self._reports_prefill = reports_prefill
+        self._prefilled_to = NodeId(len(read))
+        """The last node that was cached, or computed without a verdict."""
+        self._prompt: KeptContext | None = None
+        """The path to that node, built when another session first looks for it."""
         self._served = asyncio.Event()
         """Nobody serves it, or will."""
         self._served.set()
@@ -122,9 +129,9 @@ class ServedSession:
 
     async def serve(self, requests: AsyncIterator[stage_pb2.StreamFramesRequest], first: stage_pb2.StreamFramesRequest) -> None:
         """Serve the attached session until its stream ends. Raises what else ended it."""
-        jobs = [self._read(requests, first), self._compute(), self._until_closed()]
+        jobs = [self._read(requests, first), self._compute(), self.until_closed()]
         if self._downstream is not None:
-            jobs.append(self._downstream.watch())
+            jobs += [self._downstream.watch(), self._downstream.watch_writes()]
         try:
             try:
                 await first_of(*jobs)
@@ -146,6 +153,26 @@ class ServedSession:
                 raise batch
             yield batch
 
+    def prune(self, nodes: Sequence[int]) -> None:
+        """Skip these refuted drafts unless their pass has begun. Raises ProtocolError if there are too many."""
+        if len(nodes) > MAX_FRAME_NODES:
+            raise ProtocolError(f"a message prunes at most {MAX_FRAME_NODES} nodes, not {len(nodes)}")
+        self._tree.prune(map(NodeId, nodes))
+
+    @property
+    def is_advancing(self) -> bool:
+        """Whether queued frames will be computed. Waits for memory and for the next stage have deadlines of their own."""
+        return not self._engine.has_stalled and not self._verdicts.full()
+
+    def prompt(self) -> KeptContext | None:
+        """Return what has been prefilled so far, for other sessions of the same caller to copy."""
+        if self.caller is None or self._prefilled_to not in self._tree:
+            return None
+        if self._prompt is None:
+            nodes, tokens = self._tree.line(self._prefilled_to)
+            self._prompt = KeptContext(self.caller, KeptText(tokens), self.memory, self.last_frame_at, nodes)
+        return self._prompt
+
     def ends_at(self, node: NodeId) -> None:
         """The owner has committed what leads to this node, and closes the session."""
         if not self._end.done():
@@ -164,7 +191,7 @@ class ServedSession:
 
     def forget(self) -> None:
         """gRPC keeps the traceback of how a stream ended, and with it this session, until another ends."""
-        self._tree = StageTree(0)
+        self._tree, self._prompt = StageTree(0), None
 
     async def close(self, reason: DsdError) -> None:
         """Stop all work. Twice does no harm. The memory is still there."""
@@ -178,15 +205,16 @@ class ServedSession:
         self._verdicts.put_nowait(reason)
 
     def overdue(self, now: float) -> DsdError | None:
-        """What to close the session with, if it gets no frames, cannot pass them on, or has lost what it computed."""
+        """What to close the session with, if it gets no frames or has lost what it computed."""
         if self.memory.closed:
             return memory_lost()
         limit = self.idle_seconds if self._attached else min(self.idle_seconds, FIRST_FRAME_SECONDS)
         if now - self.last_frame_at > limit:
             return TimedOut(f"the session was closed after {limit:.0f} idle seconds; open a new one")
-        return self._downstream.stuck(now) if self._downstream is not None else None
+        return None
 
-    async def _until_closed(self) -> None:
+    async def until_closed(self) -> None:
+        """Raise the reason for closing the session, once there is one."""
         raise await asyncio.shield(self._closed)  # else to cancel this job would be to cancel the future
 
     # -- in ------------------------------------------------------------------------------------------------------------
@@ -233,17 +261,35 @@ class ServedSession:
             elif ahead := await self._ahead.take(arrived.frame):
                 await self._go_on(await ahead, arrived)
             else:
-                for part in arrived.parts(self._engine.part):  # each a frame of its own, so that the next stage begins soon
+                await self._announce_slow_start(arrived)
+                for part in self._parts(arrived):
                     await self._have_room(part)
                     given = part.frame, part.hidden, self._rule, self._matcher
                     await self._go_on(await self._engine.compute(self._tree, self.memory, *given), part)
             self.frames_here -= 1
             self.last_frame_at = asyncio.get_running_loop().time()
 
+    def _parts(self, arrived: Arrived) -> Iterator[Arrived]:
+        """Split a long frame, so that the next stage begins soon. Parts shrink if another session arrives meanwhile."""
+        if len(arrived.frame.nodes) <= SLOW_PART:
+            yield arrived
+            return
+        for part in arrived.parts(self._engine.part_for(self._tree)):
+            yield from part.parts(self._engine.part_for(self._tree))
+
+    async def _announce_slow_start(self, arrived: Arrived) -> None:
+        """Keep later stages from closing the session while its first frame is still on the way."""
+        is_understood = self._grow is not None  # Sessions grow only where every peer knows the `waiting` field.
+        if is_understood and not self.has_computed and len(arrived.frame.nodes) * self._engine.row_seconds > WAITING_SECONDS:
+            await self._say_that_it_waits(arrived)
+
     async def _go_on(self, computed: Computed | None, arrived: Arrived) -> None:
         self._metrics.on_turn(nodes=len(arrived.frame.nodes), alive=len(computed.frame.nodes) if computed else 0)
         if computed is not None:
             self.has_computed, self._read_to = True, computed.frame.nodes[-1].id
+            self.last_frame_at = asyncio.get_running_loop().time()
+            if prefilled := [node.id for node in computed.frame.nodes if not node.wants_verdict]:
+                self._prefilled_to, self._prompt = prefilled[-1], None
             self._ahead.begin(self._tree, arrived.frame, computed.verdicts)
             since = time.perf_counter() - arrived.at
             seconds = min(since, computed.seconds)  # what was computed ahead had begun before
@@ -279,6 +325,8 @@ class ServedSession:
             await self._downstream.send(frame_to_wire(computed.frame, spent, hidden, draining=draining))
         elif computed.verdicts:
             await self._verdicts.put(verdicts_to_wire(computed.verdicts, spent, draining=draining))
+        elif self._reports_prefill:
+            await self._verdicts.put(stage_pb2.StreamVerdictsResponse(prefilled=self._prefilled_to, draining=draining))
 
 
 def session_ended() -> PeerLost:

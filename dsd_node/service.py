@@ -5,7 +5,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from dsd_core.address import Address
 from dsd_core.decoding.choice.target import ChoiceRule
@@ -21,6 +21,7 @@ from dsd_core.model.memory import give_back
 from dsd_core.network.cpu_tag import cpu_tag
 from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.transport import EVERYBODY, Transport
+from dsd_core.tasks import first_of
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.codec import beginning_from_wire, caller_tag_from_wire, rule_from_wire, session_id_from_wire
 from dsd_core.wire.costs import costs_to_wire
@@ -30,7 +31,7 @@ from dsd_core.wire.versions import versions_from_wire
 from dsd_node.downstream import Downstream
 from dsd_node.early_streams import EarlyStreams
 from dsd_node.engine import Engine
-from dsd_node.kept_contexts import Caller
+from dsd_node.kept_contexts import Caller, KeptContext
 from dsd_node.metrics import Metrics
 from dsd_node.quotas import MAX_SESSIONS, Quotas
 from dsd_node.served_session import ServedSession, session_ended
@@ -51,6 +52,7 @@ there."""
 KV_MEMORY = 0.8
 """The share of what is left once the span is loaded that is promised to sessions."""
 
+Request = TypeVar("Request")
 Context: TypeAlias = Any
 """gRPC's, which differs in type parameters from method to method."""
 
@@ -108,6 +110,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             pass_rows=pass_rows,
             pass_micros=pass_micros,
             cpu_tag=cpu_tag(request.cpu_salt) if self._engine.uses_cpu else b"",
+            accepts_prunes=True,
+            shares_prefixes=self._memories.kept.seconds > 0,
         )
 
     async def OpenSession(self, request: stage_pb2.OpenSessionRequest, context: Context) -> stage_pb2.OpenSessionResponse:
@@ -117,6 +121,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         upstream = _peer(request.upstream_peer) if request.upstream_peer else owner
         next_stage = _next_stage(request)
         wanted = self._wanted(owner, request)
+        await self._await_cached_prefix(wanted)
         self._check_room(session_id, wanted.most or wanted.first)
         claim, memory, downstream, matcher = await self._reserve(session_id, wanted, next_stage, rule)
         self._sessions[session_id] = ServedSession(
@@ -134,6 +139,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             read=claim.tokens,
             most=wanted.most,
             grow=partial(self._memories.grow, claim, memory) if wanted.most else None,
+            reports_prefill=request.reports_prefill,
         )
         self._early_streams.happened(session_id)
         await asyncio.sleep(0)  # A stream that has waited for this goes first.
@@ -152,7 +158,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     async def StreamFrames(
         self, request_iterator: AsyncIterator[stage_pb2.StreamFramesRequest], context: Context
     ) -> stage_pb2.StreamFramesResponse:
-        first = await _first(request_iterator)
+        first = await _first(request_iterator, stage_pb2.StreamFramesRequest())
         session_id = bytes(first.session_id)
         caller = self._transport.caller(context)
         session = await self._session(session_id, caller, lambda open_one: open_one.upstream, first.ByteSize())
@@ -175,8 +181,31 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         async for batch in session.verdicts():
             yield batch
 
+    async def StreamPrunes(
+        self, request_iterator: AsyncIterator[stage_pb2.StreamPrunesRequest], context: Context
+    ) -> stage_pb2.StreamPrunesResponse:
+        first = await _first(request_iterator, stage_pb2.StreamPrunesRequest())
+        session = self._sessions.get(bytes(first.session_id))
+        if session is None or session.owner != self._transport.caller(context):
+            return stage_pb2.StreamPrunesResponse()
+
+        async def read() -> None:
+            async for request in request_iterator:
+                session.prune(request.nodes)
+
+        session.prune(first.nodes)
+        with suppress(PeerLost):  # The normal end of a session.
+            await first_of(read(), session.until_closed())
+        return stage_pb2.StreamPrunesResponse()
+
+    async def CheckProgress(self, request: stage_pb2.CheckProgressRequest, context: Context) -> stage_pb2.CheckProgressResponse:
+        session = self._sessions.get(bytes(request.session_id))
+        if session is None or session.upstream != self._transport.caller(context):
+            return stage_pb2.CheckProgressResponse()
+        return stage_pb2.CheckProgressResponse(advancing=session.is_advancing)
+
     async def close_idle(self, *, every: float = 1.0) -> None:
-        """Runs as long as the node does: closes sessions that get no frames, or cannot pass them on."""
+        """Runs as long as the node does: closes sessions that get no frames."""
         while True:
             await asyncio.sleep(every)
             now = asyncio.get_running_loop().time()
@@ -239,12 +268,31 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             request.beginning.is_expected,
         )
 
+    async def _await_cached_prefix(self, wanted: Wanted) -> None:
+        """Wait for a closing session that is about to cache a longer prefix: a retry often arrives during its last pass."""
+        if wanted.caller is None or not wanted.beginning:
+            return
+        closing = {
+            prompt: task
+            for session, task in self._closing.values()
+            if session.caller == wanted.caller and (prompt := session.prompt())
+        }
+        if closing:
+            best, _ = self._memories.kept.best(wanted.caller, wanted.beginning, [*self._open_prompts(wanted), *closing])
+            if best in closing:
+                await asyncio.wait([closing[best]], timeout=OPENING_SECONDS / 2)
+
+    def _open_prompts(self, wanted: Wanted) -> list[KeptContext]:
+        """Return the prefilled prompts of the same caller's open sessions."""
+        sessions = self._sessions.values() if wanted.beginning else ()
+        return [prompt for session in sessions if session.caller == wanted.caller and (prompt := session.prompt())]
+
     async def _reserve(
         self, session_id: bytes, wanted: Wanted, next_stage: tuple[Address, PeerId] | None, rule: ChoiceRule | None
     ) -> tuple[MemoryClaim, SessionMemory, Downstream | None, Matcher | None]:
         """The books first: a peer that may not have the memory costs no work, and nobody is dialled for it."""
         await self._close_quiet(self._memories.in_the_way_of(session_id, wanted, self._quiet_sessions()))
-        claim = self._memories.claim(session_id, wanted)
+        claim = self._memories.claim(session_id, wanted, self._open_prompts(wanted))
         with ExitStack() as undo:
             undo.callback(self._memories.give_up, claim)
             downstream = None
@@ -333,11 +381,11 @@ def session_bytes(span: Span, source: Model) -> int:
     return most if available is None else min(most, int(available * KV_MEMORY))
 
 
-async def _first(requests: AsyncIterator[stage_pb2.StreamFramesRequest]) -> stage_pb2.StreamFramesRequest:
+async def _first(requests: AsyncIterator[Request], empty: Request) -> Request:
     """What a stream begins with. Raises TimedOut: before that, no session's idle limit ends it."""
     try:
         async with asyncio.timeout(MAX_IDLE_SECONDS):
-            return await anext(requests, stage_pb2.StreamFramesRequest())
+            return await anext(requests, empty)
     except TimeoutError:
         raise TimedOut(f"the stream has named no session for {MAX_IDLE_SECONDS} seconds; open a new one") from None
 

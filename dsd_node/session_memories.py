@@ -11,6 +11,7 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from weakref import WeakKeyDictionary
 
 from dsd_core.decoding.beginning import BLOCK, Beginning, KeptText
 from dsd_core.errors import DsdError, PeerLost
@@ -61,6 +62,8 @@ class MemoryClaim:
     """Rather than a copy of its first tokens."""
     is_lost: bool = False
     """Whoever asked left while the engine made the context the session's, and the engine gives it back."""
+    numbering: int = 0
+    """How often the context's nodes had been renumbered at the time of the claim."""
 
     @property
     def tokens(self) -> Sequence[int]:
@@ -76,10 +79,12 @@ class SessionMemories:
         self._engine = engine
         self._quotas = quotas
         self.kept = KeptContexts(keep_seconds)
+        self._renumberings: WeakKeyDictionary[SessionMemory, int] = WeakKeyDictionary()
+        """How often the nodes of each memory were renumbered. That invalidates a copy that was planned earlier."""
 
-    def claim(self, session_id: bytes, wanted: Wanted) -> MemoryClaim:
+    def claim(self, session_id: bytes, wanted: Wanted, open_prompts: Sequence[KeptContext] = ()) -> MemoryClaim:
         """Raises OutOfCapacity, or PeerLost where what is expected to be kept is not."""
-        context, read = self.kept.best(wanted.caller, wanted.beginning) if wanted.caller else (None, 0)
+        context, read = self.kept.best(wanted.caller, wanted.beginning, open_prompts) if wanted.caller else (None, 0)
         if wanted.is_expected and read < len(wanted.beginning):
             raise _text_gone()
         first = self._first(wanted, read, context)
@@ -87,7 +92,8 @@ class SessionMemories:
         takes_context = context is not None and context in self.kept and self._may_take(context, read)
         if takes_context and context is not None:
             self.kept.take(context, read)
-        return MemoryClaim(session_id, wanted, first, context, read, takes_context)
+        numbering = self._renumberings.get(context.memory, 0) if context else 0
+        return MemoryClaim(session_id, wanted, first, context, read, takes_context, numbering=numbering)
 
     def _may_take(self, context: KeptContext, read: int) -> bool:
         """Rather than copy what was read of it: who has an answer written anew, or edits a question, may go on from the earlier
@@ -108,9 +114,10 @@ class SessionMemories:
             return await self._engine.reserve(claim.first)
 
         def copy() -> SessionMemory:
-            if not context.memory.closed:
+            if not context.memory.closed and self._renumberings.get(context.memory, 0) == claim.numbering:
+                line = context.nodes[: claim.read] if context.nodes else range(1, claim.read + 1)
                 with suppress(DsdError):
-                    return span.copy(context.memory, range(1, claim.read + 1), claim.first)
+                    return span.copy(context.memory, line, claim.first)
             if claim.wanted.is_expected:
                 raise _text_gone()
             claim.context, claim.read = None, 0
@@ -169,8 +176,13 @@ class SessionMemories:
         line, tokens = await session.read()
         if not line:
             return 0
+
+        def keep() -> None:
+            self._renumberings[memory] = self._renumberings.get(memory, 0) + 1
+            self._engine.span.keep(memory, line)
+
         try:
-            await self._engine.run(lambda: self._engine.span.keep(memory, line))
+            await self._engine.run(keep)
         except DsdError as error:
             log.info("a session's text is not kept: %s", error)
             return 0

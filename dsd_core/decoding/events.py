@@ -120,6 +120,14 @@ class LaneWaiting:
 
 
 @dataclass(frozen=True, slots=True)
+class LanePrefilled:
+    """Every stage of the lane has accepted the session and prefilled the path to `node`, which is numbered by the lane."""
+
+    lane: LaneId
+    node: NodeId = ROOT
+
+
+@dataclass(frozen=True, slots=True)
 class VerdictsArrived:
     """The target's choices, in any order; twice does no harm. Nodes are numbered by the lane. What a lost lane still says
     is ignored."""
@@ -142,7 +150,7 @@ class Tick:
     """Time has passed."""
 
 
-Event = Ask | Drafted | LaneOpened | LaneLost | LaneDraining | LaneWaiting | VerdictsArrived | Stop | Tick
+Event = Ask | Drafted | LaneOpened | LaneLost | LaneDraining | LaneWaiting | LanePrefilled | VerdictsArrived | Stop | Tick
 
 # -- actions -----------------------------------------------------------------------------------------------------------
 
@@ -177,6 +185,14 @@ class Send:
 
     lane: LaneId
     frame: Frame
+
+
+@dataclass(frozen=True, slots=True)
+class Prune:
+    """Tell every stage of a lane to skip these refuted drafts, numbered by the lane. Ignoring it only wastes work."""
+
+    lane: LaneId
+    nodes: tuple[NodeId, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,4 +239,4 @@ class Finish:
     reason: FinishReason
 
 
-Action = Draft | Send | Emit | OpenLane | CloseLane | Finish
+Action = Draft | Send | Prune | Emit | OpenLane | CloseLane | Finish

@@ -31,6 +31,10 @@ class Lane:
         """The youngest of the committed nodes that a verdict has come for."""
         self.read_before = 0
         """Tokens of the committed path that its stages had when it was opened, or asked last."""
+        self.refuted: list[NodeId] = []
+        """The numbers of refuted drafts in flight that its stages have not been told of."""
+        self._prefilled = ROOT
+        """The number of the latest node that its stages reported as prefilled."""
         self.draining = False
         self.overdue = False
         self.fed: NodeId | None = None
@@ -50,6 +54,25 @@ class Lane:
         before = self._latest
         self._latest = max([before, *committed])
         return self._latest > before
+
+    def note_prefill(self, tree: TokenTree, number: NodeId, now: float) -> None:
+        """Renew the deadline if the prefill has advanced along the committed path. Any other report is ignored."""
+        if number > max(self._prefilled, self._latest) and tree.has_committed(self._nodes.get(number)):
+            self._prefilled, self.overdue = number, False
+            self.clock.wait(now, frames_to_catch_up=1)
+
+    def prefilled_tokens(self, tree: TokenTree) -> int:
+        """Return how many tokens of the prompt its stages have cached or reported as prefilled."""
+        node = self._nodes.get(self._prefilled, ROOT)
+        return max(self.read_before, tree[node].position + 1 if node in tree else 0)
+
+    def computed_prefix(self, tree: TokenTree) -> tuple[NodeId, Sequence[TokenId]]:
+        """Return the committed tokens that all its stages are known to have computed, preceded by the last one's number."""
+        for node in tree.path_back():
+            number = self.number(node.id)
+            if number is not None and (node.judge == self.id or number <= self._prefilled):
+                return number, tree.tokens[: node.position + 1]
+        return ROOT, ()
 
     @property
     def leaves(self) -> bool:

@@ -8,13 +8,13 @@ The lanes are ranked, and the first `serving` of those that are warm serve; the 
 in rank serves at once, and whoever opens a lane need not know what for.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
-from dsd_core.decoding.events import Action, CloseLane, LaneOpened, OpenLane
+from dsd_core.decoding.events import Action, CloseLane, LaneOpened, LanePrefilled, OpenLane, Prune
 from dsd_core.decoding.ids import LaneId, NodeId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.round_clock import RoundClock
-from dsd_core.decoding.tree import TokenTree
+from dsd_core.decoding.tree import TokenTree, TreeNode
 
 ROOM_TO_MOVE = 64
 """Tokens of room below which a lane counts as nearly full. It may commit as many while another one reads the text."""
@@ -56,6 +56,33 @@ class Lanes:
         lane = self._lanes.get(lane_id)
         if lane is not None:
             lane.clock.wait_for_room(now)
+
+    def note_prefill(self, event: LanePrefilled, now: float) -> None:
+        if (lane := self._lanes.get(event.lane)) is not None:
+            lane.note_prefill(self._tree, event.node, now)
+
+    def refute(self, drafts: Iterable[TreeNode]) -> int:
+        """Note drafts that will never be committed, for `prunes`. Returns how many of them had been sent."""
+        sent = [draft for draft in drafts if self.have_seen(draft.id)]
+        for lane in self._lanes.values():
+            lane.refuted += [number for draft in sent if draft.judge != lane.id and (number := lane.number(draft.id))]
+        return len(sent)
+
+    def prunes(self) -> list[Action]:
+        """Return a Prune for each lane with newly refuted drafts in flight."""
+        actions: list[Action] = []
+        for lane in self._lanes.values():
+            if lane.refuted:
+                actions.append(Prune(lane.id, tuple(lane.refuted)))
+                lane.refuted.clear()
+        return actions
+
+    def await_nothing(self) -> None:
+        """Forget everything in flight, at the start or end of a request."""
+        for lane in self._lanes.values():
+            lane.fed = None
+            lane.refuted.clear()
+            lane.clock.forget_flights()
 
     def ranked(self) -> list[Lane]:
         """Whoever answers comes first, whoever keeps up before whoever does not, the older before the younger."""

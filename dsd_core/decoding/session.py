@@ -17,7 +17,7 @@ Laws:
 4. For the same state, the same event gives the same actions. Nothing here reads a clock, draws a number or logs.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dsd_core.decoding.choice.acceptance import Acceptance, Exact, Forgiven
@@ -41,6 +41,7 @@ from dsd_core.decoding.events import (
     LaneDraining,
     LaneLost,
     LaneOpened,
+    LanePrefilled,
     LaneWaiting,
     Origin,
     Send,
@@ -166,11 +167,13 @@ class Session:
     def read_by(self, lane_id: LaneId) -> tuple[NodeId, Sequence[TokenId]]:
         """The committed tokens that a lane's stages have read for certain, and the last one's node by the lane's own number."""
         lane = self._lanes.get(lane_id)
-        if lane is not None:
-            for node in self.tree.path_back():
-                if node.judge == lane_id and (number := lane.number(node.id)) is not None:
-                    return number, self.tree.tokens[: node.position + 1]
-        return ROOT, ()
+        return lane.computed_prefix(self.tree) if lane is not None else (ROOT, ())
+
+    def prefilled_tokens(self) -> int | None:
+        """Return how many tokens of the prompt the furthest lane has prefilled, or None outside a prefill."""
+        if self._answer is None or self._answer.begun:
+            return None
+        return max((lane.prefilled_tokens(self.tree) for lane in self._lanes.all), default=0)
 
     def report(self) -> Mapping[str, float]:
         """What the policy has found out: statistics that say why."""
@@ -196,6 +199,8 @@ class Session:
                     lane.draining = True
             case LaneWaiting():
                 self._lanes.wait_for_room(event.lane, now)
+            case LanePrefilled():
+                self._lanes.note_prefill(event, now)
             case Stop():
                 return self._finish(event.reason)
             case Tick():
@@ -224,7 +229,7 @@ class Session:
         self.counts.prompt_tokens, self.counts.cached_tokens = len(ask.tokens), 0
         for lane in self._lanes.all:
             lane.recognise(self.tree)
-        self._await_nothing()
+        self._lanes.await_nothing()
         self._answer = _Answer(ask.max_new_tokens, ask.end_tokens, cached=len(ask.tokens))
         if self._acceptance is not None:
             self._answer.lenient = LateRule(
@@ -298,11 +303,6 @@ class Session:
                 if self._recall is not None:
                     self._recall.learn(self.tree, self.tree[node_id], verdict)
 
-    def _await_nothing(self) -> None:
-        for lane in self._lanes.all:
-            lane.fed = None
-            lane.clock.forget_flights()
-
     def _finish(self, reason: FinishReason) -> list[Action]:
         if self._answer is None:
             return []
@@ -310,8 +310,8 @@ class Session:
         self._drafting = None
         if self._recall is not None:
             self._recall.end(self.tree.tokens)
-        self._await_nothing()
-        self._count_waste(self.tree.drafts())
+        self.counts.wasted += self._lanes.refute(self.tree.drafts())
+        self._lanes.await_nothing()
         return [Finish(reason)]
 
     # -- consequences --------------------------------------------------------------------------------------------------
@@ -330,7 +330,7 @@ class Session:
             return actions + self._finish(reason)
         actions += self._lanes.changes(self._answer.remaining)
         actions += self._move(self._answer, now)
-        return actions + self._feed(now)
+        return actions + self._feed(now) + self._lanes.prunes()
 
     def _commit_decided(self, answer: _Answer) -> FinishReason | None:
         """Follow the verdicts down from the tip: the cascade of DSI's Algorithm 1, line 13."""
@@ -373,7 +373,7 @@ class Session:
             self.counts.decide(drafts, node)
         if self._recall is not None:
             self._recall.decide(tip, node.token)
-        self._count_waste(self.tree.drafts(beside=node.id))
+        self.counts.wasted += self._lanes.refute(self.tree.drafts(beside=node.id))
         self.tree.commit(node)
         for lane in self._lanes.all:
             lane.forget_dropped(self.tree)
@@ -386,9 +386,6 @@ class Session:
     def _count_cached(self, answer: _Answer) -> None:
         if self._leading is not None:
             self.counts.cached_tokens = answer.cached = min(answer.cached, self._leading.read_before)
-
-    def _count_waste(self, dropped: Iterable[TreeNode]) -> None:
-        self.counts.wasted += sum(self._lanes.have_seen(node.id) for node in dropped)
 
     def _move(self, answer: _Answer, now: float) -> list[Action]:
         lanes, actions = self._lanes.serving(), list[Action]()

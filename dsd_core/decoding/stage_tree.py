@@ -7,8 +7,8 @@ Laws:
 1. A frame's nodes are registered first, then its `keep` is applied, both at arrival; memory is taken when it is computed.
 2. `keep` frees every node that is neither its ancestor nor its descendant. A queued node that hangs off a freed one is skipped.
 3. An unknown parent not above the highest id seen is stale, and its child is dropped; above it is a protocol error.
-
 4. One node may be foreseen, and placed before it comes. Any other frame than that node alone frees it.
+5. A pruned node and its descendants are never placed. Pruning may precede a node's arrival, and frees nothing: `keep` does.
 
 How an engine keeps the nodes' keys and values is its own affair: it is told which are new, and which were freed.
 """
@@ -34,6 +34,7 @@ class _Node:
     position: int
     committed: bool = False
     placed: bool = False
+    pruned: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +75,8 @@ class StageTree:
         self._freed: list[NodeId] = []
         """That were placed, and that no placement has told of yet."""
         self._foreseen: FrameNode | None = None
+        self._pruned_early: set[NodeId] = set()
+        """Pruned nodes that have not arrived yet, `capacity` at most."""
         self.held = len(read)
         """Nodes that are placed and alive."""
 
@@ -91,12 +94,21 @@ class StageTree:
                 break
             parent = self._nodes.get(node.parent)
             if parent is not None:
-                self._add(_Node(node.id, node.parent, node.token, parent.position + 1))
+                self._add(_Node(node.id, node.parent, node.token, parent.position + 1, pruned=node.id in self._pruned_early))
             elif node.parent >= node.id:
                 raise ProtocolError(f"node {node.id} names a parent, {node.parent}, that has not been sent")
+        self._pruned_early = {node for node in self._pruned_early if node > self._highest}
         self._apply_keep(frame)
         if len(self._nodes) - 1 > self.capacity:
             raise OutOfCapacity(f"the session reserved {self.capacity} positions and needs more; reserve more when opening it")
+
+    def prune(self, nodes: Iterable[NodeId]) -> None:
+        """Skip these refuted drafts when their frames are placed. Committed and freed nodes are ignored."""
+        for node in nodes:
+            if node <= self._highest and node in self._speculative:
+                self._speculative[node].pruned = True
+            elif node > self._highest and len(self._pruned_early) < self.capacity:
+                self._pruned_early.add(node)
 
     def foresee(self, node: FrameNode) -> bool:
         """This node alone will be the next frame. False if it cannot be, or has no room."""
@@ -109,10 +121,15 @@ class StageTree:
 
     def place(self, frame: Frame) -> Placement:
         """The nodes of a registered frame that are still alive (none: all were dropped), which hold memory from now on."""
-        rows = [row for row, node in enumerate(frame.nodes) if node.id in self._nodes]
-        nodes = [self._nodes[frame.nodes[row].id] for row in rows]
-        for node in nodes:
-            node.placed = True
+        rows, nodes = list[int](), list[_Node]()
+        for row, sent in enumerate(frame.nodes):
+            if (node := self._nodes.get(sent.id)) is None:
+                continue
+            node.pruned |= self._nodes[node.parent].pruned
+            if not node.pruned:
+                node.placed = True
+                rows.append(row)
+                nodes.append(node)
         self.held += len(nodes)
         freed = tuple(self._freed) if rows else ()  # else nobody would hear of them
         del self._freed[: len(freed)]

@@ -31,7 +31,7 @@ SERVER_OPTIONS: Options = [
     ("grpc.compression_enabled_algorithms_bitset", 1),
     ("grpc.server_handshake_timeout_ms", 5_000),
     # Of one connection; a peer may make several, so quotas.py counts its calls as well.
-    ("grpc.max_concurrent_streams", 256),
+    ("grpc.max_concurrent_streams", 512),
     ("grpc.max_connection_idle_ms", 300_000),
     ("grpc.max_metadata_size", 16 << 10),
     # Two nodes on one port would otherwise both start, and share its connections.

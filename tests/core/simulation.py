@@ -33,6 +33,7 @@ from dsd_core.decoding.events import (
     LaneOpened,
     OpenLane,
     Origin,
+    Prune,
     Send,
     Stop,
     Tick,
@@ -175,6 +176,11 @@ class Stage:
         self._slots: dict[int, int] = {}
         """Of live nodes."""
         self._live = {0}
+        self._pruned: set[int] = set()
+
+    def prune(self, nodes: Sequence[int]) -> None:
+        self.tree.prune(nodes)
+        self._pruned.update(nodes)
 
     def register(self, frame: Frame) -> None:
         self.tree.register(frame)
@@ -190,7 +196,7 @@ class Stage:
     def place(self, frame: Frame) -> tuple[Frame, list[Tokens]]:
         """Compute what is still alive of a frame: what the next stage is told, and the tokens that each node attends to."""
         placement = self.tree.place(frame)
-        alive = tuple(node for node in frame.nodes if node.id in self._live)
+        alive = tuple(node for node in frame.nodes if node.id in self._live and node.id not in self._pruned)
         assert tuple(frame.nodes[row] for row in placement.rows) == alive
         self.slots.free(placement.freed)
         taken = self.slots.take(placement.nodes, placement.parents, placement.positions)
@@ -359,6 +365,10 @@ class World:
                 self._answer.frames.append(action.frame)
                 if action.lane in self._chains:
                     self._transmit(self._chains[action.lane], 0, action.frame, NO_TIME)
+            case Prune() if action.lane in self._chains:
+                # Every other stage, like a pipeline that includes older nodes. The news overtakes all frames.
+                for stage in self._chains[action.lane].stages[::-2]:
+                    stage.prune(action.nodes)
             case Draft():
                 self._draft(action)
             case Emit():

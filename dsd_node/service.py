@@ -96,6 +96,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             oldest_protocol_version=VERSIONS.oldest,
             model=self._source.name,
             manifest_hash=bytes.fromhex(shape.manifest_hash),
+            fingerprint=bytes.fromhex(shape.fingerprint),
             first_layer=span.layers.start,
             end_layer=span.layers.stop,
             num_layers=shape.num_layers,

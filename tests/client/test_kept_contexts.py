@@ -127,15 +127,13 @@ async def test_a_prompt_that_was_given_up_is_read_on_from_there(
             await asyncio.Event().wait()
         await have_room(session, part)
 
-    def have_read() -> list[int | None]:
-        return [session._read_to for node in keeping.nodes for session in node.service._sessions.values()]
-
+    reported: list[int] = []
     async with Client(keeping.addresses, str(target), "none") as client:
         with monkeypatch.context() as patched:
-            patched.setattr(Engine, "part", 16)
+            patched.setattr(Engine, "part_for", lambda *_: 16)
             patched.setattr(ServedSession, "_have_room", have_room_for_the_beginning)
-            asking = asyncio.create_task(ask(client, long))
-            await eventually(lambda: have_read() == [64, 64])
+            asking = asyncio.create_task(ask(client, long, on_prefill=lambda done, _: reported.append(done)))
+            await eventually(lambda: 64 in reported)
             asking.cancel()
             await asyncio.wait([asking])
         await eventually(lambda: kept(keeping) == [1, 1])
@@ -296,7 +294,7 @@ async def test_a_stage_that_has_less_than_it_says_costs_time_and_no_answer(
         await service._memories.drop_all()
         claimed: list[int] = []
 
-        def best(caller: object, beginning: Beginning) -> tuple[None, int]:
+        def best(caller: object, beginning: Beginning, _: object) -> tuple[None, int]:
             claimed.append(len(beginning))
             return None, len(beginning)
 

@@ -155,6 +155,7 @@ def test_the_simulations_meet_what_they_are_for() -> None:
     assert sum(type(event).__name__ == "Tick" for _, event, _ in log) > 50
     assert sum(map(take_overs, worlds)) > 15
     assert sum(world.session.counts.wasted for world in worlds) > 500
+    assert sum(type(action).__name__ == "Prune" for _, _, actions in log for action in actions) > 20
     silent = [event for _, event, actions in log if type(event).__name__ == "VerdictsArrived" and not actions]
     assert len(silent) > 500, "verdicts that come late, twice or too early"
 

@@ -13,7 +13,7 @@ from dsd_core.command import TERMINATED, cancelled_by_sigterm
 NAMES = (
     "loopback", "first_token", "footprint", "gateway", "links", "gpu_like", "real_pair", "own_machines", "law", "table1",
     "adaptive", "adaptive_speed", "communication", "tls", "simulated", "latency",
-    "shared_cores", "drafters", "margins", "second_edit", "gguf", "structured", "talks", "sampling",
+    "shared_cores", "drafters", "margins", "second_edit", "gguf", "passes", "structured", "talks", "sampling",
 )  # fmt: skip
 OF_FILES = ("real_models", "record", "recall", "adaptive_recall")
 

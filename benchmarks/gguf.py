@@ -1,9 +1,10 @@
 """GGUF models: a swarm on llama.cpp's engine against the library's own loop over the whole model, and against our torch engine.
 
     python -m benchmarks gguf [--model NAME|FILE] [--tokens N] [--repeats N] [--threads N] [--delays MS ...]
+                              [--one-node] [--prefill N] [--prefill-repeats N]
 
 The loop and the swarm take turns, each with as many threads, so that both meet the same weather. A figure is the ratio of the
-medians. Speeds are of tokens after the first.
+medians. Decode speeds are of tokens after the first.
 """
 
 import argparse
@@ -43,6 +44,9 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--repeats", type=int, default=7)
     parser.add_argument("--threads", type=int, default=os.cpu_count() or 1, help="of the loop, and of each node")
     parser.add_argument("--delays", type=float, nargs="+", default=[10.0, 50.0], metavar="MS")
+    parser.add_argument("--one-node", action="store_true", help="only decode and prefill of one node against the loop")
+    parser.add_argument("--prefill", type=int, default=2000, help="tokens of the long prompt, at most 4,096")
+    parser.add_argument("--prefill-repeats", type=int, default=3)
     given = parser.parse_args(arguments)
     table = Table("what", "measured", "against", "ratio", "goal", title=f"{given.model}, {given.threads} threads")
     model = find_model(given.model)
@@ -51,13 +55,15 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         file = file_of(model, Path(folder))
         async with LlamaLoop(str(file), given.threads) as loop:
             bench = _Bench(given.model, given.tokens, given.repeats, given.threads, loop, table)
-            await bench.ready()
-            await bench.beside_the_loop(1, goal="0.85")
-            seconds = await bench.beside_the_loop(NODES, goal="0.7")
-            await bench.beside_torch(file)
-            await bench.crowd()
-            for delay in given.delays:
-                await bench.over_links(delay / 1e3, seconds)
+            await bench.beside_the_loop(1, goal="0.9")
+            await bench.prefill(given.prefill, given.prefill_repeats)
+            if not given.one_node:
+                await bench.ready()
+                seconds = await bench.beside_the_loop(NODES, goal="0.7")
+                await bench.beside_torch(file)
+                await bench.crowd()
+                for delay in given.delays:
+                    await bench.over_links(delay / 1e3, seconds)
     Console().print(table)
 
 
@@ -106,6 +112,21 @@ class _Bench:
         what = "1 node, off" if nodes == 1 else f"{nodes} nodes, off"
         self._row(what, f"{1 / here:.1f} tokens/s", f"loop {1 / there:.1f}", there / here, goal)
         return here
+
+    async def prefill(self, tokens: int, repeats: int) -> None:
+        """One node's TTFT for a long prompt, against the loop's. The nodes of a local swarm keep no prefix cache."""
+        async with (
+            LocalSwarm(self._model, spans(self._layers, 1), threads=self._threads) as swarm,
+            Client(swarm.joins, self._model, "none", audit=None) as client,
+        ):
+            prompt = (list(client.target.tokens(QUESTION)) * tokens)[:tokens]
+            ours, theirs = [], []
+            for _ in range(repeats):
+                answer = await client.generate(prompt, max_new_tokens=1, speculation="off")
+                ours.append(answer.stats.seconds_to_first_token)
+                theirs.append(await self._loop.prefill_seconds(prompt))
+        here, there = tokens / statistics.median(ours), tokens / statistics.median(theirs)
+        self._row(f"1 node, prefill of {tokens}", f"{here:.1f} tokens/s", f"loop {there:.1f}", here / there, "0.85")
 
     async def beside_torch(self, file: Path) -> None:
         """The same weights, read from the whole model's file."""

@@ -46,9 +46,16 @@ class LlamaLoop:
 
     async def seconds_a_token(self, prompt: Sequence[int], new_tokens: int, *, sequences: int = 1) -> float:
         """Of each of so many answers that are decoded together, the prompt left out."""
+        return await self._ask("decode", list(prompt), new_tokens, sequences)
+
+    async def prefill_seconds(self, prompt: Sequence[int]) -> float:
+        """From an empty KV cache to the logits of the prompt's last token."""
+        return await self._ask("prefill", list(prompt))
+
+    async def _ask(self, *request: object) -> float:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._process.stdin.write(json.dumps([list(prompt), new_tokens, sequences]).encode() + b"\n")
+        self._process.stdin.write(json.dumps(request).encode() + b"\n")
         return float(await self._process.stdout.readline())
 
 
@@ -63,38 +70,45 @@ class _Model:
         self._vocab_size = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(model))
         params = self._calls.llama_context_default_params()
         params.n_ctx, params.n_seq_max, params.kv_unified = POSITIONS, 64, True
+        params.n_batch = POSITIONS  # the library cuts a batch into passes itself
         params.n_threads = params.n_threads_batch = threads
         self._context = self._calls.llama_init_from_model(model, params)
         self._memory = self._calls.llama_get_memory(self._context)
 
-    def seconds_a_token(self, prompt: list[int], new_tokens: int, sequences: int) -> float:
+    def prefill_seconds(self, prompt: list[int], sequences: int = 1) -> float:
+        self._calls.llama_memory_seq_rm(self._memory, -1, -1, -1)
+        started = time.perf_counter()
         for sequence in range(sequences):
-            self._calls.llama_memory_seq_rm(self._memory, sequence, -1, -1)
-            self._decode(prompt, range(len(prompt)), [sequence] * len(prompt))
+            self._decode(prompt, range(len(prompt)), [sequence] * len(prompt), outputs=1)
+        return time.perf_counter() - started
+
+    def seconds_a_token(self, prompt: list[int], new_tokens: int, sequences: int) -> float:
+        self.prefill_seconds(prompt, sequences)
         tokens, every = [prompt[-1]] * sequences, range(sequences)
         started = time.perf_counter()
         for position in range(len(prompt), len(prompt) + new_tokens):
-            scores = self._decode(tokens, [position] * sequences, list(every))
+            scores = self._decode(tokens, [position] * sequences, list(every), outputs=sequences)
             tokens = scores.argmax(axis=1).tolist()
         return (time.perf_counter() - started) / new_tokens
 
-    def _decode(self, tokens: Sequence[int], positions: Sequence[int], sequences: Sequence[int]) -> Any:
-        """Scores [rows, vocabulary]."""
+    def _decode(self, tokens: Sequence[int], positions: Sequence[int], sequences: Sequence[int], outputs: int) -> Any:
+        """Logits [outputs, vocabulary] of the last rows."""
         rows = len(tokens)
         columns = [np.array(column, dtype=np.int32) for column in (tokens, positions, [1] * rows, sequences)]
         named = (C.c_void_p * rows)(*(columns[3].ctypes.data + 4 * row for row in range(rows)))
-        asked = np.ones(rows, dtype=np.int8)
+        asked = (np.arange(rows) >= rows - outputs).astype(np.int8)
         places = [column.ctypes.data for column in columns[:3]]
         batch = Batch(rows, places[0], None, places[1], places[2], C.cast(named, C.c_void_p), asked.ctypes.data)
         assert self._calls.llama_decode(self._context, batch) == 0, "the library refused a batch"
         scores = C.cast(self._calls.llama_get_logits(self._context), C.POINTER(C.c_float))
-        return np.ctypeslib.as_array(scores, (rows, self._vocab_size))
+        return np.ctypeslib.as_array(scores, (outputs, self._vocab_size))
 
 
 def main() -> None:
     model = _Model(sys.argv[1], int(sys.argv[2]))
     for line in sys.stdin:
-        print(model.seconds_a_token(*json.loads(line)), flush=True)
+        kind, *arguments = json.loads(line)
+        print(model.prefill_seconds(*arguments) if kind == "prefill" else model.seconds_a_token(*arguments), flush=True)
 
 
 if __name__ == "__main__":

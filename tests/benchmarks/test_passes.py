@@ -1,0 +1,14 @@
+"""A tiny run of the engine's benchmark."""
+
+from benchmarks import passes
+from dsd_core.gguf import span_files
+from dsd_core.model.find import find_model
+from tests.llama.tiny_models import write_model
+
+
+def test_only_deterministic_passes_equal_single_rows(tmp_path, monkeypatch):
+    monkeypatch.setattr(span_files, "root", lambda: tmp_path)
+    runtime = find_model(str(write_model(tmp_path / "tiny.gguf", "llama"))).runtime("cpu")
+    columns = passes.kernels(runtime, layers=1, repeats=1).columns
+    assert set(columns[2].cells) == {"yes", "no"}
+    assert set(columns[4].cells) == {"yes"}

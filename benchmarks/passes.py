@@ -3,7 +3,7 @@
     python -m benchmarks passes [--model NAME|FILE] [--only kernels branches cores] [--layers N] [--context N] [--repeats N]
 
 kernels   the time of a pass by row count, with and without --deterministic, and whether its bits equal those of single rows
-branches  the bookkeeping for eight new branches after a long context, with prefixes reused and copied anew; no layer is computed
+branches  the bookkeeping for eight new branches after a long context, with prefixes reused and copied anew; no layer runs
 cores     three workers that each use all cores, with and without taking turns
 """
 

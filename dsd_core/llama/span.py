@@ -29,6 +29,7 @@ from dsd_core.llama.process import PATIENCE, WorkerProcess
 from dsd_core.llama.sequences import Operation, Pass, Remove, Sequences
 from dsd_core.llama.session_frame import Inputs, SessionFrame, hidden_of, tokens_of
 from dsd_core.llama.session_memory import REMEMBERED, LlamaMemory
+from dsd_core.model.file_stamp import file_stamp, require_unchanged
 from dsd_core.model.interface import Output, SessionMemory, TreeRows
 from dsd_core.model.memory import available_bytes
 from dsd_core.wire.hidden import DType
@@ -69,6 +70,7 @@ class LlamaSpan:
         self.weight_bytes = file.weight_bytes
         self.states = DType.FLOAT32
         self._file = file
+        self._stamp = file_stamp(file.path)
         self._device = device
         self._deterministic = deterministic
         self._threads = _threads()
@@ -91,6 +93,7 @@ class LlamaSpan:
     def reserve(self, nodes: int) -> SessionMemory:
         """Raises OutOfCapacity. If llama.cpp has ended, it is started anew first."""
         if self._worker.ended:
+            require_unchanged(self._file.path, self._stamp)
             self.close()
             self._start()
         self._make_room(nodes)

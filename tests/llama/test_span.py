@@ -233,5 +233,6 @@ def test_layers_that_the_library_does_not_survive_are_refused(tmp_path: Path) ->
 
 def test_layers_that_do_not_fit_are_refused_before_they_are_read(tmp_path: Path) -> None:
     file = SpanFile(tmp_path / "nothing.gguf", range(LAYERS), LAYERS, WIDTH, VOCABULARY, 512, 1, 1 << 60, "", "")
+    file.path.touch()
     with pytest.raises(OutOfCapacity, match=r"layers 0:4 need 1152921504606846976 bytes and \d+ are free; serve fewer layers"):
         LlamaSpan(file)

@@ -1,6 +1,7 @@
 """Speculation on real models, with prompts of GSM8K, HumanEval and MT-Bench.
 
     python -m benchmarks real_models [STEP ...] --data DIR
+    python -m benchmarks real_models adaptive --help      adaptive against exact acceptance: accuracy and speed
 
     record    answer the prompts once, saving the target's choices and the drafter's scores; resumes where it stopped
     costs     time forward passes by row count; needs an idle machine

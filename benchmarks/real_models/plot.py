@@ -9,11 +9,11 @@ from dsd_client.bench.report import require_plots
 from dsd_core.errors import UsageError
 
 if TYPE_CHECKING:
+    from matplotlib.artist import Artist
     from matplotlib.axes import Axes
 
 PANELS = {
     "live": ("Live", "three nodes share one CPU, emulated links"),
-    "deterministic": ("Live, --deterministic", "three nodes share one CPU, emulated links"),
     "cpu": ("Replayed in virtual time", "one machine per stage, measured CPU costs"),
     "gpu": ("Replayed in virtual time", "one machine per stage, assumed GPU-like costs"),
 }
@@ -36,17 +36,17 @@ def draw(title: str, measurements: Sequence[Measurement], path: Path) -> None:
     settings = [setting for setting in PANELS if any(each.setting == setting for each in cold)]
     if not settings:
         raise UsageError("there is nothing to plot; measure cold clients live, or replay them with --settings cpu,gpu")
-    figure = Figure(figsize=(11, 4.4), layout="constrained")
+    figure = Figure(figsize=(11, 4.6), layout="constrained")
     panels = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
-    legend = {}
+    legend: dict[str, Artist] = {}
     for axes, setting in zip(panels, settings, strict=True):
         _draw_panel(axes, setting, [each for each in cold if each.setting == setting])
         handles, labels = axes.get_legend_handles_labels()
         legend |= dict(zip(labels, handles, strict=True))
     panels[0].set_ylabel("decode speed-up (geometric mean)")
     datasets = ", ".join(DATASET_TITLES[name] for name in sorted({each.dataset for each in cold}))
-    figure.suptitle(f"{title}, three stages; {datasets}; cold client", fontsize=12)
-    figure.legend(legend.values(), legend.keys(), loc="outside lower center", ncols=len(legend), frameon=False)
+    figure.suptitle(f"{title}, three stages; {datasets}; cold client\n", fontsize=12)
+    figure.legend(handles=legend.values(), loc="outside lower center", ncols=len(legend), frameon=False)
     with rc_context({"svg.hashsalt": "dsd"}):  # The same results give the same file.
         figure.savefig(path, metadata={"Date": None})
     figure.savefig(path.with_suffix(".png"))
@@ -66,6 +66,8 @@ def _draw_panel(axes: "Axes", setting: str, measurements: Sequence[Measurement])
     axes.set_title(heading, fontweight="bold", fontsize=11, pad=20)
     axes.text(0.5, 1.02, detail, transform=axes.transAxes, ha="center", fontsize=9.5)
     axes.set_xticks(range(len(delays)), [f"{delay:g} ms" for delay in delays])
-    axes.set_xlabel("one-way delay per link")
+    prompts = len({(each.dataset, each.index) for each in measurements})
+    temperatures = " and ".join(sorted({f"{each.temperature:g}" for each in measurements}))
+    axes.set_xlabel(f"one-way delay per link\n({prompts} prompts, temperature {temperatures})")
     axes.margins(y=0.1)
     axes.spines[["top", "right"]].set_visible(False)

@@ -17,6 +17,7 @@ from rich.text import Text
 
 from dsd_client.chat import painting
 from dsd_client.chat.answer_reader import AnswerPart, text_in, thoughts_in
+from dsd_client.chat.prefill_line import PrefillLine, prefill_text
 from dsd_client.results import Chunk, Stats
 from dsd_core.decoding.events import Origin
 
@@ -40,6 +41,10 @@ class Screen(Protocol):
         """One answer: what it yields shows a chunk. Interrupted or not, what was shown stays."""
         ...
 
+    def prefilling(self, done: int, total: int) -> None:
+        """Show prefill progress until the first chunk. Called from the client's thread."""
+        ...
+
     def answered(self, stats: Stats, peers: int) -> None:
         """Show how the answer came about."""
         ...
@@ -54,11 +59,19 @@ class PlainScreen:
 
     colors = False
 
+    def __init__(self) -> None:
+        self._progress = PrefillLine()
+
+    def prefilling(self, done: int, total: int) -> None:
+        self._progress.show(done, total)
+
     @contextmanager
     def answering(self) -> Iterator[Show]:
         console, plain = Console(soft_wrap=True), _PlainAnswer()
         try:
-            yield lambda chunk, parts: _paint(console, chunk) if self.colors else plain.show(parts)
+            yield from _clearing(
+                self._progress, lambda chunk, parts: _paint(console, chunk) if self.colors else plain.show(parts)
+            )
         finally:
             print(flush=True)
 
@@ -75,15 +88,23 @@ class TerminalScreen:
     def __init__(self, console: Console) -> None:
         self._console = console
         self.colors = False
+        self._progress = PrefillLine()
+        self._answer: _LiveMarkdown | None = None
+
+    def prefilling(self, done: int, total: int) -> None:
+        if self.colors:
+            self._progress.show(done, total)
+        elif self._answer is not None and done:
+            self._answer.show_progress(prefill_text(done, total))
 
     @contextmanager
     def answering(self) -> Iterator[Show]:
         if not self.colors:
-            with _LiveMarkdown(self._console) as answer:
-                yield answer.show
+            with _LiveMarkdown(self._console) as self._answer:
+                yield self._answer.show
             return
         try:
-            yield lambda chunk, _: _paint(self._console, chunk)
+            yield from _clearing(self._progress, lambda chunk, _: _paint(self._console, chunk))
         finally:
             self._console.print()
             self._console.print(painting.legend(self._console), style="dim")
@@ -119,6 +140,9 @@ class _LiveMarkdown:
         self._live.stop()
         self._print_thoughts()
         self._print_up_to(len(self._text))
+
+    def show_progress(self, text: str) -> None:
+        self._live.update(Text(text, "dim"))
 
     def show(self, chunk: Chunk, parts: Sequence[AnswerPart]) -> None:
         self._thoughts += painting.harmless(thoughts_in(parts))
@@ -188,6 +212,19 @@ class _PlainAnswer:
             self._has_thought = False
             print("\n", file=sys.stderr, flush=True)
         painting.write(text)
+
+
+def _clearing(progress: PrefillLine, show: Show) -> Iterator[Show]:
+    """Yield `show` once, wrapped so that the progress line is erased before any output and at the end."""
+
+    def clear_and_show(chunk: Chunk, parts: Sequence[AnswerPart]) -> None:
+        progress.clear()
+        show(chunk, parts)
+
+    try:
+        yield clear_and_show
+    finally:
+        progress.clear()
 
 
 def _paint(console: Console, chunk: Chunk) -> None:

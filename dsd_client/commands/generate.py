@@ -9,6 +9,7 @@ from typing import Any
 
 from dsd_client.answer import AnswerStream
 from dsd_client.chat import painting
+from dsd_client.chat.prefill_line import PrefillLine
 from dsd_client.client import Client
 from dsd_client.commands.options import AnswerOptions
 from dsd_client.results import Chunk, Stats
@@ -20,6 +21,7 @@ async def generate(
 ) -> None:
     """The answer on stdout, as it commits; the figures on stderr."""
     wanted = read_schema(schema) if schema else None
+    progress = PrefillLine()
     async with Client(**options.client) as client, client.question(
         prompt,
         max_new_tokens=options.max_new_tokens,
@@ -27,14 +29,18 @@ async def generate(
         schema=wanted,
         sampling=replace(client.target.sampling, **options.sampling),
         logprobs=logprobs,
+        on_prefill=progress.show,
         **options.conversation,
     ) as (chunks, answers):
         try:
             async for chunk in chunks:
+                progress.clear()
                 _show_chunk(chunk, form)
         except DsdError as error:
             _show_interrupted(answers, error, form)
             raise
+        finally:
+            progress.clear()
         _show_result(answers, form)
 
 

@@ -56,7 +56,7 @@ def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> di
 def _show(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> None:
     console = Console()
     table = Table(box=None, header_style="bold", pad_edge=False)
-    for name in ("layers", "address", "state", "round trip", "frame", "room", "dtype", "peer"):
+    for name in ("layers", "address", "state", "round trip", "frame", "room", "weights", "peer"):
         table.add_column(name, no_wrap=True)
     for peer in found.peers:
         table.add_row(*_row(peer), style=None if peer.state == "serving" else "dim")
@@ -74,7 +74,7 @@ def _row(peer: PeerView) -> tuple[str, ...]:
     layers = f"{peer.layers[0]}:{peer.layers[1]}" if peer.layers else "?"
     room = f"{peer.free_positions} of {peer.total_positions}" if peer.total_positions else ""
     times = (_milliseconds(peer.round_trip_seconds), _milliseconds(peer.frame_seconds))
-    return (layers, peer.address, peer.state, *times, room, peer.dtype or "", peer.peer_id or "")
+    return (layers, peer.address, peer.state, *times, room, peer.weights or "", peer.peer_id or "")
 
 
 def _milliseconds(seconds: float | None) -> str:

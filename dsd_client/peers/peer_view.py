@@ -10,7 +10,6 @@ from dsd_client.peers.contact import Contact
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
-from dsd_core.chains.ways import stage_seconds
 from dsd_core.errors import DsdError, NoPeers, PeerLost, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, State
@@ -35,9 +34,10 @@ class PeerView:
     num_layers: int | None = None
     """Of the whole model."""
     dtype: str | None = None
+    """Of the hidden states that it passes on."""
     round_trip_seconds: float | None = None
     frame_seconds: float | None = None
-    """What a frame takes there."""
+    """The time of a pass with one token."""
     tokens_per_second: float | None = None
     """That it could compute one by one, by its own clock."""
     free_positions: int | None = None
@@ -45,6 +45,8 @@ class PeerView:
     in_route: bool = False
     """Whether a session would go through it now."""
     problem: str | None = None
+    weights: str | None = None
+    """The format of its weights: a quantisation such as "Q8_0", or a dtype."""
 
     @classmethod
     def of(
@@ -56,18 +58,25 @@ class PeerView:
         peer: PeerId | None = None,
         in_route: bool = False,
         is_suspected: bool = False,
+        quantisation: str = "",
     ) -> "PeerView":
         """By what it has answered, and by its record where there is one. What it says now counts for more than what it said to
-        all. `peer` is who was asked, if that was known."""
-        stated = {"peer_id": peer} if record is None else _stated(record)
+        all. `peer` is who was asked, if that was known. `quantisation` is that of the client's model."""
+        stated: dict[str, Any] = {"peer_id": peer} if record is None else _stated(record)
+        if record is not None:
+            stated["weights"] = quantisation or record.holding.dtype
         if isinstance(answer, Stage):
+            stated["weights"] = quantisation or answer.dtype.value
             state = State.DRAINING if answer.description.draining else record.state if record else State.SERVING
             return cls(str(address), state.value, in_route=in_route, **(stated | _described(answer)))
         return cls(str(address), _absent_state(answer, record, is_suspected), problem=str(answer), **stated)
 
 
 def _described(stage: Stage) -> dict[str, Any]:
+    # A description is fresher than a record, which may date from the node's start.
+    seconds = curve.seconds(1) if (curve := stage.costs) else None
     return {
+        **({"frame_seconds": seconds, "tokens_per_second": 1 / seconds} if seconds else {}),
         "peer_id": stage.peer,
         "model": stage.description.model,
         "layers": (stage.span.start, stage.span.stop),
@@ -86,7 +95,7 @@ def _stated(record: PeerRecord) -> dict[str, Any]:
         "layers": (holding.span.start, holding.span.stop),
         "num_layers": holding.num_layers,
         "dtype": holding.dtype,
-        "frame_seconds": stage_seconds(record) or None,
+        "frame_seconds": seconds or None,
         "tokens_per_second": 1 / seconds if seconds else None,
         "free_positions": capacity.free_positions,
         "total_positions": capacity.total_positions,
@@ -127,6 +136,7 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
             peer=contact.peer,
             in_route=contact in route,
             is_suspected=swarm.is_suspected(contact.peer),
+            quantisation=model.quantisation,
         )
         for contact, answer in answers.items()
     ]

@@ -1,6 +1,6 @@
 """What every part of one model has in common, wherever it is served."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, field
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +18,8 @@ class ModelShape:
     """What earlier releases take for the longest context, where they are wrong."""
     fingerprint: str = ""
     """Hex SHA-256 over samples of every kind of tensor, which tells fine-tunes apart; "" if unknown."""
+    quantisation: str = field(default="", compare=False)
+    """For display, such as "Q4_K_M". Empty where each node chooses the dtype of its weights."""
 
     @property
     def stated_positions(self) -> int:

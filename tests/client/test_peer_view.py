@@ -36,6 +36,19 @@ def test_a_peer_with_a_record() -> None:
     assert seen.tokens_per_second == 25
 
 
+def test_a_frame_is_one_token_by_the_freshest_figure() -> None:
+    assert PeerView.of(HERE, stage(), record()).frame_seconds == 0.04
+    said = stage_pb2.DescribeResponse(dtype=SAID.dtype, pass_rows=[1, 4], pass_micros=[20_000, 110_000])
+    seen = PeerView.of(HERE, Stage(HERE, PEER, None, said, 0.02), record())  # type: ignore[arg-type]
+    assert (seen.frame_seconds, seen.tokens_per_second) == (0.02, 50)
+
+
+def test_weights_are_named_by_their_quantisation() -> None:
+    assert PeerView.of(HERE, stage(), None).weights == "float32"
+    for answer in (stage(), PeerLost("it is gone")):
+        assert PeerView.of(HERE, answer, record(), quantisation="Q8_0").weights == "Q8_0"
+
+
 def test_peers_that_do_not_answer() -> None:
     lost = PeerLost("it is gone")
     assert PeerView.of(HERE, lost, None).state == "unreachable"

@@ -48,11 +48,13 @@ async function ask(said) {
   asking = new AbortController();
   element("send").textContent = "Stop";
   try {
-    for await (const event of stream("/v1/chat/completions", request(), asking.signal)) answer.take(event);
+    const onPrefill = (done, total) => answer.showPrefill(done, total);
+    for await (const event of stream("/v1/chat/completions", request(), asking.signal, onPrefill)) answer.take(event);
   } catch (error) {
     isFull = error.code === "context_length_exceeded" && messages.length > 1;
     if (error.name !== "AbortError" && !isFull) turn("error").textContent = error.message;
   } finally {
+    answer.prefill.remove();
     asking = null;
     element("send").textContent = "Send";
   }
@@ -135,6 +137,7 @@ class Answer {
   constructor(item) {
     this.text = "";
     this.item = item;
+    this.prefill = Object.assign(document.createElement("label"), { className: "prefill" });
     this.thoughts = null; // where they are shown, if there are any
     this.unshown = []; // tokens whose text has yet to come, if it does: tags have none
     this.counts = { accepted: 0, relaxed: 0, recovered: 0, bonus: 0 };
@@ -143,8 +146,17 @@ class Answer {
     this.tokensInAll = 0; // its question and all before it included; known at the end
   }
 
+  showPrefill(done, total) {
+    const isRead = isAtEnd();
+    const bar = Object.assign(document.createElement("progress"), { max: total, value: done });
+    this.prefill.replaceChildren(bar, `Prefill: ${done} of ${total} tokens`);
+    this.item.append(this.prefill);
+    if (isRead) scrollToEnd();
+  }
+
   take(event) {
     const isRead = isAtEnd();
+    this.prefill.remove();
     const delta = event.choices[0]?.delta ?? {};
     for (const token of event.dsd?.tokens ?? []) {
       if (ORIGINS.has(token.origin)) this.counts[token.origin] += 1;

@@ -27,10 +27,14 @@ export async function get(path) {
 }
 
 /** The events of a streamed answer. Throws an Error with the gateway's own words, in the middle of it too. */
-export async function* stream(path, body, signal) {
+export async function* stream(path, body, signal, onPrefill) {
   const response = await fetch(path, { method: "POST", headers: headers(), body: JSON.stringify(body), signal });
   if (!response.ok) throw await failureOf(response);
-  for await (const data of eventsOf(response.body)) {
+  for await (const line of eventsOf(response.body)) {
+    const progress = /^: prefill (\d+)\/(\d+)$/.exec(line);
+    if (progress) onPrefill(Number(progress[1]), Number(progress[2]));
+    if (!line.startsWith("data: ")) continue;
+    const data = line.slice(6);
     if (data === "[DONE]") return;
     const event = JSON.parse(data);
     if (event.error) throw failure(event.error);
@@ -47,6 +51,6 @@ async function* eventsOf(bytes) {
     if (done) return;
     const events = (rest + value).split("\n\n");
     rest = events.pop();
-    for (const event of events) if (event.startsWith("data: ")) yield event.slice(6);
+    yield* events;
   }
 }

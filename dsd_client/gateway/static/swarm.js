@@ -70,7 +70,7 @@ function factsOf(peer) {
   if (peer.round_trip_seconds !== null) facts.push(`${(1000 * peer.round_trip_seconds).toFixed(1)} ms away`);
   if (peer.tokens_per_second !== null) facts.push(`${peer.tokens_per_second.toFixed(0)} tokens/s`);
   if (peer.total_positions) facts.push(`${Math.round(100 * (1 - peer.free_positions / peer.total_positions))} % full`);
-  if (peer.dtype) facts.push(peer.dtype);
+  if (peer.weights) facts.push(peer.weights);
   return facts.join(" · ");
 }
 

@@ -1,0 +1,25 @@
+"""Prefill progress as one transient line on stderr."""
+
+import sys
+
+
+def prefill_text(done: int, total: int) -> str:
+    return f"prefill: {done} of {total} tokens ({100 * done // total}%)"
+
+
+class PrefillLine:
+    """Writes only to a terminal. Clear it before any other output."""
+
+    def __init__(self) -> None:
+        self._width = 0
+
+    def show(self, done: int, total: int) -> None:
+        if done and sys.stderr.isatty():
+            text = prefill_text(done, total).ljust(self._width)
+            self._width = len(text)
+            print(f"\r{text}", end="", file=sys.stderr, flush=True)
+
+    def clear(self) -> None:
+        if self._width:
+            print(f"\r{' ' * self._width}\r", end="", file=sys.stderr, flush=True)
+            self._width = 0

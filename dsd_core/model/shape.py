@@ -1,6 +1,6 @@
 """What every part of one model has in common, wherever it is served."""
 
-from dataclasses import dataclass, field, field
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """How far apart honest machines are: what an audit finds where nobody lies, and the tolerance that follows from it.
 
     python -m benchmarks margins [--model NAME|DIR|FILE] [--blocks N] [--dtypes fp32 bf16] [--beside 0 2] [--text FILE]
-                                 [--out DIR]
+                                 [--context N] [--out DIR]
 
 The claimant computes a text in frames of 1 to 16 tokens, alone and beside others' sessions; the checker in frames of 128, as an
 audit does. With a GPU each is on the processor and there in turn. A block is `BLOCK_TOKENS` choices. d is the 99.99th
@@ -132,13 +132,14 @@ def measure(
     devices: tuple[str, str] = ("cpu", "cpu"),
     beside: int = 0,
     text: str | None = None,
+    context: int = TEXT_TOKENS,
 ) -> Margins:
     """So many blocks of texts, claimed on one device and checked on another."""
     claimant, checker = (model.runtime(device, dtype).load(range(model.shape.num_layers)) for device in devices)
     try:
         name = model.arithmetic or checker.states.value
         margins = Margins(name, " / ".join(devices), beside, AUDIT_TOLERANCE_NATS[name], NEAR_TIE_NATS[name])
-        chance, texts = Random(7), _texts(model, text)
+        chance, texts = Random(7), _texts(model, text, context)
         others = [next(texts) for _ in range(beside)]
         for number, tokens in enumerate(texts):
             if sum(margins.blocks.values()) >= blocks:
@@ -154,14 +155,14 @@ def measure(
         checker.close()
 
 
-def _texts(model: Model, text: str | None) -> Iterator[NDArray[np.int64]]:
+def _texts(model: Model, text: str | None, length: int) -> Iterator[NDArray[np.int64]]:
     """A text, or made-up problems with their solutions, one after the other, cut into pieces of equal length."""
     tokenizer, tokens = model.tokenizer(), list[int]()
     for part in _problems() if text is None else text.split("\n\n"):
         tokens += tokenizer.encode(f"{part}\n\n")
-        while len(tokens) >= TEXT_TOKENS:
-            yield np.array(tokens[:TEXT_TOKENS], dtype=np.int64)
-            tokens = tokens[TEXT_TOKENS:]
+        while len(tokens) >= length:
+            yield np.array(tokens[:length], dtype=np.int64)
+            tokens = tokens[length:]
 
 
 def _problems() -> Iterator[str]:
@@ -243,6 +244,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--dtypes", nargs="+", help="fp32 and bf16, unless the model's file decides.")
     parser.add_argument("--beside", type=int, nargs="+", default=[0], help="Sessions of others that the claimant computes for.")
     parser.add_argument("--text", type=Path, help="A file to read instead of made-up problems.")
+    parser.add_argument("--context", type=int, default=TEXT_TOKENS, help="Tokens of each text.")
     parser.add_argument("--out", type=Path, help="A directory for margins.json.")
     given = parser.parse_args(arguments)
     model = find_model(given.model)
@@ -250,7 +252,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     text = given.text.read_text() if given.text else None
     found: list[Margins] = []
     for dtype, pair, beside in product(dtypes, _pairs(model), given.beside):
-        found.append(measure(model, dtype, given.blocks, devices=pair, beside=beside, text=text))
+        found.append(measure(model, dtype, given.blocks, devices=pair, beside=beside, text=text, context=given.context))
         if given.out is not None:  # after each, since some take hours
             given.out.mkdir(parents=True, exist_ok=True)
             (given.out / "margins.json").write_text(json.dumps([margins.as_json() for margins in found], indent=2) + "\n")

@@ -1,0 +1,41 @@
+"""Nodes with --deterministic give one text with the same logprobs: SmolLM2 in real processes, with no allowance for ties."""
+
+import asyncio
+
+from dsd_client import Client
+from dsd_client.local_swarm import LocalSwarm
+
+PROMPT = "The fisherman went to the sea, and the sea was calm. The fisherman cast his net, and the net was empty. " * 3
+NEW = 24
+
+
+def bits(result):
+    return [[(candidate.token, candidate.score) for candidate in token.top] for token in result.tokens]
+
+
+async def test_modes_prefix_cache_other_sessions_and_failover_change_no_bit(smollm2):
+    options = [["--deterministic", "--keep", "5", "--peer-share", "1"]] * 3
+    async with (
+        LocalSwarm(smollm2, ["0:15", "15:30", "15:30"], threads=1, options=options) as swarm,
+        Client(swarm.joins, smollm2, "ngram", audit=None, timeout=60) as client,
+    ):
+        prompt = list(client.target.tokens(PROMPT))
+        plain = await client.generate(prompt, max_new_tokens=NEW, speculation="off", logprobs=2)
+        expected = bits(plain)
+        assert len(expected) == NEW
+        assert all(expected)
+
+        modes = {"speculation": "blocking", "lookahead": 4}, {"speculation": "streaming", "candidates": 4}
+        together = await asyncio.gather(*(client.generate(prompt, max_new_tokens=NEW, logprobs=2, **mode) for mode in modes))
+        assert [bits(result) for result in together] == [expected] * 2
+        assert any(result.stats.accepted for result in together)
+        assert any(result.stats.cached_tokens for result in together)
+
+        async with client.conversation(positions=200, speculation="off", logprobs=2) as answers:
+            routes = []
+            async for chunk in answers.ask(prompt, max_new_tokens=NEW):
+                routes.append(chunk.route)
+                if len(routes) == 5:
+                    next(node for node in swarm.nodes[1:] if node.address in chunk.route).process.kill()
+            assert routes[-1] != routes[4]
+            assert bits(answers.result) == expected

@@ -133,3 +133,12 @@ def latency_factor(network_seconds: float, draft_seconds: float) -> float:
         return 0.0
     steps = network_seconds / draft_seconds if draft_seconds > 0 else math.inf
     return min(max((steps - STRICT_BELOW) / (LAX_ABOVE - STRICT_BELOW), 0.0), 1.0)
+
+
+def contenders(verdict: Verdict, sent: Sequence[TreeNode]) -> list[TreeNode]:
+    """Return those of the drafts in flight that would save time by standing in for the target's choice.
+
+    If the choice is itself among them, only better-ranked drafts do: the pipeline has run further ahead on their branches.
+    """
+    choice_rank = next((draft.rank for draft in sent if draft.token == verdict.choice), math.inf)
+    return [draft for draft in sent if draft.rank < choice_rank]

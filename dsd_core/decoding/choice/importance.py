@@ -7,8 +7,8 @@ paper's; every formula, that the loudest signal counts, and the classes that are
     entropy contrast         1 - H(target) / H(draft)          the target knows what the drafter did not
     top-1 match and gap      p(choice) - p(draft)              the target prefers its choice by far
     distribution agreement   1 - sum of min(p, draft's) / sum of draft's      over the drafter's candidates
-    importance               the largest of the three
-                             at least 1/2 where a number stands against a word
+    importance               between words: how far the largest of the three exceeds 1/2, scaled to [0, 1]
+                             where a number stands against a word: the largest of the three, and at least 1/2
                              1 where a number stands against another, or anything against a key token
 
 Each lies in [0, 1]. Log-probabilities are the target's after temperature; what the drafter believes are its confidences.
@@ -43,6 +43,9 @@ CLASSES_UNKNOWN = KeyTokens()
 NUMBER_AGAINST_WORD = 0.5
 """The least importance where a number stands against a word. Most such drafts do no harm within a nat, and most do beyond
 two."""
+NEAR_TIE_SIGNAL = 0.5
+"""The signal that an ordinary choice of wording produces. Between SmolLM2-1.7B and 135M, near ties such as "he" against
+"Albert" score about this much, because a real model spreads its probability over many synonyms."""
 
 
 def importance(verdict: Verdict, draft: TokenId, beliefs: Mapping[TokenId, float], key_tokens: KeyTokens) -> float:
@@ -56,8 +59,12 @@ def importance(verdict: Verdict, draft: TokenId, beliefs: Mapping[TokenId, float
         return 1.0
     target_probs = {candidate.token: math.exp(candidate.log_prob) for candidate in verdict.top}
     gap = _clipped(target_probs[verdict.choice] - target_probs.get(draft, 0.0))
-    signals = _contrast(verdict.entropy or 0.0, beliefs), gap, _disagreement(target_probs, beliefs)
-    return max(*signals, NUMBER_AGAINST_WORD if numbers else 0.0)
+    signal = max(_contrast(verdict.entropy or 0.0, beliefs), gap, _disagreement(target_probs, beliefs))
+    if numbers:
+        return max(signal, NUMBER_AGAINST_WORD)
+    if key_tokens == CLASSES_UNKNOWN:  # Either token may be a digit.
+        return signal
+    return _clipped((signal - NEAR_TIE_SIGNAL) / (1 - NEAR_TIE_SIGNAL))
 
 
 def _contrast(target_entropy: float, beliefs: Mapping[TokenId, float]) -> float:

@@ -339,8 +339,7 @@ class Session:
             correction = lenient.correction if lenient is not None else None
             drafts = [self.tree[child] for child in self.tree.tip.children if child != correction]
             hit = next((draft for draft in drafts if draft.token == verdict.choice), None)
-            is_open = bool(drafts) and hit is None and self._gain.pays
-            forgiven = lenient.forgive(verdict, drafts) if lenient is not None and is_open else None
+            forgiven = lenient.forgive(verdict, drafts) if lenient is not None and self._gain.pays else None
             if forgiven is After.AWAITED:
                 return None
             self._commit(answer, verdict, drafts, hit, forgiven)

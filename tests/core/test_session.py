@@ -539,11 +539,17 @@ def test_a_forgiven_draft_stands_and_says_what_it_gave_away() -> None:
     assert [token.drift for action in actions if isinstance(action, Emit) for token in action.tokens] == [0.5, 0.0, 0.0]
 
 
-def test_the_targets_own_choice_in_another_branch_is_taken_before_a_forgiven_one() -> None:
+def test_a_draft_in_flight_is_forgiven_though_the_targets_choice_was_drafted_second() -> None:
+    for window, expected in ((0, (61, Origin.RELAXED)), (2, (71, Origin.RECOVERED))):
+        session = in_flight(lax(window=window), 61, 62)
+        session.tree.add(NodeId(4), TokenId(71), rank=1)
+        assert hear(session, torn(4, 71, 61)) == [expected]
+
+
+def test_a_draft_that_was_never_sent_is_not_forgiven() -> None:
     session = in_flight(lax(), 61, 62)
-    session.tree.add(NodeId(4), TokenId(71), rank=1)
-    actions = session.step(VerdictsArrived(1, (torn(4, 71, 61),)), 3.0)
-    assert committed(actions) == [(71, Origin.RECOVERED)]
+    session.tree.add(NodeId(4), TokenId(81), rank=1, confidence=0.5)
+    assert hear(session, torn(4, 71, 81)) == [(71, Origin.RECOVERED)]
 
 
 def test_a_spent_drift_budget_ends_the_forgiving_of_an_answer_and_not_of_the_next() -> None:
@@ -554,8 +560,10 @@ def test_a_spent_drift_budget_ends_the_forgiving_of_an_answer_and_not_of_the_nex
     sent, asked = session.step(Ask((*PROMPT, 50), 9), 5.0)
     assert isinstance(sent, Send)
     assert isinstance(asked, Draft)
+    session.step(asked.answered([[]]), 6.0)
+    *_, asked = session.step(VerdictsArrived(1, (Verdict(sent.frame.nodes[-1].id, TokenId(51), 1.0),)), 6.0)
     session.step(asked.answered([[(DraftedToken(TokenId(61), 0.5),)]]), 6.0)
-    assert hear(session, torn(sent.frame.nodes[-1].id, 71, 61), now=7.0) == [(61, Origin.RELAXED)]
+    assert hear(session, torn(session.tree.tip.id, 71, 61), now=7.0) == [(61, Origin.RELAXED)]
 
 
 # -- the late rule -----------------------------------------------------------------------------------------------------

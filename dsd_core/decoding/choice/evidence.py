@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Literal
 
-from dsd_core.decoding.choice.acceptance import Acceptance, Forgiven
+from dsd_core.decoding.choice.acceptance import Acceptance, Forgiven, contenders
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import NodeId
 from dsd_core.decoding.tree import TokenTree, TreeNode
@@ -55,10 +55,15 @@ class LateRule:
 
     def forgive(self, verdict: Verdict, drafts: Sequence[TreeNode]) -> Forgiven | Literal[After.AWAITED] | None:
         """Which of the drafts after the tip stands against the tip's verdict, if any does; AWAITED while that is open."""
-        forgiven = self._acceptance.forgive(verdict, drafts, self._drifted)
+        window = self._acceptance.window
+        if window and any(draft.token == verdict.choice for draft in drafts):
+            return None  # Waiting for evidence would cost about as much as changing branches.
+        sent = [draft for draft in drafts if draft.verdict is not None or self._is_awaited(draft.id)]
+        if not (ahead_of_choice := contenders(verdict, sent)):
+            return None
+        forgiven = self._acceptance.forgive(verdict, ahead_of_choice, self._drifted)
         if forgiven is None:
             return None
-        window = self._acceptance.window
         if window:
             standing = stands(*matches(self._tree, forgiven.node, is_last=self._is_last, is_awaited=self._is_awaited), window)
             if standing is None:

@@ -82,6 +82,7 @@ def verdict(
         choice_index=rule.choice_index,
         answer_at=rule.answer_at,
         allowed=allowed,
+        count=max(2, rule.top_count),
     )
     best = perturbed.best(max(2, rule.top_count))
     margin = float(perturbed.scores[best[0]] - perturbed.scores[best[1]]) if best.size > 1 else float("inf")

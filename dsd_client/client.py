@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from dsd_client.answer import AnswerStream
 from dsd_client.auditing import Auditor
+from dsd_client.auto_drafter import drafter_candidates, load_auto_drafter
 from dsd_client.conversation import Conversation
 from dsd_client.conversation_options import MAX_NEW_TOKENS, TIMEOUT_SECONDS, ConversationOptions, SchemaClass, complete
 from dsd_client.drafting import DrafterSource, NgramSource, SessionDrafter, load_drafter
@@ -58,6 +59,7 @@ from dsd_core.errors import UsageError
 from dsd_core.grammar.grammars import Grammars
 from dsd_core.grammar.schema import schema_grammar
 from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.interface import Model
 from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_core.network.last_swarm import LastSwarm
@@ -92,8 +94,9 @@ class Client:
     """A swarm's client. Use `async with`: entering loads tokenizer and drafter and looks at every peer.
 
     `join` names a peer or several, by HOST:PORT or join token; they know the others. With none it is the swarm that `data_dir`
-    remembers. `model` and `drafter` are directories or Hugging Face ids. The model defaults to the one that the swarm serves,
-    the drafter to the embedded one for the embedded target and, for others, to what verdicts and earlier texts taught:
+    remembers. `model` and `drafter` are directories or Hugging Face ids. The model defaults to the one that the swarm serves.
+    The drafter `"auto"` downloads the swarm's recommendation or the target's small sibling. The default uses that model if it
+    is cached, and otherwise drafts from earlier verdicts and texts:
     `"recall"`, or `"recall:FILE"` to begin with what `dsd-client remember` wrote. `"ngram"` looks up the text itself alone,
     `"none"` never drafts, and a DrafterSource of your own drafts whatever it likes. With `memory_of_answers` off nothing is
     remembered from one conversation to the next.
@@ -153,13 +156,14 @@ class Client:
         try:
             opened(self)
             self._kept_texts = KeptTexts.load(self._data_dir) if self._keeps else None
-            self._target = await asyncio.to_thread(TargetModel.of, await find_target(self._model, self._swarm))
+            model = await find_target(self._model, self._swarm)
+            self._target = await asyncio.to_thread(TargetModel.of, model)
             self._relaxer = Relaxer(self._target, self._swarm)
             tokenizer = self._target.tokenizer
             self._grammars = Grammars(lambda: tokenizer, self._target.shape.vocab_size)
             await self._swarm.chain(self._target.shape, patience=self._timeout)
             self._start_auditing()
-            self._drafter = await asyncio.to_thread(self._load_drafter, self._target)
+            self._drafter = await asyncio.to_thread(self._load_drafter, model)
         except BaseException:
             await self.__aexit__()
             raise
@@ -393,8 +397,15 @@ class Client:
         assert self._swarm is not None
         return await self._swarm.chain(self.target.shape, replace(Wishes.of(rule), serving=frozenset(names_of(avoided))))
 
-    def _load_drafter(self, target: TargetModel) -> DrafterSource | None:
-        drafter = self._drafts or (embedded.DRAFTER_NAME if target.name == embedded.TARGET_NAME else "recall")
+    def _load_drafter(self, model: Model) -> DrafterSource | None:
+        target, drafter = self.target, self._drafts
+        if not drafter or drafter == "auto":
+            if target.name != embedded.TARGET_NAME:
+                assert self._swarm is not None
+                names = drafter_candidates(model, target.tokenizer, self._swarm.recommended_drafter(target.shape))
+                found = load_auto_drafter(names, target, self._thread, download=drafter == "auto")
+                return RecallSource.load(target, lasting=self._memory_of_answers, beside=found)
+            drafter = embedded.DRAFTER_NAME
         if drafter == "none":
             return None
         if not isinstance(drafter, str):

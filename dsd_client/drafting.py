@@ -1,6 +1,7 @@
 """Drafters, and where they come from."""
 
 import asyncio
+import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -8,11 +9,17 @@ from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
-from dsd_core.errors import VocabularyMismatch
+from dsd_core.errors import DsdError, VocabularyMismatch
 from dsd_core.model.compute_thread import ComputeThread
 
 if TYPE_CHECKING:
     from dsd_core.model.interface import Model, Span
+
+log = logging.getLogger(__name__)
+
+MIN_SHARED_VOCABULARY = 0.99
+"""The share of tokens that must have the same id in target and drafter. Models of one family differ in their control tokens,
+which costs a few drafts and cannot change the output."""
 
 
 class SessionDrafter(Protocol):
@@ -62,18 +69,24 @@ class LocalDrafter:
         """It always is."""
 
     async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
-        return await self._thread.submit(
-            lambda: self._drafter().propose(contexts, steps=steps, candidates=candidates, least=least)
-        )
+        return await self._thread.submit(lambda: self._propose(contexts, steps, candidates, least))
 
     async def close(self) -> None:
         # A closed thread cancels the job. A plain await would pass that on, as if the caller had been cancelled.
         await asyncio.wait([self._thread.submit(self._close)])
 
-    def _drafter(self) -> Drafter:
-        if self._made is None:
-            self._made = self._make()
-        return self._made
+    def _propose(self, contexts: Contexts, steps: int, candidates: int, least: float) -> tuple[Proposal, ...]:
+        """Fall back to n-gram lookup if the model has no memory for this session, or its engine dies."""
+        try:
+            if self._made is None:
+                self._made = self._make()
+            return self._made.propose(contexts, steps=steps, candidates=candidates, least=least)
+        except DsdError as error:
+            cause = str(error).partition(";")[0]
+            log.warning("the drafter failed (%s); drafting with n-gram lookup", cause)
+            self._close()
+            self.name, self._made = f"ngram: {cause}", MultiStep(NgramGuesser())
+            return self._made.propose(contexts, steps=steps, candidates=candidates, least=least)
 
     def _close(self) -> None:
         if self._made is not None:
@@ -93,14 +106,18 @@ class NgramSource:
 class ModelSourceOfDrafts:
     """Drafts with a small model, loaded once, and n-gram lookup beside it."""
 
-    def __init__(self, source: "Model", span: "Span", thread: ComputeThread) -> None:
+    def __init__(
+        self, source: "Model", span: "Span", thread: ComputeThread, target_vocab_size: int | None = None, label: str = ""
+    ) -> None:
+        self._label = label or source.name
+        self._target_vocab_size = target_vocab_size
         self._source = source
         self._span = span
         self._thread = thread
         self._sharpness = Sharpness()
 
     async def open(self, rule: ChoiceRule, capacity: int) -> LocalDrafter:
-        return LocalDrafter(f"{self._source.name} and ngram", lambda: self.make(rule, capacity), self._thread)
+        return LocalDrafter(f"{self._label} and ngram", lambda: self.make(rule, capacity), self._thread)
 
     def make(self, rule: ChoiceRule, capacity: int) -> Drafter:
         """One for a session, for the calling thread."""
@@ -114,24 +131,29 @@ class ModelSourceOfDrafts:
             positions=self._source.shape.max_positions,
             sharpness=self._sharpness,
             is_awaited=self._thread.is_awaited,
+            vocab_size=self._target_vocab_size,
         )
         return MultiStep(WithNgrams(model))
 
 
-def load_drafter(name: str, target_tokenizer: Any, target_vocab_size: int, thread: ComputeThread) -> DrafterSource:
-    """`ngram`, or a model that numbers tokens as the target does. Raises VocabularyMismatch, or what loading raises."""
+def load_drafter(
+    name: str, target_tokenizer: Any, target_vocab_size: int, thread: ComputeThread, *, label: str = ""
+) -> DrafterSource:
+    """Load `ngram`, or a model with the target's token ids, however its embedding is padded. `label` names it in messages.
+
+    Raises VocabularyMismatch, or what loading raises.
+    """
     if name == "ngram":
         return NgramSource(thread)
     from dsd_core.model.find import find_model
     from dsd_core.model.loading_bar import load_with_bar
-    from dsd_core.model.tokenizer import vocabulary_hash
 
     source = find_model(name)
-    same = vocabulary_hash(source.tokenizer()) == vocabulary_hash(target_tokenizer)
-    if not same or source.shape.vocab_size > target_vocab_size:
+    draft_ids, target_ids = source.tokenizer().get_vocab(), target_tokenizer.get_vocab()
+    if len(draft_ids.items() & target_ids.items()) < MIN_SHARED_VOCABULARY * max(len(draft_ids), len(target_ids)):
         raise VocabularyMismatch(
-            f"the drafter {name} numbers its tokens otherwise than the target; "
+            f"the drafter {label or name} numbers its tokens otherwise than the target; "
             "choose a drafter of the same family, or --drafter ngram"
         )
     span = load_with_bar(source.runtime(), range(source.shape.num_layers), "the drafter")
-    return ModelSourceOfDrafts(source, span, thread)
+    return ModelSourceOfDrafts(source, span, thread, target_vocab_size, label)

@@ -53,6 +53,8 @@ class DrafterPeer:
     vocabulary_hash: str
     """Hex. It drafts for targets that number their tokens so."""
     peer: PeerId | None = None
+    vocab_size: int = 0
+    """Rows of its embedding, padding included; 0 if unknown."""
 
     @classmethod
     async def at(cls, address: Address, channel: SharedChannel, peer: PeerId | None = None) -> "DrafterPeer":
@@ -64,7 +66,7 @@ class DrafterPeer:
             said = await draft_stub(used).DescribeDrafter(request, timeout=OPEN_SECONDS)
         theirs = versions_from_wire(said.protocol_version, said.oldest_protocol_version)
         VERSIONS.agree(theirs, peer=f"the drafter at {address}")
-        return cls(address, channel, said.vocabulary_hash.hex(), peer)
+        return cls(address, channel, said.vocabulary_hash.hex(), peer, said.vocab_size)
 
     @property
     def name(self) -> PeerName:
@@ -106,6 +108,9 @@ class RemoteDrafter:
         if longest > full * self._opening.capacity and self._opening.capacity < self._most:
             await self._open_again(min(self._most, 2 * longest))
         message = self._trunk.to_wire(contexts, steps=steps, candidates=candidates, least=least)
+        if 0 < self.peer.vocab_size < self._vocab_size:  # The target can sample padding, which the peer would refuse.
+            for tokens in (message.trunk, message.tail_tokens):
+                tokens[:] = [token if token < self.peer.vocab_size else 0 for token in tokens]
         seconds = ANSWER_SECONDS + READ_SECONDS * (len(message.trunk) + steps)
         answer = await self._exchange(drafter_pb2.StreamDraftsRequest(contexts=message), seconds)
         return proposals_from_wire(

@@ -46,6 +46,11 @@ def cli() -> None:
 )
 @click.option("--announce", metavar="HOST:PORT", help="The address that others dial, if another. [default: --listen's]")
 @click.option("--join", multiple=True, metavar="ADDRESS|TOKEN", help="A peer of the swarm to join. [default: the last swarm]")
+@click.option(
+    "--recommend-drafter",
+    metavar="ID|none",
+    help="The hub model that clients' --drafter auto should use. [default: what the swarm recommends]",
+)
 @click.option("--private", is_flag=True, help="Start a swarm for those alone who hold its token.")
 @click.option("--no-lan", is_flag=True, help="Neither look for peers on the LAN nor be found there.")
 @click.option(
@@ -84,6 +89,7 @@ def start(
     listen: str,
     announce: str | None,
     join: tuple[str, ...],
+    recommend_drafter: str | None,
     private: bool,
     no_lan: bool,
     data_dir: Path | None,
@@ -104,6 +110,7 @@ def start(
     from dsd_core import command, data_dirs
     from dsd_core.address import Address
     from dsd_core.membership.record import Role
+    from dsd_core.model.names import expand_short_name, without_address
 
     here = Address.parse(listen)
     if insecure_loopback:
@@ -128,6 +135,7 @@ def start(
         peer_share=peer_share,
         keep_seconds=keep * 60,
         join=join,
+        recommend_drafter=recommend_drafter and expand_short_name(without_address(recommend_drafter)),
         private=private,
         lan=not no_lan,
         metrics=watched,

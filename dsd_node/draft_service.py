@@ -55,7 +55,10 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         self._quotas = quotas
         self._metrics = metrics or Metrics()
         self._sharpness = Sharpness()
-        self._vocabulary = bytes.fromhex(vocabulary_hash(source.tokenizer()))
+        tokenizer = source.tokenizer()
+        self._vocabulary = bytes.fromhex(vocabulary_hash(tokenizer))
+        self._unpadded_size = max(tokenizer.get_vocab().values()) + 1
+        """Padding is never drafted: the client's target may have less of it."""
 
     async def DescribeDrafter(
         self, request: drafter_pb2.DescribeDrafterRequest, context: Context
@@ -120,7 +123,9 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
 
     def _drafter(self, rule: ChoiceRule, capacity: int) -> Drafter:
         positions = self._source.shape.max_positions
-        model = ModelDrafter(self._engine.span, rule, capacity, positions=positions, sharpness=self._sharpness)
+        model = ModelDrafter(
+            self._engine.span, rule, capacity, positions=positions, sharpness=self._sharpness, vocab_size=self._unpadded_size
+        )
         return MultiStep(WithNgrams(model))
 
 

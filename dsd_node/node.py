@@ -41,7 +41,7 @@ from dsd_node.health_service import HealthService
 from dsd_node.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
 from dsd_node.listening import addresses_of, bind
 from dsd_node.membership.layer_choice import needed_elsewhere
-from dsd_node.membership.own_record import joining_record, serving_record
+from dsd_node.membership.own_record import OwnRecord, joining_record, serving_record
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.membership.serving_plan import ServingPlan, plan_serving
 from dsd_node.membership.swarm_membership import SwarmMembership
@@ -238,9 +238,13 @@ class Node:
         if self._membership is None:
             return JoinToken(((addresses[0], self._ends.peer_id),))
         source, engine, service = loaded.plan.source, loaded.engine, loaded.service
-        self._membership.gossiper.say(
-            lambda: serving_record(config.role, addresses, service.state, source, engine, quotas)
-        )
+        membership = self._membership
+
+        def own_record() -> OwnRecord:
+            record = serving_record(config.role, addresses, service.state, source, engine, quotas)
+            return record.recommending(config.recommend_drafter, _records(membership))
+
+        membership.gossiper.say(own_record)
         return self._membership.token(addresses[0])
 
     async def _stopped_or_needed(self, stop: asyncio.Event, loaded: Loaded) -> range | None:

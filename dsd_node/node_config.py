@@ -6,7 +6,10 @@ from pathlib import Path
 
 from dsd_core.address import Address
 from dsd_core.errors import InvalidSpan, UsageError
+from dsd_core.membership.recommendation import WITHDRAWN
 from dsd_core.membership.record import Role
+from dsd_core.model.names import HubName
+from dsd_core.wire.records import MAX_MODEL_CHARACTERS
 from dsd_node.quotas import PEER_SHARE
 
 LONGEST_KEEP_SECONDS = 1800.0
@@ -50,10 +53,23 @@ class NodeConfig:
     """Where Prometheus may ask, if it may."""
     deterministic: bool = False
     """Compute with batch-invariant kernels. Drafters ignore it, since drafts do not change the text."""
+    recommend_drafter: str | None = None
+    """The hub model that clients should draft with; None passes on the swarm's recommendation, and "none" withdraws it."""
 
     def __post_init__(self) -> None:
+        if self.recommend_drafter and self.recommend_drafter != WITHDRAWN:
+            _require_hub_model(self.recommend_drafter)
         if self.announce and (self.announce.is_unspecified or not self.announce.port):
             raise UsageError(f"nobody can dial {self.announce}; announce the address and port by which others reach this node")
+
+
+def _require_hub_model(drafter: str) -> None:
+    name = HubName.parse(drafter) if len(drafter) <= MAX_MODEL_CHARACTERS else None
+    if name is None or "/" not in name.repository_id or name.repository_id.endswith(".gguf"):
+        raise UsageError(
+            f"clients cannot download the drafter {drafter[:100]!r}; "
+            f"recommend a hub model as OWNER/NAME[:QUANTISATION], in at most {MAX_MODEL_CHARACTERS} characters"
+        )
 
 
 def parse_layers(layers: str) -> range:

@@ -65,9 +65,10 @@ class TokenBias(click.ParamType[tuple[int, float]]):
 
 _DRAFTER = click.option(
     "--drafter",
-    metavar=f"{MODEL_NAME}|recall[:FILE]|ngram|swarm|none",
-    help="What proposes tokens; recall: what the target thought could follow, and what you read before; FILE: of `remember`. "
-    "[default: the embedded one for the embedded target, else recall]",
+    metavar=f"auto|{MODEL_NAME}|recall[:FILE]|ngram|swarm|none",
+    help="What proposes tokens. auto: download the swarm's recommended draft model, or the target's small sibling. "
+    "recall: the target's earlier predictions and your earlier texts, starting from a FILE of `remember`. "
+    "[default: auto if that model is cached, else recall]",
 )
 _TIMEOUT = click.option(
     "--timeout",

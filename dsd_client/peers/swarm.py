@@ -21,6 +21,7 @@ from dsd_core.address import Address
 from dsd_core.chains.needs import WantedModel, served_models
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
+from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
@@ -187,6 +188,11 @@ class Swarm:
                 is_said = True
             await asyncio.sleep(PAUSE_SECONDS)
         return []
+
+    def recommended_drafter(self, model: ModelShape) -> str:
+        """Return what the known peers of `model` recommend as its drafter, unchecked; it may be empty."""
+        records = [record for record in self._directory.records.values() if record.peer not in self._banned]
+        return recommended_drafter(records, model)
 
     async def known_drafters(self) -> list[PeerRecord]:
         """The drafters that peers know of, whatever they draft for."""

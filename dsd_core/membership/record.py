@@ -62,6 +62,10 @@ class Holding:
     """Hex SHA-256 over samples of every kind of tensor; "" from earlier releases."""
     revision: str = ""
     """The hub commit that the model was loaded from; "" for local files and from earlier releases."""
+    drafter: str = ""
+    """The hub model that the peer recommends as a drafter, if any."""
+    drafter_is_inherited: bool = False
+    """The recommendation was taken from other peers."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,7 @@
 """A small model that proposes what the target will choose, by the target's own rule and noise."""
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,9 +37,11 @@ class ModelDrafter:
         positions: int | None = None,
         sharpness: Sharpness | None = None,
         is_awaited: Callable[[], bool] = lambda: True,
+        vocab_size: int | None = None,
     ) -> None:
         """For `capacity` tokens in all branches, each up to `positions` deep. Memory is taken as they come; raises
-        OutOfCapacity without any for the first ones."""
+        OutOfCapacity without any for the first ones. Only ids below `vocab_size` are drafted: the target may lack the rest."""
+        self._vocab_size = vocab_size
         self._span = span
         self._rule = rule
         self._memory = span.reserve(min(capacity, GROWTH))
@@ -75,15 +78,15 @@ class ModelDrafter:
 
     def _read(self, frame: Frame, placement: Placement) -> None:
         rows = TreeRows.placed(self._memory, frame, placement)
-        logits = compute_alone(self._span, rows).scores
+        logits = compute_alone(self._span, replace(rows, tokens=_within(rows.tokens, self._span.vocab_size))).scores
         assert logits is not None, "a drafter holds a whole model"
         for row, here in zip(rows.asked, logits, strict=True):
-            belief = self._believe(frame.nodes[row], here, int(placement.positions[row]) + 1)
+            belief = self._believe(frame.nodes[row], here[: self._vocab_size], int(placement.positions[row]) + 1)
             self._tree.remember(frame.nodes[row].id, belief)
 
     def _believe(self, node: FrameNode, logits: NDArray[np.float32], position: int) -> Belief:
         rule = self._rule
-        history = self._tree.stage.path(node.id) if rule.needs_history else NO_HISTORY
+        history = _within(self._tree.stage.path(node.id), logits.size) if rule.needs_history else NO_HISTORY
         perturbed = scores(
             logits,
             history,
@@ -94,3 +97,8 @@ class ModelDrafter:
             normalised=False,
         )
         return self._sharpness.believe(perturbed, rule.params.temperature)
+
+
+def _within(tokens: NDArray[np.int64], vocab_size: int) -> NDArray[np.int64]:
+    """Replace the ids that only the target has by 0. A target with more padding can sample one."""
+    return np.where(tokens < vocab_size, tokens, 0)

@@ -58,6 +58,8 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
             max_positions=holding.max_positions,
             fingerprint=bytes.fromhex(holding.fingerprint),
             revision=bytes.fromhex(holding.revision),
+            drafter=holding.drafter,
+            drafter_is_inherited=holding.drafter_is_inherited,
         ),
         capacity=peer_pb2.Capacity(
             free_positions=capacity.free_positions,
@@ -148,6 +150,8 @@ def _require_known(said: peer_pb2.PeerRecord) -> None:
 def _holding(said: peer_pb2.Holding) -> Holding:
     if len(said.model) > MAX_MODEL_CHARACTERS or not said.model.isprintable():
         raise ProtocolError(f"a model's name has at most {MAX_MODEL_CHARACTERS} characters, all of them printable")
+    if len(said.drafter) > MAX_MODEL_CHARACTERS or not (said.drafter.isascii() and said.drafter.isprintable()):
+        raise ProtocolError(f"a drafter's name has at most {MAX_MODEL_CHARACTERS} characters, all of them printable ASCII")
     if len(said.manifest_hash) != HASH_BYTES:
         raise ProtocolError(f"a manifest hash has {HASH_BYTES} bytes, not {len(said.manifest_hash)}")
     if len(said.fingerprint) not in (0, HASH_BYTES) or len(said.revision) not in (0, COMMIT_BYTES):
@@ -166,6 +170,8 @@ def _holding(said: peer_pb2.Holding) -> Holding:
         max_positions=said.max_positions,
         fingerprint=said.fingerprint.hex(),
         revision=said.revision.hex(),
+        drafter=said.drafter,
+        drafter_is_inherited=said.drafter_is_inherited,
     )
 
 

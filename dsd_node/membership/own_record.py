@@ -1,10 +1,12 @@
 """What a node says of itself."""
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 
 from dsd_core.address import Address
 from dsd_core.chains.ways import FRAME_NODES
-from dsd_core.membership.record import Capacity, Holding, Role, State
+from dsd_core.membership.recommendation import recommended_drafter
+from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
 from dsd_core.model.interface import Model
 from dsd_core.model.names import is_commit
 from dsd_core.old_names import old_keywords
@@ -24,6 +26,11 @@ class OwnRecord:
     state: State
     holding: Holding
     capacity: Capacity
+
+    def recommending(self, drafter: str | None, records: Iterable[PeerRecord]) -> "OwnRecord":
+        """Add the operator's recommended `drafter`, or else the one that `records` recommend."""
+        inherited = "" if drafter else recommended_drafter(records, self.holding)
+        return replace(self, holding=replace(self.holding, drafter=drafter or inherited, drafter_is_inherited=bool(inherited)))
 
 
 def serving_record(

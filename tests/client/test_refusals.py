@@ -234,18 +234,11 @@ async def test_a_drafter_that_numbers_tokens_otherwise(
     other = tmp_path / "other"
     shutil.copytree(drafter.directory, other)
     tokenizer = build_tokenizer()
-    tokenizer.add_tokens(["<|more|>"])
+    tokenizer.add_tokens([f"word{number}" for number in range(20)])
     tokenizer.save_pretrained(other)
     error = await opening(one_stage.addresses, target, other)
     assert type(error) is VocabularyMismatch
     assert str(other) in str(error)
-
-
-async def test_a_drafter_with_more_rows_than_the_target_has_tokens(
-    one_stage: InProcessSwarm, target: TinyModel, tokenizer: Any, tmp_path: Path
-) -> None:
-    wide = save(build_model("qwen3", len(tokenizer) + 64), tokenizer, tmp_path)
-    assert type(await opening(one_stage.addresses, target, wide)) is VocabularyMismatch
 
 
 async def test_a_drafter_that_is_not_there(one_stage: InProcessSwarm, target: TinyModel) -> None:

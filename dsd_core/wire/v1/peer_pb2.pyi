@@ -145,6 +145,8 @@ class Holding(google.protobuf.message.Message):
     MAX_POSITIONS_FIELD_NUMBER: builtins.int
     FINGERPRINT_FIELD_NUMBER: builtins.int
     REVISION_FIELD_NUMBER: builtins.int
+    DRAFTER_FIELD_NUMBER: builtins.int
+    DRAFTER_IS_INHERITED_FIELD_NUMBER: builtins.int
     model: builtins.str
     manifest_hash: builtins.bytes
     dtype: dsd_core.wire.v1.stage_pb2.DataType.ValueType
@@ -158,6 +160,10 @@ class Holding(google.protobuf.message.Message):
     """32 bytes, or absent: see DescribeResponse."""
     revision: builtins.bytes
     """The hub commit that the model was loaded from, 20 bytes. Absent for local files."""
+    drafter: builtins.str
+    """The hub model that clients should draft with, at most 128 ASCII characters; "none" withdraws a recommendation."""
+    drafter_is_inherited: builtins.bool
+    """The peer passes on another peer's recommendation."""
     def __init__(
         self,
         *,
@@ -172,8 +178,10 @@ class Holding(google.protobuf.message.Message):
         max_positions: builtins.int = ...,
         fingerprint: builtins.bytes = ...,
         revision: builtins.bytes = ...,
+        drafter: builtins.str = ...,
+        drafter_is_inherited: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "num_layers", b"num_layers", "revision", b"revision", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["drafter", b"drafter", "drafter_is_inherited", b"drafter_is_inherited", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "num_layers", b"num_layers", "revision", b"revision", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___Holding = Holding
 

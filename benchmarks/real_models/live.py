@@ -1,5 +1,6 @@
 """Measure requests on three computing nodes behind emulated links, all on this machine."""
 
+import gc
 import sys
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, aclosing
@@ -78,6 +79,7 @@ def _client(joins: Sequence[str], pair: Pair, mode: Mode) -> Client:
 
 
 async def _request(client: Client, mode: Mode, prompt: Prompt, temperature: float, tokens: int) -> Timing:
+    gc.collect()  # Ends the tokenizer and drafter processes of earlier clients, outside the timed request.
     result = await client.generate(
         prompt.tokens,
         max_new_tokens=tokens,

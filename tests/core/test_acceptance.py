@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsd_core.decoding.choice.acceptance import Adaptive, Exact, latency_factor
+from dsd_core.decoding.choice.acceptance import Adaptive, Exact, contenders, latency_factor
 from dsd_core.decoding.choice.importance import KeyTokens
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
@@ -96,3 +96,16 @@ def test_a_lan_is_strict_and_a_wide_network_is_not() -> None:
     assert 0 < latency_factor(0.008, draft) < latency_factor(0.012, draft) < 1
     assert latency_factor(0.016, draft) == 1
     assert latency_factor(0.001, 0.0) == 1
+
+
+@pytest.mark.parametrize(("tokens", "expected"), [((1, 2), [1, 2]), ((1, 0, 2), [1]), ((0, 1), [])])
+def test_only_drafts_that_rank_above_the_targets_choice_contend(tokens, expected):
+    sent = [TreeNode(NodeId(9 + rank), NodeId(1), TokenId(token), 4, rank=rank) for rank, token in enumerate(tokens)]
+    assert [draft.token for draft in contenders(scored(5.0, 4.5), sent)] == expected
+
+
+@pytest.mark.parametrize(("numbers", "stands"), [({9}, True), ({1}, False), ({0, 1}, False), (set(), False)])
+def test_an_ordinary_choice_of_wording_gets_the_whole_tolerance(numbers, stands):
+    """The drafter believes twice as much in its word as the target, which prefers another by 1.5 nats."""
+    rule = Adaptive(2.0, key_tokens=KeyTokens(numbers=frozenset(numbers)))
+    assert (rule.forgive(scored(5.0, 3.5), drafts(1, confidence=0.25), 0.0) is not None) == stands

@@ -562,8 +562,8 @@ def test_a_spent_drift_budget_ends_the_forgiving_of_an_answer_and_not_of_the_nex
     assert isinstance(asked, Draft)
     session.step(asked.answered([[]]), 6.0)
     *_, asked = session.step(VerdictsArrived(1, (Verdict(sent.frame.nodes[-1].id, TokenId(51), 1.0),)), 6.0)
-    session.step(asked.answered([[(DraftedToken(TokenId(61), 0.5),)]]), 6.0)
-    assert hear(session, torn(session.tree.tip.id, 71, 61), now=7.0) == [(61, Origin.RELAXED)]
+    sent, *_ = session.step(asked.answered([[(DraftedToken(TokenId(61), 0.5),)]]), 6.0)
+    assert hear(session, torn(sent.frame.nodes[0].id, 71, 61), now=7.0) == [(61, Origin.RELAXED)]
 
 
 # -- the late rule -----------------------------------------------------------------------------------------------------

@@ -6,8 +6,11 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+
 from dsd_client.answer_text import AnswerText
 from dsd_client.auditing import Auditor, Claim
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation import Conversation
 from dsd_client.kept_texts import KeptTexts
 from dsd_client.relaxation import Relaxation
@@ -18,7 +21,9 @@ from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.counts import Counts
 from dsd_core.decoding.events import CommittedToken, DraftKind, FinishReason, Origin
 from dsd_core.decoding.ids import LaneId
-from dsd_core.errors import DsdError, UsageError
+from dsd_core.errors import DsdError, ProtocolError, UsageError
+from dsd_core.grammar.matcher import Matcher
+from dsd_core.grammar.schema import Schema
 
 
 class AnswerStream:
@@ -35,9 +40,11 @@ class AnswerStream:
         auditor: Auditor | None = None,
         called_at: float | None = None,
         kept: KeptTexts | None = None,
+        matcher: Matcher | None = None,
+        schema: Schema | None = None,
     ) -> None:
         """`called_at`, by the loop's clock: from then on the first answer is timed, if it was asked for before its session.
-        `kept` is what stages have of the caller's texts."""
+        `kept` is what stages have of the caller's texts. `matcher` is that of the rule's grammar, and `schema` its source."""
         self._conversation = conversation
         self._target = target
         self._rule = rule
@@ -49,6 +56,10 @@ class AnswerStream:
         self._auditor = auditor
         self._called_at = called_at
         self._kept = kept
+        self._matcher = matcher
+        self._checked = np.empty(0, np.int64)
+        """The tokens of this answer that the matcher has seen."""
+        self._schema = schema
         self._tokens: list[Token] = []
         self._claims: list[tuple[LaneId | None, int]] = []
         """For each token, what which lane claimed that the target chooses."""
@@ -62,10 +73,16 @@ class AnswerStream:
         return self._result
 
     async def ask(
-        self, prompt: Sequence[int], *, max_new_tokens: int, stop: Sequence[str] = (), marks: Collection[int] = ()
+        self,
+        prompt: Sequence[int],
+        *,
+        max_new_tokens: int,
+        stop: Sequence[str] = (),
+        marks: Collection[int] = (),
+        structure: OutputStructure | None = None,
     ) -> AsyncGenerator[Chunk, None]:
         """Chunks of the answer to `prompt`: all tokens from the first, of which only those not yet known are sent. `marks` are
-        special tokens that are part of its text.
+        special tokens that are part of its text. `structure` tells its free text, where `stop` applies, from the rest.
 
         Leaving the iteration early ends the answer; `result` then holds what there was, cancelled. Raises DsdError, whose
         `text` and `token_ids` are what had been committed.
@@ -77,8 +94,10 @@ class AnswerStream:
         if self._rule.knows_the_answer and len(prompt) != self._rule.answer_at:
             expected = self._rule.answer_at
             raise UsageError(f"the conversation is for one prompt of {expected} tokens, not {len(prompt)}; open another")
-        self._tokens, self._claims = [], []
-        text = AnswerText(self._target.tokenizer, prompt, stop, marks)
+        self._tokens, self._claims, self._checked = [], [], self._checked[:0]
+        if structure is None or self._schema is not None:
+            structure = OutputStructure(schema=self._schema)
+        text = AnswerText(self._target.tokenizer, prompt, structure.stop_scanner(stop), marks)
         clock, self._called_at = _Clock(self._conversation, self._called_at), None
         reason = FinishReason.CANCELLED
         failure: Exception | None = None
@@ -87,11 +106,16 @@ class AnswerStream:
         try:
             async for committed in answer:
                 clock.token()
+                self._require_grammatical(committed)
                 yield self._chunk(committed, text)
                 if text.stopped:
                     break
-            reason = FinishReason.STOP if text.stopped else (self._conversation.finish_reason or reason)
-            if rest := self._flush(text):
+            rest = self._flush(text)  # Text that was held back may hold a stop string.
+            ended = FinishReason.STOP if text.stopped else (self._conversation.finish_reason or reason)
+            if ended is FinishReason.STOP and structure.has_schemas:
+                await asyncio.to_thread(structure.validate, self._text)
+            reason = ended
+            if rest:
                 yield rest
         except DsdError as error:
             failure = error
@@ -111,6 +135,16 @@ class AnswerStream:
             if trace:
                 trace.end(self._result, self._conversation.route, failure)
             self._offer_for_audit(prompt)
+
+    def _require_grammatical(self, committed: Sequence[CommittedToken]) -> None:
+        """Raise ProtocolError for a token outside the grammar. Past such a token a stage constrains nothing."""
+        if self._matcher is None:
+            return
+        self._checked = np.append(self._checked, np.array([token.token for token in committed], np.int64))
+        valid = self._matcher.valid_length(self._checked)
+        if valid < len(self._checked):
+            stage = self._conversation.route[-1]
+            raise ProtocolError(f"token {valid + 1} from the last stage at {stage} breaks the grammar; upgrade that node")
 
     def _relaxed(self) -> dict[str, Any]:
         """What came of the rule of acceptance."""

@@ -22,6 +22,34 @@ LONGEST_CHARACTER = 4
 _INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 
 
+class StopScanner:
+    """Cuts streamed text before its first stop string, holding back what may be the start of one."""
+
+    def __init__(self, stop: Sequence[str]) -> None:
+        self.stopped = False
+        self._stop = [text for text in stop if text]
+        self._held = ""
+
+    def push(self, text: str) -> str:
+        """Return the text that is now known to precede any stop string."""
+        if self.stopped:
+            return ""
+        self._held += text
+        found = [at for stop in self._stop if (at := self._held.find(stop)) >= 0]
+        if found:
+            self.stopped = True
+            certain, self._held = self._held[: min(found)], ""
+            return certain
+        keep = max((overlap(self._held, stop) for stop in self._stop), default=0)
+        certain, self._held = self._held[: len(self._held) - keep], self._held[len(self._held) - keep :]
+        return certain
+
+    def flush(self) -> str:
+        """Return the text that was held back."""
+        rest, self._held = self._held, ""
+        return rest
+
+
 class AnswerText:
     """Push committed tokens, take the text that each makes certain.
 
@@ -31,26 +59,28 @@ class AnswerText:
     """
 
     def __init__(
-        self, tokenizer: Tokenizer, prompt: Sequence[int], stop: Sequence[str] = (), marks: Collection[int] = ()
+        self, tokenizer: Tokenizer, prompt: Sequence[int], stop: Sequence[str] | StopScanner = (), marks: Collection[int] = ()
     ) -> None:
-        self.stopped = False
         self._tokenizer = tokenizer
         self._hidden = frozenset(special_ids(tokenizer)).difference(marks) if marks else frozenset[int]()
-        self._stop = [text for text in stop if text]
+        self._scanner = stop if isinstance(stop, StopScanner) else StopScanner(stop)
         self._window = self._context(list(prompt))
         self._shown = self._whole_characters(self._window)
-        self._held = ""
+
+    @property
+    def stopped(self) -> bool:
+        return self._scanner.stopped
 
     def push(self, token: int) -> str:
         """The text that is certain now. A stop text, and what follows it, never is."""
         self._window.append(token)
-        return self._release(self._new_text())
+        return self._scanner.push(self._new_text())
 
     def flush(self) -> str:
         """At the end of the answer: what was held back. Nothing the second time."""
         text = self._decode(self._window)
-        rest, self._held, self._shown = self._held + text[len(self._shown) :], "", text
-        return "" if self.stopped else rest
+        rest, self._shown = text[len(self._shown) :], text
+        return self._scanner.push(rest) + self._scanner.flush()
 
     def _new_text(self) -> str:
         text = self._decode(self._window)
@@ -83,17 +113,6 @@ class AnswerText:
         if not self._hidden:
             return self._tokenizer.decode(tokens, skip_special_tokens=True)
         return self._tokenizer.decode([token for token in tokens if token not in self._hidden], skip_special_tokens=False)
-
-    def _release(self, added: str) -> str:
-        self._held += added
-        found = [at for text in self._stop if (at := self._held.find(text)) >= 0]
-        if found:
-            self.stopped = True
-            certain, self._held = self._held[: min(found)], ""
-            return certain
-        keep = max((overlap(self._held, text) for text in self._stop), default=0)
-        certain, self._held = self._held[: len(self._held) - keep], self._held[len(self._held) - keep :]
-        return certain
 
 
 def special_ids(tokenizer: Tokenizer) -> set[int]:

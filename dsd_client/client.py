@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 from dsd_client.answer import AnswerStream
 from dsd_client.auditing import Auditor
 from dsd_client.auto_drafter import drafter_candidates, load_auto_drafter
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation import Conversation
 from dsd_client.conversation_options import MAX_NEW_TOKENS, TIMEOUT_SECONDS, ConversationOptions, SchemaClass, complete
 from dsd_client.drafting import DrafterSource, NgramSource, SessionDrafter, load_drafter
@@ -289,6 +290,7 @@ class Client:
         max_new_tokens: int = MAX_NEW_TOKENS,
         stop: Sequence[str] = (),
         marks: Collection[int] = (),
+        structure: OutputStructure | None = None,
         at_once: bool = True,
         **options: Unpack[ConversationOptions],
     ) -> AsyncIterator[tuple[AsyncGenerator[Chunk, None], AnswerStream]]:
@@ -300,7 +302,7 @@ class Client:
             self.conversation(
                 positions=positions, at_once=at_once, answer_at=answer_at, beginning=tokens, **options
             ) as answers,
-            aclosing(answers.ask(tokens, max_new_tokens=max_new_tokens, stop=stop, marks=marks)) as chunks,
+            aclosing(answers.ask(tokens, max_new_tokens=max_new_tokens, stop=stop, marks=marks, structure=structure)) as chunks,
         ):
             yield chunks, answers
 
@@ -329,9 +331,13 @@ class Client:
         if isinstance(drafts, RecallSource):
             drafts = drafts.of(given["caller"])
         asked = Asked(given["acceptance"], given["tolerance"], given["drift_budget"], given["latency_factor"])
-        grammar = await self.require_obeyable(schema=given["schema"], grammar=given["grammar"])
+        schema = given["schema"]
+        schema = schema if schema is None or isinstance(schema, Mapping) else schema.model_json_schema()
+        grammar = await self.require_obeyable(schema=schema, grammar=given["grammar"])
         rule = choice_rule(given, self.target, asked, drafts, grammar, answer_at)
-        guide = await self._guide(rule) if drafts else None
+        assert self._grammars is not None
+        matcher = await self._grammars.matcher(grammar) if grammar else None
+        guide = Guide(matcher.copy(), rule.answer_at) if matcher and drafts else None
         assert self._swarm is not None
         room = positions + branch_slack(given, drafts)
         kept = self._kept_texts.of(given["caller"]) if self._kept_texts is not None else None
@@ -361,8 +367,9 @@ class Client:
             ) as conversation:
                 traced = Traced(self.target.name, given["speculation"])
                 yield AnswerStream(
-                    conversation, self.target, rule, relaxation, given["logprobs"], traced, self._auditor, called_at, kept
-                )
+                    conversation, self.target, rule, relaxation, given["logprobs"], traced, self._auditor, called_at, kept,
+                    matcher, schema,
+                )  # fmt: skip
         finally:
             self._experiences.give_back(chain, given["caller"], learnt)
 
@@ -371,18 +378,14 @@ class Client:
     ) -> Grammar | None:
         """The options `schema` and `grammar` as stages are told them. Raises UsageError, which names what cannot be obeyed."""
         if schema is not None:
-            grammar = schema_grammar(schema if isinstance(schema, Mapping) else schema.model_json_schema())
+            definition = schema if isinstance(schema, Mapping) else schema.model_json_schema()
+            grammar = await asyncio.to_thread(schema_grammar, definition)
         if grammar is None:
             return None
         asked = Grammar(grammar, tuple(sorted(self.target.end_tokens)))
         assert self._grammars is not None
         await self._grammars.matcher(asked)
         return asked
-
-    async def _guide(self, rule: ChoiceRule) -> Guide | None:
-        """What a grammar says of drafts, where there is one."""
-        assert self._grammars is not None
-        return Guide(await self._grammars.matcher(rule.grammar), rule.answer_at) if rule.grammar else None
 
     def _start_auditing(self) -> None:
         # Without TLS every peer passes for the same one, so there is nobody to blame.

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
 
 from dsd_client import forks
 from dsd_client.answer import AnswerStream
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import MAX_NEW_TOKENS, TIMEOUT_SECONDS, Client, ConversationOptions
 from dsd_client.peers.peer_view import PeerView
 from dsd_client.results import Chunk, Result
@@ -225,10 +226,17 @@ class SyncAnswers:
         return self._answers.result
 
     def ask(
-        self, prompt: Sequence[int], *, max_new_tokens: int, stop: Sequence[str] = (), marks: Collection[int] = ()
+        self,
+        prompt: Sequence[int],
+        *,
+        max_new_tokens: int,
+        stop: Sequence[str] = (),
+        marks: Collection[int] = (),
+        structure: OutputStructure | None = None,
     ) -> Iterator[Chunk]:
         """Chunks of the answer to `prompt`, all tokens from the first. Leaving early, by Ctrl-C too, ends the answer."""
-        return self._client._iterate(self._answers.ask(prompt, max_new_tokens=max_new_tokens, stop=stop, marks=marks))
+        chunks = self._answers.ask(prompt, max_new_tokens=max_new_tokens, stop=stop, marks=marks, structure=structure)
+        return self._client._iterate(chunks)
 
 
 class _Job(Generic[Value]):

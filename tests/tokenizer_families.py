@@ -42,7 +42,8 @@ def build_family(family: str, directory: Path, template: str = TEMPLATE) -> Tiny
     is_bpe = family.startswith("bpe")
     tokenizer = build_tokenizer() if is_bpe else build_sentencepiece()
     tokenizer.chat_template = template
-    model = build_model("llama", 384, bos_token_id=tokenizer.bos_token_id, eos_token_id=tokenizer.eos_token_id)
+    ids = {"bos_token_id": tokenizer.bos_token_id, "eos_token_id": tokenizer.eos_token_id}
+    model = build_model("llama", 384, max_position_embeddings=2048, **ids)
     saved = save(model, tokenizer, directory / family)
     file = directory / f"{family}.gguf"
     if family.endswith("safetensors"):

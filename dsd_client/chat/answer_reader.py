@@ -56,6 +56,11 @@ class AnswerReader:
         """That have begun."""
         return self._calls.calls if self._calls else 0
 
+    @property
+    def pending(self) -> int:
+        """The number of characters that were pushed and not yet returned."""
+        return len(self._held) + (self._calls.pending if self._calls else 0)
+
     def push(self, text: str) -> list[AnswerPart]:
         self._held += text
         parts: list[AnswerPart] = []

@@ -29,7 +29,7 @@ def read_arguments(form: CallFormat, schema: ArgumentSchema) -> Arguments:
 
 
 class JsonObject:
-    """Finds its last brace, part by part."""
+    """Finds its last brace, part by part, and spaces it as `json.dumps` does."""
 
     def __init__(self) -> None:
         self.is_complete = False
@@ -38,11 +38,13 @@ class JsonObject:
         self._is_escaped = False
 
     def take(self, held: str) -> tuple[str, str]:
+        said = ""
         for place, character in enumerate(held, start=1):
+            said += character if self._in_string else f"{character} " if character in ",:" else character.strip()
             self._read(character)
             if self.is_complete:
-                return held[:place], held[place:]
-        return held, ""
+                return said, held[place:]
+        return said, ""
 
     def _read(self, character: str) -> None:
         if self._is_escaped:
@@ -68,6 +70,8 @@ class KeyedArguments:
         self._end = end
         self._schema = schema
         self._count = 0
+        named = "|".join(re.escape(each) for each in (form.named, form.named_json) if each)
+        self._header = re.compile(f"{re.escape(form.opens)}(?P<name>.*?)(?P<named>{named})")
 
     def take(self, held: str) -> tuple[str, str]:
         said = ""
@@ -81,16 +85,17 @@ class KeyedArguments:
         return said, held
 
     def _next(self, held: str) -> tuple[str, str, str] | None:
-        """Return the next complete argument's name, its value as JSON, and the text that follows."""
-        form = self._form
-        named = "|".join(re.escape(each) for each in (form.named, form.named_json) if each)
-        header = re.match(f"{re.escape(form.opens)}(.*?)({named})", held, re.DOTALL)
-        if header is None or form.closes not in held[header.end() :]:
+        """Return the name of the first complete argument, the JSON of its value, and the text after it."""
+        header = self._header.match(held)
+        end = held.find(self._form.closes, header.end()) if header else -1
+        if header is None or end < 0:
             return None
-        name, (text, _, rest) = header[1], held[header.end() :].partition(form.closes)
-        if not form.named_json:
-            return name, self._schema.value(name).written(text), rest
-        return name, text if header[2] == form.named_json else json.dumps(text, ensure_ascii=False), rest
+        name, value = header["name"], held[header.end() : end]
+        if not self._form.named_json:
+            value = self._schema.as_json(name, value)
+        elif header["named"] == self._form.named:
+            value = json.dumps(value, ensure_ascii=False)
+        return name, value, held[end + len(self._form.closes) :]
 
 
 class BracedArguments:

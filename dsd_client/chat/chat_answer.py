@@ -107,7 +107,9 @@ async def chat(
     own: ConversationOptions = {**options, "schema": None, "grammar": asked.grammar or options.get("grammar")}
     result: Result | None = None
     while result is None:
-        asking = client.question(asked.prompt, max_new_tokens=most, stop=(*stop, *asked.stop), marks=asked.marks, **own)
+        asking = client.question(
+            asked.prompt, max_new_tokens=most, stop=(*stop, *asked.stop), marks=asked.marks, structure=asked.structure, **own
+        )
         try:
             async with asking as (chunks, answers):
                 async for chunk in chunks:

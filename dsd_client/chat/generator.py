@@ -5,6 +5,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Protocol, Unpack
 
 from dsd_client.answer import AnswerStream
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.results import Chunk
 from dsd_client.target_model import TargetModel
@@ -28,5 +29,6 @@ class TextGenerator(Protocol):
         max_new_tokens: int,
         stop: Sequence[str],
         marks: Collection[int],
+        structure: OutputStructure,
         **options: Unpack[ConversationOptions],
     ) -> AbstractAsyncContextManager[tuple[AsyncGenerator[Chunk, None], AnswerStream]]: ...

@@ -12,10 +12,12 @@ from dsd_client.chat.call_grammar import answer_grammar, no_call_grammar
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, as_templates_read_them
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.rendering import Ending
+from dsd_client.chat.tool_schemas import constrain_tools
 from dsd_client.chat.truncation import truncate
 from dsd_core.errors import UsageError
-from dsd_core.grammar.schema import ANY_OBJECT, Schema, schema_grammar
+from dsd_core.grammar.schema import Schema, schema_grammar
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +33,12 @@ class ChatQuestion:
 
     marks: frozenset[int] = frozenset()
     """Tokens by which the reader tells the parts of an answer."""
+    schema: Schema | None = None
+    """What an answer without calls is JSON of."""
+
+    @property
+    def structure(self) -> OutputStructure:
+        return OutputStructure(self.form, self.tools, self.schema)
 
     def reader(self) -> AnswerReader:
         return AnswerReader(self.form, self.tools)
@@ -112,7 +120,7 @@ async def chat_question(
         grammar = no_call_grammar(form, tag_ids(target.tokenizer), calls)
     else:
         grammar = None
-    return ChatQuestion(prompt, history.stop, form, grammar, schemas, form.marks(target.tokenizer))
+    return ChatQuestion(prompt, history.stop, form, grammar, schemas, form.marks(target.tokenizer), answer)
 
 
 def _require_continuable(last: Message, *, is_constrained: bool) -> None:
@@ -126,9 +134,9 @@ def _require_continuable(last: Message, *, is_constrained: bool) -> None:
 async def _grammar_of_answer(client: TextGenerator, form: AnswerFormat, answer: Schema) -> str:
     try:
         if form.is_plain:
-            grammar = schema_grammar(answer)
+            grammar = await asyncio.to_thread(schema_grammar, answer)
         else:
-            grammar = answer_grammar(form, tag_ids(client.target.tokenizer), answer=answer)
+            grammar = await asyncio.to_thread(answer_grammar, form, tag_ids(client.target.tokenizer), answer=answer)
         await client.require_obeyable(grammar=grammar)
     except UsageError as error:
         raise InvalidRequest(str(error), "response_format") from None
@@ -138,37 +146,16 @@ async def _grammar_of_answer(client: TextGenerator, form: AnswerFormat, answer: 
 async def _grammar_of_calls(
     client: TextGenerator, form: AnswerFormat, choice: ToolChoice, answer: Schema | None
 ) -> tuple[str, Mapping[str, Schema]]:
-    """With the schemas that it holds calls to. One that cannot be held to is a description for the model, unless it is
-    `strict`."""
+    """Return the grammar, and the schema that it enforces for each tool."""
     vocabulary = tag_ids(client.target.tokenizer)
 
     async def grammar(schemas: Mapping[str, Schema]) -> str:
-        text = answer_grammar(
-            form, vocabulary, tools=schemas, required=choice.required, parallel=choice.parallel, answer=answer
+        text = await asyncio.to_thread(
+            answer_grammar, form, vocabulary, tools=schemas, required=choice.required, parallel=choice.parallel, answer=answer
         )
         await client.require_obeyable(grammar=text)
         return text
 
-    async def obeyable(tool: FunctionTool) -> Schema:
-        schema = tool.function.parameters or ANY_OBJECT
-        try:
-            await grammar({tool.function.name: schema})
-        except UsageError as error:
-            if tool.function.strict:
-                raise InvalidRequest(f"the tool {tool.function.name}: {error}", "tools") from None
-            return ANY_OBJECT
-        return schema
-
-    schemas = {tool.function.name: tool.function.parameters or ANY_OBJECT for tool in choice.tools}
-    try:
-        return await grammar(schemas), schemas
-    except UsageError:
-        if answer is not None:
-            await _grammar_of_answer(client, replace(form, calls=None), answer)
-        held = {tool.function.name: await obeyable(tool) for tool in choice.tools}
-    try:
-        return await grammar(held), schemas
-    except UsageError as error:
-        if any(tool.function.strict for tool in choice.tools):
-            raise InvalidRequest(str(error), "tools") from None
-    return await grammar(dict.fromkeys(schemas, ANY_OBJECT)), schemas  # Together they are too much.
+    if answer is not None:  # First, so that no tool is blamed for a fault of this schema.
+        await _grammar_of_answer(client, replace(form, calls=None), answer)
+    return await constrain_tools(choice.tools, grammar)

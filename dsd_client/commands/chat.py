@@ -12,6 +12,7 @@ from rich.console import Console
 from dsd_client.chat.answer_reader import AnswerReader
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.keyboard import EditorKeyboard, Keyboard, LineKeyboard
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.screen import PlainScreen, Screen, TerminalScreen
 from dsd_client.chat.talks import Talk, Talks
 from dsd_client.commands.generate import summary
@@ -235,7 +236,8 @@ class _Chat:
         peers: tuple[str, ...] = ()
         try:
             with self._screen.answering() as show:
-                for chunk in answers.ask(prompt, max_new_tokens=self._most_tokens(prompt), stop=stop, marks=marks):
+                limit = self._most_tokens(prompt)
+                for chunk in answers.ask(prompt, max_new_tokens=limit, stop=stop, marks=marks, structure=OutputStructure(form)):
                     show(chunk, reader.push(chunk.text))
                     peers = chunk.route
                 show(Chunk((), peers), reader.flush())

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass
 
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import Client, ConversationOptions
 from dsd_client.gateway.admission import Admission
 from dsd_client.less_room import less_room
@@ -30,6 +31,7 @@ class Question:
     """What an answer is cut down to where the stages have no room for longer ones; None: it is not."""
     marks: frozenset[int] = frozenset()
     """Special tokens that are part of the answer's text."""
+    structure: OutputStructure | None = None
 
     @property
     def answers(self) -> int:
@@ -137,7 +139,12 @@ class Answers:
         options: ConversationOptions = {**question.options, "choice_index": index % question.choices}
         route: Sequence[str] = ()
         async with self._client.question(
-            prompt, max_new_tokens=max_new_tokens, stop=question.stop, marks=question.marks, **options
+            prompt,
+            max_new_tokens=max_new_tokens,
+            stop=question.stop,
+            marks=question.marks,
+            structure=question.structure,
+            **options,
         ) as (chunks, answers):
             async for chunk in chunks:
                 route = chunk.route

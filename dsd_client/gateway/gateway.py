@@ -107,7 +107,7 @@ class Gateway:
             raise InvalidRequest(str(error), param) from None
         question = self._question(request, caller, [asked.prompt], limit, request.best_tokens, asked.stop)
         question.options["grammar"] = asked.grammar
-        return replace(question, marks=asked.marks), asked
+        return replace(question, marks=asked.marks, structure=asked.structure), asked
 
     async def response(self, request: ResponseRequest, caller: str = "") -> tuple[Question, Form]:
         """What /v1/responses is asked: a chat, with what is remembered of it. Raises DsdError where it cannot be obeyed."""

@@ -37,10 +37,10 @@ def require_harmless(text: str) -> None:
     for part in parts:
         if EMBEDDED.search(str(part.get("lark_grammar"))):
             raise UsageError("the grammar has a schema within its rules; give that a part of its own")
-        _require_small_multiples(part.get("json_schema"))
+        require_small_multiples(part.get("json_schema"))
 
 
-def _require_small_multiples(schema: Any) -> None:
+def require_small_multiples(schema: Any) -> None:
     remainders, joins = set[int](), False
     for part in objects_in(schema):
         joins |= "allOf" in part or (len(part) > 1 and not JOINING.isdisjoint(part))

@@ -15,9 +15,9 @@ from dsd_core.decoding.choice.target import Grammar
 from dsd_core.errors import UsageError
 from dsd_core.grammar.harmless import require_harmless
 
-LIMITS = LLParserLimits(verbose_errors=False, initial_lexer_fuel=200_000, step_lexer_fuel=20_000)
-"""What llguidance may do for a grammar and for a token, in units of its own. A megabyte of values or of a pattern is refused
-within a second."""
+LIMITS = LLParserLimits(verbose_errors=False, initial_lexer_fuel=200_000, step_lexer_fuel=500_000)
+"""The work that llguidance may do for a grammar and for a mask, in its own units. A megabyte of values or of a pattern is
+refused within a second. The mask of a string with both a pattern and a length costs more the larger the vocabulary is."""
 
 
 class Matcher:

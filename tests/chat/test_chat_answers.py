@@ -16,7 +16,7 @@ from tests.conftest import build_model, build_tokenizer, save, swarm_of
 HELLO = [{"role": "user", "content": "how many shells does mia have?"}]
 
 
-class Shells(BaseModel):
+class Shells(BaseModel, extra="forbid"):
     owner: Literal["mia", "tom"]
     shells: int = Field(ge=0, le=99)
 
@@ -76,7 +76,7 @@ async def test_a_conversation_with_a_tool(client: Client) -> None:
         ({"messages": [{"role": "nobody", "content": "hi"}]}, "messages.0.role"),
         ({"messages": []}, "no messages"),
         ({"tools": [COUNT, COUNT]}, "two tools 'count'"),
-        ({"schema": {"not": {}}}, "Unimplemented"),
+        ({"schema": {"not": {"type": "null"}}}, "at #/not"),
         ({"schema": Shells, "grammar": "{}"}, "leave out grammar"),
     ],
 )

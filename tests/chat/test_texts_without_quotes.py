@@ -136,6 +136,7 @@ def test_every_call_that_ended_obeys_its_schema(form: CallFormat, tags_are_token
         reader = CallReader(form, {"go": schema})
         parts = reader.push(tokenizer.decode(said, clean_up_tokenization_spaces=False))
         arguments = "".join(part.arguments for part in parts if isinstance(part, CallPart))
+        arguments = json.dumps(json.loads(arguments), ensure_ascii=False, sort_keys=True)
         arguments = arguments.replace("\x7f", "\\u007f")  # as llguidance wants it
         assert takes(Matcher(VOCABULARY, Grammar(schema_grammar(schema), (END,))), arguments), (schema, arguments)
     assert ended > 10
@@ -165,14 +166,12 @@ def test_a_long_text_must_not_be_empty(form: CallFormat) -> None:
 @pytest.mark.parametrize(
     ("schema", "why"),
     [
-        ({"properties": {"a": {"type": "string", "not": {"const": "x"}}}}, "Unimplemented keys"),
+        ({"properties": {"a": {"type": "string", "not": {"const": "x"}}}}, "at #/properties/a/not"),
         ({"properties": {"a": {"type": "string", "pattern": "(?=a)b"}}}, "look"),
         ({"properties": {"a": {"type": "string", "maxLength": -1}}}, "maxLength"),
-        ({"properties": {"a": {"anyOf": [{"type": "string"}, {"type": "integer", "minimum": 5}]}}}, "limited integer"),
+        ({"properties": {"a": {"anyOf": [{"const": "all"}, {"type": "integer", "multipleOf": 5}]}}}, "multipleOf"),
         ({"properties": {"a": {"enum": ["a\n</parameter>\nb"]}}}, "what ends a text"),
         ({"properties": {"a": {"$ref": "#/properties/a"}}}, "nothing|Infinite|circular"),
-        ({"patternProperties": {"^a": {"type": "string"}}}, "patternProperties"),
-        ({"allOf": [{"properties": {"a": {}}}, {"properties": {"b": {}}}]}, "write them as one"),
         ({"properties": {"a": {}}, "required": ["b"], "additionalProperties": False}, "requires|nsatisfiable"),
     ],
 )

@@ -131,8 +131,8 @@ async def test_where_all_are_old_it_is_said(
 
 async def test_what_cannot_be_asked(clients: Clients, prompt: list[int]) -> None:
     client = await clients()
-    with pytest.raises(UsageError, match="Unimplemented keys"):
-        await client.generate(prompt, schema={"not": {}})
+    with pytest.raises(UsageError, match="at #/not"):
+        await client.generate(prompt, schema={"not": {"type": "null"}})
     with pytest.raises(UsageError, match="answer_at"):
         async with client.conversation(positions=50, schema=SCHEMA):
             pass

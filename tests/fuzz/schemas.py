@@ -27,7 +27,7 @@ NOT_HELD: list[Schema] = [
     {"not": {"type": "string"}},
     {"type": "array", "items": {"type": "integer"}, "uniqueItems": True},
     {"type": "array", "contains": {"const": 1}},
-    {"type": "object", "propertyNames": {"pattern": "^a"}},
+    {"type": "object", "dependentRequired": {"a": ["b"]}},
     {"if": {"type": "integer"}, "then": {"minimum": 1}},
     {"type": "string", "pattern": "^(?!x).*$"},
     {"$ref": "https://example.org/other.json"},

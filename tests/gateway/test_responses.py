@@ -92,8 +92,8 @@ async def test_it_obeys_a_schema(openai: AsyncOpenAI, model: str) -> None:
     form: Any = {"format": {"type": "json_schema", "name": "shells", "schema": SHELLS}}
     said = await openai.responses.create(model=model, input=ASKED["input"], text=form)
     assert 0 <= json.loads(said.output_text)["shells"] <= 99
-    form = {"format": {"type": "json_schema", "name": "shells", "schema": {"not": {}}}}
-    with pytest.raises(sdk.BadRequestError, match="Unimplemented") as refused:
+    form = {"format": {"type": "json_schema", "name": "shells", "schema": {"not": {"type": "null"}}}}
+    with pytest.raises(sdk.BadRequestError, match="at #/not") as refused:
         await openai.responses.create(model=model, input=ASKED["input"], text=form)
     assert refused.value.param == "text.format"
 

@@ -104,9 +104,9 @@ async def test_others_are_answered_while_a_schema_is_read(
     ("schema", "why"),
     [
         ({"$ref": "#"}, "allows nothing"),
-        ({"type": "object", "properties": {"a": {"not": {}}}}, 'Unimplemented keys: ["not"]'),
-        ({"type": "strin"}, "Invalid type: strin"),
-        ({"enum": []}, "anyOf is empty"),
+        ({"type": "object", "properties": {"a": {"not": {"type": "null"}}}}, 'at #/properties/a/not'),
+        ({"type": "strin"}, "at #/type: there is no such type"),
+        ({"enum": []}, "allows nothing"),
         ({"type": "integer", "multipleOf": 1_000_003}, "multipleOf is too large"),
         ({"enum": ["x" * 1000 + str(number) for number in range(1000)]}, "is the most"),
     ],

@@ -264,7 +264,7 @@ async def test_a_tool_may_have_nothing_to_say(openai: AsyncOpenAI, model: str) -
             "tool_choice",
             "no tool is allowed",
         ),
-        ({"tools": [tool("a", {"not": {}}, strict=True)]}, "tools", "the tool a: .*Unimplemented"),
+        ({"tools": [tool("a", {"not": {"type": "null"}}, strict=True)]}, "tools", "the tool a: .*at #/not"),
         ({"tools": [tool("a b")]}, "tools.0.function.name", "pattern"),
         ({"messages": [*HELLO, {"role": "tool", "tool_call_id": "x", "content": "7"}]}, "messages.1.tool_call_id", "no call"),
     ],

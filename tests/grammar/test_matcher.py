@@ -113,9 +113,9 @@ def test_a_control_token_in_a_schema_is_text() -> None:
     [
         ({"$ref": "#"}, "allows nothing"),
         ({"properties": {"a": {"$ref": "#/$defs/A"}}, "$defs": {"A": {"allOf": [{"$ref": "#/$defs/A"}]}}}, "defined by itself"),
-        ({"not": {}}, "Unimplemented keys"),
+        ({"not": {"type": "null"}}, "at #/not"),
         ({"type": "string", "pattern": "(?=a)b"}, "look-around"),
-        ({"$ref": "http://127.0.0.1:9/schema"}, "is not present in a registry"),
+        ({"$ref": "http://127.0.0.1:9/schema"}, "names nothing within the schema"),
         ({"type": "integer", "minimum": 5, "maximum": 3}, "minimum"),
         ({"type": "integer", "multipleOf": 1_000_003}, "multipleOf"),
         ({"type": "number", "multipleOf": 1.00003}, "multipleOf"),

@@ -1,0 +1,85 @@
+"""The structure of an output: which parts stop strings apply to, and what a finished output must validate against."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from dsd_client.answer_text import StopScanner
+from dsd_client.chat.answer_format import AnswerFormat
+from dsd_client.chat.answer_reader import AnswerPart, AnswerReader, text_in
+from dsd_client.chat.call_reader import CallPart
+from dsd_core.errors import UsageError
+from dsd_core.grammar.schema import Schema, is_valid
+
+
+@dataclass(frozen=True, slots=True)
+class OutputStructure:
+    """Reasoning and tool calls as in `form`, and content that is JSON of `schema` or else free text."""
+
+    form: AnswerFormat = field(default_factory=AnswerFormat)
+    tools: Mapping[str, Schema] = field(default_factory=dict)
+    schema: Schema | None = None
+
+    @property
+    def has_schemas(self) -> bool:
+        return bool(self.tools) or self.schema is not None
+
+    def stop_scanner(self, stop: Sequence[str]) -> StopScanner:
+        """Return a scanner that finds `stop` in free text only."""
+        if self.schema is not None or not any(stop):
+            return StopScanner(())
+        return StopScanner(stop) if self.form.is_plain else _FreeTextScanner(stop, AnswerReader(self.form, self.tools))
+
+    def validate(self, text: str) -> None:
+        """Raise UsageError unless a finished output, as its caller will read it, matches its schemas.
+
+        A grammar cannot rule out everything: a repeated key counts twice for `minProperties`, and a string may spell out the
+        tag that ends it.
+        """
+        reader = AnswerReader(self.form, self.tools)
+        parts = [*reader.push(text), *reader.flush()]
+        calls = [part for part in parts if isinstance(part, CallPart)]
+        for call in (call for call in calls if call.name):
+            arguments = "".join(part.arguments for part in calls if part.index == call.index)
+            _require_valid(arguments, self.tools.get(call.name), f"call of {call.name[:80]}")
+        if self.schema is not None and not calls:
+            _require_valid(text_in(parts), self.schema, "output")
+
+
+def _require_valid(text: str, schema: Schema | None, what: str) -> None:
+    try:
+        if schema is not None and is_valid(json.loads(text), schema):
+            return
+    except (ValueError, RecursionError):
+        pass
+    raise UsageError(f"the model's {what} does not match its schema; retry with another seed, or simplify the schema")
+
+
+class _FreeTextScanner(StopScanner):
+    """Parses the raw output as its caller will, and holds back what is not yet known to be free text or not."""
+
+    def __init__(self, stop: Sequence[str], reader: AnswerReader) -> None:
+        super().__init__(stop)
+        self._reader = reader
+        self._unread = ""
+
+    def push(self, text: str) -> str:
+        released = ""
+        for character in text:  # One at a time, so that free text ends where the reader's pending text begins.
+            self._unread += character
+            parts = self._reader.push(character)
+            released += self._release(parts, len(self._unread) - self._reader.pending)
+        return released
+
+    def flush(self) -> str:
+        return self._release(self._reader.flush(), len(self._unread)) + super().flush()
+
+    def _release(self, parts: Sequence[AnswerPart], length: int) -> str:
+        """Release the `length` raw characters that the reader has turned into `parts`."""
+        if self.stopped or not length:
+            return ""
+        raw, self._unread = self._unread[:length], self._unread[length:]
+        free = text_in(parts)
+        structured = raw.removesuffix(free)
+        # A stop string never spans a tag.
+        return (super().flush() + structured if structured else "") + super().push(raw[len(structured) :])

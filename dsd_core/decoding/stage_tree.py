@@ -25,6 +25,9 @@ from dsd_core.decoding.frames import Frame, FrameNode
 from dsd_core.decoding.ids import ROOT, NodeId, TokenId
 from dsd_core.errors import OutOfCapacity, ProtocolError
 
+MAX_EARLY_PRUNES = 1024
+"""The most pruned nodes that are remembered before they arrive. Any more are computed in vain."""
+
 
 @dataclass(slots=True)
 class _Node:
@@ -76,7 +79,7 @@ class StageTree:
         """That were placed, and that no placement has told of yet."""
         self._foreseen: FrameNode | None = None
         self._pruned_early: set[NodeId] = set()
-        """Pruned nodes that have not arrived yet, `capacity` at most."""
+        """Pruned nodes that have not arrived yet."""
         self.held = len(read)
         """Nodes that are placed and alive."""
 
@@ -107,7 +110,7 @@ class StageTree:
         for node in nodes:
             if node <= self._highest and node in self._speculative:
                 self._speculative[node].pruned = True
-            elif node > self._highest and len(self._pruned_early) < self.capacity:
+            elif node > self._highest and len(self._pruned_early) < MAX_EARLY_PRUNES:
                 self._pruned_early.add(node)
 
     def foresee(self, node: FrameNode) -> bool:

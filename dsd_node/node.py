@@ -290,7 +290,8 @@ def _say_ready(
         print(json.dumps({"event": "ready", **says}), flush=True)
     else:
         what = "drafting with" if config.role is Role.DRAFTER else f"layers {layers[0]}:{layers[1]} of"
-        print(f"ready: {what} {source.name} on {address}", file=sys.stderr)
+        quantisation = f" ({source.shape.quantisation})" if source.shape.quantisation else ""
+        print(f"ready: {what} {source.name}{quantisation} on {address}", file=sys.stderr)
         print(f"join with --join {token}", file=sys.stderr, flush=True)
 
 

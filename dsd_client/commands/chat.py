@@ -331,6 +331,7 @@ class _Chat:
                         positions=self._positions,
                         answer_at=len(prompt) if self._is_of_one_answer else None,
                         beginning=prompt,
+                        on_prefill=self._screen.prefilling,
                         sampling=self._sampling,
                         **self._options.conversation,
                     )

@@ -15,6 +15,10 @@ EVENTS = 64
 """The most events that wait for the reader. A slow one slows the sessions down."""
 QUIET_SECONDS = 10.0
 """Seconds without an event after which the reader is sent a sign of life."""
+PROGRESS_SECONDS = 1.0
+"""The shortest interval between two reports of prefill progress."""
+MIN_SHARED_PREFILL = 16
+"""The shortest prompt whose further choices wait to reuse the first one's prefill. Waiting costs them a round trip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +64,20 @@ class Quiet:
     """Nothing was said for a while: the reader may want to tell whoever listens that it is still there."""
 
 
-AnswerEvent = Said | Finished | Quiet
+@dataclass(frozen=True, slots=True)
+class Started:
+    """The stages have accepted the request."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prefilling:
+    """`done` of a prompt's `total` tokens have been prefilled."""
+
+    done: int
+    total: int
+
+
+AnswerEvent = Said | Finished | Quiet | Started | Prefilling
 
 
 class Answers:
@@ -73,6 +90,8 @@ class Answers:
         self._events: asyncio.Queue[AnswerEvent | Exception] = asyncio.Queue(EVENTS)
         self._answering: list[asyncio.Task[None]] = []
         self._is_cancelled = False
+        self._prefilled = [asyncio.Event() for _ in question.prompts]
+        self._reported_at: float | None = None
 
     async def __aenter__(self) -> "Answers":
         self._answering = [asyncio.create_task(self._answer(index)) for index in range(self._question.answers)]
@@ -114,7 +133,16 @@ class Answers:
         except TimeoutError:
             return Quiet()
 
+    def _report_prefill(self, done: int, total: int) -> None:
+        now, before = asyncio.get_running_loop().time(), self._reported_at
+        if (before is None or now - before >= PROGRESS_SECONDS) and not self._events.full():
+            self._reported_at = now
+            self._events.put_nowait(Started() if before is None else Prefilling(done, total))
+
     async def _answer(self, index: int) -> None:
+        prompt, choice = divmod(index, self._question.choices)
+        if choice > 0 and len(self._question.prompts[prompt]) >= MIN_SHARED_PREFILL:
+            await self._prefilled[prompt].wait()  # If the first choice fails instead, the whole request ends.
         try:
             async with self._admission.turn():
                 await self._ask(index)
@@ -137,6 +165,7 @@ class Answers:
         question = self._question
         prompt = question.prompts[index // question.choices]
         options: ConversationOptions = {**question.options, "choice_index": index % question.choices}
+        options["on_prefill"] = self._report_prefill
         route: Sequence[str] = ()
         async with self._client.question(
             prompt,
@@ -147,6 +176,7 @@ class Answers:
             **options,
         ) as (chunks, answers):
             async for chunk in chunks:
+                self._prefilled[index // question.choices].set()
                 route = chunk.route
                 await self._events.put(Said(index, chunk))
             finished = Finished(index, answers.result, route)

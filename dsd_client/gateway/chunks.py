@@ -4,7 +4,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from dsd_client.gateway.answers import Finished, Question, Said
+from dsd_client.gateway.answers import AnswerEvent, Finished, Prefilling, Question, Quiet, Said, Started
 from dsd_client.gateway.errors import Failure
 from dsd_client.gateway.forms import ChoiceForm, origins, telemetry, usage
 from dsd_client.gateway.requests import Asked
@@ -19,7 +19,7 @@ class Form(Protocol):
 
     def whole(self, answers: Sequence[Finished]) -> Any: ...
 
-    def write(self, event: Said | Finished) -> bytes: ...
+    def write(self, event: AnswerEvent) -> bytes: ...
 
     def end(self) -> bytes: ...
 
@@ -42,8 +42,14 @@ class Chunks:
         about = telemetry(answers) | (origins(tokens) if tokens is not None else {})
         return {**self._form.whole(answers), "usage": self._usage(answers), "dsd": about}
 
-    def write(self, event: Said | Finished) -> bytes:
+    def write(self, event: AnswerEvent) -> bytes:
         match event:
+            case Started():
+                return b""
+            case Quiet():
+                return KEEP_ALIVE
+            case Prefilling():  # A comment, because clients expect a choice in every chunk.
+                return f": prefill {event.done}/{event.total}\n\n".encode()
             case Said():
                 return self._chunk(self._form.part(event), origins(event.chunk.tokens) if self._request.dsd.tokens else None)
             case Finished():

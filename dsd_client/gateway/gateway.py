@@ -15,9 +15,10 @@ from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.question import ChatQuestion, chat_question
 from dsd_client.client import MAX_NEW_TOKENS, Client, ConversationOptions
 from dsd_client.gateway.admission import Admission, AdmissionConfig
-from dsd_client.gateway.answers import Answers, Finished, Question, Quiet
+from dsd_client.gateway.answers import Answers, Finished, Question
 from dsd_client.gateway.chunks import DONE as DONE
-from dsd_client.gateway.chunks import KEEP_ALIVE, Chunks, Form
+from dsd_client.gateway.chunks import KEEP_ALIVE as KEEP_ALIVE
+from dsd_client.gateway.chunks import Chunks, Form
 from dsd_client.gateway.errors import failure, failure_of
 from dsd_client.gateway.forms import ChatForm, CompletionForm, Envelope
 from dsd_client.gateway.keys import Keys
@@ -250,8 +251,9 @@ class Gateway:
                 meter = self.metrics.request(asked_at)
                 async for event in events:
                     meter.on_event(event)
-                    yield KEEP_ALIVE if isinstance(event, Quiet) else form.write(event)
-                    begun = True
+                    if written := form.write(event):
+                        yield written
+                        begun = True
             yield form.end()
         except DsdError as error:
             if not begun:

@@ -8,8 +8,8 @@ from typing import Any
 
 from dsd_client.chat.answer_reader import AnswerPart, AnswerReader, Thought
 from dsd_client.chat.call_reader import CallPart
-from dsd_client.gateway.answers import Finished, Said
-from dsd_client.gateway.chunks import event_of
+from dsd_client.gateway.answers import AnswerEvent, Finished, Prefilling, Quiet, Said
+from dsd_client.gateway.chunks import KEEP_ALIVE, event_of
 from dsd_client.gateway.errors import Failure
 from dsd_client.gateway.forms import Json, telemetry, usage
 from dsd_client.gateway.log_probabilities import LogProbabilities
@@ -52,11 +52,18 @@ class ResponseForm:
         self._finish(finished)
         return self._body
 
-    def write(self, event: Said | Finished) -> bytes:
+    def write(self, event: AnswerEvent) -> bytes:
         if not self._sent:
             self._tell("response.created", response=self._snapshot())
             self._tell("response.in_progress", response=self._snapshot())
         match event:
+            case Quiet() | Prefilling() if self._items:
+                return KEEP_ALIVE
+            case Quiet():  # Some clients ignore comments, and time out without real events.
+                self._tell("response.in_progress", response=self._snapshot())
+            case Prefilling():
+                progress = {"prefilled_tokens": event.done, "prompt_tokens": event.total}
+                self._tell("response.in_progress", response=self._snapshot(), dsd=progress)
             case Said():
                 self._read(event.chunk.tokens, event.chunk.rest)
             case Finished():

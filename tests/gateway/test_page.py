@@ -13,7 +13,9 @@ import pytest_asyncio
 from dsd_client import Client
 from dsd_client.chat.answer_format import AnswerFormat, Thoughts
 from dsd_client.chat.history import ChatHistory
+from dsd_client.gateway import answers
 from dsd_core.decoding.lookahead.streaming import Streaming
+from dsd_node.engine import Engine
 from tests.conftest import InProcessSwarm, TinyModel
 from tests.gateway.browser import CHROMIUM, Browser, Page
 from tests.gateway.conftest import ServedGateway, served
@@ -51,6 +53,20 @@ async def screenshot(page: Page, name: str) -> None:
     if SCREENSHOTS:
         image = await page.call("Page.captureScreenshot", format="png")
         (Path(SCREENSHOTS) / f"{name}.png").write_bytes(base64.b64decode(image["data"]))
+
+
+@needs_browser
+async def test_prefill_progress_shows_until_the_answer_begins(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(answers, "PROGRESS_SECONDS", 0.0)
+    monkeypatch.setattr(Engine, "part_for", lambda *_: 16)
+    await page.evaluate(
+        "window.seen = []; new MutationObserver(() => seen.push(document.querySelector('.prefill')?.textContent ?? ''))"
+        ".observe(document.getElementById('turns'), {childList: true, subtree: true})"
+    )
+    await ask(page, "how many shells? " * 8)
+    seen = await page.evaluate("seen")
+    assert any(text.startswith("Prefill: 16 of ") for text in seen)
+    assert seen[-1] == ""
 
 
 @needs_browser

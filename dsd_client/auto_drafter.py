@@ -38,7 +38,7 @@ def load_auto_drafter(
     for name in candidates:
         try:
             if local := (download_drafter(name) if download else cached_drafter(name)):
-                drafter = load_drafter(local, target.tokenizer, target.shape.vocab_size, thread, label=str(name))
+                drafter = load_drafter(local, target.tokenizer, target.shape.vocab_size, thread, auto_name=str(name))
                 chosen = str(name)
                 break
         except (DsdError, OSError, ImportError) as error:

@@ -59,8 +59,10 @@ class LocalDrafter:
 
     is_local = True
 
-    def __init__(self, name: str, make: Callable[[], Drafter], thread: ComputeThread) -> None:
+    def __init__(self, name: str, make: Callable[[], Drafter], thread: ComputeThread, *, optional: bool = False) -> None:
+        """If an `optional` drafter has no memory for the session, or its engine dies, n-gram lookup takes over."""
         self.name = name
+        self._optional = optional
         self._make = make
         self._made: Drafter | None = None
         self._thread = thread
@@ -76,12 +78,13 @@ class LocalDrafter:
         await asyncio.wait([self._thread.submit(self._close)])
 
     def _propose(self, contexts: Contexts, steps: int, candidates: int, least: float) -> tuple[Proposal, ...]:
-        """Fall back to n-gram lookup if the model has no memory for this session, or its engine dies."""
         try:
             if self._made is None:
                 self._made = self._make()
             return self._made.propose(contexts, steps=steps, candidates=candidates, least=least)
         except DsdError as error:
+            if not self._optional:
+                raise
             cause = str(error).partition(";")[0]
             log.warning("the drafter failed (%s); drafting with n-gram lookup", cause)
             self._close()
@@ -107,9 +110,9 @@ class ModelSourceOfDrafts:
     """Drafts with a small model, loaded once, and n-gram lookup beside it."""
 
     def __init__(
-        self, source: "Model", span: "Span", thread: ComputeThread, target_vocab_size: int | None = None, label: str = ""
+        self, source: "Model", span: "Span", thread: ComputeThread, target_vocab_size: int | None = None, auto_name: str = ""
     ) -> None:
-        self._label = label or source.name
+        self._auto_name = auto_name
         self._target_vocab_size = target_vocab_size
         self._source = source
         self._span = span
@@ -117,7 +120,8 @@ class ModelSourceOfDrafts:
         self._sharpness = Sharpness()
 
     async def open(self, rule: ChoiceRule, capacity: int) -> LocalDrafter:
-        return LocalDrafter(f"{self._label} and ngram", lambda: self.make(rule, capacity), self._thread)
+        name = f"{self._auto_name or self._source.name} and ngram"
+        return LocalDrafter(name, lambda: self.make(rule, capacity), self._thread, optional=bool(self._auto_name))
 
     def make(self, rule: ChoiceRule, capacity: int) -> Drafter:
         """One for a session, for the calling thread."""
@@ -137,10 +141,11 @@ class ModelSourceOfDrafts:
 
 
 def load_drafter(
-    name: str, target_tokenizer: Any, target_vocab_size: int, thread: ComputeThread, *, label: str = ""
+    name: str, target_tokenizer: Any, target_vocab_size: int, thread: ComputeThread, *, auto_name: str = ""
 ) -> DrafterSource:
-    """Load `ngram`, or a model with the target's token ids, however its embedding is padded. `label` names it in messages.
+    """Load `ngram`, or a model with the target's token ids, however its embedding is padded.
 
+    `auto_name` is the hub name of a model that the user did not choose. Such a drafter never fails a request.
     Raises VocabularyMismatch, or what loading raises.
     """
     if name == "ngram":
@@ -152,8 +157,8 @@ def load_drafter(
     draft_ids, target_ids = source.tokenizer().get_vocab(), target_tokenizer.get_vocab()
     if len(draft_ids.items() & target_ids.items()) < MIN_SHARED_VOCABULARY * max(len(draft_ids), len(target_ids)):
         raise VocabularyMismatch(
-            f"the drafter {label or name} numbers its tokens otherwise than the target; "
+            f"the drafter {auto_name or name} numbers its tokens otherwise than the target; "
             "choose a drafter of the same family, or --drafter ngram"
         )
     span = load_with_bar(source.runtime(), range(source.shape.num_layers), "the drafter")
-    return ModelSourceOfDrafts(source, span, thread, target_vocab_size, label)
+    return ModelSourceOfDrafts(source, span, thread, target_vocab_size, auto_name)

@@ -18,8 +18,8 @@ from dsd_core.model.hub_cache import download_directory
 from dsd_core.model.hub_errors import hub_errors
 from dsd_core.model.hub_listing import Listing
 from dsd_core.model.names import HubName, is_commit
+from dsd_core.model.pretrained_tokenizer import TOKENIZER_FILES
 from dsd_core.model.repository import CONFIG, INDEX, Directory, weight_files
-from dsd_core.model.tokenizer import TOKENIZER_FILES
 
 log = logging.getLogger(__name__)
 

@@ -14,10 +14,13 @@ from numpy.typing import NDArray
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.errors import UsageError
 from dsd_core.grammar.harmless import require_harmless
+from dsd_core.large_stack import on_large_stack
 
 LIMITS = LLParserLimits(verbose_errors=False, initial_lexer_fuel=200_000, step_lexer_fuel=500_000)
 """The work that llguidance may do for a grammar and for a mask, in its own units. A megabyte of values or of a pattern is
 refused within a second. The mask of a string with both a pattern and a length costs more the larger the vocabulary is."""
+CHARACTERS_PER_STACK_MIB = 512
+"""llguidance compiles by recursion, through each reference to a rule: a chain of 4,000 rules overflows a stack of 8 MiB."""
 
 
 class Matcher:
@@ -33,7 +36,8 @@ class Matcher:
         self._satisfied = vocabulary.eos_token
         """How llguidance says that the answer may end here."""
         self._vocabulary = vocabulary
-        self._matcher = LLMatcher(vocabulary, grammar.text, log_level=0, limits=LIMITS)
+        stack_bytes = (8 + len(grammar.text) // CHARACTERS_PER_STACK_MIB) << 20
+        self._matcher = on_large_stack(lambda: LLMatcher(vocabulary, grammar.text, log_level=0, limits=LIMITS), stack_bytes)
         self._path = np.empty(0, dtype=np.int64)
         """Where the matcher stands."""
         self._at_start = self._matcher

@@ -1,7 +1,6 @@
 """A GGUF file's vocabulary in the worker process: what llama.cpp knows of its tokens, and the tokens of a text."""
 
 import ctypes as C
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import repeat
@@ -12,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.errors import ModelNotFound
+from dsd_core.large_stack import on_large_stack
 from dsd_core.llama.library import Library, OnLog
 from dsd_core.llama.messages import Answer, Message
 
@@ -85,7 +85,7 @@ class LoadedVocabulary:
         flags = request.fields["add_special"], request.fields["parse_special"]
         if len(text) <= SHORT_TEXT:
             return Message("tokens", {}, [self._tokens(text, *flags)])
-        return Message("tokens", {}, [_on_a_large_stack(lambda: self._tokens(text, *flags))])
+        return Message("tokens", {}, [on_large_stack(lambda: self._tokens(text, *flags), STACK_BYTES)])
 
     def _open(self, path: Path) -> int:
         params = self._calls.llama_model_default_params()
@@ -154,16 +154,6 @@ def pack(texts: Sequence[bytes]) -> list[NDArray[Any]]:
 def unpack(ends: NDArray[np.int64], joined: NDArray[np.uint8]) -> list[bytes]:
     data, stops = joined.tobytes(), ends.tolist()
     return [data[start:stop] for start, stop in zip([0, *stops], stops, strict=False)]
-
-
-def _on_a_large_stack(compute: Callable[[], Result]) -> Result:
-    results: list[Result] = []
-    before = threading.stack_size(STACK_BYTES)
-    thread = threading.Thread(target=lambda: results.append(compute()))
-    thread.start()
-    threading.stack_size(before)
-    thread.join()
-    return results[0]
 
 
 def _unusable(path: Path, reason: str) -> ModelNotFound:

@@ -72,6 +72,10 @@ def test_unions_that_multiply_are_refused():
         schema_grammar({"allOf": [{"anyOf": [{"minimum": 1}, {"maximum": 9}]}] * 40})
 
 
+def test_a_long_chain_of_rules_does_not_overflow_the_stack():
+    assert admits({"prefixItems": [{}] * 4000}, [1, "a"])
+
+
 class WideVocabulary:
     """Bytes, and long tokens that mix scripts and escapes: a mask visits as many lexer states as with a real vocabulary."""
 

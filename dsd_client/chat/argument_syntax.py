@@ -59,8 +59,8 @@ class _BareKeys(JsonSyntax):
     KEY: str
     _rules: TaggedRules
 
-    def __init__(self, rules: TaggedRules) -> None:
-        super().__init__(rules, flexible=True)
+    def __init__(self, rules: TaggedRules, *, forced: bool) -> None:
+        super().__init__(rules, flexible=True, forced=forced)
 
     def _key(self, name: str) -> str:
         return quoted(name)
@@ -87,10 +87,10 @@ class KeyedSyntax(_BareKeys):
 
     KEY = r'[^<>"\x00-\x20][^<>"\x00-\x1F]*'
 
-    def __init__(self, rules: TaggedRules, form: Keyed) -> None:
-        super().__init__(rules)
+    def __init__(self, rules: TaggedRules, form: Keyed, *, forced: bool) -> None:
+        super().__init__(rules, forced=forced)
         self._form = form
-        self._json = JsonSyntax(rules, flexible=True)
+        self._json = JsonSyntax(rules, flexible=True, forced=forced)
 
     def _root(self, cases: Sequence[Case]) -> str | None:
         options = [members or '""' for members in map(self._members, cases) if members is not None]

@@ -22,7 +22,7 @@ def answer_grammar(
     """For a grammar of llguidance (dsd_core/grammar). `tools` has the schemas of the arguments, where any may be called;
     `vocabulary` tells which tags are tokens. Where no call is `required`, an answer without one is JSON of `answer`, if that
     is there."""
-    rules = _Rules(form, vocabulary)
+    rules = _Rules(form, vocabulary, forced=required)
     if tools and form.calls:
         is_free = not required and answer is None
         body = rules.free(form.calls, tools, parallel) if is_free else rules.calls(form.calls, tools, parallel)
@@ -45,9 +45,10 @@ def no_call_grammar(form: AnswerFormat, vocabulary: Mapping[str, int], calls: Ca
 class _Rules(TaggedRules):
     """The rules of reasoning, text and tool calls."""
 
-    def __init__(self, form: AnswerFormat, vocabulary: Mapping[str, int]) -> None:
+    def __init__(self, form: AnswerFormat, vocabulary: Mapping[str, int], *, forced: bool = False) -> None:
         super().__init__(vocabulary)
         self._form = form
+        self._forced = forced
 
     def thoughts(self, *, is_free: bool) -> str:
         """What may come first. A free text begins with whatever it likes, tags that are no tokens among it."""
@@ -103,5 +104,7 @@ class _Rules(TaggedRules):
 
     def _syntax(self, form: CallFormat) -> JsonSyntax:
         if form.arguments is None:
-            return JsonSyntax(self, flexible=True)
-        return KeyedSyntax(self, form.arguments) if isinstance(form.arguments, Keyed) else BracedSyntax(self)
+            return JsonSyntax(self, flexible=True, forced=self._forced)
+        if isinstance(form.arguments, Keyed):
+            return KeyedSyntax(self, form.arguments, forced=self._forced)
+        return BracedSyntax(self, forced=self._forced)

@@ -10,7 +10,7 @@ from typing import Any
 
 from dsd_core.errors import UsageError
 from dsd_core.grammar.cases import Case, Resolver, Schema
-from dsd_core.grammar.members import Member, Members
+from dsd_core.grammar.members import MAX_EARLY_UNDECLARED, Member, Members
 from dsd_core.grammar.normalize import normalize
 from dsd_core.grammar.numbers import fractions_of, integer_terminal, number_terminal
 from dsd_core.grammar.rules import Rules
@@ -34,11 +34,15 @@ class JsonSyntax:
 
     If `flexible`, members come in any order and with any usual whitespace. Otherwise they come in the schema's order and as
     `json.dumps` writes them, which forces more tokens.
+
+    If `forced`, the model did not choose to write this value, and small ones then begin by copying the schema. So undeclared
+    members that a schema allows only by its silence must follow the required ones.
     """
 
-    def __init__(self, rules: Rules, *, flexible: bool) -> None:
+    def __init__(self, rules: Rules, *, flexible: bool, forced: bool = False) -> None:
         self._rules = rules
         self._flexible = flexible
+        self._forced = forced
         self._compiled = dict[Case, str | None]()
         self._recursive = set[Case]()
 
@@ -134,7 +138,9 @@ class JsonSyntax:
                 declared.append(Member(member, name in case.required))
             elif name in case.required:
                 return None
-        members = Members(declared, self._undeclared(case), self._sign(","), *case.size("Properties"))
+        invites_others = case.all_of("additionalProperties") or case.patterns
+        max_early = 0 if self._forced and not invites_others else MAX_EARLY_UNDECLARED
+        members = Members(declared, self._undeclared(case), self._sign(","), *case.size("Properties"), max_early)
         return members.rule(self._rules, any_order=self._flexible)
 
     def _undeclared(self, case: Case) -> str:

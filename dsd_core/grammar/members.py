@@ -31,6 +31,7 @@ class Members:
     separator: str
     least: int = 0
     most: float = math.inf
+    max_early: int = MAX_EARLY_UNDECLARED
 
     def rule(self, rules: Rules, *, any_order: bool) -> str | None:
         """Return the expression for what stands between the braces; None if no number of members fits."""
@@ -65,7 +66,7 @@ class Members:
         """
         members = sorted(self.declared, key=lambda member: not member.is_required)
         least, most = self.least - required, self.most - required
-        largest = int(most if most < math.inf else least) if is_counted else MAX_EARLY_UNDECLARED
+        largest = int(most if most < math.inf else least) if is_counted else self.max_early
         tracked = STATE_BITS - (max(1, largest.bit_length()) if is_counted or self.undeclared else 0)
         if is_counted and len(members) > tracked:
             raise UsageError("minProperties and maxProperties cannot be enforced for so many properties; leave them out")
@@ -85,7 +86,7 @@ class Members:
         if self.undeclared:
             counted_options.append(f"{self.undeclared} {after}::_{_if(always)}")
         if counted_options:
-            early = f"or({complete},lt({counter},{MAX_EARLY_UNDECLARED}))" if complete and not is_counted else ""
+            early = f"or({complete},lt({counter},{self.max_early}))" if complete and not is_counted else ""
             options.append(f"{counted}::incr({counter}){_if(has_room or early or always)}")
             rules.add(f"{counted}::_", "\n | ".join(counted_options))
         rules.add(f"{member}::_", "\n | ".join(options))

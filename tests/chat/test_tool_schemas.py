@@ -87,10 +87,16 @@ async def test_more_arguments_than_bits_come_in_any_order(required):
     assert not admits(**dict.fromkeys(names[:-1]))
 
 
-async def test_undeclared_arguments_cannot_put_off_a_required_one_for_ever():
-    admits, others = await admitter({"required": ["a"]}), {f"x{number}": 1 for number in range(MAX_EARLY_UNDECLARED)}
-    assert admits(**others, a=1, y=1, z=1)
-    assert not admits(**others, y=1, a=1)
+@pytest.mark.parametrize("form", [TAGGED, FUNCTIONS, GEMMA])
+@pytest.mark.parametrize(
+    ("stated", "forced", "early"),
+    [({}, False, MAX_EARLY_UNDECLARED), ({"additionalProperties": True}, True, MAX_EARLY_UNDECLARED), ({}, True, 0)],
+)
+def test_undeclared_arguments_cannot_put_off_a_required_one_for_ever(form, stated, forced, early):
+    constrained = Constrained({"required": ["m"], **stated}, form, required=forced)
+    others = {f"a{number}": 1 for number in range(early)}
+    assert constrained.admits(form.example("go", {**others, **dict.fromkeys("muvwxyz", 1)}))
+    assert not constrained.admits(form.example("go", {**others, "b": 1, "m": 1}))
 
 
 @pytest.mark.parametrize(

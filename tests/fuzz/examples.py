@@ -72,4 +72,6 @@ def _object(chance, depth):
     if chance.random() < 0.2:
         schema[chance.choice(["maxProperties", "maxProperties" if is_open else "minProperties"])] = len(values)
     chance.shuffle(values)
+    if "additionalProperties" not in schema:  # A forced call takes an uninvited member only after the required ones.
+        values.sort(key=lambda member: member[0] not in members)
     return schema, dict(values)

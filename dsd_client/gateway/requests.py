@@ -100,7 +100,7 @@ class StructuredOutputs(Body):
 
 class Reasoning(Body):
     effort: Effort | None = None
-    enabled: StrictBool | None = Field(None, description="Not OpenAI's.")
+    enabled: StrictBool | None = Field(default=None, description="Not OpenAI's.")
 
     @model_validator(mode="before")
     @classmethod

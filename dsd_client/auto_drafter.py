@@ -6,6 +6,7 @@ from dsd_client.drafting import DrafterSource, load_drafter
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError
 from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.drafter_cache import cached_drafter
 from dsd_core.model.interface import Model, Tokenizer
 from dsd_core.model.names import HubName
 from dsd_core.model.repository import one_line
@@ -32,7 +33,8 @@ def load_auto_drafter(
         if download:
             log.info("no smaller draft model is known for %s; continuing with --drafter recall", target.name)
         return None
-    from dsd_core.model.drafter_files import cached_drafter, download_drafter  # The hub's client is slow to import.
+    if download:
+        from dsd_core.model.drafter_download import download_drafter  # The hub's client takes 0.2 s to import.
 
     drafter, chosen, failures = None, "recall", []
     for name in candidates:

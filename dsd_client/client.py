@@ -21,7 +21,7 @@ from dsd_client.auto_drafter import drafter_candidates, load_auto_drafter
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation import Conversation
 from dsd_client.conversation_options import MAX_NEW_TOKENS, TIMEOUT_SECONDS, ConversationOptions, SchemaClass, complete
-from dsd_client.drafting import DrafterSource, NgramSource, SessionDrafter, load_drafter
+from dsd_client.drafting import DrafterSource, ModelSourceOfDrafts, NgramSource, SessionDrafter, load_drafter
 from dsd_client.experiences import MOST_CHAINS, Experiences
 from dsd_client.forks import closed, opened, require_own
 from dsd_client.kept_texts import KeptTexts
@@ -181,6 +181,9 @@ class Client:
         if self._swarm is not None:
             await self._swarm.close()
         self._thread.close()
+        loaded = self._drafter.beside if isinstance(self._drafter, RecallSource) else self._drafter
+        if isinstance(loaded, ModelSourceOfDrafts) and self._drafter is not self._drafts:  # The caller's own stays open.
+            await asyncio.to_thread(loaded.close)
         closed(self)
 
     @property

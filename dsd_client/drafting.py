@@ -123,6 +123,10 @@ class ModelSourceOfDrafts:
         name = f"{self._auto_name or self._source.name} and ngram"
         return LocalDrafter(name, lambda: self.make(rule, capacity), self._thread, optional=bool(self._auto_name))
 
+    def close(self) -> None:
+        """Unload the model, once the compute thread has ended."""
+        self._span.close()
+
     def make(self, rule: ChoiceRule, capacity: int) -> Drafter:
         """One for a session, for the calling thread."""
         from dsd_core.model.drafter import ModelDrafter

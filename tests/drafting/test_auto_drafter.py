@@ -12,8 +12,9 @@ from dsd_client.auto_drafter import drafter_candidates
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Holding, Role
-from dsd_core.model import drafter_files, siblings
-from dsd_core.model.drafter_files import cached_drafter, download_drafter
+from dsd_core.model import drafter_download, siblings
+from dsd_core.model.drafter_cache import cached_drafter
+from dsd_core.model.drafter_download import download_drafter
 from dsd_core.model.find import find_model
 from dsd_core.model.names import HubName
 from dsd_core.model.siblings import Sibling, find_sibling
@@ -80,7 +81,7 @@ async def test_an_unusable_drafter_costs_one_line(one_stage, hub, sibling, ask, 
         case "missing":
             hub.status = 404
         case "too large":
-            monkeypatch.setattr(drafter_files, "MAX_DRAFTER_BYTES", 1000)
+            monkeypatch.setattr(drafter_download, "MAX_DRAFTER_BYTES", 1000)
         case "damaged":
             (hub.directory / "model.safetensors").write_bytes(b"<html>" * 10)
         case "vocabulary":

@@ -14,6 +14,7 @@ from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.format import lay_out
 from dsd_core.gguf.hyperparameters import Hyperparameters
 from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.quantisation import quantisation_name
 from dsd_core.gguf.runtime import GgufRuntime, require_dtype
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.interface import Tokenizer
@@ -44,7 +45,8 @@ class GgufModel:
         if width != model.number("embedding_length"):
             raise InvalidWeights(f"{weights.file} has an embedding of another width than it says; download it again")
         sizes = model.num_layers, width, rows, model.number("context_length")
-        shape = ModelShape(_manifest_hash(model, weights), *sizes, fingerprint=weights.fingerprint())
+        quantisation = quantisation_name(weights.header.value("general.file_type"), weights.tensors.values())
+        shape = ModelShape(_manifest_hash(model, weights), *sizes, fingerprint=weights.fingerprint(), quantisation=quantisation)
         return cls(name, shape, weights, cutter, revision)
 
     @property

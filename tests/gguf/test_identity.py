@@ -2,6 +2,8 @@
 
 import os
 import shutil
+import signal
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -11,7 +13,7 @@ from huggingface_hub import constants
 from dsd_client import Client
 from dsd_client.peers.stage import require_model
 from dsd_core.address import Address
-from dsd_core.errors import InvalidWeights, NotCovered, Refused
+from dsd_core.errors import InvalidWeights, NotCovered, PeerLost, Refused
 from dsd_core.gguf.format import read_header
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.model import weight_header
@@ -163,3 +165,15 @@ def test_a_stage_without_a_fingerprint_is_judged_by_its_manifest():
     said.fingerprint = b"\xef" * 32
     with pytest.raises(Refused, match="same architecture, different weights"):
         require_model(said, address, shape)
+
+
+def test_a_crashed_worker_does_not_reload_a_replaced_file(tmp_path):
+    pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
+    stored = Stored(write_model(tmp_path / "m.gguf", {"tokenizer.ggml.model": "none", "llama.vocab_size": 48}), "")
+    with closing(stored.find().runtime("cpu").load(range(LAYERS))) as span:
+        stored.tune("ffn_down")
+        os.kill(span._worker.pid, signal.SIGKILL)
+        with pytest.raises(PeerLost):
+            span.use_few_cores()
+        with pytest.raises(InvalidWeights, match="has changed since it was opened"):
+            span.reserve(8)

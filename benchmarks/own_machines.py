@@ -15,7 +15,6 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest.mock import patch
 
 from benchmarks.effort import Effort, first_prompts, numbers
 from benchmarks.emulation.linked_swarm import waiting_swarm
@@ -69,9 +68,7 @@ async def _replay(given: argparse.Namespace, effort: Effort) -> None:
     title = f"Waiting stages: {given.frame_ms:g} + {given.node_ms:g} n ms, recorded answers of {given.model}"
     report = ComparisonReport(f"own_machines_{given.recording.stem}", title)
     time = StageTime(given.frame_ms / 1e3, given.node_ms / 1e3)
-    # By their addresses the client would take them for stages that compute on its own cores, and hold drafts back.
-    elsewhere = patch("dsd_client.session_setup.are_here", return_value=False)
-    with TemporaryDirectory() as directory, elsewhere:
+    with TemporaryDirectory() as directory:
         write_recording(answers, path := Path(directory, "answers.jsonl"))
         recorded_model = ["--recording", str(path), "--asked", str(len(asked))]
         for stages in map(int, given.stages):

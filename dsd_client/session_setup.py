@@ -7,7 +7,7 @@ from dataclasses import replace
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.drafting import DrafterSource, SessionDrafter
 from dsd_client.experiences import Chain
-from dsd_client.peers.stage import Stage, are_here, are_near, names_of
+from dsd_client.peers.stage import Stage, are_near, names_of
 from dsd_client.recalling import RecallDrafter, RecallSource
 from dsd_client.relaxation import Asked
 from dsd_client.target_model import TargetModel
@@ -78,15 +78,12 @@ def experience_of(given: ConversationOptions, stages: Sequence[Stage], guide: Gu
 
 
 def first_experience(given: ConversationOptions, stages: Sequence[Stage], drafter: SessionDrafter | None) -> Experience:
-    """Stages of this machine take from the drafter and from each other, and frames from a drafter of this process. Addresses
-    say whether they are: times do not tell, and to hold frames back costs stages on machines of their own up to 37 %. Of near
-    stages it has to be seen whether it pays that all compute at once. More lanes than one were asked for to be used at once.
-    So it is where cores are shared, however far they seem, and drafts take no time: there are more than they can compute."""
-    shares_cores = are_here(stages) and isinstance(drafter, RecallDrafter) and not drafter.is_asked
-    guard = Guard.in_doubt() if _lanes(given) == 1 and (are_near(stages) or shares_cores) else Guard()
-    sharing = Contention() if are_here(stages) else None
+    """Return a cold client's experience. Nearby stages without cost curves start with one frame at a time: they may share
+    cores, and there is little latency to hide."""
+    is_unknown = are_near(stages) and all(stage.costs is None for stage in stages)
+    guard = Guard.in_doubt() if is_unknown and _lanes(given) == 1 else Guard()
     drafting = Contention() if drafter is not None and drafter.is_local else None
-    return Experience(Estimates(sharing, drafting), guard)
+    return Experience(Estimates(drafting=drafting), guard)
 
 
 def new_session(

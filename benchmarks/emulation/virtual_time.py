@@ -18,6 +18,7 @@ from functools import cache, partial
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
 from dsd_core.decoding.events import (
     Ask,
     Branch,
@@ -30,6 +31,7 @@ from dsd_core.decoding.events import (
     Finish,
     LaneOpened,
     OpenLane,
+    Prune,
     Send,
     Tick,
     VerdictsArrived,
@@ -149,8 +151,17 @@ class World:
     """A session of `policy` on one lane. Milliseconds are its seconds' thousandths."""
 
     def __init__(
-        self, policy: Lookahead, cell: Cell, acceptance: Acceptance, *, weather: Weather = CALM, lanes: int = 1, seed: int = 0
+        self,
+        policy: Lookahead,
+        cell: Cell,
+        acceptance: Acceptance,
+        *,
+        weather: Weather = CALM,
+        lanes: int = 1,
+        seed: int = 0,
+        costs: PipelineCosts = UNKNOWN_COSTS,
     ) -> None:
+        self._advertised_costs = costs
         self.now = 0.0
         self.committed: list[CommittedToken] = []
         self.committed_at: list[float] = []
@@ -199,6 +210,9 @@ class World:
                     self._open(LaneId(len(self._lanes)))
                 case Send():
                     self._transmit(action.lane, 0, action.frame, NO_TIME)
+                case Prune():
+                    for stage in self._lanes[action.lane]:
+                        self._later(self._cell.delay, partial(stage.tree.prune, action.nodes))
                 case Draft():
                     self._draft(action)
                 case Emit():
@@ -249,7 +263,7 @@ class World:
     def _open(self, lane: LaneId) -> None:
         self._lanes[lane] = [_Stage(StageTree(self._capacity)) for _ in range(self._cell.stages)]
         self._right[lane, ROOT] = True
-        self._later(0.0, partial(self._step, LaneOpened(lane)))
+        self._later(0.0, partial(self._step, LaneOpened(lane, costs=self._advertised_costs)))
 
     def _transmit(self, lane: LaneId, number: int, frame: Frame, time: ComputeTime) -> None:
         stage = self._lanes[lane][number]

@@ -45,7 +45,7 @@ async def client(
 ) -> AsyncIterator[Client]:
     """A new one: what another has learnt of these small stages is that drafting does not pay, and then there is nothing to
     forgive. Nor does it find that out before an answer is over."""
-    monkeypatch.setattr(guard, "LOOK_TOKENS", NEW)
+    monkeypatch.setattr(guard, "MAX_DEFICIT", 1e9)
     async with Client(swarms[2].addresses, str(target), str(drafter)) as client:
         yield client
 

@@ -2,6 +2,7 @@ import random
 
 import pytest
 
+from dsd_core.decoding.costs import CostCurve, PipelineCosts
 from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.tree import TokenTree, TreeNode
@@ -36,14 +37,14 @@ def test_it_finds_the_machines_through_queues() -> None:
 
 
 def test_frames_of_one_size_say_nothing_of_a_nodes_price() -> None:
-    """A tenth of a frame is assumed, however many come; and that holds after they had been of several sizes."""
+    """A fifth of a frame is assumed, however many come; and that holds after they had been of several sizes."""
     estimates = Estimates()
-    for _ in range(5000):
+    for _ in range(500):
         answered(estimates, 1)
-    assert estimates.measurements().node_seconds == pytest.approx(0.1 * 0.0055, rel=0.01)
-    for nodes in (1, 8) * 50 + (1,) * 5000:
+    assert estimates.measurements().node_seconds == pytest.approx(0.2 * 0.0055, rel=0.01)
+    for nodes in (1, 8) * 50 + (1,) * 500:
         answered(estimates, nodes)
-    assert estimates.measurements().node_seconds == pytest.approx(0.0005, rel=0.02)
+    assert estimates.measurements().node_seconds == pytest.approx(0.0005, rel=0.05)
 
 
 def test_a_prompt_gives_a_first_guess_and_no_more() -> None:
@@ -53,24 +54,34 @@ def test_a_prompt_gives_a_first_guess_and_no_more() -> None:
     assert estimates.known
     assert 0 < estimates.measurements().round_trip_seconds < 0.5
     answered(estimates, 1)
-    assert estimates.measurements().launch_seconds == pytest.approx(0.005, rel=0.05)
+    assert estimates.service(1) == pytest.approx(0.0055, rel=0.05)
     before = estimates.measurements()
     estimates.on_answered(40, 0.5, ComputeTime(0.4, 0.1), is_usual=False)
     assert estimates.measurements() == before
 
 
-def test_a_prompt_bounds_what_a_node_costs() -> None:
-    """Small frames that are larger in busy moments make a node look dear; a prompt's nodes had to share its time."""
+def advertised(**sharing: bool) -> Estimates:
     estimates = Estimates()
-    estimates.on_answered(50, 0.1, ComputeTime(0.040, 0.010), is_usual=False)
-    for size, slowest in ((3, 0.005), (6, 0.011)) * 20:
-        estimates.on_answered(size, 0.1, ComputeTime(4 * slowest, slowest), is_usual=True)
-    measured = estimates.measurements()
-    assert measured.node_seconds == pytest.approx(0.010 / 50, rel=0.2)
-    assert measured.pipeline_node_seconds == pytest.approx(0.040 / 50, rel=0.2)
-    for _ in range(1000):
-        estimates.on_answered(3, 0.1, ComputeTime(0.020, 0.005), is_usual=True)
-    assert estimates.measurements().node_seconds > 0.0005, "what is long ago fades"
+    estimates.assume(PipelineCosts((CostCurve(((1, 0.0055), (8, 0.009))),) * 4, 0.05, **sharing))
+    return estimates
+
+
+def test_advertised_costs_are_used_before_any_frame_and_frames_widen_on_evidence() -> None:
+    estimates = advertised()
+    assert estimates.known
+    assert estimates.round_trip(8) == pytest.approx(0.086)
+    assert max(estimates.measurements().sizes) == 8
+    answered(estimates, 8)
+    assert max(estimates.measurements().sizes) == 16
+
+
+def test_one_slow_frame_is_a_straggler_and_two_are_a_slowdown() -> None:
+    estimates = advertised()
+    for stages in (*[4] * 50, 20):
+        answered(estimates, 1, stages=stages)
+    assert estimates.target.seconds(1) == pytest.approx(0.022)
+    answered(estimates, 1, stages=20)
+    assert estimates.target.seconds(4) == pytest.approx(5 * 0.028, rel=0.05)
 
 
 def test_acceptance_starts_at_seven_tenths_and_follows() -> None:
@@ -100,14 +111,9 @@ def test_noise_does_not_make_nodes_free(nodes: int) -> None:
     assert estimates.measurements().node_seconds > 0
 
 
-def test_what_a_draft_takes_alone_is_learnt_where_it_is_alone() -> None:
-    estimates = Estimates()
-    estimates.on_answered(1, 0.05, ComputeTime(0.02, 0.005), is_usual=True)
-    for _ in range(70):
-        estimates.on_drafted(1, 0.003)
-    assert estimates.one_at_a_time().draft_seconds == pytest.approx(0.003), "nothing else is known"
+def test_waiting_for_shared_cores_does_not_make_the_drafter_look_slow() -> None:
+    estimates = advertised(drafter_shares_cores=True)
     estimates.on_drafted(1, 0.001, alone=True)
-    for _ in range(70):
-        estimates.on_drafted(1, 0.004)
-    assert estimates.one_at_a_time().draft_seconds == pytest.approx(0.001, rel=0.3)
-    assert estimates.measurements().draft_seconds == pytest.approx(0.004, rel=0.1)
+    for seconds in (0.02, 0.02, 0.001) * 20:
+        estimates.on_drafted(1, seconds)
+    assert estimates.draft_seconds == pytest.approx(0.001, rel=0.15)

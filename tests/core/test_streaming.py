@@ -9,7 +9,7 @@ from dsd_core.decoding.events import Ask, Branch, Draft, Drafted, DraftedToken, 
 from dsd_core.decoding.frames import MAX_ASKED_NODES, ComputeTime, Frame, Verdict
 from dsd_core.decoding.ids import LaneId
 from dsd_core.decoding.lookahead.contention import Contention
-from dsd_core.decoding.lookahead.estimates import CARRIED, DRAFTED, FIRST_FRAMES, Estimates
+from dsd_core.decoding.lookahead.estimates import DRAFTED, FIRST_FRAMES, Estimates
 from dsd_core.decoding.lookahead.guard import Guard
 from dsd_core.decoding.lookahead.one_at_a_time import FIRST_DRAFTS
 from dsd_core.decoding.lookahead.plan import Plan
@@ -94,18 +94,17 @@ def test_until_a_frame_of_drafts_was_answered_four_leave_in_a_round_trip() -> No
     session, _ = begun()
     session.step(drafted(1, 3, 0.5), 0.1001)
     assert not frames(session.step(drafted(2, 4, 0.9, 0.05), 0.1002))
-    assert session.deadline == pytest.approx(0.1 + 0.1 / FIRST_FRAMES, abs=0.001)
+    assert session.deadline == pytest.approx(0.1 + session.report()["round_trip_seconds"] / FIRST_FRAMES)
 
 
-def test_where_frames_lose_to_each_other_one_waits_until_it_is_worth_it() -> None:
-    shared = answered(*[0.020] * 8, *[0.030] * 24, sharing=Contention())
-    assert shared.estimates.toll == pytest.approx(CARRIED * 0.005)
-    session, _ = begun(experience=shared)
-    session.step(drafted(1, 3, 0.5), 0.1001)
-    session.step(drafted(2, 4, 0.9), 0.1002)
-    assert session.deadline == pytest.approx(0.1 + CARRIED * 0.005 / 0.9, rel=0.05)
-    session.step(drafted(3, 5, 0.9), 0.1003)
-    assert session.deadline == pytest.approx(0.1 + CARRIED * 0.005 / (0.9 + 0.81), rel=0.05), "two are worth more than one"
+def test_on_shared_cores_the_tip_waits_for_drafts_that_save_a_pass() -> None:
+    session, actions = begun(experience=answered(*[0.020] * 8, sharing=Contention()))
+    assert frames(actions), "it does not wait for the drafter's prefill"
+    session.step(drafted(1, 4, 0.9), 0.101)
+    assert not frames(session.step(VerdictsArrived(0, (Verdict(4, 8, 1.0),), TIME), 0.102))
+    [draft] = [action for action in session.step(Drafted(2, ()), 0.102) if isinstance(action, Draft)]
+    [frame] = frames(session.step(drafted(3, draft.parents[0], 0.9), 0.103))
+    assert [row.token for row in frame.nodes] == [8, 1]
 
 
 def test_a_frame_waits_too_until_it_is_worth_what_it_keeps_the_drafter() -> None:
@@ -169,7 +168,8 @@ def test_of_a_prompt_in_several_frames_the_last_ones_time_is_the_last_ones() -> 
 def test_what_streaming_had_asked_for_is_sent_as_far_as_there_is_room(capacity: int, lookahead: int | None) -> None:
     """It falls back while the drafter is at work on four candidates of the next tip, and two more positions are reserved, or
     a frame may hold two more."""
-    learnt = Experience()
+    learnt = answered(0.020)
+    learnt.estimates.on_answered(4, 0.1, TIME, is_usual=True)
     session = Session(Streaming(4, lookahead, learnt), SessionConfig(capacity, draft_slack=capacity - 7))
     session.step(Ask((5, 6, 7), 4), 0.0)
     session.step(LaneOpened(0), 0.0)
@@ -179,7 +179,7 @@ def test_what_streaming_had_asked_for_is_sent_as_far_as_there_is_room(capacity: 
     assert 5 in draft.parents
     learnt.guard.engaged = True
     assert not frames(session.step(VerdictsArrived(0, (Verdict(4, 1, 1.0),), TIME), 0.15))
-    [frame] = frames(session.step(drafted(3, 5, 0.9, 0.05, 0.03, 0.01), 0.16))
+    [frame] = frames(session.step(drafted(3, 5, 0.25, 0.25, 0.25, 0.25), 0.16))
     assert len(frame.nodes) == 1 + 2
 
 

@@ -1,4 +1,4 @@
-"""The drafts of a session in order of worth: by the chance that the target will commit them."""
+"""A session's drafts, ordered by the probability that the target will commit them."""
 
 import heapq
 from collections.abc import Callable
@@ -10,25 +10,23 @@ from dsd_core.decoding.lookahead.reliability import Reliability
 from dsd_core.decoding.tree import TokenTree, TreeNode
 
 _NEVER = 1e-12
-"""The least chance of a draft, whose logarithm is taken."""
+"""The minimum probability of a draft, which keeps its logarithm finite."""
 
 
 @dataclass(frozen=True, slots=True)
 class Prospect:
-    """A node, and the chance that it will be committed, given the tip."""
+    """A tree token and the probability that it will be committed, given the tip."""
 
     node: TreeNode
     probability: float
 
 
 class DraftQueue:
-    """Two queues over one tree, the likeliest first: drafts to be sent, and ends to draft after.
+    """Two priority queues over one tree: drafts to send, and leaves to draft after.
 
-    Best-first search by joint probability (SpecExec, arXiv 2406.02532): parents come before their children. A node's worth is
-    a sum of logarithms that starts somewhere on the committed path, so it stands when the tip moves on.
-
-    Where drafts are at hand, `draft_after` a node adds them to the tree at once, and that is done for no more nodes than it
-    takes to know which drafts are the likeliest.
+    This is best-first search by joint probability (SpecExec, arXiv 2406.02532), so parents precede their children. Priorities
+    are log-probabilities from a point on the committed path, and stay valid as the tip advances. `draft_after` adds lookup
+    drafts lazily, only as far as is needed to find the likeliest.
     """
 
     def __init__(
@@ -41,14 +39,14 @@ class DraftQueue:
         self._latest = ROOT
         self._tip = ROOT
         self._expected: float | None = None
-        """Of what waits, kept up to date; None where it has to be summed anew, since the tip has moved."""
+        """The cached result of `expected`; None after the tip has moved."""
         self._unsent: list[tuple[float, NodeId]] = []
         self._ends: list[tuple[float, NodeId]] = []
         self._bare: list[tuple[float, NodeId]] = []
-        """Nodes after which what is at hand was not looked for yet."""
+        """Tree tokens for which `draft_after` has not been called."""
 
     def refresh(self) -> None:
-        """Take in what the tree has gained. Where the tip is none of the drafts they are all gone, and it starts anew."""
+        """Add the tree's new tokens. Start over if the tip is not one of the drafts."""
         tip = self._tree.tip.id
         if tip not in self._worth or len(self._worth) > 2 * len(self._tree) + 64:
             self.start_anew()
@@ -58,7 +56,7 @@ class DraftQueue:
             self._add(node)
 
     def start_anew(self) -> None:
-        """Every draft is unsent again."""
+        """Treat every draft as unsent."""
         tip = self._tree.tip
         self._worth = {tip.id: 0.0}
         self._unsent, self._ends, self._bare = [], [(0.0, tip.id)], [(0.0, tip.id)]
@@ -67,11 +65,11 @@ class DraftQueue:
 
     @property
     def waiting(self) -> int:
-        """At most so many are to be sent."""
+        """An upper bound on the number of unsent drafts."""
         return len(self._unsent)
 
     def best_unsent(self, is_done: Callable[[TreeNode], bool]) -> Prospect | None:
-        """The likeliest draft that is not done, by `is_done`: what is done once is done for good."""
+        """Return the likeliest draft, discarding those for which `is_done` holds."""
         best = self._best(self._unsent, is_done)
         while self._draft_after is not None and (bare := self._best(self._bare, lambda node: False)) is not None:
             if best is not None and bare.probability <= best.probability:
@@ -83,24 +81,24 @@ class DraftQueue:
         return best
 
     def expected(self, is_done: Callable[[TreeNode], bool]) -> float:
-        """How many of the drafts that are not done, by `is_done`, the target may be expected to commit."""
+        """Return how many of the unsent drafts the target is expected to commit."""
         if self._expected is None:
             waiting = (worth for worth, node in self._unsent if node in self._tree and not is_done(self._tree[node]))
             self._expected = sum(map(self._chance, waiting))
         return self._expected
 
     def best_end(self, is_done: Callable[[TreeNode], bool]) -> Prospect | None:
-        """The likeliest node to draft after, the tip among them, likewise."""
+        """Return the likeliest leaf, which may be the tip, discarding those for which `is_done` holds."""
         return self._best(self._ends, is_done)
 
     def take_unsent(self) -> None:
-        """The best is being sent."""
+        """Remove the draft that `best_unsent` returned."""
         worth, _ = heapq.heappop(self._unsent)
         if self._expected is not None:
             self._expected = max(0.0, self._expected - self._chance(worth))
 
     def take_end(self) -> None:
-        """The best is being drafted after."""
+        """Remove the leaf that `best_end` returned."""
         heapq.heappop(self._ends)
 
     def _best(self, queue: list[tuple[float, NodeId]], is_done: Callable[[TreeNode], bool]) -> Prospect | None:
@@ -112,7 +110,6 @@ class DraftQueue:
         return None
 
     def _chance(self, worth: float) -> float:
-        """Of a queue's entry, given the tip."""
         return exp(-worth - self._worth[self._tree.tip.id])
 
     def _add(self, node: TreeNode) -> None:

@@ -1,47 +1,40 @@
-"""What a session has measured of its drafter, its stages, its network and its text. Everything old fades."""
+"""What a client has measured of its pipeline, its drafter and the acceptance of drafts. Old measurements fade."""
 
-import math
 from collections import deque
 from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
+from math import inf
+from statistics import median
 
+from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
 from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lookahead.contention import Contention
-from dsd_core.decoding.lookahead.line_fit import LineFit
+from dsd_core.decoding.lookahead.cost_model import CostModel
 from dsd_core.decoding.lookahead.plan import Measurements
 from dsd_core.decoding.lookahead.reliability import Reliability
 from dsd_core.decoding.tree import TreeNode
 
-_GROWTH = 0.1
-"""The share of one node's time that each further node adds to a frame, or each further branch to a draft step. It is assumed
-until different sizes have been measured."""
-_LEAST = 1 / 64
-"""The least that a node more adds to a stage's time, as a share of that for one. What is measured as less is noise."""
+ROW_SHARE, BRANCH_SHARE = 0.2, 0.1
+"""What one more row is assumed to add to a pass without an advertised curve, and one more branch to a draft step."""
+DRAFT_SHARE = 0.1
+"""The assumed cost of a draft step before one is measured, as a share of the target's pass."""
 FIRST_FRAMES = 4
-"""Frames that leave in a round trip until one has been answered: what a prompt took says little of a frame of drafts."""
-ENOUGH_FRAMES = 8
-"""Frames of drafts after which the cost of a node is believed."""
-FEW_ROWS = 4.0
-"""The highest cost of a node in a small frame, as a multiple of a prompt's. In llama.cpp on two cores the second takes 13
-ms, and each of a hundred takes 4."""
-CARRIED = 30.0
-"""Tokens that lose time to a frame that is sent, where frames lose to each other. Fitted on the embedded pair, four stages on
-two cores: from 20 to 40 the speed is much the same."""
-DRAFTED = 0.5
-"""Tokens that are drafted later for a frame, where it keeps the drafter, as a share of the drafts that come true in a row.
-Fitted on `python -m benchmarks own_machines`: five to fifteen drafts do as well at 10 ms, and thirty are worse at 50."""
+"""The most frames per round trip while nothing but a prefill has been timed."""
+CARRIED, DRAFTED = 1.0, 0.5
+"""The share of a run of accepted drafts that a frame delays by competing with other frames, and with the drafter."""
 LEAST_SERVICE_SECONDS = 0.001
-"""The least seconds of a frame at a stage. One that claims to be faster would get a frame for every draft."""
-_CROWDING_WEIGHT = 1 / 16
-"""The weight of the latest frame in averages over frames."""
-_MOST_CROWDED = 8.0
-"""The longest wait of a frame that counts, in times at the slowest stage. A longer one is a pause."""
+"""The shortest interval between frames. A stage that claims to be faster would get a frame for every draft."""
+MIN_SHARING = 0.3
+"""The contention exponent from which processes count as sharing cores."""
+SMOOTHING = 1 / 16
+MAX_QUEUEING = 8.0
+"""The longest wait, in passes of the slowest stage, that counts as queueing rather than as a pause."""
 
 
 class LowQuantile:
-    """What takes so many seconds when nothing is in its way. Whatever is only adds: so the lower quartile of the latest 64."""
+    """The lower quartile of the latest 64 durations, which estimates the undisturbed one: interference only adds time."""
 
     def __init__(self) -> None:
         self._latest: deque[float] = deque(maxlen=64)
@@ -54,163 +47,153 @@ class LowQuantile:
 
 @dataclass(slots=True)
 class Estimates:
-    """Told what happened; asked for `measurements` once `known`."""
+    """Collects timings and acceptance, and provides `measurements` once `known`."""
 
     sharing: Contention | None = None
-    """Of frames, over all stages, as if of one node; where stages are known to compute on the drafter's machine."""
+    """If given, stages and drafter are expected to share cores, whatever the pipeline advertises."""
     drafting: Contention | None = None
-    """Of draft steps, as if of one branch; where the drafter shares a process with what sends and hears frames."""
+    """Tracks the draft steps of a drafter in the client's process, which competes with frames for the interpreter."""
     reliability: Reliability = field(default_factory=Reliability)
     undrafted: int = 0
-    """Tokens since the last draft."""
+    """Tokens committed since the last draft step."""
     known: bool = False
-    """A frame has been answered."""
-    _draft: LineFit = field(default_factory=lambda: LineFit(scatter=8.0))
-    """A draft step, by its branches."""
-    _quiet_draft: LowQuantile = field(default_factory=LowQuantile)
-    """The same for one branch, when nothing else asks for the drafter's machine."""
-    _has_drafted_alone: bool = False
-    """While no frame was under way: then that alone is quiet."""
-    _slowest: LineFit = field(default_factory=lambda: LineFit(scatter=8.0))
-    """A frame at the slowest stage, by its nodes."""
-    _compute: LineFit = field(default_factory=lambda: LineFit(scatter=8.0))
-    """The same over all stages."""
-    _transit: LowQuantile = field(default_factory=LowQuantile)
-    """What a frame spends outside of computing, on links."""
-    _crowding: float = 0.0
-    """How many services of the slowest stage a frame waits for others, on average: what stages say of their own computing
-    leaves out the machine that they share, and all that handles a frame beside."""
-    _drafts_a_frame: float = 0.0
-    """Draft steps from one frame's verdicts to the next's, on average."""
+    """Costs have been advertised, or a frame has been answered."""
+    target: CostModel = field(default_factory=lambda: CostModel(lambda rows: 1e-6))
+    """A frame's compute time, summed over all stages."""
+    drafter: CostModel = field(default_factory=lambda: CostModel(lambda rows: 1e-3 * (1 + BRANCH_SHARE * (rows - 1))))
+    """A draft step's time, by its number of branches."""
+    _costs: PipelineCosts = UNKNOWN_COSTS
+    _slowest_shares: deque[float] = field(default_factory=lambda: deque([1.0], maxlen=5))
+    """The slowest stage's share of the compute time of the latest frames."""
+    _network: LowQuantile = field(default_factory=LowQuantile)
+    _queueing: float = 0.0
+    """A frame's mean wait, in passes of the slowest stage. It covers work that the stages leave out of their own times."""
+    _drafts_per_frame: float = 0.0
     _new_drafts: int = 0
-    """Draft steps since the last verdicts."""
+
+    def assume(self, costs: PipelineCosts) -> None:
+        """Start over from what a pipeline advertises. A stage without a curve counts as the average of the others."""
+        self._costs, curves = costs, [curve for curve in costs.stages if curve is not None]
+        if curves:
+            scale = len(costs.stages) / len(curves)
+            self.target = CostModel(
+                lambda rows: scale * sum(curve.seconds(rows) for curve in curves), advertised=True, shared=self._shared
+            )
+            self._slowest_shares = deque([max(curve.seconds(1) for curve in curves) / self.target.seconds(1)], maxlen=5)
+            self._network, self.known = LowQuantile(), costs.network_seconds is not None
+            self._network.seconds = costs.network_seconds or 0.0
+        elif not self.known:
+            self.target = CostModel(self.target.seconds, shared=self._shared)
+
+    @property
+    def _shared(self) -> tuple[bool, bool]:
+        return (True, True) if self.sharing else (self._costs.stages_share_cores, self._costs.drafter_shares_cores)
 
     @property
     def drafting_known(self) -> bool:
-        """A draft step has been timed."""
-        return self._draft.weight > 0
+        return self.drafter.samples > 0
 
     @property
     def acceptance(self) -> float:
-        """p: the share of positions at which the drafter's first candidate is right, below 1."""
         return self.reliability.acceptance
 
     @property
-    def branch_share(self) -> float:
-        """What a branch more adds to a draft step, as a share of a step for one."""
-        step = self._draft.at(1)
-        return self._draft.slope / step if step > 0 else _GROWTH
-
-    def service(self, nodes: int) -> float:
-        """Seconds of a frame at the slowest stage, others that crowd it included; a careful guess before one was answered."""
-        seconds = max(self._slowest.at(nodes) * (1 + self._crowding), LEAST_SERVICE_SECONDS)
-        return seconds if self._slowest.weight else max(seconds, self.round_trip(1) / FIRST_FRAMES)
+    def draft_seconds(self) -> float:
+        """The time of a draft step for one branch; 0 until one is measured."""
+        return self.drafter.seconds(1) if self.drafting_known else 0.0
 
     @property
-    def frames_share(self) -> bool:
-        """Frames lose time to each other."""
-        return self.sharing is not None and self.sharing.lost > 0
+    def branch_share(self) -> float:
+        """What one more branch adds to a draft step, as a share of a step for one."""
+        return max(0.0, self.drafter.seconds(3) / self.drafter.seconds(1) - 1) / 2
+
+    @property
+    def drafter_sharing(self) -> float:
+        """How strongly drafter and stages compete for cores, from 0 to 1. Stages beside it are evidence too."""
+        return max(self.target.exponents[1], self.target.exponents[0] * self._shared[1])
+
+    @property
+    def _bottleneck_share(self) -> float:
+        """The bottleneck is the slowest stage on separate machines, and all stages together on shared cores."""
+        return float(median(self._slowest_shares) ** (1 - self.target.exponents[0]))
+
+    def service(self, nodes: int) -> float:
+        """Predict the seconds for which a frame of so many rows occupies the bottleneck."""
+        seconds = max(self._bottleneck_share * self.target.seconds(nodes) * (1 + self._queueing), LEAST_SERVICE_SECONDS)
+        return seconds if self.target.samples or any(self._costs.stages) else max(seconds, self.round_trip(1) / FIRST_FRAMES)
+
+    def round_trip(self, nodes: int) -> float:
+        """Predict the seconds until the verdicts of a frame of so many rows arrive, if it meets no other frame."""
+        return self._network.seconds + self.target.seconds(nodes)
 
     @property
     def toll(self) -> float:
-        """What a frame takes from others: their tokens, times the seconds by which these come later."""
-        toll = CARRIED * self.sharing.lost if self.sharing is not None else 0.0
+        """The delay that one more frame causes, whatever its size, in token-seconds."""
+        fixed = max(0.0, 4 * self.target.seconds(1) - self.target.seconds(4)) / 3
+        delay = CARRIED * fixed * (self._bottleneck_share - median(self._slowest_shares))
         if self.drafting is not None:
-            in_a_row = self.acceptance / (1 - self.acceptance)
-            toll += DRAFTED * in_a_row * self._drafts_a_frame * self.drafting.lost
-        return toll
+            delay += DRAFTED * self._drafts_per_frame * self.drafting.lost
+        return delay * self.acceptance / (1 - self.acceptance)
 
-    def round_trip(self, nodes: int) -> float:
-        """Seconds of a frame that meets no other."""
-        return self._transit.seconds + self._compute.at(nodes)
-
-    @property
-    def careful_node_seconds(self) -> float:
-        """What a node more adds to a round trip, rather too much than too little: a few may each take several times what
-        one of a prompt does. Until enough frames have told, it is taken for that."""
-        most = min(FEW_ROWS * self._compute.steepest, self._compute.at(1))
-        measured = self._compute.slope_within(FEW_ROWS) if self._compute.weight >= ENOUGH_FRAMES else most
-        return max(self.measurements().pipeline_node_seconds, min(measured, most))
-
-    @property
-    def draft_seconds(self) -> float:
-        """Of a step for one branch."""
-        return self._draft.at(1)
-
-    def measurements(self) -> Measurements:
-        return self._measured(self.draft_seconds)
-
-    def one_at_a_time(self) -> Measurements:
-        """What may be expected where drafter and stages take turns, and so never share a machine at the same moment."""
-        return self._measured(min(self._quiet_draft.seconds or math.inf, self.draft_seconds))
-
-    def _measured(self, draft_seconds: float) -> Measurements:
-        slowest, together = self._slowest.at(1), self._compute.at(1)
-        node = max(self._slowest.slope, _LEAST * slowest)
+    def measurements(self, *, has_drafter: bool = True) -> Measurements:
+        curve, share = self.target.curve[: self.target.max_rows], self._bottleneck_share
+        rows = max(2, len(curve) // 2)
+        row = max((curve[rows - 1] - curve[0]) / (rows - 1), curve[0] / 64)  # Anything cheaper is noise.
         return Measurements(
             acceptance=self.acceptance,
-            draft_seconds=draft_seconds,
-            launch_seconds=max(0.0, slowest - node),
-            node_seconds=node,
-            pipeline_node_seconds=max(self._compute.slope, _LEAST * together, node),
+            draft_seconds=(self.draft_seconds or DRAFT_SHARE * curve[0]) if has_drafter else 0.0,
+            launch_seconds=share * (curve[0] - row),
+            node_seconds=share * row,
+            pipeline_node_seconds=row,
             round_trip_seconds=self.round_trip(1),
+            curve=curve,
+            stage_sharing=self.target.exponents[0],
+            drafter_sharing=self.drafter_sharing,
         )
+
+    one_at_a_time = measurements
 
     def without_drafts(self) -> "Estimates":
-        """What is known of machines and links alone, for somebody else's text. Apart from this from now on."""
-        new = Estimates()
-        return replace(
-            deepcopy(self),
-            reliability=new.reliability,
-            undrafted=new.undrafted,
-            _drafts_a_frame=new._drafts_a_frame,
-            _new_drafts=new._new_drafts,
-        )
+        """Copy what is known about machines and links for another caller, without anything that depends on the text."""
+        return replace(deepcopy(self), reliability=Reliability(), undrafted=0, _drafts_per_frame=0.0, _new_drafts=0)
 
     def on_drafted(self, branches: int, seconds: float, *, alone: bool = False) -> None:
-        """A draft step took so long; `alone`, while the stages waited for it."""
+        """Record a draft step, which ran `alone` if no frame was in flight."""
         self.undrafted = 0
-        if not self._draft.weight:
-            self._draft.assume(branches, seconds, _GROWTH)
-        self._draft.add(branches, seconds)
-        if alone and not self._has_drafted_alone:
-            self._has_drafted_alone, self._quiet_draft = True, LowQuantile()
-        of_one = seconds * self._draft.at(1) / self._draft.at(branches) if self._draft.at(branches) > 0 else seconds
-        if alone == self._has_drafted_alone:
-            self._quiet_draft.add(of_one)
+        limit = inf
+        if not alone and self.drafter_sharing >= MIN_SHARING:  # It may have waited for a pass, so this is an upper bound.
+            limit = 1.05 * self.drafter.seconds(branches) if self.drafting_known else 2 * DRAFT_SHARE * self.target.seconds(1)
+        self.drafter.add(branches, min(seconds, limit))
         if not alone and self.drafting is not None:
             self._new_drafts += 1
-            self.drafting.add(of_one)
+            self.drafting.add(seconds * self.drafter.seconds(1) / self.drafter.seconds(branches))
 
-    def on_answered(self, nodes: int, seconds: float, time: ComputeTime, *, is_usual: bool) -> None:
-        """Verdicts for so many nodes of a frame came `seconds` after it was sent.
-
-        A prompt's frame is not usual: of another size, and the first of all, when nothing is warm. It gives a first guess, and
-        bounds what a node costs: small frames in a busy moment, all of much the same size, can say anything about that.
-        """
-        fits = (self._slowest, time.slowest), (self._compute, time.total)
-        for fit, spent in fits:
-            fit.bound(nodes, spent)
-        if not is_usual and self.known:
+    def on_answered(
+        self, nodes: int, seconds: float, time: ComputeTime, *, is_usual: bool, frames: float = 0.0, drafts: float = 0.0
+    ) -> None:
+        """Record a frame of so many rows with a round trip of `seconds`, during which on average so many other `frames` and
+        `drafts` were being computed. A prefill is not usual: it uses other kernels, and serves only as a first guess."""
+        total = max(time.total, 1e-6)
+        share = min(max(time.slowest / total, 0.01), 1.0)
+        if not self.known:
+            self.known, self._network.seconds = True, max(0.0, seconds - total)
+            if not any(self._costs.stages):
+                one = total / (1 + ROW_SHARE * (nodes - 1))
+                self.target = CostModel(lambda rows: one * (1 + ROW_SHARE * (rows - 1)), shared=self._shared)
+                self._slowest_shares[0] = share
+        if not is_usual:
             return
-        self.known = True
-        self._transit.add(seconds - time.total)
-        if is_usual and time.slowest > 0:
-            waited = (seconds - time.total - self._transit.seconds) / time.slowest
-            self._crowding += _CROWDING_WEIGHT * (min(max(waited, 0.0), _MOST_CROWDED) - self._crowding)
-        for fit, spent in fits:
-            if not fit.weight:
-                fit.assume(nodes, spent, _GROWTH)
-            if is_usual:
-                fit.add(nodes, spent)
-        self._drafts_a_frame += _CROWDING_WEIGHT * (self._new_drafts - self._drafts_a_frame)
+        self._network.add(seconds - total)
+        self._slowest_shares.append(share)
+        share = median(self._slowest_shares)
+        self.target.add(nodes, total, frames * (1 - share), drafts)  # Frames at one stage queue; they do not compete.
+        waited = (seconds - total - self._network.seconds) / self.target.seconds(nodes) / self._bottleneck_share
+        self._queueing += SMOOTHING * (min(max(waited, 0.0), MAX_QUEUEING) - self._queueing)
+        self._drafts_per_frame += SMOOTHING * (self._new_drafts - self._drafts_per_frame)
         self._new_drafts = 0
-        if is_usual and self.sharing is not None:
-            self.sharing.add(time.total - self._compute.slope * (nodes - 1))
 
     def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
-        """The target has chosen where these had been drafted."""
         self.reliability.on_judged(candidates, choice)
 
 
-Undisturbed = LowQuantile  # by the names of the first release
+Undisturbed = LowQuantile  # The name in the first release.

@@ -1,10 +1,11 @@
-"""A session's frames under way, and what their verdicts teach of stages and links."""
+"""The frames in flight: when the bottleneck will be free, and what their verdicts reveal about stages and links."""
 
 from collections import defaultdict, deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from math import inf
 
+from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
 from dsd_core.decoding.frames import ComputeTime, in_frames
 from dsd_core.decoding.ids import LaneId, NodeId
 from dsd_core.decoding.lane import Lane
@@ -12,22 +13,26 @@ from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.policy import View
 
 LATENESS = 0.02
-"""How late verdicts may be and still be expected, as a share of the frame's time at the stage."""
+"""How late verdicts may be and still be expected, as a share of the frame's service time."""
 
 
 @dataclass(slots=True)
 class Passage:
-    """A frame's way through the slowest stage. Durations in seconds."""
+    """A frame's predicted passage through the bottleneck. Durations are in seconds."""
 
     nodes: frozenset[NodeId]
-    """Where it takes several frames, as a prompt may, those of the last: its verdicts end the way."""
+    """The frame's rows; for a chunked prefill, those of the last chunk."""
     sent_at: float
     service: float
     rest: float
     is_usual: bool = True
-    """It carries neither a prompt nor what a new lane lacks, so its time says something of others."""
+    """It is a decode pass that does not run beside a prefill."""
     start: float = 0.0
     is_stale: bool = False
+    load: float = 0.0
+    """The share of its round trip during which it is being computed."""
+    work_before: tuple[float, float] = (0.0, 0.0)
+    """The frame-seconds and drafter-seconds that had accumulated when it was sent."""
 
     @property
     def end(self) -> float:
@@ -35,77 +40,103 @@ class Passage:
 
 
 class StageQueue:
-    """A lane's frames under way, in order of sending. Their verdicts come in that order.
+    """Models the queue at a lane's bottleneck, so that a frame can be timed to arrive just as it falls idle.
 
-    It tells when the slowest stage will be free, so that a frame arrives as it falls idle and never waits in a queue. All times
-    are the client's, as if that stage stood beside it: a frame that is sent at t, with none before it, occupies the stage from
-    t to t + `service`, and its verdicts arrive `rest` later.
+    On the client's clock, a frame sent at t to an idle lane is served until t + `service` and answered `rest` later.
     """
 
     def __init__(self) -> None:
-        self._passages: deque[Passage] = deque()
+        self.passages: deque[Passage] = deque()
         self._free_at = 0.0
-        """When the last frame that was answered left the stage."""
         self.sent_at = -inf
         """When the latest frame was sent."""
 
     @property
     def free_at(self) -> float:
-        return self._passages[-1].end if self._passages else self._free_at
+        return self.passages[-1].end if self.passages else self._free_at
 
     def send(self, passage: Passage) -> None:
-        """A frame was sent, now."""
         passage.start = max(passage.sent_at, self.free_at)
         self.sent_at = passage.sent_at
-        self._passages.append(passage)
+        self.passages.append(passage)
 
     def answer(self, nodes: Collection[NodeId | None], now: float) -> Passage | None:
-        """Verdicts for these nodes came. The frame that held them, which is returned, and those before it have left the
-        stage; those behind it move up, or back. None if nothing is known of it any more."""
-        if not any(passage.nodes.intersection(nodes) for passage in self._passages):
+        """Remove and return the frame with these rows, if it is known. Drop earlier frames and reschedule later ones."""
+        if not any(passage.nodes.intersection(nodes) for passage in self.passages):
             return None
-        passage = self._passages.popleft()
+        passage = self.passages.popleft()
         while not passage.nodes.intersection(nodes):
-            passage = self._passages.popleft()
-        self._free_at = free_at = now - passage.rest
-        for behind in self._passages:
+            passage = self.passages.popleft()
+        self._free_at = free_at = now - max(0.0, passage.rest)
+        for behind in self.passages:
             behind.start = max(behind.sent_at, free_at)
             free_at = behind.end
         return passage
 
     def abandon(self, now: float) -> None:
-        """No frame under way is of use any more. What has not begun is dropped by the stages before they compute it."""
-        while self._passages and self._passages[-1].start > now:
-            self._passages.pop()
-        for passage in self._passages:
+        """Mark every frame in flight as refuted. The stages drop those that they have not begun."""
+        while self.passages and self.passages[-1].start > now:
+            self.passages.pop()
+        for passage in self.passages:
             passage.is_stale = True
 
     def next_due(self, now: float) -> float | None:
-        """When the next verdicts of use will have come, unless they are late; what is late is not expected any more."""
-        dues = (passage.end + passage.rest + LATENESS * passage.service for passage in self._passages if not passage.is_stale)
+        """Predict when the next useful verdicts arrive, ignoring those that are already late."""
+        dues = (passage.end + passage.rest + LATENESS * passage.service for passage in self.passages if not passage.is_stale)
         return min((due for due in dues if due > now), default=None)
 
 
 class InFlight:
-    """Told what is sent and what comes back; `estimates` learns from it."""
+    """Tracks frames and draft steps, and reports to `estimates` how long each frame took and what ran beside it."""
 
     def __init__(self, estimates: Estimates) -> None:
         self.estimates = estimates
         self.stages: defaultdict[LaneId, StageQueue] = defaultdict(StageQueue)
+        self.advertised: dict[LaneId, PipelineCosts] = {}
+        self.is_drafting = self.is_disturbed = False
+        """Whether the drafter is at work, and whether that work is a prefill on the stages' cores."""
+        self._leading: LaneId | None = None
+        self._now = self._frame_seconds = self._draft_seconds = 0.0
+
+    @property
+    def load(self) -> float:
+        """The expected number of frames that the leading lane is computing."""
+        passages = () if self._leading is None else self.stages[self._leading].passages
+        return sum(passage.load for passage in passages if not passage.is_stale)
+
+    def observe(self, view: View) -> None:
+        """Advance the clock, and adopt the advertised costs on a cold start or after a failover."""
+        self._advance(view.now)
+        self.is_drafting = view.drafting
+        if all(lane.id != self._leading for lane in view.lanes):
+            if self._leading is not None or not self.estimates.target.samples:
+                self.estimates.assume(self.advertised.get(view.lanes[0].id, UNKNOWN_COSTS))
+            self._leading = view.lanes[0].id
 
     def send(self, view: View, lane: Lane, drafts: Sequence[NodeId]) -> None:
-        """These drafts leave now, behind whatever of the path to them the lane lacks."""
+        """Record that `drafts` are sent now, behind any of their ancestors that the lane lacks."""
         path, missing = lane.missing_path(view.tree), lane.missing_drafts(view.tree, drafts)
-        nodes = [node.id for node in (*path, *missing)]
-        service = self.estimates.service(len(nodes))
-        rest = self.estimates.round_trip(len(nodes)) - service
-        is_usual = len(path) <= 1 and not view.is_prompt
-        last = in_frames(nodes, 1 + len(missing), view.chunk)[-1]
-        self.stages[lane.id].send(Passage(frozenset(last), view.now, service, rest, is_usual))
+        rows = [token.id for token in (*path, *missing)]
+        service = self.estimates.service(len(rows))
+        rest = self.estimates.round_trip(len(rows)) - service
+        is_usual = len(path) <= 1 and not view.is_prompt and not (self.is_drafting and self.is_disturbed)
+        last = frozenset(in_frames(rows, 1 + len(missing), view.chunk)[-1])
+        load = self.estimates.target.seconds(len(rows)) / (service + rest)
+        work = (self._frame_seconds, self._draft_seconds)
+        self.stages[lane.id].send(Passage(last, view.now, service, rest, is_usual, load=load, work_before=work))
 
     def answer(self, lane: LaneId, nodes: Sequence[NodeId | None], time: ComputeTime, now: float) -> None:
-        """A lane's verdicts for these nodes came; the stages have spent `time` on them."""
+        """Record the verdicts for these rows. A frame that lost rows on its way has no single size, and is not timed."""
+        self._advance(now)
         passage = self.stages[lane].answer(nodes, now)
-        if passage is not None:
-            computed = len(nodes) if passage.is_usual else len(passage.nodes)
-            self.estimates.on_answered(computed, now - passage.sent_at, time, is_usual=passage.is_usual)
+        if passage is None or (passage.is_usual and len(nodes) < len(passage.nodes)):
+            return
+        seconds = max(now - passage.sent_at, 1e-9)
+        frames = max(0.0, round((self._frame_seconds - passage.work_before[0]) / seconds - passage.load, 3))
+        drafts = (self._draft_seconds - passage.work_before[1]) / seconds
+        self.estimates.on_answered(len(passage.nodes), seconds, time, is_usual=passage.is_usual, frames=frames, drafts=drafts)
+
+    def _advance(self, now: float) -> None:
+        elapsed, self._now = max(0.0, now - self._now), now
+        self._frame_seconds += elapsed * self.load
+        self._draft_seconds += elapsed * self.is_drafting

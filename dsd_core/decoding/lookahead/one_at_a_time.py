@@ -1,106 +1,119 @@
-"""One frame at a time, with as many drafts as pay: `blocking` without a length, and what streaming falls back to.
-
-How far it pays to draft is told by the drafter's own confidence in the run (a run ends where one more draft would not gain
-what it costs) and by what was measured of drafter, stages, links and text.
-"""
+"""One frame in flight, with as many drafts as pay: `blocking` without a length, and the fallback of `streaming`."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 
+from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.ids import LaneId, NodeId, TokenId
 from dsd_core.decoding.lookahead.best_tree import BestTree
-from dsd_core.decoding.lookahead.estimates import Estimates
+from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
+from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE, MIN_SHARING, Estimates
 from dsd_core.decoding.lookahead.in_flight import InFlight
-from dsd_core.decoding.lookahead.plan import MOST_NODES, best_blocking
-from dsd_core.decoding.lookahead.policy import Blocking, DraftLimit, Lookahead, Move, Propose, Verify, View
+from dsd_core.decoding.lookahead.plan import best_blocking, plan
+from dsd_core.decoding.lookahead.policy import Blocking, DraftLimit, Lookahead, Move, Verify, View
 from dsd_core.decoding.tree import TreeNode
 
 FIRST_DRAFTS = 4
-"""Drafts of a frame before any was timed."""
+"""The longest run of drafts before a draft step has been timed."""
 MOST_OF_BEST = 3
-"""The longest run, as a multiple of the best fixed length. Only a drafter that is sure of it gets so far."""
-PROBE_AFTER = 64
-"""Tokens without a draft after which one is made though none pays: else a drafter could never show that it has become
-useful."""
+"""The longest run, as a multiple of the best fixed length. Only a confident drafter gets that far."""
+PROBE_AFTER, PROBE_SOON = 64, 4
+"""Tokens without a draft after which one is made anyway, to measure the drafter; the fewer if it almost pays."""
+PROBE_SHARE = 0.1
+"""The share of the time without drafts that may be spent on the drafter's prefill for a probe."""
+MAX_CATCH_UP = 16
+"""From this many unseen tokens on, a request to the drafter counts as a prefill."""
 
 
 class OneAtATime(Lookahead):
-    """Draft, send the tip and its drafts, wait for the verdicts. Who stalls while drafting is not waited for long."""
+    """Draft, send the tip with its drafts, and wait for the verdicts. A stalled drafter is not waited for."""
 
-    def __init__(self, traffic: InFlight, frame_nodes: int = MOST_NODES) -> None:
+    def __init__(self, traffic: InFlight, frame_nodes: int = MAX_ROWS) -> None:
         self._in_flight = traffic
-        self._length = BestLength(traffic.estimates, frame_nodes)
-        self._blocking = Blocking(self._length, most=frame_nodes - 1)
+        self._estimates = traffic.estimates
+        self._blocking = Blocking(BestLength(traffic.estimates, frame_nodes))
         self._tree = BestTree(traffic.estimates.reliability)
-        self._most = frame_nodes - 1
+        self._max_rows = frame_nodes
         self._drafts_overdue_at = 0.0
+        self._drafted_to = -MAX_CATCH_UP
+        """The position up to which the drafter has seen the text."""
+        self._is_prefilling = False
+        """Its latest request begins with a prefill, so its duration says nothing about draft steps."""
 
     def moves(self, view: View) -> Sequence[Move]:
         self.wake_at = None
-        moves = self._blocking.moves(view) or self._without_drafts(view) if view.asks else self._moves_at_hand(view)
-        for move in moves:
-            match move:
-                case Verify():
-                    self._in_flight.send(view, view.lanes[0], move.drafts)
-                case Propose():
-                    self.expect_drafts(view, move.steps)
-                    self.wake_at = self._drafts_overdue_at
-        return moves
-
-    def _moves_at_hand(self, view: View) -> Sequence[Move]:
-        """The tip, and what pays of the drafts that nobody has to be asked for."""
+        self._in_flight.observe(view)
         if view.tip_sent:
             return ()
-        estimates = self._in_flight.estimates
-        if view.is_prompt or not estimates.known:
-            return (Verify(view.lanes[0].id),)
-        drafts = self._tree.choose(
-            view, self._most, frame_seconds=estimates.round_trip(1), node_seconds=estimates.careful_node_seconds
-        )
-        return (Verify(view.lanes[0].id, drafts),)
+        proposals = self._blocking.proposal(view) if self._may_draft(view) else ()
+        for proposal in proposals:
+            self.expect_drafts(view, proposal.steps)
+        if (proposals or view.drafting) and not view.is_prompt and view.now < self._drafts_overdue_at:
+            self.wake_at = self._drafts_overdue_at
+            return proposals
+        drafts: tuple[NodeId, ...] = ()
+        if self._estimates.known and not view.is_prompt:
+            measured = self._estimates.measurements()
+            most = min(self._max_rows, len(measured.sizes)) - 1
+            drafts = self._tree.choose(view, most, frame_seconds=measured.round_trip_seconds, extra=measured.extra)
+        self._in_flight.send(view, view.lanes[0], drafts)
+        return (Verify(view.lanes[0].id, drafts), *proposals)
+
+    def _may_draft(self, view: View) -> bool:
+        """On shared cores the drafter's prefill stalls the target. It must not raise TTFT, and must be expected to pay."""
+        estimates, unseen = self._estimates, view.tree.tip.position - self._drafted_to
+        if not view.asks or estimates.drafter_sharing < MIN_SHARING:
+            return view.asks
+        if view.is_prompt or unseen < MAX_CATCH_UP:
+            return not view.is_prompt
+        measured = estimates.measurements()
+        saved = measured.round_trip_seconds - min(best_blocking(measured).seconds_a_token, plan(measured).seconds_a_token)
+        gain = saved * view.remaining + PROBE_SHARE * measured.round_trip_seconds * estimates.undrafted
+        return gain > min(unseen, len(view.tree.tokens)) * DRAFT_SHARE * measured.pipeline_node_seconds
 
     def expect_drafts(self, view: View, steps: int) -> None:
-        """The drafter was asked. It is waited for twice as long as that should take, or as long as a token takes without it.
-        Not at all if one draft takes twice as long as a token: it is asked only to see whether that is still so."""
-        draft, token = self._in_flight.estimates.draft_seconds, self._in_flight.estimates.round_trip(1)
-        self._drafts_overdue_at = view.now + (max(2 * steps * draft, token) if draft <= 2 * token else 0.0)
+        """Wait for the drafter twice the predicted time of `steps`, or one round trip if that is longer. Do not wait for its
+        prefill, or for a drafter that is slower than the target."""
+        draft, trip, tip = self._estimates.draft_seconds, self._estimates.round_trip(1), view.tree.tip.position
+        self._is_prefilling = not self._is_prefilling and not -MAX_ROWS <= tip - self._drafted_to < MAX_CATCH_UP
+        self._drafts_overdue_at = view.now + (0.0 if self._is_prefilling or draft > trip else max(2 * steps * draft, trip))
+        self._drafted_to, self._in_flight.is_drafting = tip + steps, True
+        self._in_flight.is_disturbed = self._is_prefilling and self._estimates.drafter_sharing >= MIN_SHARING
 
-    def _without_drafts(self, view: View) -> Sequence[Move]:
-        """The tip alone, if the drafter has stalled."""
-        if not view.drafting or view.tip_sent:
-            return ()
-        if view.now < self._drafts_overdue_at:
-            self.wake_at = self._drafts_overdue_at
-            return ()
-        return (Verify(view.lanes[0].id),)
+    def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
+        self._in_flight.advertised[lane] = costs
 
     def on_drafted(self, tokens: int, seconds: float) -> None:
-        self._in_flight.estimates.on_drafted(1, seconds / max(1, tokens), alone=True)
+        if not self._is_prefilling:
+            self._estimates.on_drafted(1, seconds / max(1, tokens), alone=not self._in_flight.load)
 
     def on_verdicts(self, lane: LaneId, nodes: Sequence[NodeId | None], time: ComputeTime, now: float) -> None:
         self._in_flight.answer(lane, nodes, time, now)
 
     def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
-        self._in_flight.estimates.on_judged(candidates, choice)
+        self._estimates.on_judged(candidates, choice)
 
     def on_committed(self) -> None:
-        self._in_flight.estimates.undrafted += 1
+        self._estimates.undrafted += 1
 
 
 class BestLength:
-    """As far as pays. A drafter's confidence tells runs apart that any one length takes for alike. Three times the best length
-    is the most, and less where its first candidates come true less often than it promises. No frame has more than
-    `frame_nodes`."""
+    """Limits a run of drafts by its cost and the drafter's confidence, for frames of at most `frame_nodes` rows."""
 
     def __init__(self, estimates: Estimates, frame_nodes: int) -> None:
         self._estimates = estimates
         self._longest = frame_nodes - 1
 
     def next(self) -> DraftLimit:
-        if not self._estimates.drafting_known:
-            return DraftLimit(min(FIRST_DRAFTS, self._longest))
-        best = best_blocking(self._estimates.one_at_a_time())
+        estimates = self._estimates
+        longest = self._longest if estimates.drafting_known else min(FIRST_DRAFTS, self._longest)
+        if not estimates.known:
+            return DraftLimit(longest)
+        measured = estimates.measurements()
+        best = best_blocking(measured)
         if not best.lookahead:
-            return DraftLimit(min(self._estimates.undrafted // PROBE_AFTER, 1, self._longest))
-        most = max(1.0, MOST_OF_BEST * self._estimates.reliability.of_first_candidates())
-        return DraftLimit(min(round(most * best.lookahead), self._longest), best.least)
+            is_close = best_blocking(replace(measured, acceptance=min(measured.acceptance + 0.15, 0.99))).lookahead > 0
+            return DraftLimit(min(estimates.undrafted // (PROBE_SOON if is_close else PROBE_AFTER), 1, longest))
+        most = max(1.0, MOST_OF_BEST * estimates.reliability.of_first_candidates())
+        return DraftLimit(min(round(most * best.lookahead), longest, len(measured.sizes) - 1), best.least)

@@ -1,112 +1,145 @@
-"""What to send and what to draft, as a function of what was measured: the controller's one decision.
+"""The speculation plan, as a pure function of costs and acceptance.
 
-The law that it follows, per token:      p max(t_d, tau) + (1 - p) L
+Pipelined speculation takes about  p max(t_d, tau) + (1 - p) L  per token, and blocking speculation with k drafts
+(k t_d + L(k + 1)) (1 - p) / (1 - p^(k + 1)).  Plain decoding is k = 0.
 """
 
 import math
 from dataclasses import dataclass
 
+from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
+
 WORTH = 1.2
-"""The factor of the threshold, c in the simulation that it was fitted by. The speed hardly depends on it: twice as much costs
-1 to 3 %, and spares stages a quarter of the waste."""
+"""The factor of the threshold, fitted in simulation. Doubling it costs 1 to 3 % and saves a quarter of the wasted rows."""
 FIRST = 0.3
-"""The threshold of a frame's first node, as a share of that of the others: a frame costs a launch, whatever it holds. With
-one threshold for all, busy stages were 5 % slower."""
-MOST_NODES = 64
-"""The most nodes of a frame of drafts."""
+"""The threshold of a frame's first row, as a share of that of the others. One threshold for all was 5 % slower."""
 LONGEST_DRAFT = 24
-"""The longest run of drafts that is considered for one frame at a time."""
+"""The largest k that is considered for blocking speculation."""
 DRIFT = 0.1
-"""The share by which a measurement must move for a new plan."""
+"""The relative change of a measurement that calls for a new plan."""
+MOST_NODES = MAX_ROWS  # The name in the first release.
+HOLD, HARM = 0.7, 4.0
+"""On shared cores: the weights of waiting for a draft, and of the delay that a frame causes. Both optima are flat."""
 
 
 @dataclass(frozen=True, slots=True)
 class Measurements:
-    """What a session's machines and text are like. Seconds."""
+    """The inputs of a plan. Times are those of work that runs alone."""
 
     acceptance: float
     """p: the share of positions at which the drafter's first candidate is right, below 1."""
     draft_seconds: float
     """t_d: a draft step for one branch."""
     launch_seconds: float
-    """tau0: what a frame takes at the slowest stage before its first node."""
+    """tau0: the fixed cost of a frame at the bottleneck."""
     node_seconds: float
-    """tau1: what each of its nodes adds there."""
+    """tau1: the mean cost of one more row at the bottleneck."""
     pipeline_node_seconds: float
-    """What each of its nodes adds to the round trip, all stages together: N tau1."""
+    """The mean cost of one more row, summed over all stages."""
     round_trip_seconds: float
-    """L: a frame of one node, with no other in its way."""
+    """L: the round trip of a frame of one row."""
+    curve: tuple[float, ...] = ()
+    """The compute time of 1, 2, ... rows over all stages, up to the largest frame allowed. If empty, costs are linear."""
+    stage_sharing: float = 0.0
+    """How strongly the stages compete with each other for cores, from 0 to 1."""
+    drafter_sharing: float = 0.0
+    """How strongly the drafter competes with them."""
+
+    @property
+    def sizes(self) -> range:
+        """The row counts that a frame may have."""
+        return range(1, (len(self.curve) or MAX_ROWS) + 1)
+
+    def extra(self, rows: int) -> float:
+        """Return how many seconds longer the round trip of `rows` rows is than that of one."""
+        if not self.curve:
+            return (rows - 1) * self.pipeline_node_seconds
+        return max(self.curve[rows - 1] - self.curve[0], (rows - 1) * self.curve[0] / 128)
+
+    def service(self, rows: int) -> float:
+        """Return the seconds for which `rows` rows occupy the bottleneck."""
+        return self.launch_seconds + self.node_seconds * (1 + self.extra(rows) / max(self.pipeline_node_seconds, 1e-12))
 
     def has_moved(self, before: "Measurements") -> bool:
-        """Whether a plan made for `before` should be made again."""
-        pairs = ((getattr(self, name), getattr(before, name)) for name in self.__slots__)
-        return any(abs(new - old) > DRIFT * old for new, old in pairs)
+        """Whether a plan made for `before` is out of date."""
+        pairs = [(getattr(self, name), getattr(before, name)) for name in self.__slots__ if name.endswith("_seconds")]
+        pairs += [(1 - self.acceptance, 1 - before.acceptance), (1 + self.drafter_sharing, 1 + before.drafter_sharing)]
+        return self.sizes != before.sizes or any(abs(new - old) > DRIFT * abs(old) for new, old in pairs)
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How to speculate. Probabilities are those of being committed, given the tip."""
+    """How to pipeline frames. Probabilities are those of being committed, given the tip."""
 
     threshold: float
-    """The least probability of a node that joins others in a frame or in a draft step."""
+    """The minimum probability of a draft that joins others in a frame or in a draft step."""
     frame_nodes: int
-    """The most nodes of a frame."""
+    """The most rows of a frame."""
+    floor: float = 0.0
+    """The probability below which a frame delays other work on shared cores by more than it is expected to save."""
+    seconds_a_token: float = 0.0
+    hold: float = math.inf
+    """A frame waits for a draft step whose parent has at least this probability, relative to the frame's first row."""
 
     @property
     def first_threshold(self) -> float:
-        """The least probability of a frame's first node, and of a node to draft after."""
-        return FIRST * self.threshold
+        """The minimum probability of a frame's first row, and of a token to draft after."""
+        return max(FIRST * self.threshold, self.floor)
 
 
 def plan(measured: Measurements) -> Plan:
-    """The plan of least time a token.
+    """Plan pipelined speculation.
 
-    What a token is worth comes from p and L, never from the session's own speed: to price by that is positive feedback, in
-    which slowness makes tokens dear, and dear tokens make a flood.
+    A token's price comes from p and L, never from the request's own speed. That would be positive feedback: a slow request
+    would value tokens more, and flood the stages that slow it down.
     """
-    tau0, tau1 = measured.launch_seconds, max(measured.node_seconds, 1e-9)
-    p, traversal = measured.acceptance, max(measured.round_trip_seconds, 1e-9)
-    price = p * max(measured.draft_seconds, tau1) + (1 - p) * traversal
-    threshold = WORTH * math.sqrt(tau1 / price * measured.pipeline_node_seconds / traversal)
+    p, draft, row = measured.acceptance, measured.draft_seconds, max(measured.node_seconds, 1e-9)
+    trip, service, extra = max(measured.round_trip_seconds, 1e-9), measured.service, measured.extra
+    price = p * max(draft, row) + (1 - p) * trip
+    threshold = min(max(WORTH * math.sqrt(row / price * measured.pipeline_node_seconds / trip), 0.003), 0.4)
+
+    # Larger frames take a run of useful rows through the bottleneck sooner, but delay each verdict at the other stages.
     useful = min(40.0, 1.5 / (1 - p))
-    alone = max(math.ceil(2 * tau0 / tau1), round(math.sqrt(2 * useful * tau0 / tau1)))
-    return Plan(min(max(threshold, 0.003), 0.4), max(1, min(MOST_NODES, alone, _in_company(measured, useful))))
+    rows = min(measured.sizes, key=lambda n: useful * service(n) / n + max(extra(n) - service(n) + service(1), extra(n) / 2))
+    if measured.pipeline_node_seconds <= 1.1 * row:  # There are no other stages, so amortise the fixed cost further.
+        rows = max([rows, *(n for n in measured.sizes if service(n) <= 3.001 * measured.launch_seconds)])
 
+    # On shared cores, speculative work delays the verdict that is awaited whenever both compute at once.
+    stolen = measured.stage_sharing * service(1) + measured.drafter_sharing * draft
+    floor = min(HARM * stolen * service(1) / trip / max(trip - service(1), 1e-9), 0.9)
 
-def _in_company(measured: Measurements, useful: float) -> int:
-    """The frame size at which a launch saved outweighs the delay that each node adds at the stages beside the slowest."""
-    elsewhere = measured.pipeline_node_seconds - measured.node_seconds
-    if elsewhere <= max(1e-9, 0.1 * measured.node_seconds):
-        return MOST_NODES
-    return round(math.sqrt(useful * measured.launch_seconds / elsewhere))
+    # There a draft that joins a frame also saves the fixed cost of another pass through every stage.
+    fixed = service(1) - (service(rows) - service(1)) / (rows - 1) if rows > 1 else 0.0
+    hold = HOLD * draft / max(p * fixed * measured.stage_sharing, 1e-9) if draft else math.inf
+
+    def seconds_per_token(n: int) -> float:
+        """Between two rejections come a round trip, a frame of n rows per interval, and one refuted frame."""
+        overlap = measured.drafter_sharing * min(service(n), n * draft)
+        interval = max(service(n), n * draft) + overlap
+        later = measured.stage_sharing * service(n) + overlap + interval / (1 - p**n)
+        held = (n - 1) * draft + extra(n) + p**n * later if hold < 1 else math.inf
+        return (1 - p) * (trip + min(held, p * (extra(n) + later)))
+
+    seconds, best = min((seconds_per_token(n), n) for n in range(1, rows + 1))
+    return Plan(max(threshold, floor * row / max(service(1), row)), best if hold < 1 else rows, floor, seconds, hold)
 
 
 @dataclass(frozen=True, slots=True)
 class BestBlocking:
-    """The draft length with which blocking speculation would do best, 0 being plain decoding."""
+    """The best draft length for blocking speculation; 0 is plain decoding."""
 
     lookahead: int
     seconds_a_token: float
     least: float
-    """How likely a run must be right as a whole for one more draft after it, right with chance p, to gain what it costs."""
+    """The joint probability that a run of drafts needs for one more draft to pay."""
 
 
 def best_blocking(measured: Measurements) -> BestBlocking:
-    """What streaming must never be slower than: (k t_d + L(k + 1)) / E, at its best k. A round's time grows evenly with k and
-    its tokens by less and less, so the first k that one more does not improve is the best of all."""
-    k, seconds = 0, _blocking_seconds(measured, 0)
-    while k < LONGEST_DRAFT and (of_longer := _blocking_seconds(measured, k + 1)) < seconds:
-        k, seconds = k + 1, of_longer
-    gained = max(measured.acceptance * seconds, 1e-9)
-    return BestBlocking(k, seconds, least=min(_drafted_seconds(measured) / gained, 1.0))
-
-
-def _drafted_seconds(measured: Measurements) -> float:
-    """What a draft adds to a round."""
-    return measured.draft_seconds + measured.pipeline_node_seconds
-
-
-def _blocking_seconds(measured: Measurements, k: int) -> float:
-    p = measured.acceptance
-    round_seconds = k * _drafted_seconds(measured) + measured.round_trip_seconds
-    return round_seconds * (1 - p) / (1 - p ** (k + 1))
+    """Find the draft length with the least time per token. All are tried, since a cost curve may have steps."""
+    p, draft = measured.acceptance, measured.draft_seconds
+    seconds, k = min(
+        ((k * draft + measured.round_trip_seconds + measured.extra(k + 1)) * (1 - p) / (1 - p ** (k + 1)), k)
+        for k in range(min(len(measured.sizes), LONGEST_DRAFT + 1))
+    )
+    cost = draft + measured.extra(max(k, 1) + 1) / max(k, 1)
+    return BestBlocking(k, seconds, least=min(cost / max(p * seconds, 1e-9), 1.0))

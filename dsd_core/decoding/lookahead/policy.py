@@ -1,7 +1,6 @@
-"""When to draft and what to send: a policy that is told what happened, as congestion control is.
+"""The interface of speculation policies, which decide when to draft and what to send, and the two simplest policies.
 
-The session is the mechanism and knows no strategy. Its laws hold under every policy: verdicts commit in order, and whatever
-a policy sends goes out behind the committed tokens that the lane has not seen.
+Under every policy, tokens commit in order, and drafts are sent behind the committed tokens that a lane has not seen.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -22,34 +21,34 @@ class View:
 
     tree: TokenTree
     lanes: tuple[Lane, ...]
-    """Those that serve, the leading one first; never none. Lanes that stand by or catch up are not among them."""
+    """The serving lanes, the leading one first; never empty."""
     is_prompt: bool
     """The tip is the end of the prompt: nothing of the answer has been committed."""
     drafting: bool
-    """The drafter is at work."""
+    """A draft request is running."""
     remaining: int
     """Tokens that may still be committed."""
     now: float
     capacity: int
-    """Positions that the stages hold."""
+    """The KV cache positions that the stages have reserved."""
     chunk: int
-    """Nodes of a frame, at most: more go out as several, all of this size but the last."""
+    """The most rows of a frame. More are split into several frames."""
     draft_after: Callable[[TreeNode], None] | None = None
-    """Adds to the tree what is at hand to follow a node. None where nothing is at hand."""
+    """Adds lookup drafts and grammar-forced tokens after a tree token; None if the session has neither."""
     asks: bool = True
-    """There is a drafter to be asked."""
+    """There is a drafter that answers `Propose`."""
 
     @property
     def tip_sent(self) -> bool:
-        """The leading lane has been asked what follows the tip."""
+        """Whether the tip has been sent to the leading lane."""
         return self.lanes[0].has_seen(self.tree.tip.id)
 
     def is_sent(self, node: NodeId) -> bool:
-        """A lane that serves has been asked what follows the node."""
+        """Whether a tree token has been sent to any serving lane."""
         return any(lane.has_seen(node) for lane in self.lanes)
 
     def end_of_what_is_certain(self) -> TreeNode:
-        """The tip, or what is left to be drafted after where it is certain how the answer goes on."""
+        """Return the last token that the grammar forces after the tip, or else the tip."""
         node = self.tree.tip
         while self.draft_after is not None:
             self.draft_after(node)
@@ -65,20 +64,18 @@ class View:
 
     @cached_property
     def room(self) -> int:
-        """How many drafts the stages can hold beside those that they hold."""
+        """How many more drafts fit into the stages' KV caches."""
         held = {draft for lane in self.lanes for draft in lane.drafts(self.tree)}
         return self.capacity - len(self.tree.tokens) - len(held)
 
     def has_room(self, drafts: int) -> bool:
-        """Whether the stages can hold so many drafts beside those that they hold."""
-        if_all_were_held = self.capacity - len(self.tree) + 1  # told without counting
-        return drafts <= if_all_were_held or drafts <= self.room
+        """Whether so many more drafts fit. The first test avoids counting them."""
+        return drafts <= self.capacity - len(self.tree) + 1 or drafts <= self.room
 
 
 @dataclass(frozen=True, slots=True)
 class Propose:
-    """Ask the drafter for up to `candidates` branches of up to `steps` tokens after each of `parents`, in one batch. What is
-    less likely than `least` to be right as a whole need not go on."""
+    """Draft up to `candidates` branches of up to `steps` tokens after each parent, down to a joint probability of `least`."""
 
     parents: tuple[NodeId, ...]
     steps: int
@@ -88,7 +85,7 @@ class Propose:
 
 @dataclass(frozen=True, slots=True)
 class Verify:
-    """Send these drafts, parents first, behind whatever of the path to them the lane lacks. They want verdicts."""
+    """Send these drafts for verification, parents first, behind any ancestors that the lane lacks."""
 
     lane: LaneId
     drafts: tuple[NodeId, ...] = ()
@@ -98,10 +95,10 @@ Move = Propose | Verify
 
 
 class Lookahead:
-    """A policy. `moves` is asked after each event; the other methods tell it what happened."""
+    """A speculation policy. The session calls `moves` after each event, and reports events through the other methods."""
 
     wake_at: float | None = None
-    """When to ask again though nothing has happened. None: not before something does."""
+    """When to call `moves` again if no event comes first."""
 
     def moves(self, view: View) -> Sequence[Move]:
         raise NotImplementedError
@@ -110,24 +107,24 @@ class Lookahead:
         """A lane has opened on a pipeline that advertises `costs`."""
 
     def on_drafted(self, tokens: int, seconds: float) -> None:
-        """The drafter has proposed so many tokens, so long after it was asked. It had no prompt to read."""
+        """The drafter proposed `tokens` tokens in `seconds`. Requests made during the prefill are not reported."""
 
     def on_verdicts(self, lane: LaneId, nodes: Sequence[NodeId | None], time: ComputeTime, now: float) -> None:
-        """A lane's verdicts for these nodes came, None for what is forgotten; the stages have spent `time` on them."""
+        """Verdicts arrived for these rows (None for a forgotten one), on which the stages spent `time`."""
 
     def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
-        """The target has chosen where these, at least one, had been drafted."""
+        """The target chose `choice` at a position with at least one drafted candidate."""
 
     def on_committed(self) -> None:
         """A token was committed."""
 
     def report(self) -> Mapping[str, float]:
-        """What it has found out, for statistics that say why."""
+        """Return the policy's estimates and plan, for a request's statistics."""
         return {}
 
 
 class Plain(Lookahead):
-    """`off`: one token a traversal."""
+    """`off`: one token per round trip."""
 
     def moves(self, view: View) -> Sequence[Move]:
         return () if view.tip_sent else (Verify(view.lanes[0].id),)
@@ -135,8 +132,7 @@ class Plain(Lookahead):
 
 @dataclass(frozen=True, slots=True)
 class DraftLimit:
-    """What to draft before a frame: up to `steps` tokens, and none after those that are less likely than `least` to be right
-    as a whole."""
+    """Draft up to `steps` tokens, and stop once their joint probability is below `least`."""
 
     steps: int
     least: float = 0.0
@@ -161,29 +157,31 @@ class FixedLength:
 class Blocking(Lookahead):
     """`blocking`: draft, send the tip and its drafts as one frame, wait for the verdicts (Leviathan et al., arXiv 2211.17192).
 
-    A fully accepted frame yields the bonus token: k drafts make between 1 and k + 1 tokens a round. A prompt goes out at
-    once, and the drafter reads it meanwhile.
+    k drafts commit 1 to k + 1 tokens per round. The drafter prefills while the stages do, unless they share cores.
     """
 
     def __init__(self, length: DraftLength, most: int | None = None) -> None:
         """No frame holds more than `most` drafts."""
         self._length = length
         self._most = most
+        self._shares_cores = False
+
+    def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
+        self._shares_cores = costs.drafter_shares_cores
 
     def moves(self, view: View) -> Sequence[Move]:
         if view.tip_sent:
             return ()
-        proposal = self._proposal(view)
-        if view.is_prompt:  # also to a lane that came after the first fell silent, whatever the drafter is at
+        proposal = self.proposal(view)
+        if view.is_prompt:  # Never wait for the drafter here, also after a failover.
             return (Verify(view.lanes[0].id), *proposal)
         if view.drafting or proposal:
             return proposal
-        # Streaming that has just fallen back may find more drafts than there is room for.
         room = view.room if self._most is None else min(view.room, self._most)
         return (Verify(view.lanes[0].id, tuple(node.id for node in view.tree.drafts())[:room]),)
 
-    def _proposal(self, view: View) -> tuple[Propose, ...]:
-        if view.drafting:
+    def proposal(self, view: View) -> tuple[Propose, ...]:
+        if view.drafting or (view.is_prompt and self._shares_cores):
             return ()
         end = view.end_of_what_is_certain()
         if end.expanded or end.children:
@@ -193,4 +191,4 @@ class Blocking(Lookahead):
         return (Propose((end.id,), steps, least=stretch.least),) if steps > 0 else ()
 
 
-Stretch = DraftLimit  # by the names of the first release
+Stretch = DraftLimit  # The name in the first release.

@@ -1,7 +1,4 @@
-"""How far a draft's confidence is to be believed. Corrected here alone, by what the target has chosen.
-
-Whoever proposes a draft estimates its chance (`drafting/belief.py`). A peer may do so badly, or lie.
-"""
+"""Calibrates draft confidences against the target's choices, since a drafter may estimate them badly or lie."""
 
 from bisect import bisect
 from collections import defaultdict
@@ -14,30 +11,25 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.tree import TreeNode
 
 EDGES = (0.01, 0.03, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.97)
-"""Confidences that part the bands with a record each: closer where a little more of it changes what a branch is worth."""
+"""The edges of the calibration bins: closer where a small difference changes a branch's value."""
 SUREST = 0.99
-"""The highest chance that is ever believed in: a certain draft would leave nothing for its siblings to gain."""
+"""The maximum probability of a draft. Certainty would leave nothing for its siblings."""
 LEAST_TRUST = 1 / 3
-"""The least share of a frame's promise that is believed in. With less no draft might be sent that could show better."""
+"""The minimum of `of_frames`. With less, no draft might be sent that could raise it again."""
 
 _Record = partial(HitRate, 1.0, weight=2.0, memory=256)
 
 
 @dataclass(slots=True)
 class Reliability:
-    """A record for each rank and band of confidence: how many candidates were right, as a share of what was promised.
-
-    That corrects the drafter, and keeps what it tells apart within a band. A drafter that never says how sure it is ends up
-    with its histogram of ranks.
-    """
+    """For each rank and confidence bin, the ratio of accepted candidates to the number that the drafter predicted."""
 
     _candidates: dict[tuple[int, int], HitRate] = field(default_factory=lambda: defaultdict(_Record))
     _first_candidates: HitRate = field(default_factory=_Record)
-    """The same of all first candidates."""
     _frames: HitRate = field(default_factory=lambda: HitRate(0.5, weight=4.0, memory=256))
-    """The same of a frame's drafts together. The likeliest of many are those that are overrated, so it starts at one half."""
+    """Starts at one half, because the likeliest of many lookup drafts tend to be the overrated ones."""
     _acceptance: HitRate = field(default_factory=lambda: HitRate(0.7, weight=3.0, memory=256))
-    """First candidates that were right, of all: a short answer must find a useless drafter out."""
+    """Has a weak prior, so that even a short request exposes a useless drafter."""
 
     @property
     def acceptance(self) -> float:
@@ -45,30 +37,28 @@ class Reliability:
         return min(self._acceptance.value, SUREST)
 
     def belief(self, rank: int, confidence: float) -> float:
-        """The chance that the target chooses this candidate, given that it chose the tokens before. Between 0 and 1."""
+        """Return the probability that the target chooses this candidate, given that it chose its ancestors."""
         record = self._candidates.get((rank, bisect(EDGES, confidence)))
         return min(confidence * (record.value if record is not None else 1.0), SUREST)
 
     def of_first_candidates(self) -> float:
-        """What came true of them, as a share of what the drafter promised; 1 at most."""
+        """Return the ratio of accepted to predicted first candidates, at most 1."""
         return min(self._first_candidates.value, 1.0)
 
     def of_frames(self) -> float:
-        """How many drafts of a frame came true, as a share of how many were expected to; 1 at most."""
+        """Return the ratio of accepted to predicted drafts per frame, at most 1."""
         return min(max(self._frames.value, LEAST_TRUST), 1.0)
 
     def judge_frame(self, expected: float, came_true: int) -> None:
-        """Take note of a frame whose drafts the target has decided on."""
         self._frames.judge(came_true, expected)
 
     def judge(self, rank: int, confidence: float, *, right: bool) -> None:
-        """Take note of a candidate that the target has decided on."""
         self._candidates[rank, bisect(EDGES, confidence)].judge(right, confidence)
         if rank == 0:
             self._first_candidates.judge(right, confidence)
             self._acceptance.judge(right)
 
     def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
-        """The target has chosen where these had been drafted."""
+        """Record the target's choice at a position for which `candidates` were drafted."""
         for node in candidates:
             self.judge(node.rank, node.confidence, right=node.token == choice)

@@ -73,24 +73,25 @@ async def test_a_chat_is_rendered_as_dsd_chat_does(openai: AsyncOpenAI, client: 
 
 
 async def test_content_in_parts_is_one_text(openai: AsyncOpenAI, model: str) -> None:
-    words = [{"type": "text", "text": "how many "}, {"type": "text", "text": "shells does mia have?"}]
+    words = [{"type": "text", "text": "how many"}, {"type": "text", "text": "shells does mia have?"}]
     parts: list[Any] = [{"role": "user", "content": words}]
+    joined: list[Any] = [{"role": "user", "content": "how many\nshells does mia have?"}]
     texts = [
         (await openai.chat.completions.create(model=model, messages=asked, max_tokens=8)).choices[0].message.content
-        for asked in (MESSAGES, parts)
+        for asked in (joined, parts)
     ]
     assert texts[0] == texts[1]
 
 
 async def test_a_refusal_is_what_the_assistant_said(openai: AsyncOpenAI, model: str) -> None:
     """In each of the forms in which a client may send it back."""
-    words = "I cannot count."
+    words = "I cannot\ncount."
     ways: list[dict[str, Any]] = [
         {"content": words},
         {"content": None, "refusal": words},
         {"refusal": words},
         {"content": [{"type": "refusal", "refusal": words}]},
-        {"content": [{"type": "text", "text": "I cannot "}, {"type": "refusal", "refusal": "count."}], "refusal": None},
+        {"content": [{"type": "text", "text": "I cannot"}, {"type": "refusal", "refusal": "count."}], "refusal": None},
     ]
     history: list[Any] = [[*MESSAGES, {"role": "assistant", **way}, *MESSAGES] for way in ways]
     said = [await openai.chat.completions.create(model=model, messages=messages, max_tokens=6) for messages in history]

@@ -86,9 +86,15 @@ class _Rules(TaggedRules):
         return "(text_and_tag call)* TEXT?" if parallel else "text_and_tag call | TEXT?"
 
     def without_calls(self, form: CallFormat) -> str:
-        """Free text that does not spell out a call's start. Text never matches a tag that is a token."""
-        start = f"/{ANYTHING}/ {quoted(form.tag)}" if form.tag else rf"/\s*/ {quoted(form.opens)}"
-        return f"{self.literal(self._form.text)} {self.terminal(f'TEXT & ~({start} /{ANYTHING}/)')}?"
+        """Free text without a call's tag. Denied only the tag, a model imitates it or writes the bare JSON, so the text may
+        not start like either."""
+        lookalike = rf'/\s*/ ("<" | "{{" | "[{{" | "[TOOL") /{ANYTHING}/'
+        if self._form.thoughts:
+            lookalike = rf"({lookalike}) & ~(/\s*/ {quoted(self._form.thoughts.opens)} /{ANYTHING}/)"
+        text = f"TEXT & ~({lookalike})"
+        if form.tag:
+            text += f" & ~(/{ANYTHING}/ {quoted(form.tag)} /{ANYTHING}/)"
+        return f"{self.literal(self._form.text)} {self.terminal(text)}?"
 
     def _add_call(self, form: CallFormat, tools: Mapping[str, Schema], opens: str) -> None:
         """`opens` is what is still to be written before a name."""

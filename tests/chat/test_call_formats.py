@@ -10,7 +10,7 @@ from tokenizers import AddedToken
 
 from dsd_client.answer_text import AnswerText
 from dsd_client.chat import call_format as forms
-from dsd_client.chat.answer_format import GPT_OSS_TEXT, TAG, AnswerFormat, tag_ids
+from dsd_client.chat.answer_format import GPT_OSS_TEXT, KNOWN, TAG, AnswerFormat, tag_ids
 from dsd_client.chat.call_grammar import answer_grammar, no_call_grammar
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.grammar.matcher import Matcher
@@ -99,5 +99,12 @@ def test_no_call_can_start_where_calls_are_forbidden(family, tags):
             continue  # SentencePiece encodes that character as a space.
         text = GPT_OSS_TEXT if form is forms.GPT_OSS else ""
         grammar = no_call_grammar(AnswerFormat(text=text), tag_ids(tokenizer_of(family, tags)[0]), form)
-        assert admits(family, tags, grammar, text + '{"any": "text"} <tool [\n')
+        assert admits(family, tags, grammar, text + 'Any {"a": "text"} <tool [\n')
+        assert not admits(family, tags, grammar, text + "\n<tool_response>")
+        assert not admits(family, tags, grammar, text + '{"name": "count"}')
         assert not admits(family, tags, grammar, ("Well.\n" if form.tag else "") + form.example("count", {}))
+
+
+def test_reasoning_is_allowed_where_calls_are_forbidden(family, tags):
+    grammar = no_call_grammar(AnswerFormat(KNOWN["<think>"]), tag_ids(tokenizer_of(family, tags)[0]), forms.TAGGED)
+    assert admits(family, tags, grammar, "<think>Hm.</think>\n\nSeven.")

@@ -83,7 +83,7 @@ def braced(value):
 
 @families
 def test_a_finished_output_validates_or_fails_loudly(family):
-    forms, finished, runs = [*FORMS, *[None] * 5], 0, count(24, 2000)
+    forms, finished, runs = [*FORMS, *[None] * 5], 0, count(24, 200, 4000)
     for seed in range(runs):
         chance = random.Random(f"{family} {seed}")
         schema, _ = example(chance)
@@ -103,7 +103,7 @@ def test_a_finished_output_validates_or_fails_loudly(family):
 
 @families
 def test_a_valid_call_keeps_its_values(family):
-    for seed in range(count(2, 150) * len(FORMS)):
+    for seed in range(count(2, 15, 300) * len(FORMS)):
         chance, form = random.Random(f"{family} {seed}"), FORMS[seed % len(FORMS)]
         schema, arguments = example(chance)
         jsonschema_rs.validate(schema, arguments)
@@ -123,7 +123,7 @@ def damaged(value, chance):
 
 
 def test_grammar_and_final_check_both_reject_invalid_values():
-    rejected, runs = 0, count(15, 1000)
+    rejected, runs = 0, count(15, 150, 3000)
     for seed in range(runs):
         chance = random.Random(seed)
         schema, arguments = example(chance)
@@ -137,7 +137,7 @@ def test_grammar_and_final_check_both_reject_invalid_values():
 
 
 def test_a_number_is_admitted_exactly_if_it_is_in_range():
-    for seed in range(count(20, 1500)):
+    for seed in range(count(20, 300, 3000)):
         chance = random.Random(seed)
         scales = [chance.choice([0, 0, 0, 1, -2, -9, 9, 30, -300, 300]) for _ in range(6)]
         points = [float(f"{round(chance.uniform(-99, 99), chance.choice([0, 1, 15]))}e{scale}") for scale in scales]

@@ -77,7 +77,7 @@ def _scientific(least: Decimal, most: Decimal) -> list[str]:
         if start <= stop and least <= most:
             lowest = least.scaleb(-first) if start == first else Decimal(0)
             mantissa = _between(MANTISSA, lowest, most.scaleb(-last) if stop == last else Decimal("inf"))
-            powers = [(sign or '"+"? ', _between("/0|[1-9][0-9]*/", *ends)) for sign, *ends in _halves(start, stop)]
+            powers = [(sign or '"+"? ', _between("/0|[1-9][0-9]*/", low, high)) for sign, low, high in _halves(start, stop)]
             exponent = " | ".join(f'{sign}"0"? ({power})' for sign, power in powers)
             forms.append(f"({mantissa}) /[eE]/ ({exponent})")
     return forms

@@ -48,11 +48,11 @@ def test_a_useless_drafter_is_dropped_but_probed() -> None:
     assert milliseconds <= 1.03 * plain(NEAR)
     lately = [(place, steps) for place, steps in asked if place > 200]
     assert {steps for _, steps in lately} == {1}
-    assert len(lately) == pytest.approx(590 / PROBE_AFTER, abs=1)
+    assert len(lately) == pytest.approx(2 * 590 / PROBE_AFTER, abs=2), "one request to catch up, and one that is timed"
 
 
 def test_a_drafter_that_has_become_useful_is_used_again() -> None:
-    ranks = [0] * 300 + [1] * 6000
+    ranks = [0] * 300 + [1] * 1500
     _, asked = answered(FAR, Acceptance(ranks, [0.9] * len(ranks), [0.9]), len(ranks) - 5)
     assert asked[-2][1] >= 8
 

@@ -20,8 +20,12 @@ MOST_OF_BEST = 3
 """The longest run, as a multiple of the best fixed length. Only a confident drafter gets that far."""
 PROBE_AFTER, PROBE_SOON = 64, 4
 """Tokens without a draft after which one is made anyway, to measure the drafter; the fewer if it almost pays."""
-PROBE_SHARE = 0.1
+CLEAR_GAIN = 0.85
+"""The predicted time per token, as a share of plain decoding's, below which an idle drafter is worth starting."""
+PROBE_SHARE = 0.015
 """The share of the time without drafts that may be spent on the drafter's prefill for a probe."""
+MAX_TTFT_SHARE = 0.15
+"""The share by which speculation may raise TTFT at worst."""
 MAX_CATCH_UP = 16
 """From this many unseen tokens on, a request to the drafter counts as a prefill."""
 
@@ -60,16 +64,21 @@ class OneAtATime(Lookahead):
         self._in_flight.send(view, view.lanes[0], drafts)
         return (Verify(view.lanes[0].id, drafts), *proposals)
 
+    def _raises_ttft(self, view: View, sharing: float) -> bool:
+        """Whether work that competes so strongly with the prefill would delay the first token noticeably."""
+        rows, estimates = len(view.tree.tokens), self._estimates
+        return view.is_prompt and sharing * estimates.target.seconds(rows) > MAX_TTFT_SHARE * estimates.round_trip(rows)
+
     def _may_draft(self, view: View) -> bool:
         """On shared cores the drafter's prefill stalls the target. It must not raise TTFT, and must be expected to pay."""
         estimates, unseen = self._estimates, view.tree.tip.position - self._drafted_to
         if not view.asks or estimates.drafter_sharing < MIN_SHARING:
             return view.asks
         if view.is_prompt or unseen < MAX_CATCH_UP:
-            return not view.is_prompt
+            return not self._raises_ttft(view, estimates.drafter_sharing)
         measured = estimates.measurements()
-        saved = measured.round_trip_seconds - min(best_blocking(measured).seconds_a_token, plan(measured).seconds_a_token)
-        gain = saved * view.remaining + PROBE_SHARE * measured.round_trip_seconds * estimates.undrafted
+        trip, fastest = estimates.round_trip(1), min(best_blocking(measured).seconds_a_token, plan(measured).seconds_a_token)
+        gain = max(0.0, CLEAR_GAIN * trip - fastest) * view.remaining + PROBE_SHARE * trip * estimates.undrafted
         return gain > min(unseen, len(view.tree.tokens)) * DRAFT_SHARE * measured.pipeline_node_seconds
 
     def expect_drafts(self, view: View, steps: int) -> None:
@@ -113,7 +122,8 @@ class BestLength:
         measured = estimates.measurements()
         best = best_blocking(measured)
         if not best.lookahead:
-            is_close = best_blocking(replace(measured, acceptance=min(measured.acceptance + 0.15, 0.99))).lookahead > 0
+            if_luckier = best_blocking(replace(measured, acceptance=min(measured.acceptance + 0.25, 0.8)))
+            is_close = if_luckier.seconds_a_token < CLEAR_GAIN * measured.round_trip_seconds
             return DraftLimit(min(estimates.undrafted // (PROBE_SOON if is_close else PROBE_AFTER), 1, longest))
         most = max(1.0, MOST_OF_BEST * estimates.reliability.of_first_candidates())
         return DraftLimit(min(round(most * best.lookahead), longest, len(measured.sizes) - 1), best.least)

@@ -80,6 +80,8 @@ class Plan:
     seconds_a_token: float = 0.0
     hold: float = math.inf
     """A frame waits for a draft step whose parent has at least this probability, relative to the frame's first row."""
+    hold_rows: int = 1
+    """The length of a run at which it stops waiting."""
 
     @property
     def first_threshold(self) -> float:
@@ -106,7 +108,7 @@ def plan(measured: Measurements) -> Plan:
 
     # On shared cores, speculative work delays the verdict that is awaited whenever both compute at once.
     stolen = measured.stage_sharing * service(1) + measured.drafter_sharing * draft
-    floor = min(HARM * stolen * service(1) / trip / max(trip - service(1), 1e-9), 0.9)
+    floor = min(HARM * stolen * service(1) / trip / max(trip - service(1), trip / 4), 0.9)
 
     # There a draft that joins a frame also saves the fixed cost of another pass through every stage.
     fixed = service(1) - (service(rows) - service(1)) / (rows - 1) if rows > 1 else 0.0
@@ -121,7 +123,9 @@ def plan(measured: Measurements) -> Plan:
         return (1 - p) * (trip + min(held, p * (extra(n) + later)))
 
     seconds, best = min((seconds_per_token(n), n) for n in range(1, rows + 1))
-    return Plan(max(threshold, floor * row / max(service(1), row)), best if hold < 1 else rows, floor, seconds, hold)
+    if hold < 1:  # Beyond the best run, only branches that cost little may join.
+        rows = max(n for n in measured.sizes if service(n) <= 1.25 * service(best))
+    return Plan(max(threshold, floor * row / max(service(1), row)), rows, floor, seconds, hold, best)
 
 
 @dataclass(frozen=True, slots=True)

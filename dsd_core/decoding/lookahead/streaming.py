@@ -19,7 +19,7 @@ from dsd_core.decoding.ids import LaneId, NodeId, TokenId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue, Prospect
-from dsd_core.decoding.lookahead.estimates import MIN_SHARING, Estimates
+from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.guard import Guard
 from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
@@ -151,8 +151,8 @@ class Streaming(OneAtATime):
         if not self._branches or self._leaf is None or view.is_prompt or view.now >= self._drafts_overdue_at:
             return False
         leaf = self._leaf if self._leaf.node.id in view.tree else first  # After a refuted step, the next one starts here.
-        rows = leaf.node.position - first.node.position + 1
-        if rows >= self._frame_rows or min(leaf.probability / first.probability, 1.0) < self._plan.hold:
+        is_full = leaf.node.position - first.node.position + 1 >= min(self._frame_rows, self._plan.hold_rows)
+        if is_full or min(leaf.probability / first.probability, 1.0) < self._plan.hold:
             return False
         self.wake_at = self._drafts_overdue_at
         return True
@@ -163,7 +163,7 @@ class Streaming(OneAtATime):
     def _may_send(self, view: View, queue: DraftQueue) -> bool:
         """Whether a frame of drafts pays now. If it may pay later, set `wake_at`."""
         estimates = self._estimates
-        if not estimates.known or (view.is_prompt and estimates.target.exponents[0] > MIN_SHARING):
+        if not estimates.known or self._raises_ttft(view, estimates.target.exponents[0]):
             return False
         best = queue.best_unsent(self._is_done(view))
         if best is None or best.probability < self._plan.first_threshold or not view.has_room(self._leaving + 1):

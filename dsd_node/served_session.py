@@ -28,7 +28,7 @@ from dsd_core.wire.codec import MAX_FRAME_NODES, frame_from_wire, frame_to_wire,
 from dsd_core.wire.hidden import HiddenStates, hidden_from_wire, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.downstream import Downstream
-from dsd_node.engine import SLOW_PART, Computed, Engine, memory_lost
+from dsd_node.engine import SLOW_PART, SOLO_PART, Computed, Engine, memory_lost
 from dsd_node.inbox import Arrived, Inbox
 from dsd_node.kept_contexts import Caller, KeptContext
 from dsd_node.metrics import Metrics
@@ -270,11 +270,11 @@ class ServedSession:
             self.last_frame_at = asyncio.get_running_loop().time()
 
     def _parts(self, arrived: Arrived) -> Iterator[Arrived]:
-        """Split a long frame, so that the next stage begins soon. Parts shrink if another session arrives meanwhile."""
+        """Split a long frame, so that the next stage begins soon. Parts are resized as other sessions come and go."""
         if len(arrived.frame.nodes) <= SLOW_PART:
             yield arrived
             return
-        for part in arrived.parts(self._engine.part_for(self._tree)):
+        for part in arrived.parts(max(SOLO_PART, self._engine.part_for(self._tree))):
             yield from part.parts(self._engine.part_for(self._tree))
 
     async def _announce_slow_start(self, arrived: Arrived) -> None:

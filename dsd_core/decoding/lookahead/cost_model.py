@@ -19,7 +19,7 @@ NOISE = 0.1
 """The relative standard deviation of the time of an undisturbed pass."""
 OUTLIER = 3.5
 """Standard deviations beyond which one pass is a straggler, and two in a row are a change of speed."""
-FORGETTING = 0.005
+FORGETTING = 0.001
 """The decay of the exponents per pass. Without it, a plan that avoids concurrency could never find that cores are free."""
 
 _LOG_SIZES = np.log(SIZES)
@@ -58,7 +58,7 @@ class CostModel:
         """How strongly a pass competes with frames, and with draft steps; from 0 to 1, and 0 for what may be noise."""
         self.curve: tuple[float, ...] = tuple(self._prior.tolist())
         """Seconds of a pass of 1 to MAX_ROWS rows."""
-        self.max_rows = 8 if advertised else 2
+        self.max_rows = 8 if advertised else 4
         """The largest pass that the evidence supports: it grows to twice the largest one measured."""
 
     def seconds(self, rows: int) -> float:

@@ -9,9 +9,6 @@ from dsd_core.decoding.ids import ROOT, NodeId
 from dsd_core.decoding.lookahead.reliability import Reliability
 from dsd_core.decoding.tree import TokenTree, TreeNode
 
-_NEVER = 1e-12
-"""The minimum probability of a draft, which keeps its logarithm finite."""
-
 
 @dataclass(frozen=True, slots=True)
 class Prospect:
@@ -52,8 +49,8 @@ class DraftQueue:
             self.start_anew()
         if tip != self._tip:
             self._tip, self._expected = tip, None
-        for node in self._tree.since(self._latest):
-            self._add(node)
+        for token in self._tree.since(self._latest):
+            self._add(token)
 
     def start_anew(self) -> None:
         """Treat every draft as unsent."""
@@ -71,7 +68,7 @@ class DraftQueue:
     def best_unsent(self, is_done: Callable[[TreeNode], bool]) -> Prospect | None:
         """Return the likeliest draft, discarding those for which `is_done` holds."""
         best = self._best(self._unsent, is_done)
-        while self._draft_after is not None and (bare := self._best(self._bare, lambda node: False)) is not None:
+        while self._draft_after is not None and (bare := self._best(self._bare, lambda token: False)) is not None:
             if best is not None and bare.probability <= best.probability:
                 break
             heapq.heappop(self._bare)
@@ -83,7 +80,7 @@ class DraftQueue:
     def expected(self, is_done: Callable[[TreeNode], bool]) -> float:
         """Return how many of the unsent drafts the target is expected to commit."""
         if self._expected is None:
-            waiting = (worth for worth, node in self._unsent if node in self._tree and not is_done(self._tree[node]))
+            waiting = (worth for worth, token in self._unsent if token in self._tree and not is_done(self._tree[token]))
             self._expected = sum(map(self._chance, waiting))
         return self._expected
 
@@ -103,24 +100,22 @@ class DraftQueue:
 
     def _best(self, queue: list[tuple[float, NodeId]], is_done: Callable[[TreeNode], bool]) -> Prospect | None:
         while queue:
-            worth, node = queue[0]
-            if node in self._tree and not is_done(self._tree[node]):
-                return Prospect(self._tree[node], self._chance(worth))
+            worth, token = queue[0]
+            if token in self._tree and not is_done(self._tree[token]):
+                return Prospect(self._tree[token], self._chance(worth))
             heapq.heappop(queue)
         return None
 
     def _chance(self, worth: float) -> float:
         return exp(-worth - self._worth[self._tree.tip.id])
 
-    def _add(self, node: TreeNode) -> None:
-        self._latest = node.id
-        above = self._worth.get(node.parent)
+    def _add(self, token: TreeNode) -> None:
+        self._latest = token.id
+        above = self._worth.get(token.parent)
         if above is not None:
-            worth = above + log(max(_NEVER, self._reliability.belief(node.rank, node.confidence)))
-            self._worth[node.id] = worth
-            heapq.heappush(self._unsent, (-worth, node.id))
-            heapq.heappush(self._ends, (-worth, node.id))
-            if self._draft_after is not None:
-                heapq.heappush(self._bare, (-worth, node.id))
+            worth = above + log(max(1e-12, self._reliability.belief(token.rank, token.confidence)))
+            self._worth[token.id] = worth
+            for queue in (self._unsent, self._ends, self._bare):
+                heapq.heappush(queue, (-worth, token.id))
             if self._expected is not None:
                 self._expected += self._chance(-worth)

@@ -185,8 +185,7 @@ class Estimates:
             return
         self._network.add(seconds - total)
         self._slowest_shares.append(share)
-        share = median(self._slowest_shares)
-        self.target.add(nodes, total, frames * (1 - share), drafts)  # Frames at one stage queue; they do not compete.
+        self.target.add(nodes, total, frames * (1 - median(self._slowest_shares)), drafts)  # Only other stages compete.
         waited = (seconds - total - self._network.seconds) / self.target.seconds(nodes) / self._bottleneck_share
         self._queueing += SMOOTHING * (min(max(waited, 0.0), MAX_QUEUEING) - self._queueing)
         self._drafts_per_frame += SMOOTHING * (self._new_drafts - self._drafts_per_frame)

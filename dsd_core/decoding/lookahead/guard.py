@@ -19,10 +19,8 @@ class Guard:
     engaged: bool = False
     engagements: int = 0
     _backoff: int = TOKENS
-    _tokens: int = 0
-    """Tokens since it engaged."""
-    _balance: float = 0.0
-    """The rounds by which pipelining is ahead."""
+    _engaged_tokens: int = 0
+    _rounds_ahead: float = 0.0
     _accepted: int = 0
     """Drafts accepted in the current round of blocking speculation."""
     _right: bool = False
@@ -46,19 +44,19 @@ class Guard:
         self._accepted = self._accepted + 1 if self._right and self._accepted < lookahead else 0
         self._right = False
         if self.engaged:
-            self._tokens += 1
-            if self._tokens >= self._backoff:
+            self._engaged_tokens += 1
+            if self._engaged_tokens >= self._backoff:
                 self.engaged, self._backoff = False, min(2 * self._backoff, MOST_TOKENS)
         elif self._last is not None and not self._accepted:
-            self._balance += 1
+            self._rounds_ahead += 1
 
     def charge(self, now: float, round_seconds: float) -> None:
         """Charge the time since the last tokens were committed. One stall of the network alone never engages the guard."""
         if self._last is not None:
-            self._balance -= min((now - self._last) / max(round_seconds, 1e-9), MAX_DEFICIT)
+            self._rounds_ahead -= min((now - self._last) / max(round_seconds, 1e-9), MAX_DEFICIT)
         self._last = now
-        if self._balance >= MAX_CREDIT:
-            self._balance, self._backoff = MAX_CREDIT, TOKENS
-        elif self._balance < -MAX_DEFICIT:
-            self.engaged, self._tokens, self._balance = True, 0, 0.0
+        if self._rounds_ahead >= MAX_CREDIT:
+            self._rounds_ahead, self._backoff = MAX_CREDIT, TOKENS
+        elif self._rounds_ahead < -MAX_DEFICIT:
+            self.engaged, self._engaged_tokens, self._rounds_ahead = True, 0, 0.0
             self.engagements += 1

@@ -48,8 +48,7 @@ class StageQueue:
     def __init__(self) -> None:
         self.passages: deque[Passage] = deque()
         self._free_at = 0.0
-        self.sent_at = -inf
-        """When the latest frame was sent."""
+        self.sent_at = -inf  # Of the latest frame.
 
     @property
     def free_at(self) -> float:
@@ -64,9 +63,8 @@ class StageQueue:
         """Remove and return the frame with these rows, if it is known. Drop earlier frames and reschedule later ones."""
         if not any(passage.nodes.intersection(nodes) for passage in self.passages):
             return None
-        passage = self.passages.popleft()
-        while not passage.nodes.intersection(nodes):
-            passage = self.passages.popleft()
+        while not (passage := self.passages.popleft()).nodes.intersection(nodes):
+            pass
         self._free_at = free_at = now - max(0.0, passage.rest)
         for behind in self.passages:
             behind.start = max(behind.sent_at, free_at)

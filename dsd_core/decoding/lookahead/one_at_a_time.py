@@ -15,7 +15,7 @@ from dsd_core.decoding.lookahead.policy import Blocking, DraftLimit, Lookahead, 
 from dsd_core.decoding.tree import TreeNode
 
 FIRST_DRAFTS = 4
-"""The longest run of drafts before a draft step has been timed."""
+"""The longest run of drafts while no costs are known."""
 MOST_OF_BEST = 3
 """The longest run, as a multiple of the best fixed length. Only a confident drafter gets that far."""
 PROBE_AFTER, PROBE_SOON = 64, 4
@@ -78,7 +78,8 @@ class OneAtATime(Lookahead):
             return not self._raises_ttft(view, estimates.drafter_sharing)
         measured = estimates.measurements()
         trip, fastest = estimates.round_trip(1), min(best_blocking(measured).seconds_a_token, plan(measured).seconds_a_token)
-        gain = max(0.0, CLEAR_GAIN * trip - fastest) * view.remaining + PROBE_SHARE * trip * estimates.undrafted
+        probe = PROBE_SHARE * trip * min(estimates.undrafted, 4 * view.remaining)
+        gain = max(0.0, CLEAR_GAIN * trip - fastest) * view.remaining + probe
         return gain > min(unseen, len(view.tree.tokens)) * DRAFT_SHARE * measured.pipeline_node_seconds
 
     def expect_drafts(self, view: View, steps: int) -> None:
@@ -115,10 +116,9 @@ class BestLength:
         self._longest = frame_nodes - 1
 
     def next(self) -> DraftLimit:
-        estimates = self._estimates
-        longest = self._longest if estimates.drafting_known else min(FIRST_DRAFTS, self._longest)
+        estimates, longest = self._estimates, self._longest
         if not estimates.known:
-            return DraftLimit(longest)
+            return DraftLimit(min(FIRST_DRAFTS, longest))
         measured = estimates.measurements()
         best = best_blocking(measured)
         if not best.lookahead:

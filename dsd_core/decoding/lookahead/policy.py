@@ -49,13 +49,13 @@ class View:
 
     def end_of_what_is_certain(self) -> TreeNode:
         """Return the last token that the grammar forces after the tip, or else the tip."""
-        node = self.tree.tip
+        token = self.tree.tip
         while self.draft_after is not None:
-            self.draft_after(node)
-            if not node.is_led:
+            self.draft_after(token)
+            if not token.is_led:
                 break
-            node = self.tree[node.children[0]]
-        return node
+            token = self.tree[token.children[0]]
+        return token
 
     @property
     def deepest(self) -> int:
@@ -178,13 +178,11 @@ class Blocking(Lookahead):
         if view.drafting or proposal:
             return proposal
         room = view.room if self._most is None else min(view.room, self._most)
-        return (Verify(view.lanes[0].id, tuple(node.id for node in view.tree.drafts())[:room]),)
+        return (Verify(view.lanes[0].id, tuple(token.id for token in view.tree.drafts())[:room]),)
 
     def proposal(self, view: View) -> tuple[Propose, ...]:
-        if view.drafting or (view.is_prompt and self._shares_cores):
-            return ()
         end = view.end_of_what_is_certain()
-        if end.expanded or end.children:
+        if view.drafting or end.expanded or end.children or (view.is_prompt and self._shares_cores):
             return ()
         stretch = self._length.next()
         steps = min(stretch.steps, view.deepest - end.position)

@@ -60,5 +60,5 @@ class Reliability:
 
     def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
         """Record the target's choice at a position for which `candidates` were drafted."""
-        for node in candidates:
-            self.judge(node.rank, node.confidence, right=node.token == choice)
+        for draft in candidates:
+            self.judge(draft.rank, draft.confidence, right=draft.token == choice)

@@ -4,10 +4,8 @@ The drafter continues from its own drafts while earlier ones are being verified 
 rollback: the next frame names an older parent (lines 8 to 11). With one candidate this is the paper's algorithm. With more, a
 draft's siblings are in flight before the rejection that needs them.
 
-1. An unsent tip is sent at once, so the committed prefix is always being verified (the paper's non-SI thread).
-2. Drafts wait until the bottleneck is about to be free, and until they are worth the delay that they cause.
-3. Thresholds are probabilities given the tip, never relative to the best waiting draft, which may be useless too.
-4. Where the cost model predicts, or the guard measures, that one frame at a time is faster, that is used instead.
+Thresholds are probabilities given the tip, never relative to the best waiting draft, which may be useless too. Where the cost
+model predicts, or the guard measures, that one frame at a time is faster, the policy falls back to that.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -59,7 +57,7 @@ class Streaming(OneAtATime):
         self._candidates = candidates
         self._lookahead = lookahead
         self._guard = experience.guard
-        self._plan = NOTHING_KNOWN
+        self._plan, self._frame_rows = NOTHING_KNOWN, lookahead or 1
         self._planned_for: Measurements | None = None
         self._blocking_length = 0
         self._pipelining_pays = self._is_pipelined = self._has_news = True
@@ -68,14 +66,12 @@ class Streaming(OneAtATime):
         self._lanes: frozenset[LaneId] = frozenset()
         self._leaving = 0
         """Rows chosen during this call of `moves`, which the lanes do not know of yet."""
-        self._branches = 0
-        """Branches of the running draft step; 0 unless it is a pipelined one."""
-        self._leaf: Prospect | None = None
-        """The likeliest of them."""
+        self._leaves: list[Prospect] = []
+        """The parents of the running draft step, likeliest first; empty unless it is a pipelined one."""
 
     def moves(self, view: View) -> Sequence[Move]:
         self.wake_at, self._leaving = None, 0
-        self._branches *= view.drafting
+        self._leaves = self._leaves if view.drafting else []
         self._in_flight.observe(view)
         self._replan(view)
         if not self._is_pipelined:
@@ -96,6 +92,7 @@ class Streaming(OneAtATime):
             if self._planned_for is None or measured.has_moved(self._planned_for):
                 blocking = best_blocking(measured)
                 self._planned_for, self._plan, self._blocking_length = measured, plan(measured), blocking.lookahead
+                self._frame_rows = self._lookahead or self._plan.frame_nodes
                 bonus = 1 + BRANCH_GAIN * (1 - max(measured.stage_sharing, measured.drafter_sharing * view.asks))
                 self._pipelining_pays = self._plan.seconds_a_token < bonus * blocking.seconds_a_token
         if view.is_prompt or not self._is_pipelined or (view.drafting and self._is_prefilling):
@@ -106,10 +103,6 @@ class Streaming(OneAtATime):
         self._has_committed = False
         self._is_pipelined = (self._pipelining_pays or len(view.lanes) > 1) and not self._guard.engaged
 
-    @property
-    def _frame_rows(self) -> int:
-        return self._lookahead or self._plan.frame_nodes
-
     def _propose(self, view: View, queue: DraftQueue) -> list[Propose]:
         """Draft one step after the likeliest leaf, and after others that gain more than the longer step loses."""
         if view.drafting or not self._may_draft(view) or len(view.tree) - len(view.tree.tokens) > MOST_DRAFTS:
@@ -117,24 +110,21 @@ class Streaming(OneAtATime):
         share, enough = self._estimates.branch_share, self._plan.first_threshold
         if not view.tip_sent:
             enough = min(enough, self._plan.hold)
-        chances: list[float] = []
-        parents: list[NodeId] = []
-        while len(parents) < MOST_BRANCHES:
-            end = queue.best_end(lambda token: token.expanded or not view.tree.tip.position <= token.position < view.deepest)
-            if end is None or end.probability < max(enough, share * sum(chances) / (1 + share * max(0, len(chances) - 1))):
+        leaves, total = self._leaves, 0.0
+        while len(leaves) < MOST_BRANCHES:
+            leaf = queue.best_end(lambda token: token.expanded or not view.tree.tip.position <= token.position < view.deepest)
+            if leaf is None or leaf.probability < max(enough, share * total / (1 + share * max(0, len(leaves) - 1))):
                 break
             queue.take_end()
-            self._leaf = self._leaf if parents else end
-            parents.append(end.node.id)
-            chances.append(end.probability)
-            enough = max(self._plan.threshold, NEAR_BEST * chances[0])
-        self._branches = len(parents)
-        if not parents:
+            leaves.append(leaf)
+            total, enough = total + leaf.probability, max(self._plan.threshold, NEAR_BEST * leaves[0].probability)
+        if not leaves:
             return []
         self.expect_drafts(view, steps=1)
-        return [Propose(tuple(parents), 1, self._candidates)]
+        return [Propose(tuple(leaf.node.id for leaf in leaves), 1, self._candidates)]
 
     def _verify(self, view: View, queue: DraftQueue) -> list[Verify]:
+        """Send an unsent tip without pacing (the paper's non-SI thread), then the frames of drafts that pay now."""
         frames: list[Verify] = []
         if not view.is_sent(view.tree.tip.id):
             for stage in self._in_flight.stages.values():
@@ -148,9 +138,9 @@ class Streaming(OneAtATime):
 
     def _awaits_draft(self, view: View, first: Prospect) -> bool:
         """Whether the frame that begins with `first` should wait for the running draft step. If so, set `wake_at`."""
-        if not self._branches or self._leaf is None or view.is_prompt or view.now >= self._drafts_overdue_at:
+        if not self._leaves or view.is_prompt or view.now >= self._drafts_overdue_at:
             return False
-        leaf = self._leaf if self._leaf.node.id in view.tree else first  # After a refuted step, the next one starts here.
+        leaf = self._leaves[0] if self._leaves[0].node.id in view.tree else first  # A refuted step restarts from `first`.
         is_full = leaf.node.position - first.node.position + 1 >= min(self._frame_rows, self._plan.hold_rows)
         if is_full or min(leaf.probability / first.probability, 1.0) < self._plan.hold:
             return False
@@ -171,15 +161,14 @@ class Streaming(OneAtATime):
         stage = self._in_flight.stages[self._soonest(view).id]
         # A frame leaves once its drafts have lost as much by waiting as it will cost others: the rule for delayed
         # acknowledgements of Dooly, Goldman and Scott (JACM 2001).
-        patience = estimates.toll / max(queue.expected(self._is_done(view)), 1e-9)
+        patience = toll / max(queue.expected(self._is_done(view)), 1e-9) if (toll := estimates.toll) else 0.0
         leaves_at = max(stage.free_at, stage.sent_at + patience)
+        if leaves_at <= view.now and (due := stage.next_due(view.now)) is not None:
+            # A frame that starts just before the verdict that refutes it blocks the new tip for a whole pass.
+            risk = (1 - estimates.acceptance) * estimates.service(min(self._frame_rows, queue.waiting))
+            leaves_at = due if due - view.now <= risk else leaves_at
         if leaves_at > view.now:
             self.wake_at = leaves_at
-            return False
-        due, rows = stage.next_due(view.now), min(self._frame_rows, queue.waiting)
-        # A frame that starts just before the verdict that refutes it blocks the new tip for a whole pass.
-        if due is not None and due - view.now <= (1 - estimates.acceptance) * estimates.service(rows):
-            self.wake_at = due
             return False
         return not self._awaits_draft(view, best)
 
@@ -204,9 +193,9 @@ class Streaming(OneAtATime):
         return lambda token: not tip < token.position <= deepest or view.is_sent(token.id)
 
     def on_drafted(self, tokens: int, seconds: float) -> None:
-        if not self._branches or self._is_prefilling:
+        if not self._leaves or self._is_prefilling:
             return super().on_drafted(tokens, seconds)
-        self._estimates.on_drafted(self._branches, seconds, alone=not self._in_flight.load)
+        self._estimates.on_drafted(len(self._leaves), seconds, alone=not self._in_flight.load)
 
     def on_verdicts(self, lane: LaneId, nodes: Sequence[NodeId | None], time: ComputeTime, now: float) -> None:
         super().on_verdicts(lane, nodes, time, now)

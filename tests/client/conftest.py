@@ -11,6 +11,8 @@ import pytest_asyncio
 
 from dsd_client import Client
 from dsd_client.peers import stage
+from dsd_core.decoding.lookahead import streaming
+from dsd_core.decoding.lookahead.estimates import Estimates
 from tests.conftest import InProcessSwarm, TinyModel
 
 PROMPT = "question: how many shells does mia have? answer: the quick"
@@ -46,6 +48,9 @@ async def clients(swarms: dict[int, InProcessSwarm], target: TinyModel, drafter:
 def far(monkeypatch: pytest.MonkeyPatch) -> None:
     """Stages of these tests are on this machine, where one frame at a time comes first; what is to be tested is streaming."""
     monkeypatch.setattr(stage, "NEAR_SECONDS", 0.0)
+    # Whether drafts pay with tiny models depends on the machine's load, which must not decide what a test covers.
+    monkeypatch.setattr(Estimates, "_shared", (False, False))
+    monkeypatch.setattr(streaming, "BRANCH_GAIN", 1e9)
 
 
 @pytest.fixture

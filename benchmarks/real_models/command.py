@@ -38,7 +38,7 @@ from dsd_core.errors import DsdError, UsageError
 from dsd_core.model.find import find_model
 from dsd_core.model.interface import Span
 
-REPLAY_LOOKAHEADS = (1, 2, 3, 4, 5, 7, 11, 15)
+REPLAY_LOOKAHEADS = (1, 2, 3, 4, 5, 7, 11, 15, 23, 31)
 RECORDING, COSTS, RESULTS = "recording.jsonl", "costs.json", "results.jsonl"
 
 

@@ -97,7 +97,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--tokens", type=_positive, default=64, metavar="N", help="of each answer, at most (%(default)s)")
     add("--temperatures", type=_list_of(_not_negative), default="0,0.7", metavar="T,...", help="(%(default)s)")
     add("--delays", type=_list_of(_not_negative), default="0,10,50", metavar="MS,...", help="one way (%(default)s)")
-    add("--lookaheads", type=_list_of(_positive), metavar="K,...", help="the sweep of blocking (live 1 to 7, replayed 1 to 15)")
+    add("--lookaheads", type=_list_of(_positive), metavar="K,...", help="the sweep of blocking (live 1 to 7, replayed 1 to 31)")
     add = parser.add_argument_group("live").add_argument
     add("--off-tokens", type=_positive, default=24, metavar="N", help="of `off` once its whole text is saved (%(default)s)")
     add("--deterministic", action="store_true", help="start the nodes with --deterministic")

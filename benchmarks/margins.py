@@ -81,7 +81,7 @@ class Margins:
             is_behind = found[at] > Severity.TIE
             if is_behind and near:
                 fewer, more = near
-                found[at] = severity_at_edge(claim, fewer[at], more[at], self.tolerance)
+                found[at] = severity_at_edge(claim, fewer[at], more[at], self.tolerance, self.dtype)
             self._note(claim, own[at], at_an_edge=is_behind and found[at] is Severity.TIE)
         worst = [max(found[start : start + BLOCK_TOKENS]) for start in range(0, len(found), BLOCK_TOKENS)]
         self.blocks.update(level.name for level in worst)
@@ -146,7 +146,7 @@ def measure(
                 break
             params = RULES[number % len(RULES)]
             [claims] = _verdicts(claimant, tokens, [ChoiceRule(params)], _uneven(len(tokens), chance), others)
-            rules = [ChoiceRule(cut, top_count=USUAL_TOP_COUNT) for cut in (params, *(near_cuts(params) or ()))]
+            rules = [ChoiceRule(cut, top_count=USUAL_TOP_COUNT) for cut in (params, *(near_cuts(params, name) or ()))]
             own, *near = _verdicts(checker, tokens, rules, _even(len(tokens)))
             margins.add(claims, own, near)
         return margins

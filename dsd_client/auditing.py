@@ -188,11 +188,11 @@ class Auditor:
         checks = await _verdicts(claim, offsets, checker, claim.rule.params)
         found = {offset: severity(claim.choice(offset), check, tolerance) for offset, check in checks.items()}
         doubtful = [offset for offset, level in found.items() if level > Severity.TIE]
-        cuts = near_cuts(claim.rule.params)
+        cuts = near_cuts(claim.rule.params, self._arithmetic)
         if doubtful and cuts is not None:
             fewer, more = [await _verdicts(claim, doubtful, checker, cut) for cut in cuts]
             for offset in doubtful:
-                found[offset] = severity_at_edge(claim.choice(offset), fewer[offset], more[offset], tolerance)
+                found[offset] = severity_at_edge(claim.choice(offset), fewer[offset], more[offset], tolerance, self._arithmetic)
         return max(found.values())
 
     def _tolerance(self, claim: Claim, *checkers: Chain) -> float:

@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
+import psutil  # type: ignore[import-untyped]
 
 VARIABLE = "DSD_CPU_TURNS"
 """Set to 0, it makes a process compute without taking turns."""

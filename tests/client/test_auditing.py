@@ -31,10 +31,10 @@ WHOLE = range(LAYERS)
 
 
 def lie(verdict: Verdict) -> Verdict:
-    """Another token, with statistics to match."""
+    """Another token, with statistics that put it ahead by more than any tolerance."""
     token = TokenId((verdict.choice + 1) % 300)
     others = tuple(candidate for candidate in verdict.top if candidate.token != token)[:-1]
-    top = (Candidate(token, -0.1, verdict.top[0].score + 1), *others) if verdict.top else ()
+    top = (Candidate(token, -0.1, verdict.top[0].score + 3), *others) if verdict.top else ()
     return replace(verdict, choice=token, top=top)
 
 

@@ -56,7 +56,7 @@ def test_the_checkers_own_choice_is_a_tie() -> None:
 
 def test_the_furthest_that_honest_kernels_were_apart_is_a_tie() -> None:
     """Of a quantised model: `python -m benchmarks margins`."""
-    assert severity(TokenId(1), check(2.0, 2.0 - 0.46), tolerance_nats(["quantised"], SamplingParams())) is Severity.TIE
+    assert severity(TokenId(1), check(2.0, 2.0 - 1.46), tolerance_nats(["quantised"], SamplingParams())) is Severity.TIE
 
 
 def test_a_token_far_from_all_candidates_is_gross_unless_others_were_left_out() -> None:
@@ -292,6 +292,26 @@ def test_at_the_edge_of_a_cut_honest_machines_differ_and_are_believed(cut: dict[
             doubted += 1
             assert severity_at_edge(claimed, fewer, more, 0.5) is Severity.TIE
     assert doubted, "no claim was at an edge, so nothing was tried"
+
+
+@pytest.mark.parametrize("cut", [{"top_p": 0.5}, {"top_k": 1}, {"top_k": 5}, {"top_k": 40}, {"min_p": 0.1}])
+def test_quantised_kernels_are_believed_at_an_edge_and_unlikely_tokens_are_not(cut: dict[str, Any]) -> None:
+    params = SamplingParams(temperature=1.0, seed=5, **cut)
+    rules = [ChoiceRule(near, top_count=8) for near in near_cuts(params, "quantised") or ()]
+    rng, tolerance, caught = np.random.default_rng(3), tolerance_nats(["quantised"], params), 0
+    for position in range(300):
+        logits = rng.gumbel(size=400).astype(np.float32) * 2
+        rounded = logits + rng.uniform(-0.7, 0.7, size=400).astype(np.float32)
+        claimed = verdict(NodeId(1), rounded, ChoiceRule(params), position=position).choice
+        fewer, more = [verdict(NodeId(1), logits, rule, position=position) for rule in rules]
+        assert severity_at_edge(claimed, fewer, more, tolerance, "quantised") is Severity.TIE
+        caught += severity_at_edge(TokenId(int(logits.argmin())), fewer, more, tolerance, "quantised") > Severity.TIE
+    assert caught > 200
+
+
+def test_an_unlisted_token_may_be_a_tie_only_if_all_listed_ones_are() -> None:
+    assert severity(TokenId(9), check(2.0, *[1.5] * 7), 1.0) is Severity.TIE
+    assert severity(TokenId(9), check(2.0, *[1.5] * 6, 0.5), 1.0) is Severity.GROSS
 
 
 def test_without_a_cut_there_is_no_edge() -> None:

@@ -47,14 +47,22 @@ EDGE_SHARE, EDGE_TOKENS = 0.25, 2
 likely."""
 
 EDGE_RATIO = 3.0
-"""The same for the least share that min-p keeps, as a factor: scores differ by a nat where weights are quantised."""
+"""The same for the least share that min-p keeps, as a factor."""
 
-AUDIT_TOLERANCE_NATS = {"float32": 1e-2, "bfloat16": 0.5, "float16": 0.1, "quantised": 1.0}
+QUANTISED = "quantised"
+QUANTISED_TOP_K_FACTOR, QUANTISED_TOP_K_EXTRA = 3, 16
+"""How far top-k is widened for quantised weights, whose logits differ by over a nat between kernels. With the edges above, one
+honest choice in a thousand fell outside a top-k of 40 (SmolLM2-1.7B Q4_K_M)."""
+
+CHECKED_CANDIDATES = 8
+"""The length of a checker's list of candidates, unless a cut leaves fewer."""
+
+AUDIT_TOLERANCE_NATS = {"float32": 1e-2, "bfloat16": 0.5, "float16": 0.1, QUANTISED: 2.0}
 """The tolerance d: the most nats by which the choices of honest machines differ, by the stages' dtype. Of 120,320 choices of
 honest nodes, the embedded target's, 236 were not the checker's in bf16: 99.99 % lay within 0.08 of its own, edges of top-k and
-top-p aside, and the furthest 0.33. In fp32 none was (`python -m benchmarks margins`). Quantised, where llama.cpp attended by
-one kernel here and by another there, 220 of 6,144 choices of SmolLM2 (Q4_1) were not the checker's, and the furthest lay 0.46
-behind. The rest is room for other machines and larger models: a lie of less than that does little harm."""
+top-p aside, and the furthest 0.33. In fp32 none was (`python -m benchmarks margins`). Of 2,048 choices of SmolLM2-1.7B
+(Q4_K_M), 202 were not the checker's; the furthest lay 0.86 behind, and the gap between two likely tokens moved by up to 1.5.
+The rest is a margin for other machines and larger models."""
 
 
 def tolerance_nats(dtypes: Iterable[str], params: SamplingParams) -> float:
@@ -74,7 +82,7 @@ class Severity(IntEnum):
     GROSS = 2
 
 
-def near_cuts(params: SamplingParams) -> tuple[SamplingParams, SamplingParams] | None:
+def near_cuts(params: SamplingParams, arithmetic: str = "") -> tuple[SamplingParams, SamplingParams] | None:
     """The same with a few tokens fewer, and a few more, left by top-k, top-p and min-p; None where they leave all.
 
     At their edge two honest machines leave out different tokens, and then a margin says nothing of how well they compute:
@@ -82,6 +90,11 @@ def near_cuts(params: SamplingParams) -> tuple[SamplingParams, SamplingParams] |
     """
     if params.temperature == 0 or (params.top_k == 0 and params.top_p == 1 and params.min_p == 0):
         return None
+    if arithmetic == QUANTISED:
+        ratio = math.exp(AUDIT_TOLERANCE_NATS[QUANTISED])
+        top_k = params.top_k and max(params.top_k, min(QUANTISED_TOP_K_FACTOR * params.top_k + QUANTISED_TOP_K_EXTRA, 1 << 20))
+        top_p = ratio * params.top_p / (ratio * params.top_p + (1 - params.top_p))  # its odds, times the ratio
+        return replace(params, top_k=1), replace(params, top_k=top_k, top_p=top_p, min_p=params.min_p / ratio)
     at_edge = max(EDGE_TOKENS, round(params.top_k * EDGE_SHARE)) if params.top_k else 0  # 0 means no cut, and stays so
     least_k, least_p = params.top_k and max(1, params.top_k - at_edge), max(params.top_p - EDGE, params.top_p / 2)
     more = replace(
@@ -94,24 +107,35 @@ def severity(claimed: TokenId, check: Verdict, tolerance: float) -> Severity:
     """Of one claimed choice, by a checker's verdict with its best tokens. `tolerance` is d, in nats."""
     if claimed == check.choice:
         return Severity.TIE
-    margin = _margin(claimed, check.choice, check)
+    margin = _margin(claimed, check.choice, check, tolerance)
     return Severity.GROSS if margin is None else _by_margin(margin, tolerance)
 
 
-def severity_at_edge(claimed: TokenId, fewer: Verdict, more: Verdict, tolerance: float) -> Severity:
+def severity_at_edge(claimed: TokenId, fewer: Verdict, more: Verdict, tolerance: float, arithmetic: str = "") -> Severity:
     """Likewise where top-k, top-p or min-p leave tokens out, by a checker's verdicts with both of `near_cuts`.
 
     What an honest machine keeps lies between the two. So its choice is among the more, and not behind the best of the fewer.
     A token that is missing altogether is no more than mild.
     """
-    margin = _margin(claimed, fewer.choice, more)
+    if arithmetic == QUANTISED:
+        # Even the likeliest token, which `fewer` chooses, may have lost its place to one that is nearly as likely.
+        logprobs = {candidate.token: candidate.log_prob for candidate in more.top}
+        if claimed in logprobs and logprobs.get(fewer.choice, -math.inf) - logprobs[claimed] <= tolerance:
+            return Severity.TIE
+    margin = _margin(claimed, fewer.choice, more, tolerance)
     return Severity.MILD if margin is None else _by_margin(margin, tolerance)
 
 
-def _margin(claimed: TokenId, best: TokenId, check: Verdict) -> float | None:
-    """How far the claimed token is behind another, by a verdict's best tokens; None if it is not among them."""
+def _margin(claimed: TokenId, best: TokenId, check: Verdict, tolerance: float) -> float | None:
+    """How far the claimed token is behind `best`, by a verdict's candidates; None if it is unlisted and cannot be a tie."""
     scores = {candidate.token: candidate.score for candidate in check.top}
-    return scores.get(best, -math.inf) - scores[claimed] if claimed in scores else None
+    lead = scores.get(best, -math.inf)
+    if claimed in scores:
+        return lead - scores[claimed]
+    # In a flat distribution there are more ties than a verdict lists.
+    if len(scores) >= CHECKED_CANDIDATES and (least := lead - min(scores.values())) <= tolerance:
+        return least
+    return None
 
 
 def _by_margin(margin: float, tolerance: float) -> Severity:

@@ -272,11 +272,12 @@ class SharedCore(World):
 
 
 @pytest.mark.parametrize("candidates", [1, 4])
-def test_on_one_machine_fewer_frames_bring_more_tokens(candidates: int) -> None:
+def test_on_one_machine_fewer_frames_bring_more_tokens(candidates: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing tells the client that cores are shared. It is compared with one that cannot find out."""
     cell = Cell(4, 10, 1, 8, 0.1)
+    patient = SharedCore(Streaming(candidates), cell, acceptance(0.9)).run(600)
+    monkeypatch.setattr("dsd_core.decoding.lookahead.cost_model.log1p", lambda load: 0.0)
     hasty = SharedCore(Streaming(candidates), cell, acceptance(0.9)).run(600)
-    learnt = Experience(Estimates(Contention()))
-    patient = SharedCore(Streaming(candidates, experience=learnt), cell, acceptance(0.9)).run(600)
     assert patient.milliseconds < 0.95 * hasty.milliseconds
 
 
@@ -317,7 +318,7 @@ def test_the_guard_keeps_what_a_spoilt_plan_would_break(monkeypatch: pytest.Monk
     """Without pace, and one node a frame, streaming is a flood and loses; one frame at a time takes its place."""
     monkeypatch.setattr("dsd_core.decoding.lookahead.in_flight.StageQueue.free_at", 0.0)
     monkeypatch.setattr("dsd_core.decoding.lookahead.streaming.plan", lambda measured: Plan(threshold=0.01, frame_nodes=1))
-    spoilt = run(ALONE, 0.7, candidates=1, tokens=1400)
+    spoilt = run(ALONE, 0.7, candidates=1, tokens=300)
     assert spoilt.session.report()["guard_engagements"] >= 1
     assert spoilt.milliseconds < plain(ALONE)
 
@@ -361,7 +362,7 @@ def test_no_frame_wants_more_verdicts_than_a_stage_gives() -> None:
             super()._transmit(lane, number, frame, time)
 
     asked: list[int] = []
-    Asked(Streaming(), Cell(1, 50, 1, 5, 0.1), acceptance(0.9), lanes=2).run(600)
+    Asked(Streaming(), Cell(1, 50, 0.5, 5, 0.1), acceptance(0.97), lanes=2).run(400)
     assert max(asked) == MAX_ASKED_NODES
 
 

@@ -4,7 +4,6 @@ from collections import deque
 from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from math import inf
 from statistics import median
 
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
@@ -160,13 +159,13 @@ class Estimates:
     def on_drafted(self, branches: int, seconds: float, *, alone: bool = False) -> None:
         """Record a draft step, which ran `alone` if no frame was in flight."""
         self.undrafted = 0
-        limit = inf
-        if not alone and self.drafter_sharing >= MIN_SHARING:  # It may have waited for a pass, so this is an upper bound.
-            limit = 1.05 * self.drafter.seconds(branches) if self.drafting_known else 2 * DRAFT_SHARE * self.target.seconds(1)
-        self.drafter.add(branches, min(seconds, limit))
         if not alone and self.drafting is not None:
             self._new_drafts += 1
             self.drafting.add(seconds * self.drafter.seconds(1) / self.drafter.seconds(branches))
+        if not alone and self.drafter_sharing >= MIN_SHARING:  # It may have waited for a pass, so this is an upper bound.
+            limit = 1.05 * self.drafter.seconds(branches) if self.drafting_known else 2 * DRAFT_SHARE * self.target.seconds(1)
+            seconds = min(seconds, limit)
+        self.drafter.add(branches, seconds)
 
     def on_answered(
         self, nodes: int, seconds: float, time: ComputeTime, *, is_usual: bool, frames: float = 0.0, drafts: float = 0.0

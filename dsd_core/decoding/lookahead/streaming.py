@@ -107,10 +107,8 @@ class Streaming(OneAtATime):
         """Draft one step after the likeliest leaf, and after others that gain more than the longer step loses."""
         if view.drafting or not self._may_draft(view) or len(view.tree) - len(view.tree.tokens) > MOST_DRAFTS:
             return []
-        share, enough = self._estimates.branch_share, self._plan.first_threshold
-        if not view.tip_sent:
-            enough = min(enough, self._plan.hold)
-        leaves, total = self._leaves, 0.0
+        enough = self._plan.first_threshold if view.tip_sent else min(self._plan.first_threshold, self._plan.hold)
+        share, leaves, total = self._estimates.branch_share, self._leaves, 0.0
         while len(leaves) < MOST_BRANCHES:
             leaf = queue.best_end(lambda token: token.expanded or not view.tree.tip.position <= token.position < view.deepest)
             if leaf is None or leaf.probability < max(enough, share * total / (1 + share * max(0, len(leaves) - 1))):

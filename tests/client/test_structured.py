@@ -145,8 +145,8 @@ async def test_what_must_follow_is_drafted_and_always_right(clients: Clients, pr
     """Structured answers take fewer frames than free ones, whatever drafts: two thirds here at most."""
     for drafter in ("ngram", "recall"):
         client = await clients(2, drafter)
-        for mode in ({"speculation": "blocking", "lookahead": 3}, {"speculation": "streaming"}):
-            wanted: Any = {"sampling": SamplingParams(temperature=1.3, seed=90 + len(mode)), **mode}
+        for mode in ({"speculation": "blocking", "lookahead": 3}, {"speculation": "streaming", "lookahead": 8}):
+            wanted: Any = {"sampling": SamplingParams(temperature=1.3, seed=91 + (mode["speculation"] == "blocking")), **mode}
             structured = await client.generate(prompt, max_new_tokens=200, schema=SCHEMA, **wanted)
             free = await client.generate(prompt, max_new_tokens=structured.stats.new_tokens, **wanted)
             per_token = [result.stats.frames / result.stats.new_tokens for result in (structured, free)]

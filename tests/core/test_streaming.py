@@ -103,7 +103,8 @@ def test_on_shared_cores_the_tip_waits_for_drafts_that_save_a_pass() -> None:
     session.step(drafted(1, 4, 0.9), 0.101)
     assert not frames(session.step(VerdictsArrived(0, (Verdict(4, 8, 1.0),), TIME), 0.102))
     [draft] = [action for action in session.step(Drafted(2, ()), 0.102) if isinstance(action, Draft)]
-    [frame] = frames(session.step(drafted(3, draft.parents[0], 0.9), 0.103))
+    assert not frames(session.step(drafted(3, draft.parents[0], 0.9), 0.103))
+    [frame] = frames(session.step(Drafted(4, ()), 0.104))
     assert [row.token for row in frame.nodes] == [8, 1]
 
 

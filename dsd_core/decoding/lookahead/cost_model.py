@@ -51,8 +51,8 @@ class CostModel:
             scale=0.15 if advertised else 10.0, shape=0.12 if advertised else 0.4, exponents=0.3 if any(shared) else 0.15
         )
         self._was_outlier = True  # A prior that fails its first test gets no second one.
-        self._collisions = 0.3
-        """The variance that concurrent work adds, since it is a matter of luck whether passes collide."""
+        self._jitter, self._collisions = 0.0, 0.3
+        """The variances that a busy machine adds to every pass, and that the session's own concurrent work adds."""
         self.samples = 0
         self.exponents = [float(each) for each in shared]
         """How strongly a pass competes with frames, and with draft steps; from 0 to 1, and 0 for what may be noise."""
@@ -71,7 +71,7 @@ class CostModel:
         features = np.append(_WEIGHTS[rows - 1], (log1p(frames), log1p(drafts)))
         error = log(max(seconds, 1e-6) / self._prior[rows - 1]) - features @ self._state
         contention = float(features[-2:].sum()) ** 2
-        noise = NOISE**2 + self._collisions * contention
+        noise = NOISE**2 + self._jitter + self._collisions * contention
         is_outlier = bool(error**2 > OUTLIER**2 * (features @ self._covariance @ features + noise))
         was_outlier, self._was_outlier = self._was_outlier, is_outlier
         if is_outlier and not was_outlier:
@@ -83,6 +83,7 @@ class CostModel:
         self._state[-2:] *= 1 - FORGETTING * (features[-2:] == 0)
         self._covariance -= np.outer(gain, spread)
         self._collisions += (min(error**2, 2.0) - self._collisions * contention) * contention / (4 + 8 * contention**2)
+        self._jitter += (min((error * (1 - features @ gain)) ** 2, 1.0) - self._jitter) / (8 + 80 * contention)
         self.samples += 1
         self.exponents = [min(each, 1.0) if each > NOISE else 0.0 for each in self._state[-2:].tolist()]
         self.max_rows = min(max(self.max_rows, 2 * rows), MAX_ROWS)

@@ -2,7 +2,7 @@
 
     python -m benchmarks real_models adaptive [STEP ...] --data DIR
 
-    record    answer each problem greedily under both rules; resumes where it stopped; about 25 CPU seconds a problem
+    record    answer each problem greedily under both rules; resumes where it stopped; about 40 CPU seconds a problem
     accuracy  compare the final numbers, paired by problem
     speed     replay both answers with one machine per stage; CPU costs need `real_models costs` first
 
@@ -12,8 +12,9 @@ Without a step, all of these run. Of the grid's options, --prompts, --tokens, --
 import argparse
 import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import product
 from statistics import fmean
 
@@ -29,7 +30,7 @@ from dsd_client.bench.acceptance_report import PairedLoss
 from dsd_client.recalling import known_at_first
 from dsd_client.relaxation import Asked
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.acceptance import Acceptance, Exact
+from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS, Acceptance, Exact
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN
 from dsd_core.errors import UsageError
 from dsd_core.model.find import find_model
@@ -37,16 +38,20 @@ from dsd_core.model.token_classes import key_tokens
 
 ARMS = ("exact", "adaptive")
 
+Step = Callable[[Options, TargetModel], Awaitable[None]]
+
 
 async def main(arguments: Sequence[str]) -> None:
-    steps = {"record": _record, "accuracy": _accuracy, "speed": _speed}
     parser = argparse.ArgumentParser(
         "python -m benchmarks real_models adaptive", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("steps", nargs="*", metavar="STEP")
+    parser.add_argument("--tolerance", type=float, default=TOLERANCE_NATS, help="nats, for `record`; give each its own --out")
     add_options(parser)
     parser.set_defaults(prompts=100, tokens=256, delays=[50.0], settings=["cpu", "gpu"])
     given = vars(parser.parse_args(arguments))
+    record = partial(_record, Asked("adaptive", given.pop("tolerance")))
+    steps: dict[str, Step] = {"record": record, "accuracy": _accuracy, "speed": _speed}
     names = given.pop("steps") or list(steps)
     if unknown := set(names) - steps.keys():
         parser.error(f"there is no step {min(unknown)!r}; choose from {', '.join(steps)}")
@@ -69,7 +74,7 @@ def _recorded(options: Options) -> dict[str, list[RecordedRequest]]:
     return {arm: [answers[index] for index in paired] for arm, answers in arms.items()}
 
 
-async def _record(options: Options, target: TargetModel) -> None:
+async def _record(asked: Asked, options: Options, target: TargetModel) -> None:
     done = {request.prompt for request in _recorded(options)["exact"]}
     prompts = [prompt for prompt in options.load_prompts(target) if prompt not in done]
     if not prompts:
@@ -78,7 +83,7 @@ async def _record(options: Options, target: TargetModel) -> None:
     assert pair.drafter is not None
     models = find_model(pair.target), find_model(pair.drafter)
     classes = key_tokens(target.tokenizer, target.shape.vocab_size) or CLASSES_UNKNOWN
-    rules: dict[str, Acceptance] = {"exact": Exact(), "adaptive": Asked("adaptive").rule(1.0, classes)}
+    rules: dict[str, Acceptance] = {"exact": Exact(), "adaptive": asked.rule(1.0, classes)}
     options.out.mkdir(parents=True, exist_ok=True)
     finished = answer_all(*models, prompts, rules, max_tokens=options.tokens, end_tokens=target.end_tokens)
     for count, answers in enumerate(finished, len(done) + 1):

@@ -1,7 +1,7 @@
 """Tokens that were read, and where the last few of a text stood among them before (prompt lookup decoding).
 
     tokens   ... a b c d e f ...                           a ring: the oldest make room
-    tables   hash of the last 3, or 8 -> where they last ended
+    tables   hash of the last 2, 3 or 8 -> where they last ended
 
 To find a place costs the same however much was read, and what is found is compared, so a table may forget and mix up.
 """
@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.ids import TokenId
 
-RUNS = (8, 3)
-"""Lengths of the runs that are found again, in tokens, longest first. Shorter ones find more, and are mostly wrong."""
+RUNS = (8, 3, 2)
+"""The n-gram lengths that are indexed, longest first. Without pairs, a cold client is no faster than plain n-gram lookup."""
 LONGEST = 16
 """The most tokens that two places are compared over."""
 SPARSENESS_BITS = 2

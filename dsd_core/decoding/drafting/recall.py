@@ -27,7 +27,7 @@ RAREST = 0.005
 """The least chance of a candidate that is worth its place in a tree."""
 MOST_BETS = 4096
 """The most copied tokens of a session that wait to be judged."""
-_PRIORS = {3: 0.4, 4: 0.5, 6: 0.6, 9: 0.8, 15: 0.9, LONGEST: 0.95}
+_PRIORS = {2: 0.3, 3: 0.4, 4: 0.5, 6: 0.6, 9: 0.8, 15: 0.9, LONGEST: 0.95}
 """The chance of a copied token before any was judged, by how many before it are alike at most."""
 
 Kind = tuple[int, str]

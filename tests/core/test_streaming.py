@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.emulation.virtual_time import CALM, Acceptance, Cell, Run, Weather, World, acceptance, best_blocking, plain
 from dsd_core.decoding.events import Ask, Branch, Draft, Drafted, DraftedToken, Emit, LaneOpened, Send, Tick, VerdictsArrived
-from dsd_core.decoding.frames import MAX_ASKED_NODES, ComputeTime, Frame, Verdict
+from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
 from dsd_core.decoding.ids import LaneId
 from dsd_core.decoding.lookahead.contention import Contention
 from dsd_core.decoding.lookahead.estimates import DRAFTED, FIRST_FRAMES, Estimates
@@ -354,7 +354,7 @@ def test_frames_are_sized_and_paced_so_that_no_flood_comes_about() -> None:
     assert run(ALONE, 0.7, tokens=200).milliseconds < 0.6 * flood.milliseconds
 
 
-def test_no_frame_wants_more_verdicts_than_a_stage_gives() -> None:
+def test_no_frame_wants_more_verdicts_than_a_stage_gives(monkeypatch: pytest.MonkeyPatch) -> None:
     """A lane may lack much of what leads to a draft, where another has it."""
 
     class Asked(World):
@@ -363,8 +363,9 @@ def test_no_frame_wants_more_verdicts_than_a_stage_gives() -> None:
             super()._transmit(lane, number, frame, time)
 
     asked: list[int] = []
+    monkeypatch.setattr("dsd_core.decoding.frames.MAX_ASKED_NODES", 32)
     Asked(Streaming(), Cell(1, 50, 0.5, 5, 0.1), acceptance(0.97), lanes=2).run(400)
-    assert max(asked) == MAX_ASKED_NODES
+    assert max(asked) == 32
 
 
 def test_two_lanes_divide_the_launches() -> None:

@@ -1,1 +1,1 @@
-"""What `dsd-client bench` and the benchmarks compare: modes on the same prompts, and answers that can be judged."""
+"""Compares the speed and accuracy of decoding modes, for `dsd-client bench` and the benchmarks."""

@@ -1,4 +1,4 @@
-"""What adaptive acceptance gains and gives away, as a table, as JSON and as a plot."""
+"""Reports the speedup and quality loss of relaxed acceptance as a table, as JSON and as a plot."""
 
 import math
 from collections.abc import Sequence
@@ -16,25 +16,25 @@ from dsd_client.bench.report import ComparisonReport, times
 
 @dataclass(frozen=True, slots=True)
 class Quality:
-    """Of an adaptive mode's answers, against those of the exact mode that it relaxes. All are shares."""
+    """The speed and quality of a relaxed mode against its exact baseline. All fields but the speedup are fractions."""
 
     times_faster: float | None
     unchanged: float
     right: float | None
-    """None, as are the others, where nobody can say what is right."""
+    """The fraction of correct completions. It is None, as are the loss fields, if the prompts cannot be graded."""
     loss: float | None
     loss_bound: float | None
-    """Of the loss, with 95 % confidence."""
+    """The one-sided 95 % upper confidence bound of the accuracy loss."""
 
 
 @dataclass
 class AcceptanceReport(ComparisonReport):
-    """`questions` by cell."""
+    """A comparison report with quality metrics. `questions` holds the evaluation set of each cell."""
 
     questions: dict[str, Questions] = field(default_factory=dict)
 
     def quality(self, cell: str) -> dict[str, Quality]:
-        """Of each mode but `off`, which may have been cut short."""
+        """Return the quality of each mode in a cell, except for `off`, whose completions may be shorter."""
         comparison, questions = self.cells[cell], self.questions[cell]
         compared = [figure for figure in comparison.figures.values() if figure.mode != OFF.name]
         return {figure.mode: _quality(comparison, questions, figure) for figure in compared}
@@ -57,7 +57,7 @@ class AcceptanceReport(ComparisonReport):
         return super().as_json() | {"quality": found}
 
     def _plot(self, path: Path) -> None:
-        """Nats given away, and right answers where they can be told, over speed: what lies lower, and higher, is better."""
+        """Plot drift in nats per token (lower is better) and accuracy, if graded (higher is better), against speedup."""
         from matplotlib.backends.backend_agg import FigureCanvasAgg
         from matplotlib.figure import Figure as Drawing
 
@@ -109,12 +109,12 @@ def _percent(share: float | None) -> str:
 
 
 ONE_SIDED_95 = 1.645
-"""Standard deviations below which 95 % of a normal distribution lie."""
+"""The z-score of a one-sided 95 % confidence bound."""
 
 
 @dataclass(frozen=True, slots=True)
 class PairedLoss:
-    """Of `count` problems, `lost` were right before and are not now; `gained` the other way round."""
+    """A paired accuracy comparison on `count` problems: `lost` became incorrect, and `gained` became correct."""
 
     count: int
     lost: int
@@ -128,11 +128,14 @@ class PairedLoss:
 
     @property
     def share(self) -> float:
-        """Below zero where more was gained."""
+        """The net accuracy loss as a fraction of all problems. It is negative if accuracy improved."""
         return (self.lost - self.gained) / self.count
 
     @property
     def upper_bound(self) -> float:
-        """At 95 %: the normal bound on the discordant pairs, and where nothing was lost, not below the rule of three."""
+        """The one-sided 95 % upper bound of the loss, by the normal approximation on the discordant pairs.
+
+        If nothing was lost, the bound is at least 3 / `count` (the rule of three).
+        """
         spread = math.sqrt(max(self.lost + self.gained - (self.lost - self.gained) ** 2 / self.count, 0.0)) / self.count
         return min(max(self.share + ONE_SIDED_95 * spread, 0.0 if self.lost else 3 / self.count), 1.0)

@@ -1,4 +1,4 @@
-"""Modes of speculation side by side: on one swarm, on the same prompts, in turns, so that all meet the same weather."""
+"""Benchmarks speculation modes on the same swarm and prompts, interleaved so that all run under the same conditions."""
 
 import secrets
 import statistics
@@ -14,28 +14,29 @@ from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import PromptTooLong
 
 LOOKAHEADS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24)
-"""Drafts of a round that the sweep for blocking's best k tries."""
+"""The draft lengths k, in tokens per round, that the sweep for blocking speculation tries."""
 WORSE = 1.02
-"""The multiple of the best time above which a k counts as worse. Two of them in turn end the sweep."""
+"""The multiple of the best TPOT above which a draft length counts as worse. Two worse ones in a row end the sweep."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mode:
-    """A way to decode, by the name that tables give it."""
+    """A decoding configuration, with the name that it has in reports."""
 
     name: str
     options: ConversationOptions
     exact: str = ""
-    """The mode that this one relaxes; of an exact one, empty."""
+    """The name of the exact mode that this mode relaxes, or "" if it is exact itself."""
 
     def relaxed(self, nats: float, factor: float | None = None, acceptance: str = "adaptive") -> "Mode":
-        """The same with a tolerance of so many nats, open as far as `factor` says, or else as latency does."""
+        """Return this mode with relaxed acceptance and a tolerance of `nats`, scaled by `factor` or else by measured
+        latency."""
         lax: ConversationOptions = {"acceptance": acceptance, "tolerance": nats, "latency_factor": factor}
         rule = "" if acceptance == "adaptive" else f"{acceptance} "
         return Mode(f"{self.name}, {rule}{nats:g} nats", {**self.options, **lax}, exact=self.name)
 
     def of_caller(self, caller: str) -> "Mode":
-        """The same for one caller: whoever was answered before, in another mode, would only copy it."""
+        """Return this mode under its own caller id, so that it cannot draft from the cached completions of other runs."""
         return replace(self, options={**self.options, "caller": caller})
 
     @property
@@ -46,26 +47,26 @@ class Mode:
 OFF = Mode("off", {"speculation": "off"})
 BLOCKING = Mode("blocking", {"speculation": "blocking"})
 LINEAR = Mode("linear", {"speculation": "streaming", "candidates": 1})
-"""Streaming as in the DSI paper: without branches."""
+"""Streaming speculation without branches, as in the DSI paper."""
 STREAMING = Mode("streaming", {"speculation": "streaming"})
 MODES: tuple[Mode, ...] = (OFF, BLOCKING, LINEAR, STREAMING)
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What is asked of every mode."""
+    """The workload of a comparison: prompts, modes, output lengths and repeats."""
 
     prompts: Sequence[str | Sequence[int]]
     modes: Sequence[Mode] = MODES
     max_new_tokens: int = 128
     plain_tokens: int | None = None
-    """So many with speculation off, which takes longest and varies least; None is as many as of the others."""
+    """The output length with speculation off, which is slowest and varies least. None means `max_new_tokens`."""
     repeats: int = 3
     lookahead: int | None = None
-    """Of blocking; None finds the best on half of the prompts, and compares on the other half."""
+    """The draft length of blocking speculation. None tunes it on half of the prompts and compares on the other half."""
     stop: Sequence[str] = ()
     sampling: SamplingParams | None = None
-    """The model's own by default. One seed serves all answers, so that they can be compared."""
+    """The sampling parameters, by default the model's. All requests share one seed, so that their outputs are comparable."""
 
     def tokens(self, mode: Mode) -> int:
         return (self.plain_tokens or self.max_new_tokens) if mode.name == OFF.name else self.max_new_tokens
@@ -73,7 +74,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What one answer took. `seconds` and `tokens` are counted from its first commit on: the prompt is not in them."""
+    """One timed completion. `seconds` and `tokens` are counted from the first commit, so they exclude prefill."""
 
     seconds: float
     tokens: int
@@ -83,12 +84,12 @@ class Answer:
 
 
 Answers = dict[str, list[list[Answer]]]
-"""By mode and repeat, to each prompt."""
+"""Timed completions, indexed by mode name, repeat and prompt."""
 
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """What a mode took: medians over repeats, each of which is over all prompts."""
+    """The statistics of one mode. TPOT (`ms_per_token`) is the median over repeats, each of which covers all prompts."""
 
     mode: str
     ms_per_token: float
@@ -96,31 +97,31 @@ class Figure:
     fastest_ms_per_token: float
     first_token_ms: float
     acceptance: float
-    """Share of the judged first candidates that were right."""
+    """The fraction of verified first-choice drafts that were accepted."""
     accepted_per_token: float
     rejections_per_token: float
     wasted_per_token: float
-    """Target nodes that were sent and not committed, for each token that was."""
+    """The number of tree tokens sent to the target but not committed, per committed token."""
     tokens: int
     same_text: bool
-    """As with the first mode, for as far as both go."""
+    """Whether the output tokens equal those of the first mode, up to the shorter length."""
     lookahead: int | None = None
-    """The k that blocking was run with."""
+    """The draft length k that blocking speculation ran with."""
     exact: str = ""
-    """The mode that this one relaxes."""
+    """The name of the exact mode that this mode relaxes, or ""."""
     latency_factor: float = 0.0
     relaxed_per_token: float = 0.0
     nats_per_token: float = 0.0
-    """Given away for drafts that the target did not choose ..."""
+    """The drift from accepting drafts that the target did not choose, in nats per output token."""
     largest_nats: float = 0.0
-    """... and at most for one of them."""
+    """The largest drift of a single relaxed token, in nats."""
     traversals_per_token: float = 0.0
-    """Frames, for each token after the first."""
+    """The number of frames sent per output token, excluding each completion's first token."""
     network_ms_per_token: float = 0.0
-    """Of the frames' round trips, what the stages did not compute. Frames that overlap count each for itself."""
+    """Frame round-trip time minus stage compute time, in ms per token. Overlapping frames are each counted in full."""
 
     drafts: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-    """By what they came from: tokens a frame, and the share of first choices that were right."""
+    """The tokens per frame and the first-choice acceptance rate of each draft source."""
 
     @property
     def name(self) -> str:
@@ -129,18 +130,21 @@ class Figure:
 
 @dataclass(slots=True)
 class Comparison:
-    """Figures of one swarm, by mode."""
+    """The benchmark results of one swarm, by mode."""
 
     figures: dict[str, Figure] = field(default_factory=dict)
     sweep: dict[int, float] = field(default_factory=dict)
-    """Blocking's ms a token by k, on the prompts of the sweep."""
+    """The TPOT of blocking speculation in ms for each draft length k, measured on the tuning prompts."""
     prompts: Sequence[str | Sequence[int]] = ()
-    """Those that were compared."""
+    """The prompts on which the modes were compared."""
     texts: dict[str, list[str]] = field(default_factory=dict)
-    """What each mode answered to them, the first time."""
+    """Each mode's completions of `prompts` in the first repeat."""
 
     def times_faster(self, mode: str, than: str) -> float | None:
-        """None where one of them was not run, or wrote its answers in one go, so that there was nothing to time."""
+        """Return the speedup of `mode` over `than`.
+
+        Return None if either was not run, or has no TPOT because each of its completions came in a single commit.
+        """
         took = [self.figures[name].ms_per_token if name in self.figures else 0.0 for name in (than, mode)]
         return took[0] / took[1] if all(took) else None
 
@@ -151,8 +155,11 @@ class Comparison:
 async def compare(
     client: Client, plan: Plan, say: Callable[[str], None] = lambda _: None, into: Comparison | None = None
 ) -> Comparison:
-    """Run the plan. `say` is told what is being measured. Raises DsdError as the client does; whoever gave it `into`, which it
-    returns else, then finds there the figures of what was complete by that time."""
+    """Run the plan and return the comparison, reporting progress to `say`.
+
+    The client's DsdError propagates. If `into` is given, it is filled and returned, and after an error it holds the results
+    that were complete by then.
+    """
     comparison = into or Comparison()
     plan = replace(plan, sampling=_seeded(plan.sampling or client.target.sampling))
     prompts, lookahead = plan.prompts, plan.lookahead
@@ -180,7 +187,7 @@ def _fill(comparison: Comparison, modes: Sequence[Mode], prompts: Sequence[str |
 
 
 def fitting(target: TargetModel, prompts: Sequence[str], max_new_tokens: int) -> list[str]:
-    """The prompts that leave room for an answer. Raises PromptTooLong if there are none."""
+    """Return the prompts that fit the context together with `max_new_tokens`. Raises PromptTooLong if none does."""
     room = target.shape.max_positions - max_new_tokens
     short = [prompt for prompt in prompts if len(target.tokens(prompt)) <= room]
     if not short:
@@ -191,7 +198,7 @@ def fitting(target: TargetModel, prompts: Sequence[str], max_new_tokens: int) ->
 async def _in_turns(
     client: Client, modes: Sequence[Mode], plan: Plan, say: Callable[[str], None], answers: Answers
 ) -> None:
-    """Ask every prompt of every mode, in every repeat."""
+    """Run every prompt in every mode for each repeat, interleaving the modes, and append the results to `answers`."""
     for repeat in range(plan.repeats):
         for mode in modes:
             answers[mode.name].append([])
@@ -202,7 +209,7 @@ async def _in_turns(
 
 
 def _keep_complete(answers: Answers) -> bool:
-    """Keep what all modes have answered: whole repeats, or of the first one some prompts. False if there is nothing."""
+    """Trim `answers` to the repeats, or the prompts of the first repeat, that all modes finished. Return whether any remain."""
     prompts = min(len(repeats[0]) if repeats else 0 for repeats in answers.values())
     for repeats in answers.values():
         repeats[:1] = [answered[:prompts] for answered in repeats[:1]]
@@ -217,7 +224,7 @@ def _seeded(sampling: SamplingParams) -> SamplingParams:
 
 
 async def _sweep(client: Client, blocking: Mode, plan: Plan, say: Callable[[str], None]) -> dict[int, float]:
-    """Blocking's ms a token by k, for growing k until it only gets worse."""
+    """Measure the TPOT of blocking speculation in ms for increasing draft lengths, until two in a row are worse."""
     times: dict[int, float] = {}
     worse = 0
     for k in LOOKAHEADS:
@@ -278,7 +285,7 @@ def _figure(mode: Mode, repeats: Sequence[Sequence[Answer]], texts: Sequence[tup
 
 
 def _by_kind(stats: Sequence[Stats]) -> dict[str, dict[str, float]]:
-    """What each kind of draft brought over all answers."""
+    """Aggregate the tokens per frame and the acceptance rate of each draft source over all completions."""
     kinds = dict.fromkeys(kind for one in stats for kind in one.drafts)
     return {kind: _of_kind(kind, stats) for kind in kinds}
 
@@ -292,7 +299,7 @@ def _of_kind(kind: str, stats: Sequence[Stats]) -> dict[str, float]:
 
 
 def _ms_per_token(answers: Sequence[Answer]) -> float:
-    """Over all of them: long answers weigh more than short ones."""
+    """Return the TPOT of all completions together in ms, so that long ones weigh more than short ones."""
     return 1e3 * sum(answer.seconds for answer in answers) / max(1, sum(answer.tokens for answer in answers))
 
 

@@ -1,4 +1,4 @@
-"""Prompts whose answers can be judged: made-up word problems, GSM8K's questions, HumanEval's functions."""
+"""Evaluation sets with graders: synthetic word problems, GSM8K questions and HumanEval functions."""
 
 import ast
 import json
@@ -18,26 +18,26 @@ from dsd_core.written_text import encoding_of
 _BETWEEN_THOUSANDS = re.compile(r"(?<=\d),(?=\d{3})")
 
 Judge = Callable[[str], bool]
-"""Whether the text that was written after a prompt is right."""
+"""A grader, which tests whether a completion of its prompt is correct."""
 
 
 @dataclass(frozen=True, slots=True)
 class Questions:
-    """`judges` by prompt; there are none for prompts of which nobody can say what is right."""
+    """A named evaluation set. `judges` maps each prompt that can be graded to its grader."""
 
     name: str
     prompts: Sequence[str]
     judges: Mapping[str, Judge]
 
     def right(self, prompts: Sequence[str], texts: Sequence[str]) -> list[bool] | None:
-        """Which of the texts are, each written after its prompt; None where that cannot be said of all of them."""
+        """Grade each text as the completion of its prompt. Return None unless every prompt has a grader."""
         if not self.judges.keys() >= set(prompts):
             return None
         return [self.judges[prompt](text) for prompt, text in zip(prompts, texts, strict=True)]
 
 
 def made_up(count: int, seed: int = 1) -> Questions:
-    """Word problems that the embedded target was not trained on."""
+    """Generate `count` word problems that are held out from the embedded target model's training data."""
     rng = Random(seed)
     problems = [draw(rng, Split.HELD_OUT) for _ in range(count)]
     judges = {problem.prompt: partial(is_correct, problem) for problem in problems}
@@ -45,7 +45,11 @@ def made_up(count: int, seed: int = 1) -> Questions:
 
 
 def read_questions(path: Path, limit: int | None = None) -> Questions:
-    """Those of a file of prompts. Of GSM8K the final number counts, of HumanEval that all but the last line is Python."""
+    """Load an evaluation set from a JSON Lines file.
+
+    GSM8K is graded by the final number. HumanEval is graded only by whether the code parses as Python, apart from its last
+    line.
+    """
     records = read_records(path, limit)
     judges = {prompt: judge for prompt, record in records if (judge := _judge(prompt, record)) is not None}
     return Questions(path.stem, [prompt for prompt, _ in records], judges)
@@ -67,7 +71,7 @@ def _final_number(text: str) -> int | None:
 
 
 def _parses(program: str) -> bool:
-    """A completion may stop in the middle of a line."""
+    """Test whether a program parses as Python, with or without its last line, which may be truncated."""
     for text in (program, program.rsplit("\n", 1)[0]):
         try:
             ast.parse(text)
@@ -78,13 +82,16 @@ def _parses(program: str) -> bool:
 
 
 def read_prompts(path: Path, limit: int | None = None) -> list[str]:
-    """The first `limit` prompts of a file, one a line: a string, an object with `prompt` (HumanEval) or `text`, or one with
-    `question` (GSM8K), which is asked as the embedded pair knows it. Raises UsageError."""
+    """Load the first `limit` prompts of a JSON Lines file.
+
+    Each line is a string, or an object with `prompt` (HumanEval), `text` or `question` (GSM8K). A question is put in the format
+    that the embedded models were trained on. Raises UsageError for an unreadable, empty or malformed file.
+    """
     return [prompt for prompt, _ in read_records(path, limit)]
 
 
 def read_records(path: Path, limit: int | None = None) -> list[tuple[str, Any]]:
-    """The same prompts, each with all that its line says. Raises UsageError."""
+    """Load the first `limit` (prompt, parsed line) pairs of a JSON Lines file. Raises UsageError for an unusable file."""
     try:
         with path.open("rb") as file:
             encoding = encoding_of(file.read(2))

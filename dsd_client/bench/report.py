@@ -1,4 +1,4 @@
-"""Comparisons as a table, as JSON and as a plot."""
+"""Reports benchmark comparisons as a table, as JSON and as a plot."""
 
 import json
 from collections.abc import Sequence
@@ -18,14 +18,14 @@ INCHES_PER_BAR = 0.32
 
 @dataclass(slots=True)
 class ComparisonReport:
-    """One comparison for each cell: a swarm, a delay, or whatever it was that differed."""
+    """A benchmark report with one comparison per cell. A cell is one experimental condition, such as a swarm or link delay."""
 
     name: str
-    """Of its files."""
+    """The base name of the report's files."""
     title: str
     cells: dict[str, Comparison] = field(default_factory=dict)
     details: dict[str, Any] = field(default_factory=dict)
-    """What else belongs into the JSON."""
+    """Extra top-level fields of the JSON report."""
 
     def table(self) -> Table:
         names = ("ms/token", "x off", "x blocking", "accepted", "wasted", "first ms", "same")
@@ -45,7 +45,7 @@ class ComparisonReport:
         return {"name": self.name, "title": self.title, "cells": cells, **self.details}
 
     def write(self, directory: Path) -> None:
-        """NAME.json and NAME.png. Raises UsageError."""
+        """Write NAME.json and NAME.png to `directory`. Raises UsageError if it is not writable or matplotlib is missing."""
         require_place(directory)
         try:
             (directory / f"{self.name}.json").write_text(json.dumps(self.as_json(), indent=2) + "\n")
@@ -75,7 +75,7 @@ class ComparisonReport:
 
 
 def require_place(directory: Path) -> None:
-    """Make a directory for a report, if there is none. Raises UsageError where none can be written, as `require_plots` does."""
+    """Create a report's directory if needed. Raises UsageError if it is not writable or matplotlib is missing."""
     require_plots()
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -89,7 +89,7 @@ def _unwritable(directory: Path, error: OSError) -> UsageError:
 
 
 def require_plots() -> None:
-    """Raises UsageError where plots cannot be drawn: better before an hour of measuring than after it."""
+    """Raise UsageError if matplotlib is missing, so that a long benchmark fails before it starts."""
     try:
         import matplotlib  # noqa: F401
     except ImportError:
@@ -111,7 +111,7 @@ def _row(comparison: Comparison, name: str) -> Sequence[str]:
 
 
 def _brought(cell: str, comparison: Comparison) -> str:
-    """What each kind of draft brought in each mode."""
+    """Format a caption with the tokens per frame and the acceptance rate of each draft source in each mode."""
     said = [
         f"{figure.name}: {kind} {each['tokens_per_frame']:.2f} tokens a frame, first choice right {each['right']:.0%}"
         for figure in comparison.figures.values()

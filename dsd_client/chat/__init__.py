@@ -1,1 +1,1 @@
-"""A conversation in a terminal: what was said, what is typed, what is shown."""
+"""The chat layer: messages, chat templates, tool calling, output parsing and saved conversations."""

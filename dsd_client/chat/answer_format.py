@@ -1,4 +1,4 @@
-"""What an answer of a model consists of: thoughts, then text and calls of tools."""
+"""The format of a chat completion: optional reasoning, followed by content and tool calls."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -11,12 +11,12 @@ from dsd_client.chat.call_format import CallFormat
 from dsd_client.chat.template import template_source
 
 TAG = re.compile(r"｜DSML｜|<(?!/?｜DSML｜)[^<>\s]+>|\[/?[A-Z_]+\]")
-"""The form of a tag that may be a token of its own. Of DeepSeek's DSML tags only the namespace is one."""
+"""Matches a tag that may be a single token. In DeepSeek's DSML tags, only the namespace is a token."""
 
 
 @dataclass(frozen=True, slots=True)
 class Thoughts:
-    """What a model writes around them."""
+    """The opening and closing tags that a model writes around its reasoning."""
 
     opens: str
     closes: str
@@ -32,42 +32,42 @@ KNOWN = {
     "<|START_THINKING|>": Thoughts("<|START_THINKING|>", "<|END_THINKING|>"),
     "<|inner_prefix|>": Thoughts("<|inner_prefix|>", "<|inner_suffix|>"),
 }
-"""How models mark their thoughts, by a tag that only their template has."""
+"""The reasoning tags of each model family, keyed by a tag that identifies the family's chat template."""
 GPT_OSS_TEXT = "<|channel|>final<|message|>"
 
 
 @dataclass(frozen=True, slots=True)
 class AnswerFormat:
-    """Of one answer."""
+    """The tags that delimit reasoning, content and tool calls in one completion."""
 
     thoughts: Thoughts | None = None
     is_thinking: bool = False
-    """Whether the prompt has opened the thoughts already."""
+    """Whether the prompt already ends with the opening reasoning tag."""
     text: str = ""
-    """What stands before a text."""
+    """The tag that precedes the content, such as gpt-oss's final channel header."""
     calls: CallFormat | None = None
-    """None where none may come."""
+    """The tool call format, or None if no tool may be called."""
 
     @property
     def is_plain(self) -> bool:
-        """Whether all of it is text."""
+        """Whether the completion is all content, with no reasoning and no tool calls."""
         return self.thoughts is None and self.calls is None
 
     def after(self, prompt: str) -> "AnswerFormat":
-        """That of an answer to this prompt."""
-        # gpt-oss begins each turn with what ends its thoughts.
+        """Return the format of a completion of `prompt`, which may already have opened or closed the reasoning."""
+        # gpt-oss starts every turn with the same tags that end its reasoning.
         if self.thoughts is None or (not self.text and prompt.rstrip().endswith(self.thoughts.closes)):
             return replace(self, thoughts=None)
         return replace(self, is_thinking=prompt.rstrip().endswith(self.thoughts.opens.rstrip()))
 
     def marks(self, tokenizer: Any) -> frozenset[int]:
-        """Special tokens that say where a part begins and ends. Texts of tokens leave such out."""
+        """Return the ids of the special tokens that delimit the parts of a completion, which detokenization must not skip."""
         return _marks(tokenizer, self)
 
 
 @lru_cache(maxsize=8)
 def own_thoughts(tokenizer: Any) -> AnswerFormat:
-    """Those that the model's template knows, or that have a token of their own."""
+    """Detect a model's reasoning tags from its chat template, or else from its vocabulary."""
     places = template_source(tokenizer), tokenizer.get_vocab()  # A vocabulary may have tags that the model does not use.
     thoughts = next((thoughts for place in places for tag, thoughts in KNOWN.items() if tag in place), None)
     return AnswerFormat(thoughts, text=GPT_OSS_TEXT if thoughts is GPT_OSS_THOUGHTS else "")
@@ -93,7 +93,7 @@ def tag_ids(tokenizer: Any) -> Mapping[str, int]:
 
 
 def tokens_in(text: str, numbers: Mapping[str, int]) -> Sequence[str | int]:
-    """A text in parts: a tag that is a token as its number."""
+    """Split `text` into literal strings and the ids of the tags that `numbers` lists as tokens."""
     parts, end = list[str | int](), 0
     for tag in TAG.finditer(text):
         if tag.group() in numbers:

@@ -1,4 +1,4 @@
-"""Tells thoughts, text and calls of tools apart, while an answer comes."""
+"""Splits a streamed completion into reasoning, content and tool calls."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ from dsd_client.results import Token
 
 @dataclass(frozen=True, slots=True)
 class Thought:
-    """A part of what the model thinks before it answers."""
+    """A fragment of the reasoning that a model writes before its content."""
 
     text: str
 
@@ -29,7 +29,7 @@ def thoughts_in(parts: Sequence[AnswerPart]) -> str:
 
 
 class AnswerReader:
-    """Push text, take what is certain; `flush` at the end."""
+    """An incremental parser of completions. `push` returns the parts that are unambiguous so far, and `flush` the rest."""
 
     def __init__(self, form: AnswerFormat, tools: Mapping[str, Any] | None = None) -> None:
         self._form = form
@@ -37,14 +37,14 @@ class AnswerReader:
         self._held = ""
         self._is_thinking = form.is_thinking
         self._may_think = form.thoughts is not None
-        """Whether the answer itself has yet to begin."""
+        """Whether reasoning may still follow, because the content has not started."""
         self._said_thought = False
-        """Of the thoughts that are being read."""
+        """Whether any text of the current reasoning block has been emitted."""
         self._has_thought = False
         self.thinking_tokens = 0
 
     def read(self, tokens: Iterable[Token], rest: str = "") -> list[AnswerPart]:
-        """The same for tokens, of which `thinking_tokens` counts those that were thought."""
+        """Parse the text of `tokens`, then `rest`, and count the reasoning tokens in `thinking_tokens`."""
         parts = list[AnswerPart]()
         for token in tokens:
             parts += self.push(token.text)
@@ -53,7 +53,7 @@ class AnswerReader:
 
     @property
     def calls(self) -> int:
-        """That have begun."""
+        """The number of tool calls started so far."""
         return self._calls.calls if self._calls else 0
 
     @property
@@ -84,7 +84,7 @@ class AnswerReader:
         return [*parts, *([rest] if rest else [])]
 
     def _next_thought(self) -> str | None:
-        """The next part of a thought, empty where only a tag was read; None where more has to come, or the answer begins."""
+        """Return the next reasoning fragment: "" if only a tag was consumed, None if input runs out or the content starts."""
         assert self._form.thoughts is not None
         if self._is_thinking:
             return self._thought(self._form.thoughts.closes)
@@ -99,7 +99,7 @@ class AnswerReader:
         return None
 
     def _thought(self, closes: str) -> str | None:
-        """Line breaks at both ends are no part of it."""
+        """Consume reasoning up to the tag `closes`, dropping the newlines at both ends of the block."""
         if not self._said_thought:
             self._held = self._held.lstrip("\n")
         said, closed, rest = self._held.partition(closes)

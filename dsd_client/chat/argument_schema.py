@@ -11,7 +11,7 @@ from dsd_core.grammar.normalize import normalize
 
 
 class ArgumentSchema:
-    """The schema of all arguments of a tool. Anything else than a JSON object stands for any arguments."""
+    """The JSON schema of a tool's arguments. A schema that is not a JSON object allows any arguments."""
 
     def __init__(self, schema: Any) -> None:
         self.schema = schema if isinstance(schema, Mapping) else {}

@@ -41,7 +41,7 @@ class TaggedRules(Rules):
         if isinstance(first, int):
             return f"{self.terminal(text) if text else 'TEXT?'} {self.closing(end, after_intersection=' & ' in text)}"
         terminal = self.terminal(f"({text or f'/{ANYTHING}/'}) {quoted(first)}")
-        # Only a token is sure not to be text itself.
+        # Unless a tag token ends it, the text could swallow `end`, so the match must be lazy.
         self.add(f"until_{terminal.lower()}{'' if rest else '[lazy]'}", terminal)
         return f"until_{terminal.lower()} {self.closing(end.removeprefix(first), after_intersection=' & ' in text)}"
 
@@ -83,7 +83,7 @@ class BracedSyntax(_BareKeys):
 
 
 class KeyedSyntax(_BareKeys):
-    """Each argument between tags: a string as it is, any other value as JSON."""
+    """The syntax that puts each argument between tags: a string verbatim, any other value as JSON."""
 
     KEY = r'[^<>"\x00-\x20][^<>"\x00-\x1F]*'
 

@@ -23,8 +23,11 @@ def text_before(case: Case, end: str, *, is_token: bool) -> str:
 
 
 def without_early_end(schema: Mapping[str, Any], end: str) -> str:
-    """The terminal of texts in which `end` does not begin where they must not end yet; empty where none could: a `format` has
-    no room for tags. It goes without the first character alone, since "not this text" costs llguidance too much."""
+    """Return a terminal that keeps the closing tag `end` out of a string until its `pattern` or `minLength` is satisfied.
+
+    It is "" if no guard is needed, as with a `format`, which cannot contain a tag. The guard bans the tag's first character,
+    because excluding the whole tag is too expensive for llguidance.
+    """
     other = r"[^\n]" if end.startswith("\n") else f"[^{re.escape(end[0])}]"
     if str(schema.get("format")) in TEXT_FORMATS:
         return ""

@@ -1,4 +1,4 @@
-"""Reads the arguments of a call while they come, and says them as JSON, however the family writes them."""
+"""Incremental parsers that convert tool call arguments from each model family's syntax to JSON."""
 
 import json
 import re
@@ -9,12 +9,12 @@ from dsd_client.chat.call_format import QUOTE, Braced, CallFormat, Keyed
 
 
 class Arguments(Protocol):
-    """Those of one call."""
+    """An incremental parser for the arguments of one tool call."""
 
     is_complete: bool
 
     def take(self, held: str) -> tuple[str, str]:
-        """The JSON that is certain, and what of `held` is still to be read."""
+        """Parse the buffered text `held`, and return the JSON that can be emitted and the unparsed remainder."""
         ...
 
 
@@ -29,7 +29,7 @@ def read_arguments(form: CallFormat, schema: ArgumentSchema) -> Arguments:
 
 
 class JsonObject:
-    """Finds its last brace, part by part, and spaces it as `json.dumps` does."""
+    """Parses streamed JSON arguments up to the closing brace, and normalises whitespace as `json.dumps` does."""
 
     def __init__(self) -> None:
         self.is_complete = False
@@ -62,7 +62,7 @@ class JsonObject:
 
 
 class KeyedArguments:
-    """Each is told when it is there."""
+    """Parses arguments that are written between tags, and emits each as JSON once it is complete."""
 
     def __init__(self, form: Keyed, end: str, schema: ArgumentSchema) -> None:
         self.is_complete = False
@@ -99,7 +99,7 @@ class KeyedArguments:
 
 
 class BracedArguments:
-    """Piece by piece: signs, names, numbers and whole texts."""
+    """Converts Gemma's brace syntax to JSON, one punctuation mark, key, scalar or complete string at a time."""
 
     PIECE = re.compile(
         rf"(?P<text>{re.escape(QUOTE)}(?P<said>.*?){re.escape(QUOTE)})"

@@ -1,4 +1,4 @@
-"""How families of models write calls of tools, and which way a model's own template has.
+"""The tool call formats of model families, and their detection from a chat template. The general layout is:
 
     text  FIRST  OPENS name NAMED arguments CLOSES  BETWEEN  OPENS name NAMED arguments CLOSES  LAST  text
 """
@@ -20,7 +20,7 @@ QUOTE = '<|"|>'
 
 @dataclass(frozen=True, slots=True)
 class Keyed:
-    """Arguments one by one, each between tags. Texts stand as they are, all else is JSON."""
+    """An argument format with each argument between tags. Strings are written verbatim, and other values as JSON."""
 
     opens: str
     named: str
@@ -38,7 +38,7 @@ class Keyed:
 
 @dataclass(frozen=True, slots=True)
 class Braced:
-    """JSON with bare names, in alphabetical order, and quotes that are tokens."""
+    """Gemma's argument format: JSON with unquoted keys in alphabetical order, and a special token as the quotation mark."""
 
     def written(self, arguments: Any) -> str:
         match arguments:
@@ -63,42 +63,42 @@ class CallId:
 
 @dataclass(frozen=True, slots=True)
 class CallFormat:
-    """What stands around a call's name and its arguments, which are JSON unless `arguments` says otherwise."""
+    """The delimiters around a tool call's name and arguments. Arguments are JSON unless `arguments` names another format."""
 
     opens: str
     named: str
     closes: str
     tag: str = ""
-    """With this a call begins, wherever in an answer. Without one it is the whole answer."""
+    """The tag that starts a tool call anywhere in a completion. If it is empty, a call must be the whole completion."""
     arguments: Keyed | Braced | None = None
     first: str = ""
     between: str = "\n"
     last: str = ""
-    """Around all calls, and between them."""
+    """`first` precedes a list of tool calls, `between` separates them, and `last` ends the list."""
     call_id: CallId | None = None
 
     @property
     def tags(self) -> Sequence[str]:
-        """All that stands around calls and their arguments."""
+        """The delimiters around tool calls and their arguments."""
         keyed = self.arguments if isinstance(self.arguments, Keyed) else Keyed("", "", "")
         around = (keyed.opens, keyed.named, keyed.closes, QUOTE if isinstance(self.arguments, Braced) else "")
         return (self.first, self.opens, self.named, self.closes, self.last, *around, self.call_id.opens if self.call_id else "")
 
     def written(self, name: str, arguments: str) -> str:
-        """A single call, with arguments in the family's own way."""
+        """Format one tool call whose `arguments` are already serialised in the model family's syntax."""
         call_id = self.call_id.opens + self.call_id.example if self.call_id else ""
         return f"{self.first}{self.opens}{name}{call_id}{self.named}{arguments}{self.closes}{self.last}"
 
     def example(self, name: str, arguments: Mapping[str, Any]) -> str:
-        """A call as a template writes it."""
+        """Serialise `arguments` and format one tool call as the chat template would."""
         said = self.arguments.written(arguments) if self.arguments else json.dumps(arguments, ensure_ascii=False)
         return self.written(name, said)
 
 
 TAGGED = CallFormat('<tool_call>\n{"name": "', '", "arguments": ', "}\n</tool_call>", tag="<tool_call>")
-"""The form of Qwen 2.5 and 3, Hermes and SmolLM3, and of models that have to be told one."""
+"""The tool call format of Qwen 2.5 and 3, Hermes and SmolLM3, and the default for models without a native one."""
 WHOLE = CallFormat('{"name": "', '", "parameters": ', "}")
-"""The form of Llama 3."""
+"""The tool call format of Llama 3."""
 FUNCTIONS = CallFormat(
     "<tool_call>\n<function=",
     ">\n",
@@ -106,26 +106,26 @@ FUNCTIONS = CallFormat(
     tag="<tool_call>",
     arguments=Keyed("<parameter=", ">\n", "\n</parameter>\n"),
 )
-"""The form of Qwen 3.5 and 3-Coder, and of Nemotron 3."""
+"""The tool call format of Qwen 3.5 and 3-Coder, and of Nemotron 3."""
 KEYS = Keyed("<arg_key>", "</arg_key>\n<arg_value>", "</arg_value>\n")
 GLM = CallFormat("<tool_call>", "\n", "</tool_call>", tag="<tool_call>", arguments=KEYS)
-"""The form of GLM 4.5 and 4.6."""
+"""The tool call format of GLM 4.5 and 4.6."""
 CLOSE_KEYS = Keyed("<arg_key>", "</arg_key><arg_value>", "</arg_value>")
 CLOSE_GLM = CallFormat("<tool_call>", "", "</tool_call>", tag="<tool_call>", arguments=CLOSE_KEYS, between="")
-"""The form of GLM 4.7 and 5."""
+"""The tool call format of GLM 4.7 and 5."""
 GEMMA = CallFormat("<|tool_call>call:", "", "<tool_call|>", tag="<|tool_call>", arguments=Braced(), between="")
-"""The form of Gemma 4."""
+"""The tool call format of Gemma 4."""
 MISTRAL = CallFormat("[TOOL_CALLS]", "[ARGS]", "", tag="[TOOL_CALLS]", between="")
-"""The form of Ministral 3 and Devstral."""
+"""The tool call format of Ministral 3 and Devstral."""
 MISTRAL_WITH_ID = replace(MISTRAL, call_id=CallId("[CALL_ID]", "[a-zA-Z0-9]{9}", "call00001"))
-"""The form of Mistral Small 3.2."""
+"""The tool call format of Mistral Small 3.2."""
 MISTRAL_LIST = CallFormat(
     '{"name": "', '", "arguments": ', "}", tag="[TOOL_CALLS]", first="[TOOL_CALLS] [", between=", ", last="]"
 )
-"""The form of Mistral's models of 2024."""
+"""The tool call format of Mistral's models of 2024."""
 MISTRAL_NEMO = replace(MISTRAL_LIST, first="[TOOL_CALLS][")
 PHI = CallFormat('{"name": "', '", "arguments": ', "}", tag="functools[", first="functools[", between=", ", last="]")
-"""The form of Phi-4-mini and FireFunction v2."""
+"""The tool call format of Phi-4-mini and FireFunction v2."""
 DEEPSEEK = CallFormat(
     "<｜tool▁call▁begin｜>",
     "<｜tool▁sep｜>",
@@ -135,7 +135,7 @@ DEEPSEEK = CallFormat(
     between="",
     last="<｜tool▁calls▁end｜>",
 )
-"""The form of DeepSeek V3.1."""
+"""The tool call format of DeepSeek V3.1."""
 FENCED_DEEPSEEK = CallFormat(
     "<｜tool▁call▁begin｜>function<｜tool▁sep｜>",
     "\n```json\n",
@@ -144,7 +144,7 @@ FENCED_DEEPSEEK = CallFormat(
     first="<｜tool▁calls▁begin｜>",
     last="<｜tool▁calls▁end｜>",
 )
-"""The form of DeepSeek V3 and R1."""
+"""The tool call format of DeepSeek V3 and R1."""
 DSML = CallFormat(
     '<｜DSML｜invoke name="',
     '">\n',
@@ -155,7 +155,7 @@ DSML = CallFormat(
     between="",
     last="</｜DSML｜function_calls>",
 )
-"""The form of DeepSeek V3.2."""
+"""The tool call format of DeepSeek V3.2."""
 DSML_V4 = replace(DSML, tag="<｜DSML｜tool_calls>", first="<｜DSML｜tool_calls>\n", last="</｜DSML｜tool_calls>")
 KIMI = CallFormat(
     "<|tool_call_begin|>functions.",
@@ -167,7 +167,7 @@ KIMI = CallFormat(
     last="<|tool_calls_section_end|>",
     call_id=CallId(":", "[0-9]{1,6}", "0"),
 )
-"""The form of Kimi K2."""
+"""The tool call format of Kimi K2."""
 SEED = CallFormat(
     "<seed:tool_call>\n<function=",
     ">\n",
@@ -175,7 +175,7 @@ SEED = CallFormat(
     tag="<seed:tool_call>",
     arguments=Keyed("<parameter=", ">", "</parameter>\n"),
 )
-"""The form of Seed-OSS."""
+"""The tool call format of Seed-OSS."""
 GPT_OSS = CallFormat("<|channel|>commentary to=functions.", " <|constrain|>json<|message|>", "")
 
 TEMPLATES = {
@@ -185,7 +185,7 @@ TEMPLATES = {
     CallFormat('[TOOL_CALLS] [{"name": "', '", "arguments": ', ', "id": "call00001"}]'): MISTRAL_LIST,
     CallFormat('[TOOL_CALLS][{"name": "', '", "arguments": ', ', "id": "call00001"}]'): MISTRAL_NEMO,
 }
-"""The form in which a model writes calls, by what its template writes of earlier ones."""
+"""Maps the format in which a chat template renders past tool calls to the format in which its model generates them."""
 
 PROBE, PROBE_ARGUMENTS, PROBE_RESULT = "look_up_shells", {"owner_of_shells": "mia"}, "forty shells"
 PROBE_TOOL = {
@@ -204,22 +204,22 @@ PROBE_TOOL = {
 
 @dataclass(frozen=True, slots=True)
 class OwnFormat:
-    """What a model's template does with tools."""
+    """The native tool calling support of a model's chat template."""
 
     calls: CallFormat
     describes: bool
-    """Whether it tells the model which tools there are."""
+    """Whether the template renders the tool definitions."""
     writes: bool
-    """Whether it writes the calls that were made."""
+    """Whether the template renders past tool calls."""
     wants_text: bool = False
-    """Whether it takes a call's arguments as JSON's text."""
+    """Whether the template expects a call's arguments as a JSON string rather than an object."""
     tools_in_message: bool = False
-    """Whether it reads the tools from a field of the system message."""
+    """Whether the template reads the tool definitions from a field of the system message."""
 
 
 @lru_cache(maxsize=8)
 def own_format(tokenizer: Any) -> OwnFormat | None:
-    """Found by what the template makes of a call. None where it has no calls, or writes them in a way that we cannot read."""
+    """Detect a template's tool call format by rendering a probe call. Return None if it has no supported format."""
     source = template_source(tokenizer)
     if "<|tool|>" in source:
         return OwnFormat(PHI, describes=False, writes=False, tools_in_message=True)
@@ -237,8 +237,10 @@ def own_format(tokenizer: Any) -> OwnFormat | None:
 
 
 def _asks_for_tags(tokenizer: Any) -> bool:
-    """Whether a template that leaves out the calls that were made, as SmolLM3's does, tells the model of the tools and of this
-    way to call them, and shows it what comes back."""
+    """Test whether a template asks for `<tool_call>` calls, and renders tool definitions and results.
+
+    This detects templates that omit past calls, as SmolLM3's does.
+    """
     call, named = TAGGED.opens.rstrip('"'), TAGGED.named.lstrip('"')
     result = {"role": "tool", "tool_call_id": "call00001", "content": PROBE_RESULT}
     text = _rendered(tokenizer, [*_probe(wants_text=False), result])
@@ -252,7 +254,7 @@ def _probe(wants_text: bool, call_id: str = "call00001") -> Sequence[Message]:
 
 
 def _rendered(tokenizer: Any, messages: Sequence[Message]) -> str:
-    """Nothing where the template does not take the messages."""
+    """Render `messages` with the probe tool, or return "" if the template rejects them."""
     try:
         return apply_template(tokenizer, messages, [PROBE_TOOL])
     except DsdError:

@@ -1,4 +1,4 @@
-"""Answers that may think and call tools, as a grammar: text is free, and a call that has begun obeys its tool's schema."""
+"""Grammars for completions with reasoning and tool calls: text is free, and a call must match its tool's schema."""
 
 from collections.abc import Mapping
 
@@ -19,9 +19,11 @@ def answer_grammar(
     parallel: bool = True,
     answer: Schema | None = None,
 ) -> str:
-    """For a grammar of llguidance (dsd_core/grammar). `tools` has the schemas of the arguments, where any may be called;
-    `vocabulary` tells which tags are tokens. Where no call is `required`, an answer without one is JSON of `answer`, if that
-    is there."""
+    """Return the llguidance grammar of a chat completion.
+
+    `tools` maps each callable tool to the schema of its arguments, and `vocabulary` maps the tags that are tokens to their ids.
+    Unless a call is `required`, a completion without calls must match the JSON schema `answer`, if one is given.
+    """
     rules = _Rules(form, vocabulary, forced=required)
     if tools and form.calls:
         is_free = not required and answer is None
@@ -51,7 +53,7 @@ class _Rules(TaggedRules):
         self._forced = forced
 
     def thoughts(self, *, is_free: bool) -> str:
-        """What may come first. A free text begins with whatever it likes, tags that are no tokens among it."""
+        """Return the rule for the leading reasoning. Free text needs none if the opening tag is ordinary text."""
         thoughts = self._form.thoughts
         if thoughts is None or (is_free and not self._form.is_thinking and not self._is_token(thoughts.opens)):
             return ""
@@ -60,13 +62,13 @@ class _Rules(TaggedRules):
         return inner if self._form.is_thinking else f"({self.literal(thoughts.opens)} {inner})*"
 
     def calls(self, form: CallFormat, tools: Mapping[str, Schema], parallel: bool) -> str:
-        """One or, where the family writes several, as many as it likes."""
+        """Return the rule for one tool call, or for one or more if `parallel` is set and the format allows it."""
         self._add_call(form, tools, form.opens)
         more = f" ({self.literal(form.between)} call)*" if parallel and form.tag else ""
         return f"{self.literal(form.first)} call{more} {self.literal(form.last)}"
 
     def free(self, form: CallFormat, tools: Mapping[str, Schema], parallel: bool) -> str:
-        """Text, and calls where a tag says so."""
+        """Return the rule for free text in which the format's tag starts a constrained tool call."""
         if not form.tag:
             other = f"{self.literal(self._form.text)} TEXT?" if self._form.text else r"/([^{\n](.|\n)*)?/"
             return f"{self.calls(form, tools, parallel)} | {other}"
@@ -86,8 +88,10 @@ class _Rules(TaggedRules):
         return "(text_and_tag call)* TEXT?" if parallel else "text_and_tag call | TEXT?"
 
     def without_calls(self, form: CallFormat) -> str:
-        """Free text without a call's tag. Denied only the tag, a model imitates it or writes the bare JSON, so the text may
-        not start like either."""
+        """Return the rule for free text without tool calls.
+
+        If only the call tag is banned, a model imitates it or writes bare JSON, so the text may not start like either.
+        """
         lookalike = rf'/\s*/ ("<" | "{{" | "[{{" | "[TOOL") /{ANYTHING}/'
         if self._form.thoughts:
             lookalike = rf"({lookalike}) & ~(/\s*/ {quoted(self._form.thoughts.opens)} /{ANYTHING}/)"
@@ -97,7 +101,7 @@ class _Rules(TaggedRules):
         return f"{self.literal(self._form.text)} {self.terminal(text)}?"
 
     def _add_call(self, form: CallFormat, tools: Mapping[str, Schema], opens: str) -> None:
-        """`opens` is what is still to be written before a name."""
+        """Define the rule `call` for any of `tools`. `opens` is the text still to be generated before the tool's name."""
         syntax = self._syntax(form)
         calls = []
         for name, schema in tools.items():

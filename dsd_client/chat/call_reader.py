@@ -1,4 +1,4 @@
-"""What of an answer is text, and what is calls of tools, while it comes."""
+"""Splits a streamed completion into content and tool calls."""
 
 import re
 import secrets
@@ -16,7 +16,7 @@ NAME = re.compile(r"[a-zA-Z0-9_.-]+")
 
 @dataclass(frozen=True, slots=True)
 class CallPart:
-    """A call begins where there is a name. What follows are parts of its arguments' JSON."""
+    """A tool call delta. A delta with a `name` starts a call, and later ones carry fragments of its JSON arguments."""
 
     index: int
     arguments: str
@@ -28,15 +28,16 @@ Part = str | CallPart
 
 
 class CallReader:
-    """Push text, take what is certain. A grammar has seen to it that what begins like a call is one. `tools` has the schemas of
-    the arguments, for families that write down no types.
+    """An incremental tool call parser, which relies on a grammar to ensure that every call is well formed.
+
+    `tools` holds the argument schemas, for formats that do not mark value types. The parser's states are:
 
         text --first, opens, name, named--> arguments --> closing --closes--> text, or another call
     """
 
     def __init__(self, form: CallFormat, tools: Mapping[str, Any] | None = None) -> None:
         self.calls = 0
-        """That have begun."""
+        """The number of tool calls started so far."""
         self._form = form
         call_id = f"(?:{re.escape(form.call_id.opens)}{form.call_id.pattern})?" if form.call_id else ""
         self._header = re.compile(f"(?P<name>{NAME.pattern}){call_id}{re.escape(form.named)}")
@@ -44,10 +45,10 @@ class CallReader:
         self._held = ""
         self._said_text = False
         self._arguments: Arguments | None = None
-        """Those that are being read."""
+        """The parser of the current call's arguments, or None outside the arguments."""
         self._is_closing = False
         self._in_list = False
-        """Whether the next call needs no tag, or else the list ends."""
+        """Whether the parser is inside a list of calls, where the next call has no leading tag."""
 
     @property
     def pending(self) -> int:
@@ -62,8 +63,10 @@ class CallReader:
         return parts
 
     def flush(self) -> str:
-        """At the end of the answer: the text that might have been the beginning of a call. Of one that was cut off there before
-        it had a name nothing is said."""
+        """Return the text that was held back as the possible start of a call, once the completion has ended.
+
+        A call that was truncated before its name is dropped.
+        """
         rest, self._held = self._held, ""
         is_cut_off = bool(self._form.tag) and rest.lstrip("\n").startswith(self._form.tag)
         is_within = self._arguments or self._is_closing or self._in_list or is_cut_off
@@ -79,7 +82,7 @@ class CallReader:
     # -- text --------------------------------------------------------------------------------------------------------------
 
     def _more_text(self) -> str | None:
-        """Up to where a call may begin. Line breaks before one are no part of the text."""
+        """Consume content up to the possible start of a tool call. Newlines before a call are not content."""
         if self._in_list:
             return None
         if self.calls and not self._said_text:
@@ -93,17 +96,17 @@ class CallReader:
 
     @property
     def _opens(self) -> str:
-        """What stands before a call's name."""
+        """The text that precedes the next tool call's name."""
         return self._form.opens if self._in_list else self._form.first + self._form.opens
 
     @property
     def _may_begin(self) -> bool:
-        """Without a tag a call is the whole answer."""
+        """Whether a tool call may start here. In a format without a tag, a call must be the whole completion."""
         return bool(self._form.tag) or not (self._said_text or self.calls)
 
     @property
     def _doubtful(self) -> int:
-        """Length of the end of what is held that may belong to a call."""
+        """The number of characters at the end of the buffer that may be the start of a tool call."""
         if not self._may_begin:
             return 0
         return len(self._held) if self._opens.startswith(self._held) else overlap(self._held, self._opens)
@@ -129,7 +132,10 @@ class CallReader:
         return CallPart(self.calls - 1, said) if said else None
 
     def _close(self) -> bool:
-        """Whether all that closes a call is here. In a list it is known then whether another one follows."""
+        """Consume a call's closing delimiter, or return False if more input is needed.
+
+        In a list of calls, this waits until it is clear whether another call follows.
+        """
         form = self._form
         if not self._held.startswith(form.closes):
             return False

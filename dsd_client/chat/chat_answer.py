@@ -1,4 +1,4 @@
-"""Answers in a chat: thoughts, text, calls of tools, and the object that a schema asked for."""
+"""Chat completions for the Python API: reasoning, content, tool calls and structured output."""
 
 import json
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -23,7 +23,7 @@ _MESSAGES, _TOOLS = TypeAdapter(list[Message]), TypeAdapter(list[FunctionTool])
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A tool that the model wants to be called. `arguments` is JSON; of a call that was cut off it is the beginning."""
+    """A tool call requested by the model. `arguments` is a JSON string, which is incomplete if the call was truncated."""
 
     id: str
     name: str
@@ -31,27 +31,29 @@ class Call:
 
     @property
     def values(self) -> dict[str, Any]:
-        """The arguments. Raises ValueError where the call was cut off."""
+        """The parsed arguments of the call. Raises ValueError if the call was truncated."""
         read: dict[str, Any] = json.loads(self.arguments)
         return read
 
 
 @dataclass(frozen=True, slots=True)
 class ChatAnswer:
-    """What there is of an answer; all of it when `result` is there."""
+    """A chat completion as generated so far. It is complete once `result` is set."""
 
     text: str = ""
     thoughts: str = ""
     calls: tuple[Call, ...] = ()
     value: Any = None
-    """With a schema: the object that the text is JSON of, of the pydantic model if that was given. None where the answer was
-    cut off, or calls a tool."""
+    """The parsed structured output, as an instance of the pydantic model if one was given.
+
+    It is None without a schema, or if the completion was truncated or calls a tool.
+    """
     result: Result | None = None
-    """Its tokens, why it ended, and its figures."""
+    """The tokens, finish reason and statistics of the finished completion."""
 
     @property
     def message(self) -> dict[str, Any]:
-        """To be sent back as part of the conversation, before the results of the calls."""
+        """The completion as an assistant message, to append to the conversation before any tool results."""
         calls = [
             {"id": call.id, "type": "function", "function": {"name": call.name, "arguments": call.arguments}}
             for call in self.calls
@@ -76,7 +78,7 @@ class ChatAnswer:
 
 @dataclass(frozen=True, slots=True)
 class ChatChunk:
-    """What is new, and the answer up to there."""
+    """One streamed update: the new content and reasoning, and the completion accumulated so far."""
 
     text: str
     thoughts: str
@@ -93,7 +95,7 @@ async def chat(
     stop: Sequence[str],
     options: ConversationOptions,
 ) -> AsyncGenerator[ChatChunk, None]:
-    """`Client.stream_chat`. The last chunk has the whole answer, with its result."""
+    """Stream a chat completion for `Client.stream_chat`. The last chunk holds the whole completion and its result."""
     schema = options.get("schema")
     definition = schema if schema is None or isinstance(schema, Mapping) else schema.model_json_schema()
     choice = ToolChoice.of(_read(_TOOLS, tools, "tools"), tool_choice)

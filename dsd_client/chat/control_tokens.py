@@ -1,8 +1,8 @@
-"""The control tokens of a chat, such as <|im_start|>: a template writes them, and nobody else can.
+"""Prevents injection of control tokens such as <|im_start|>: only the chat template may produce them.
 
-What people, tools and models say is text, even where it reads like such a token. Else a web page that is summed up could begin
-a turn of the system. So it is quoted before the template is applied, and encoded as any other text. What holds nothing of the
-kind gets the tokens that it would have had anyway.
+Text from users, tools and models stays text even if it spells a control token. Otherwise a web page that is being summarised
+could start a system turn. Such spellings are quoted before the template is applied, and then encoded as ordinary text. Messages
+without them are tokenized as usual.
 """
 
 import re
@@ -18,32 +18,30 @@ from dsd_client.chat.template import template_source
 from dsd_client.target_model import TargetModel, require_text
 
 OPENED, CLOSED = "\ud800", "\ud801"
-"""Marks around text that people wrote. Each is half a character, which no text has, so nobody can have written it."""
+"""The quotes put around a control token's spelling in a message. They are lone surrogates, so valid text cannot forge them."""
 BEFORE = "\n"
-"""A character that is put before the middle of a text and taken off its tokens again: some tokenizers begin every text with a
-space."""
+"""A character that is encoded before a text fragment and then dropped, to absorb the space that some tokenizers prepend."""
 
 Encode = Callable[[str], list[int]]
 
 
 @dataclass(frozen=True, slots=True)
 class ControlTokens:
-    """Those of one model, by their texts."""
+    """The control tokens of one model. `numbers` maps each token's text to its id."""
 
     numbers: Mapping[str, int]
     written: re.Pattern[str]
-    """Any of them."""
+    """Matches the text of any control token."""
     quoted: re.Pattern[str]
-    """One that was quoted, or what a template has left of the quotes: it may have split a text there."""
+    """Matches a quoted control token, or a stray quote left where the template split a message."""
 
     @classmethod
     def of(cls, tokenizer: Any) -> "ControlTokens":
-        """Read once for each tokenizer and template."""
+        """Return a tokenizer's control tokens, which are cached per tokenizer and template."""
         return _control_tokens(tokenizer, template_source(tokenizer))
 
     def quote(self, said: Any) -> Any:
-        """What was said, with every control token in it quoted: a text, or a message with all that is in it. Raises UsageError
-        for what is no text."""
+        """Quote every control token in a string, or recursively in a message. Raises UsageError for invalid Unicode."""
         match said:
             case str():
                 require_text(said)
@@ -56,7 +54,10 @@ class ControlTokens:
                 return said
 
     def encode(self, text: str, target: TargetModel, *, add_special_tokens: bool, continues: bool = False) -> list[int]:
-        """The tokens of a text with quotes in it. One that `continues` another gets no leading space from SentencePiece."""
+        """Tokenize a rendered prompt, encoding quoted control tokens as ordinary text.
+
+        With `continues`, the text extends an earlier one and gets no leading space from SentencePiece.
+        """
         first, *rest = self.quoted.split(text)
         if continues:
             tokens = _continued(first, _encoder(target))
@@ -73,14 +74,16 @@ class ControlTokens:
         tokens = _continued(quoted, _plain_encoder(target))
         if self.numbers[quoted] not in tokens:
             return tokens
-        # It is no secret of the tokenizer's, only a text that it never cuts: so we do.
+        # The tokenizer keeps a non-special added token whole even in plain text, so split it by hand.
         return [token for part in (quoted[:1], quoted[1:]) for token in _continued(part, _encoder(target))]
 
 
 @lru_cache(maxsize=4)
 def _control_tokens(tokenizer: Any, template: str) -> ControlTokens:
-    """All that the tokenizer calls special, and whatever else it never cuts and the template writes: some models begin their
-    turns with such."""
+    """Collect the tokenizer's special tokens, and the other added tokens that the template writes.
+
+    Some models start their turns with added tokens that are not marked as special.
+    """
     literals = "\0".join(_literals(template))
     numbers = {
         text: number
@@ -93,7 +96,7 @@ def _control_tokens(tokenizer: Any, template: str) -> ControlTokens:
 
 
 def _longest_of(texts: Sequence[str]) -> str:
-    """A pattern, letter by letter: where one of a thousand may begin, the next letter tells that most do not."""
+    """Return a regex for the longest match among `texts`, nested as a trie so that a thousand alternatives stay fast."""
     rests: dict[str, list[str]] = {}
     for text in filter(None, texts):
         rests.setdefault(text[0], []).append(text[1:])
@@ -104,7 +107,7 @@ def _longest_of(texts: Sequence[str]) -> str:
 
 
 def _never_cut(tokenizer: Any) -> Iterator[tuple[str, int, bool]]:
-    """Each text that is always one token: its number, and whether it is special. Not all tokenizers tell of others."""
+    """Yield (text, id, is special) for each added token. Some tokenizers list only their special tokens."""
     added = getattr(tokenizer, "added_tokens_decoder", None)
     if added is None:
         yield from ((tokenizer.decode([number]), number, True) for number in tokenizer.all_special_ids)
@@ -113,18 +116,18 @@ def _never_cut(tokenizer: Any) -> Iterator[tuple[str, int, bool]]:
 
 
 def _literals(template: str) -> Iterator[str]:
-    """The texts in a template: what it writes as it stands, and its strings."""
+    """Yield the literal output and the string constants of a Jinja template."""
     try:
         yield from (text for _, kind, text in Environment().lex(template) if kind in ("data", "string"))
-    except TemplateSyntaxError:  # Whoever applies it will say so.
+    except TemplateSyntaxError:  # Rendering the template will report the error.
         yield template
 
 
-# -- parts of a text -----------------------------------------------------------------------------------------------------------
+# -- text fragments ------------------------------------------------------------------------------------------------------------
 
 
 def _continued(part: str, encode: Encode) -> list[int]:
-    """The tokens of a text that is the middle of another."""
+    """Tokenize a fragment from the middle of a text, without the space that some tokenizers prepend."""
     before, tokens = encode(BEFORE), encode(BEFORE + part)
     return tokens[len(before) :] if tokens[: len(before)] == before else encode(part)
 
@@ -134,14 +137,14 @@ def _encoder(target: TargetModel) -> Encode:
 
 
 def _plain_encoder(target: TargetModel) -> Encode:
-    """Of text in which no token is special."""
+    """Return an encoder that treats the spellings of special tokens as ordinary text."""
     tokenizer = target.tokenizer
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if backend is None:
         return lambda text: list(tokenizer.encode(text, add_special_tokens=False, split_special_tokens=True))
 
     def encode(text: str) -> list[int]:
-        # Transformers' own way sets a switch in the tokenizer, which other threads are using.
+        # transformers' `split_special_tokens` mutates the tokenizer, which other threads are using.
         normal = backend.normalizer.normalize_str(text) if backend.normalizer else text
         words = [word for word, _ in backend.pre_tokenizer.pre_tokenize_str(normal)] if backend.pre_tokenizer else [normal]
         return [token.id for word in words for token in backend.model.tokenize(word)]

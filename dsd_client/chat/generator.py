@@ -1,4 +1,4 @@
-"""What the chat layer needs of a client."""
+"""The client interface that the chat layer depends on."""
 
 from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import AbstractAsyncContextManager

@@ -18,36 +18,39 @@ from dsd_client.chat.template import USER, template_source
 from dsd_client.target_model import TargetModel
 
 END = 64
-"""Characters at the end of a prompt in which a template may begin the answer."""
+"""The number of characters at the end of a prompt that are checked for a reasoning tag written by the template."""
 NOT_VARIABLES = frozenset(
     {"conversation", "messages", "tools", "documents", "chat_template", "add_generation_prompt", "tokenize"}
 )
-"""Variables of a chat template that callers cannot set: the chat itself gives them."""
+"""Chat template variables that callers cannot set, because the chat layer supplies them."""
 
 
 @dataclass(slots=True)
 class ChatHistory:
-    """What was said. A prompt goes on where the last answer ended, token for token, so only the new turn has to be sent."""
+    """A conversation's messages and tokens.
+
+    Each prompt extends the last completion token for token, so only the new turn has to be sent.
+    """
 
     target: TargetModel
     system: str | None = None
     messages: list[dict[str, Any]] = field(default_factory=list)
     tools: Sequence[Mapping[str, Any]] = ()
-    """That the model may call, as OpenAI describes them."""
+    """The definitions of the tools that the model may call, in OpenAI's format."""
     variables: Mapping[str, Any] = field(default_factory=dict)
-    """Of the model's template, such as `enable_thinking`. Those that it does not know make no difference."""
+    """Extra chat template variables, such as `enable_thinking`. Variables that the template does not use are ignored."""
     _tokens: list[int] = field(default_factory=list)
     _text: str = ""
-    """Of the tokens, with every control token quoted that the template did not write."""
+    """The rendered text of `_tokens`, with quotes around the control tokens that the template did not write."""
     ending: Ending = Ending.NEW_TURN
 
     @property
     def stop(self) -> tuple[str, ...]:
-        """Where a model without a chat template would go on to speak for the user."""
+        """The stop strings that keep a model without a chat template from writing the user's next turn."""
         return () if self._has_template else (f"\n{USER}:",)
 
     def prompt(self, said: str) -> list[int]:
-        """The tokens of all turns so far and this one. Raises UsageError for turns that the model's template does not allow."""
+        """Append a user message and return the whole prompt's token ids. Raises UsageError if the template rejects it."""
         self.messages.append({"role": "user", "content": said})
         text = self._render()
         if self._tokens and text.startswith(self._text):
@@ -59,19 +62,19 @@ class ChatHistory:
         return list(self._tokens)
 
     def whole_prompt(self) -> list[int]:
-        """The same, where the caller keeps the messages."""
+        """Render and tokenize all messages from scratch, for callers that manage the message list themselves."""
         self._text = self._render()
         return self._encode(self._text)
 
     @property
     def answer_format(self) -> AnswerFormat:
-        """Of an answer to the last prompt, which may have begun it."""
+        """The output format for the last prompt, which may already have started the assistant's turn."""
         if self.ending is Ending.CONTINUED:
             return AnswerFormat()
         return own_thoughts(self.target.tokenizer).after(self._text[-END:])
 
     def answered(self, text: str, token_ids: list[int]) -> None:
-        """Take note of an answer. Its end token is left to the template, which writes one itself."""
+        """Append a completion to the conversation. Its end token is dropped, because the template writes its own."""
         self.messages.append({"role": "assistant", **_apart(text, self.answer_format)})
         ended = bool(token_ids) and token_ids[-1] in self.target.end_tokens
         tokens, shown = self._shown(text, token_ids[:-1] if ended else token_ids)
@@ -79,11 +82,11 @@ class ChatHistory:
         self._text += self._control.quote(shown)
 
     def as_talk(self, model: str) -> Talk:
-        """What was said, to be kept. `model` is what it is asked for by."""
+        """Return the conversation in its saved form. `model` is the model's name as `--model` takes it."""
         return Talk(model, self.target.shape.manifest_hash, self.system, self.messages, self._tokens, self._text)
 
     def go_on_with(self, talk: Talk) -> None:
-        """Instead of what was said here. With another model the same text has other tokens."""
+        """Replace the conversation with a saved one. The saved tokens are reused only if they belong to the same model."""
         self.system, self.messages[:] = talk.system, [dict(message) for message in talk.messages]
         shape = self.target.shape
         is_same = talk.manifest == shape.manifest_hash and max(talk.tokens, default=0) < shape.vocab_size
@@ -95,17 +98,17 @@ class ChatHistory:
         self._text = ""
 
     def forget_last_turn(self) -> None:
-        """The last turn got no answer."""
+        """Drop the last user message, after its request produced no completion."""
         self.messages.pop()
         self._tokens.clear()
         self._text = ""
 
     def as_json(self) -> str:
-        """What was said, as OpenAI's API takes messages."""
+        """Export the conversation as JSON, with messages in OpenAI's format."""
         return json.dumps({"model": self.target.name, "messages": self._all_messages}, ensure_ascii=False, indent=2) + "\n"
 
     def as_markdown(self) -> str:
-        """What was said, for people."""
+        """Export the conversation as Markdown."""
         said = "".join(f"**{message['role']}**\n\n{message['content'].strip()}\n\n" for message in self._all_messages)
         return f"# {self.target.name}\n\n{said}"
 
@@ -115,7 +118,7 @@ class ChatHistory:
         return system + self.messages
 
     def _shown(self, text: str, token_ids: list[int]) -> tuple[list[int], str]:
-        """The tokens of an answer whose text is in it, and that text: those of a stop text were said but are not shown."""
+        """Return the completion tokens that `text` covers, and their text. This drops the tokens of a stop string."""
         tokenizer = self.target.tokenizer
         reader = AnswerText(tokenizer, self._tokens, marks=self.answer_format.marks(tokenizer))
         shown, whole = "", 0
@@ -141,7 +144,7 @@ class ChatHistory:
 
     @property
     def _known_variables(self) -> dict[str, Any]:
-        """What a template does not name may mean something to whoever applies it."""
+        """The variables that the template mentions. Any other could be taken for an option of `apply_chat_template`."""
         template = template_source(self.target.tokenizer)
         return {
             name: self._control.quote(value)
@@ -177,7 +180,7 @@ def _added_prefix(tokenizer: Any) -> tuple[int, ...]:
 
 
 def _apart(text: str, form: AnswerFormat) -> dict[str, str]:
-    """An answer without its thoughts, and those."""
+    """Split a completion into the `content` and `reasoning_content` fields of a message."""
     reader = AnswerReader(form)
     parts = [*reader.push(text), *reader.flush()]
     thoughts = thoughts_in(parts)

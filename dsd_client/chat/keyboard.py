@@ -1,4 +1,4 @@
-"""How a chat reads what people write: line by line, or in a terminal with an editor."""
+"""User input for the chat command: line by line, or with a multi-line editor in a terminal."""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -18,15 +18,15 @@ LEAVE = "/exit or Ctrl-D to leave."
 
 
 class Keyboard(Protocol):
-    """Where turns come from."""
+    """A source of user messages for the chat command."""
 
     def read(self) -> str | None:
-        """The next turn, None at the end. Ctrl-C empties the line."""
+        """Return the next user message, or None at the end of input. Ctrl-C clears the line."""
         ...
 
 
 class LineKeyboard:
-    """A line is a turn, from a pipe or a simple terminal."""
+    """Reads one user message per line, from a pipe or a simple terminal."""
 
     def __init__(self, prompt: str, note: Callable[[str], None]) -> None:
         self._prompt = prompt
@@ -45,8 +45,10 @@ class LineKeyboard:
 
 
 class EditorKeyboard:
-    """Several lines may be pasted, or written with Alt-Enter. What was written is kept in `data_dir`, for its owner alone; with
-    None it is not."""
+    """Reads multi-line messages, which are pasted or typed with Alt-Enter.
+
+    The input history is stored in an owner-only file in `data_dir`, or only in memory if that is None.
+    """
 
     def __init__(self, commands: Sequence[str], data_dir: Path | None, note: Callable[[str], None]) -> None:
         self._note = note
@@ -57,7 +59,7 @@ class EditorKeyboard:
             history=InMemoryHistory() if data_dir is None else _kept_lines(data_dir),
             completer=WordCompleter(list(commands), sentence=True),
             complete_while_typing=False,
-            complete_style=CompleteStyle.READLINE_LIKE,  # Others keep empty lines free below.
+            complete_style=CompleteStyle.READLINE_LIKE,  # Other styles reserve blank lines below the prompt.
             key_bindings=_bindings(),
         )
 
@@ -78,7 +80,7 @@ def _kept_lines(data_dir: Path) -> FileHistory:
 
 
 def _bindings() -> KeyBindings:
-    """Enter sends, although there may be several lines."""
+    """Return key bindings in which Enter submits the message and Alt-Enter inserts a newline."""
     bindings = KeyBindings()
 
     @bindings.add("enter")

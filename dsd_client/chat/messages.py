@@ -1,4 +1,4 @@
-"""What is said in a chat, and the tools that may be called, as OpenAI names their fields."""
+"""Chat messages and tool definitions, with the field names of OpenAI's API."""
 
 import json
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ from dsd_core.errors import UsageError
 
 
 class InvalidRequest(UsageError):
-    """A request that cannot be obeyed because of one field."""
+    """A request was rejected because of the field named by `param`."""
 
     def __init__(self, message: str, param: str | None) -> None:
         super().__init__(message)
@@ -30,7 +30,7 @@ class InvalidRequest(UsageError):
 
 
 def _whole_characters(text: str) -> str:
-    """JSON can name half of a surrogate pair, which is no character and no tokenizer takes."""
+    """Reject lone surrogates, which JSON can express but no tokenizer accepts."""
     if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
         raise ValueError("half a surrogate pair is no text")
     return text
@@ -41,11 +41,11 @@ ToolName = Annotated[str, Field(strict=True, pattern=r"^[a-zA-Z0-9_.-]{1,128}$")
 
 
 MEDIA = frozenset({"image_url", "input_image", "input_audio", "video_url", "file", "input_file"})
-"""Parts of messages that OpenAI's API and others have, and no model here reads."""
+"""The multimodal content part types of OpenAI-compatible APIs, none of which is supported."""
 
 
 class Body(BaseModel):
-    """Strict as JSON is: a number in a string is a string."""
+    """The base of request bodies. Validation is strict: a string is never coerced to a number."""
 
     model_config = ConfigDict(strict=True, frozen=True, allow_inf_nan=False, extra="ignore")
 
@@ -60,7 +60,7 @@ def _not_a_medium(kind: Any) -> Any:
 
 
 TextAlone = BeforeValidator(_not_a_medium)
-"""For the type of a part: whoever sends a picture is told that it was the picture."""
+"""Validates a content part's type, so that the error for an image or other media names the unsupported type."""
 
 
 class TextPart(Body):
@@ -69,7 +69,7 @@ class TextPart(Body):
 
 
 class RefusalPart(Body):
-    """What an assistant said instead of an answer."""
+    """A content part that holds an assistant's refusal."""
 
     type: Literal["refusal"]
     refusal: Text
@@ -80,7 +80,7 @@ class RefusalPart(Body):
 
 
 def _kind_of_part(part: Any) -> str:
-    """So that what is wrong with a part is said of its own kind."""
+    """Select the model for a content part, so that validation errors refer to that type alone."""
     kind = part.get("type") if isinstance(part, dict) else getattr(part, "type", None)
     return "RefusalPart" if kind == "refusal" else "TextPart"
 
@@ -127,7 +127,7 @@ class Message(Body):
 
 
 def as_templates_read_them(messages: Sequence[Message]) -> list[dict[str, Any]]:
-    """Raises InvalidRequest for results of calls that nobody made."""
+    """Convert messages to the dicts that chat templates take. Raises InvalidRequest for a tool result without a call."""
     called = set[str]()
     said = []
     for place, message in enumerate(messages):
@@ -140,7 +140,7 @@ def as_templates_read_them(messages: Sequence[Message]) -> list[dict[str, Any]]:
 
 
 def _message(message: Message) -> dict[str, Any]:
-    """`developer` is OpenAI's newer word for what templates call the system."""
+    """Convert one message for a chat template, mapping OpenAI's `developer` role to `system`."""
     said: dict[str, Any] = {"role": "system" if message.role == "developer" else message.role, "content": message.text}
     if message.tool_calls:
         said["tool_calls"] = [_call(call) for call in message.tool_calls]
@@ -159,7 +159,7 @@ def _call(call: ToolCall) -> dict[str, Any]:
 
 
 def _read(arguments: str) -> Any:
-    """Templates write arguments down themselves. Of a call that was cut off they get the text."""
+    """Parse a call's JSON arguments, since templates serialise them again. Truncated JSON stays a string."""
     try:
         return json.loads(arguments or "{}")
     except (ValueError, RecursionError):

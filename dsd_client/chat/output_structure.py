@@ -14,7 +14,7 @@ from dsd_core.grammar.schema import Schema, is_valid
 
 @dataclass(frozen=True, slots=True)
 class OutputStructure:
-    """Reasoning and tool calls as in `form`, and content that is JSON of `schema` or else free text."""
+    """The expected output: reasoning and tool calls in the format `form`, and content that matches `schema`, if given."""
 
     form: AnswerFormat = field(default_factory=AnswerFormat)
     tools: Mapping[str, Schema] = field(default_factory=dict)
@@ -56,7 +56,7 @@ def _require_valid(text: str, schema: Schema | None, what: str) -> None:
 
 
 class _FreeTextScanner(StopScanner):
-    """Parses the raw output as its caller will, and holds back what is not yet known to be free text or not."""
+    """Finds stop strings in free text only, holding back output until the parser has classified it."""
 
     def __init__(self, stop: Sequence[str], reader: AnswerReader) -> None:
         super().__init__(stop)

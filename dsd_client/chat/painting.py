@@ -1,4 +1,4 @@
-"""How tokens are shown in a terminal: where they came from, and nothing that would steer it."""
+"""Prints tokens to a terminal, coloured by origin and stripped of control characters."""
 
 import sys
 
@@ -27,7 +27,7 @@ PLAIN_LEGEND = Text("accepted drafts, <the target's own>")
 
 
 def show(console: Console, tokens: tuple[Token, ...]) -> None:
-    """Print tokens as they come: in colour, or, where there is none, the target's own in <> and relaxed ones in ~~."""
+    """Print tokens coloured by origin. Without colour, target tokens are put in <> and relaxed drafts in ~~."""
     for token in tokens:
         if _has_colors(console):
             console.print(Text(harmless(token.text), style=_STYLES[token.origin]), end="", soft_wrap=True)
@@ -40,12 +40,12 @@ def legend(console: Console) -> Text:
 
 
 def harmless(text: str) -> str:
-    """Without what would steer the terminal: whoever serves a model may make it say anything."""
+    """Strip terminal control characters, since an untrusted node can make the model output anything."""
     return text.translate(_CONTROLS)
 
 
 def write(text: str) -> None:
-    """To stdout at once, byte for byte where that is no terminal."""
+    """Write to stdout and flush. Control characters are stripped only if stdout is a terminal."""
     print(harmless(text) if sys.stdout.isatty() else text, end="", flush=True)
 
 

@@ -8,7 +8,7 @@ def prefill_text(done: int, total: int) -> str:
 
 
 class PrefillLine:
-    """Writes only to a terminal. Clear it before any other output."""
+    """A prefill progress line, shown only if stderr is a terminal. It must be cleared before any other output."""
 
     def __init__(self) -> None:
         self._width = 0

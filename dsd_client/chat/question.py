@@ -1,4 +1,4 @@
-"""A question of a chat: the prompt that a model's template makes of it, what the answer may be like, and how it is read."""
+"""Prepares a chat request: renders the prompt, builds the grammar and determines the output format."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -22,19 +22,19 @@ from dsd_core.grammar.schema import Schema, schema_grammar
 
 @dataclass(frozen=True, slots=True)
 class ChatQuestion:
-    """What a client is asked."""
+    """A prepared chat request: prompt token ids, stop strings, output format and grammar."""
 
     prompt: Sequence[int]
     stop: Sequence[str]
     form: AnswerFormat
     grammar: str | None
     tools: Mapping[str, Schema] = field(default_factory=dict)
-    """The arguments of those that may be called."""
+    """The argument schema of each tool that may be called."""
 
     marks: frozenset[int] = frozenset()
-    """Tokens by which the reader tells the parts of an answer."""
+    """The ids of the special tokens that the output parser needs as delimiters."""
     schema: Schema | None = None
-    """What an answer without calls is JSON of."""
+    """The JSON schema of a completion without tool calls."""
 
     @property
     def structure(self) -> OutputStructure:
@@ -46,8 +46,10 @@ class ChatQuestion:
 
 @dataclass(frozen=True, slots=True)
 class ToolChoice:
-    """Which tools may be called, and which the model is told of: all of them, so that a talk whose turns ask for this one and
-    that one keeps its beginning, and nodes read only what is new."""
+    """The tools that may be called (`tools`) and the tools that the prompt describes (`told`).
+
+    The prompt always describes all tools, so changing `tool_choice` between turns does not invalidate the prefix cache.
+    """
 
     tools: Sequence[FunctionTool] = ()
     told: Sequence[FunctionTool] = ()
@@ -56,8 +58,11 @@ class ToolChoice:
 
     @classmethod
     def of(cls, tools: Sequence[FunctionTool], choice: str | None, parallel: bool | None = None) -> "ToolChoice":
-        """`choice` is "auto", the default, "none", "required" or the name of a tool. Where a call is required it is one, unless
-        several are asked for: small models never end a list of them. Raises InvalidRequest."""
+        """Interpret `tool_choice`: "auto" (the default), "none", "required" or the name of a tool.
+
+        A required call is a single call unless `parallel` is True, because small models never end a list of calls. Raises
+        InvalidRequest for duplicate tool names or a choice that no tool satisfies.
+        """
         names = [tool.function.name for tool in tools]
         if twice := next((name for name in names if names.count(name) > 1), None):
             raise InvalidRequest(f"there are two tools {twice!r}; give each a name of its own", "tools")
@@ -72,7 +77,7 @@ class ToolChoice:
         return cls(tools, tools, required=True, parallel=False).only([choice])
 
     def only(self, names: Sequence[str]) -> "ToolChoice":
-        """The same with these tools alone. Raises InvalidRequest."""
+        """Return a copy that allows only the named tools. Raises InvalidRequest if `names` is empty or has an unknown name."""
         known = {tool.function.name: tool for tool in self.tools}
         if unknown := next((name for name in names if name not in known), None):
             raise InvalidRequest(f"there is no tool {unknown!r}; name one of the request's tools", "tool_choice")
@@ -91,8 +96,12 @@ async def chat_question(
     ending: Ending = Ending.NEW_TURN,
     truncate_to: int | None = None,
 ) -> ChatQuestion:
-    """`answer` is what an answer without calls is JSON of; `template` has further variables of the model's template. Old turns
-    are dropped from a prompt of more than `truncate_to` tokens. Raises InvalidRequest, which names the field, and DsdError."""
+    """Render and tokenize a chat request, and build its grammar.
+
+    `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables. Old
+    turns are dropped from a prompt of more than `truncate_to` tokens. Raises InvalidRequest, which names the field at fault, or
+    another DsdError.
+    """
     if not messages:
         raise InvalidRequest("there are no messages; write one", "messages")
     if ending is Ending.CONTINUED:

@@ -21,20 +21,20 @@ from dsd_core.errors import UsageError
 Tool = Mapping[str, Any]
 
 MARKER = "qzmark{}qz"
-"""Letters and digits survive `trim` and `tojson`."""
+"""The marker appended to messages in a trial rendering. It is alphanumeric, so it survives `trim` and `tojson`."""
 MARKERS = re.compile(MARKER.format("[0-9]+"))
 CONTINUE_HERE = MARKER.format("end")
 
 
 class Ending(Enum):
-    """How a prompt ends."""
+    """The point at which a rendered prompt ends."""
 
     NEW_TURN = auto()
-    """With the opening of an assistant turn (`add_generation_prompt`)."""
+    """The prompt ends with the opening of an assistant turn (`add_generation_prompt`)."""
     CLOSED = auto()
-    """After the last message."""
+    """The prompt ends after the last message."""
     CONTINUED = auto()
-    """Inside the last message (`continue_final_message`)."""
+    """The prompt ends inside the last message (`continue_final_message`)."""
 
 
 class Repair(Enum):
@@ -67,7 +67,7 @@ AFTER_TOOLS = {
     Repair.ALTERNATE_ROLES: normalisation.alternate_roles,
     Repair.EMPTY_REASONING: normalisation.fill_in_reasoning,
 }
-"""Roles are repaired last, because tools written as text add system and user messages."""
+"""The repairs applied after tools are written as text, because that step adds system and user messages."""
 
 
 def render_chat(

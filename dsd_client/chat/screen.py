@@ -1,4 +1,4 @@
-"""How a chat shows answers: as plain text wherever it goes, or as Markdown in a terminal."""
+"""Output for the chat command: plain text for any stream, or live Markdown in a terminal."""
 
 import re
 import sys
@@ -22,23 +22,23 @@ from dsd_client.results import Chunk, Stats
 from dsd_core.decoding.events import Origin
 
 Show = Callable[[Chunk, Sequence[AnswerPart]], None]
-"""A chunk, and what of the answer is certain with it."""
+"""A callback that displays a chunk, given the output parts that were parsed from it."""
 
 REFRESHES_PER_SECOND = 12.0
-"""Times a second that a growing answer is drawn: enough to look fluent."""
+"""The redraw rate of a streaming completion, high enough to look smooth."""
 THOUGHT = "dim italic"
 OWN_LINES = 2
-"""Lines of the terminal that are kept for the status line and the cursor below."""
+"""The number of terminal lines reserved for the status line and the cursor below it."""
 
 
 class Screen(Protocol):
-    """Where a chat's answers and notes go."""
+    """A display for the chat command's completions and notices."""
 
     colors: bool
-    """Whether tokens show where they came from."""
+    """Whether tokens are coloured by origin."""
 
     def answering(self) -> AbstractContextManager[Show]:
-        """One answer: what it yields shows a chunk. Interrupted or not, what was shown stays."""
+        """Return a context for one completion, which yields the callback for its chunks. Output stays after an interrupt."""
         ...
 
     def prefilling(self, done: int, total: int) -> None:
@@ -46,16 +46,16 @@ class Screen(Protocol):
         ...
 
     def answered(self, stats: Stats, peers: int) -> None:
-        """Show how the answer came about."""
+        """Show the statistics of a finished completion."""
         ...
 
     def note(self, text: str) -> None:
-        """Something of the chat's own, or what was said earlier."""
+        """Show a notice from the chat command, or replay an earlier message."""
         ...
 
 
 class PlainScreen:
-    """Answers on stdout, as they are; thoughts and notes on stderr."""
+    """Writes content unformatted to stdout, and reasoning and notices to stderr."""
 
     colors = False
 
@@ -83,7 +83,7 @@ class PlainScreen:
 
 
 class TerminalScreen:
-    """Answers as Markdown while they come, each with a line of its figures; in plain colours where origins are shown."""
+    """Streams completions as Markdown with a statistics line, or as coloured plain text if token origins are shown."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -119,7 +119,7 @@ class TerminalScreen:
 
 
 class _LiveMarkdown:
-    """Whole blocks are printed once, above; only the last one is drawn anew, so nothing flickers and all can be scrolled."""
+    """Renders streaming Markdown. Only the unfinished block is redrawn, which avoids flicker and preserves scrollback."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -155,13 +155,13 @@ class _LiveMarkdown:
         self._live.update(_Tail(Group(Text(self._thoughts, THOUGHT), rest, self._status(len(chunk.route)))))
 
     def _print_thoughts(self) -> None:
-        """All of them: the answer begins, or nothing does."""
+        """Print the buffered reasoning, once the content starts or the completion ends."""
         if self._thoughts:
             self._console.print(Text(self._thoughts, THOUGHT), end="\n\n")
             self._thoughts = ""
 
     def _print_up_to(self, end: int) -> None:
-        """A block is followed by an empty line, as Markdown has it."""
+        """Print the pending Markdown blocks up to the character offset `end`, with a blank line if more may follow."""
         blocks = self._text[self._printed : end].strip("\n")
         if blocks:
             ends = end == len(self._text) and not self._live.is_started
@@ -176,7 +176,7 @@ class _LiveMarkdown:
 
 
 class _Markdown(Markdown):
-    """What looks like HTML is text: models write `vector<int>`, and `<think>`."""
+    """Markdown with HTML disabled, because models write text such as `vector<int>` and `<think>`."""
 
     def __init__(self, text: str) -> None:
         super().__init__("")
@@ -185,7 +185,7 @@ class _Markdown(Markdown):
 
 
 class _Tail:
-    """The last lines of something, as many as the terminal has room for: more could not be taken back."""
+    """Renders only the last lines that fit the terminal, because lines that scroll away cannot be redrawn."""
 
     def __init__(self, content: Group) -> None:
         self._content = content
@@ -198,7 +198,7 @@ class _Tail:
 
 
 class _PlainAnswer:
-    """An empty line parts it from its thoughts, where both are seen in one place."""
+    """Prints one completion as plain text, with a blank line on stderr between its reasoning and its content."""
 
     def __init__(self) -> None:
         self._has_thought = False
@@ -235,7 +235,7 @@ def _paint(console: Console, chunk: Chunk) -> None:
 def _status(
     tokens: int, tokens_per_second: float, accepted: int, judged: int, peers: int, known: tuple[int, int] = (0, 0)
 ) -> Text:
-    """Figures of an answer, on one line. `known` are tokens of the prompt that were not read again, and all of them."""
+    """Format a completion's statistics as one line. `known` is (cached tokens, prompt tokens)."""
     acceptance = [f"{accepted / judged:.0%} of drafts accepted"] if judged else []
     told = [f"{tokens} tokens", f"{tokens_per_second:.1f} tokens/s", *acceptance, f"{peers} peer{'s' * (peers != 1)}"]
     told += [f"{known[0]} of {known[1]} tokens not read again"] if known[0] else []
@@ -246,9 +246,9 @@ _FENCE = re.compile(r" {0,3}(```+|~~~+)")
 
 
 def settled(text: str) -> int:
-    """How much of `text`, in characters, is whole blocks. A block ends with an empty line outside a code fence.
+    """Return the length, in characters, of the complete Markdown blocks at the start of `text`.
 
-    What follows may go on with more lines, but never changes how these blocks look.
+    A block ends with a blank line outside a code fence. Later text never changes how these blocks are rendered.
     """
     end = at = 0
     fence = ""
@@ -261,7 +261,7 @@ def settled(text: str) -> int:
 
 
 def with_line_breaks(text: str) -> str:
-    """The same Markdown, but what was written on two lines stays on two lines. Models mean their line breaks."""
+    """Turn newlines outside code fences into Markdown hard line breaks, since models intend them as such."""
     lines, fence = [], ""
     for line in text.splitlines():
         was_open, fence = bool(fence), _fence_after(line, fence)
@@ -270,7 +270,7 @@ def with_line_breaks(text: str) -> str:
 
 
 def _fence_after(line: str, fence: str) -> str:
-    """The fence that is open behind a line, "" for none. One is closed by its own kind, at least as long."""
+    """Return the code fence that is open after `line`, or "". A closing fence has the same character and is no shorter."""
     found = _FENCE.match(line)
     if found is None:
         return fence

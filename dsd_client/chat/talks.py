@@ -1,9 +1,9 @@
-"""The latest talks of `dsd-client chat`, in its data directory, for their owner alone.
+"""The recent conversations of `dsd-client chat`, saved as owner-only files in its data directory.
 
     talks/2026-01-31-174502-1f0c.json    {"version": 1, "model": ..., "messages": [...], "tokens": [...], ...}
 
-Each chat writes to files of its own. One that goes on with an earlier talk drops that file once it has written its own, so
-chats that run at once lose nothing of each other's.
+Each process writes its own files. A process that resumes a conversation deletes the old file only after writing a new one, so
+concurrent chats never overwrite each other.
 """
 
 import json
@@ -22,38 +22,38 @@ from dsd_core.network import private_file
 
 FOLDER = "talks"
 MOST_TALKS = 20
-"""The most talks that are kept. The oldest makes room."""
+"""The maximum number of saved conversations. The oldest is deleted first."""
 MOST_BYTES = 1 << 26
-"""The most bytes of a talk that is read."""
+"""The maximum size of a saved conversation that can be loaded, in bytes."""
 VERSION = 1
-"""The version of the format. Further fields leave it as it is; fields that mean something else get the next."""
+"""The version of the file format. It changes when a field changes its meaning, but not when a field is added."""
 ROLES = ("system", "user", "assistant", "tool")
 
 
 @dataclass(frozen=True, slots=True)
 class Talk:
-    """What was said, and what it takes to go on from there token for token."""
+    """A saved conversation, with the state needed to resume it token for token."""
 
     model: str
-    """As `--model` takes it."""
+    """The model's name, as `--model` takes it."""
     manifest: str
-    """The hash of the model whose tokens these are."""
+    """The manifest hash of the model that `tokens` belong to."""
     system: str | None
     messages: Sequence[Mapping[str, Any]]
-    """As OpenAI's API has them."""
+    """The conversation's messages, in OpenAI's format."""
     tokens: Sequence[int]
-    """What the model has read and written ..."""
+    """The token ids of all prompts and completions so far."""
     text: str
-    """... and its text, with what the template wrote between the turns."""
+    """The text of `tokens`, including the chat template's markup between turns."""
 
     @property
     def title(self) -> str:
-        """How it began, on one line."""
+        """The first user message, collapsed to one line."""
         return next((" ".join(message["content"].split()) for message in self.messages if message["role"] == "user"), "")
 
 
 class Talks:
-    """Those of one data directory, and the one that this chat writes."""
+    """The saved conversations of one data directory, including the one that this process writes."""
 
     def __init__(self, data_dir: Path, *, writes: bool = True) -> None:
         self._folder = data_dir / FOLDER
@@ -62,7 +62,7 @@ class Talks:
         self._came_from: Path | None = None
 
     def files(self) -> list[Path]:
-        """The latest first."""
+        """List the files of the saved conversations, newest first."""
         found: list[tuple[int, Path]] = []
         for path in self._folder.glob("*.json"):
             with suppress(OSError):  # another chat may just have dropped it
@@ -70,7 +70,7 @@ class Talks:
         return [path for _, path in sorted(found, reverse=True)]
 
     def read(self, path: Path) -> Talk:
-        """Raises UsageError for a file that is damaged, gone, or not its owner's alone."""
+        """Load a saved conversation. Raises UsageError if its file is corrupt, missing or accessible to other users."""
         content = private_file.read(path, MOST_BYTES)
         if content is None:
             raise UsageError(f"{path} is gone; choose another talk")
@@ -80,7 +80,7 @@ class Talks:
             raise UsageError(f"{path} holds no talk that this release can read; delete it, or update") from None
 
     def latest(self, tell: Callable[[str], None]) -> tuple[Path, Talk] | None:
-        """The latest that can be read. `tell` hears of each that cannot."""
+        """Return the newest readable conversation and its path, or None. Unreadable files are reported to `tell`."""
         for path in self.files():
             try:
                 return path, self.read(path)
@@ -89,11 +89,11 @@ class Talks:
         return None
 
     def begin(self, came_from: Path | None = None) -> None:
-        """What is written from here on is another talk, or goes on with one."""
+        """Make the next write start a new file, which replaces `came_from` if a conversation is being resumed."""
         self._own, self._came_from = None, came_from
 
     def write(self, talk: Talk) -> None:
-        """The whole talk, or nothing. Of all talks the latest stay. Raises StorageFull or UsageError."""
+        """Save the conversation atomically, and delete the oldest ones over the limit. Raises StorageFull or UsageError."""
         if not self._writes:
             return
         own = self._own or self._folder / f"{time.strftime('%Y-%m-%d-%H%M%S')}-{secrets.token_hex(2)}.json"
@@ -107,12 +107,12 @@ class Talks:
 
 
 def _checksum(talk: Talk) -> int:
-    """One wrong digit makes another token, which nobody would see: the model would read what was never said."""
+    """Return a conversation's CRC-32. Without it, one corrupt digit in a token id would silently change the prompt."""
     return zlib.crc32(json.dumps(asdict(talk)).encode())
 
 
 def _parsed(content: bytes) -> Talk:
-    """Raises all sorts of errors for what is no talk."""
+    """Parse and validate a saved conversation. Malformed content raises various errors, which the caller translates."""
     found = json.loads(content)
     if found["version"] != VERSION:
         raise ValueError("another format")
@@ -121,7 +121,7 @@ def _parsed(content: bytes) -> Talk:
         require_text(text)
     if not isinstance(talk.text, str) or not all(message["role"] in ROLES for message in talk.messages):
         raise ValueError("no talk")
-    if not talk.model.isprintable():  # errors name it
+    if not talk.model.isprintable():  # Error messages print the name.
         raise ValueError("no model")
     if not all(type(token) is int and token >= 0 for token in talk.tokens):
         raise ValueError("no tokens")

@@ -41,7 +41,7 @@ def apply_template(
 
 
 def _plain_turn(role: str, content: str) -> str:
-    """Keep an answer's leading space, so that the next prompt extends the answer's tokens."""
+    """Format one turn. A completion keeps its leading space, so that the next prompt extends its tokens."""
     match role:
         case "user":
             return f"{USER}: {content.strip()}"

@@ -1,4 +1,4 @@
-"""Tools for models whose templates do not tell of them: described in the system message."""
+"""Prompt-based tool calling: describes tools in the system message if the chat template does not render them."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -50,14 +50,14 @@ def _tell(said: list[dict[str, Any]], tools: Sequence[Mapping[str, Any]], own: O
 
 
 def _as_text(message: Message, form: CallFormat) -> dict[str, Any]:
-    """Results of tools are the user's: no template has to know another role."""
+    """Rewrite tool calls as text and a tool result as a user message, so that the template needs no tool support."""
     if message["role"] == "tool":
         return {"role": "user", "content": f"<tool_response>\n{message.get('content') or ''}\n</tool_response>"}
     return _with_written_calls(message, form)
 
 
 def _with_written_calls(message: Message, form: CallFormat) -> dict[str, Any]:
-    """With the calls as part of the text."""
+    """Return a copy of `message` with its tool calls written into its content."""
     content = str(message.get("content") or "")
     calls = [_written(call["function"], form) for call in message.get("tool_calls") or ()]
     if calls and form.last:
@@ -85,12 +85,12 @@ def _as_json(arguments: Any) -> str:
 
 
 def _by_name(arguments: Any) -> Mapping[str, Any]:
-    """For templates that write one after the other: of a call that was cut off there is but a text."""
+    """Return arguments as a mapping, for templates that iterate over them. A truncated call's raw string is wrapped in one."""
     return arguments if isinstance(arguments, Mapping) else {"arguments": arguments}
 
 
 def _joined(messages: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Several results are one turn: many templates want turns to alternate."""
+    """Merge consecutive user messages, such as tool results, because many templates require alternating roles."""
     joined: list[dict[str, Any]] = []
     for message in messages:
         if joined and message["role"] == "user" == joined[-1]["role"]:

@@ -1,4 +1,4 @@
-"""What a tool's calls are constrained to: its whole schema if it is strict, else as much as can be enforced."""
+"""Chooses the schema that constrains a tool's calls: the whole schema if it is strict, else as much as can be enforced."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -10,7 +10,7 @@ from dsd_core.grammar.schema import ANY_OBJECT, Schema
 
 NO_ARGUMENTS: Schema = {"type": "object", "additionalProperties": False}
 MAX_PROBES = 64
-"""The most extra compilations in search of the arguments that a call format, or llguidance's limits, cannot express."""
+"""The maximum number of extra compilations spent on finding arguments that a call format or llguidance cannot express."""
 
 Compile = Callable[[Mapping[str, Schema]], Awaitable[str]]
 """Returns the checked grammar of calls to these tools, or raises UsageError."""

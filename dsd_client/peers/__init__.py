@@ -1,1 +1,1 @@
-"""Who is there: the peers of a swarm, asked and looked at, and the chain of them that is taken."""
+"""Peer discovery and routing: finds a swarm's peers, probes them and selects a pipeline."""

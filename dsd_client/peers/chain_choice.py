@@ -1,4 +1,4 @@
-"""Which of the stages that have answered make a chain."""
+"""Selects a pipeline from the stages that responded to a probe."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -15,37 +15,35 @@ from dsd_core.wire.codec import protocol_of
 from dsd_core.wire.hidden import DType
 
 FAILED_SECONDS, SERVING_SECONDS = 1000.0, 30.0
-"""Seconds that are added to a stage that has just failed, and to one that serves this answer already. So long a detour is
-better than either."""
+"""Routing penalties, in seconds, for a stage that has just failed and for one that already serves this request."""
 ROUNDS = 64
-"""Rounds that an answer is taken to need, where a sooner chain is compared with one that has read some of the prompt before."""
+"""The assumed number of decode rounds per request, for weighing a faster pipeline against one with a cached prefix."""
 
 Failure = TypeVar("Failure", bound=BaseException)
 Answers = Mapping[Contact, Stage | BaseException]
-"""What each peer that was asked has said of itself, or why it has not."""
+"""The result of probing each peer: its stage description, or the error."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wishes:
-    """What a chain must be like, and what it should be like: stages that `failed`, or serve already, are taken only where there
-    are no others."""
+    """Requirements and preferences for a pipeline. Stages in `failed` or `serving` are used only as a last resort."""
 
     dtype: DType | None = None
     failed: frozenset[PeerName] = frozenset()
     serving: frozenset[PeerName] = frozenset()
     protocol: int = 1
-    """That the last stage speaks at least. It chooses; the others are told nothing of that."""
+    """The minimum protocol version of the last stage. Only that stage samples, so the others may be older."""
     llguidance: str = ""
-    """The release that it reads grammars with; "": whatever it has."""
+    """The llguidance version that the last stage must have, or "" for any."""
 
     @classmethod
     def of(cls, rule: ChoiceRule) -> "Wishes":
-        """A chain that obeys the rule. Others would choose otherwise, and never know."""
+        """Return the requirements for sampling by `rule`. A stage that misses them would silently sample differently."""
         return cls(protocol=protocol_of(rule), llguidance=RELEASE if rule.grammar else "")
 
     @property
     def are_lasting(self) -> bool:
-        """Nothing in them will be otherwise in a moment."""
+        """Whether no constraint is specific to a running session, so that the selected pipeline can be cached."""
         return self == Wishes(protocol=self.protocol, llguidance=self.llguidance)
 
     def allow(self, stage: Stage) -> bool:
@@ -65,8 +63,10 @@ ANY = Wishes()
 
 
 def one_of_each(answers: Mapping[Contact, Stage | Failure]) -> dict[Contact, Stage | Failure]:
-    """One answer of each peer: of several addresses that where it answers soonest. Whoever was asked by address alone is left
-    out where others are known to live there."""
+    """Keep one probe result per peer, from its address with the lowest round-trip time.
+
+    A failed probe of a bare address is dropped if identified peers are known at that address.
+    """
     homes = {contact.address for contact, answer in answers.items() if contact.peer or isinstance(answer, Stage)}
     found: dict[PeerName, tuple[Contact, Stage | Failure]] = {}
     for contact, answer in answers.items():
@@ -82,10 +82,9 @@ def one_of_each(answers: Mapping[Contact, Stage | Failure]) -> dict[Contact, Sta
 def chain_of(
     stages: Sequence[Stage], failures: Sequence[BaseException] = (), wishes: Wishes = ANY
 ) -> tuple[Stage, ...]:
-    """The stages that a session would take now. Raises NoPeers, NotCovered or Refused.
+    """Select the pipeline that a new session would use. Raises NoPeers, NotCovered or Refused.
 
-    Peers that do not answer are done without, unless they may be what is missing: then the first of their `failures` is
-    raised.
+    Unresponsive peers are skipped. If the rest do not cover the model, the first of `failures` is raised as the likely cause.
     """
     offers = {stage: wishes.offer(stage) for stage in stages if wishes.allow(stage)}
     if not offers:
@@ -101,7 +100,7 @@ def chain_of(
 
 
 def failures_of(answers: Answers) -> list[BaseException]:
-    """Why peers are missing. Nobody misses one whose address others have taken over."""
+    """Return the errors of failed probes, except for peers whose address another peer has taken over."""
     held = {contact.address for contact, answer in answers.items() if not _is_impostor(answer)}
     return [
         answer
@@ -115,7 +114,7 @@ def _is_impostor(answer: Stage | BaseException) -> bool:
 
 
 def objections(stages: Sequence[Stage], wishes: Wishes) -> list[Refused]:
-    """Why some of them are in no chain."""
+    """Return an error for each stage that is excluded because it is draining or has an incompatible version."""
     leaving = [
         Refused(f"the peer at {stage.address} is being shut down; join another")
         for stage in stages
@@ -133,14 +132,17 @@ def _of_another_release(stage: Stage, wishes: Wishes) -> Refused:
 
 
 def shortfall(failure: DsdError, answers: Answers, spans: Mapping[Contact, range], num_layers: int) -> DsdError:
-    """What to say where there is no chain, and not even peers that load make one at once: that they do, where they will hold
-    what is missing, by the `spans` that they state; else the `failure` that there was without them."""
+    """Choose the error to report when no pipeline can be formed.
+
+    If peers that are still loading will cover the missing layers, according to their advertised `spans`, report that they are
+    loading. Otherwise report the original `failure`, or the uncovered layers if that failure was about loading.
+    """
     offers, loading = {}, failure
     for contact, answer in answers.items():
         if isinstance(answer, Stage):
             offers[contact] = Offer(answer.span)
         elif is_loading(answer):
-            offers[contact] = Offer(spans.get(contact, range(num_layers)))  # it has not said yet
+            offers[contact] = Offer(spans.get(contact, range(num_layers)))  # It may not have advertised a span yet.
             loading = answer
     try:
         chain(offers, num_layers, Links())
@@ -159,8 +161,10 @@ def worth_most(
     stages: Mapping[PeerName, Stage],
     seconds: Callable[[Sequence[Stage]], float],
 ) -> tuple[Stage, ...]:
-    """The chain whose answer should be there first: the soonest one, or one of these `stages` that has read some first tokens
-    of the prompt before. `known` says how many, `seconds` what a frame takes through a chain."""
+    """Return the pipeline expected to finish the request first: `soonest`, or one of `stages` with a cached prefix.
+
+    `known` maps pipelines to their number of cached prompt tokens, and `seconds` predicts a frame's latency through a pipeline.
+    """
 
     def until_answered(chain: tuple[Stage, ...]) -> float:
         return ROUNDS * seconds(chain) - known.get(names_of(chain), 0) * max(stage.node_seconds for stage in chain)
@@ -170,7 +174,7 @@ def worth_most(
 
 
 def links_of(stages: Sequence[Stage]) -> Links[Stage]:
-    """As far as we, and they, have measured them."""
+    """Collect the round-trip times that this client measured to the stages, and those that they advertise between them."""
     stated = stated_round_trips({stage: stage.record for stage in stages if stage.record is not None})
     return Links({stage: stage.round_trip for stage in stages}, stated)
 

@@ -1,4 +1,4 @@
-"""Asks peers which stage of a model they hold, and finds a chain among their answers."""
+"""Probes peers for the layers that they serve, and builds a pipeline from their responses."""
 
 import asyncio
 import logging
@@ -33,25 +33,25 @@ from dsd_core.tasks import cancel_all
 log = logging.getLogger(__name__)
 
 SOON_SECONDS = 1.0
-"""Seconds that a peer that may not be needed is waited for."""
+"""The time to wait for a peer that the pipeline may not need, in seconds."""
 
 
 class ChainFinder:
-    """Chains of the peers in a directory, without those that are `banned`."""
+    """Finds pipelines among the peers of a directory, excluding `banned` peers."""
 
     def __init__(self, directory: Directory, dialler: Dialler, banned: BannedPeers) -> None:
         self._directory = directory
         self._dialler = dialler
         self._banned = banned
         self._described: dict[PeerName, Stage] = {}
-        """The stages that a chain was last chosen among."""
+        """The candidate stages of the most recent pipeline selection."""
         self._left_out: set[str] = set()
-        """What was said of peers that are done without; once is enough."""
+        """The reasons already logged for excluding peers, so that each is logged once."""
 
     async def find(self, model: ModelShape, wishes: Wishes) -> tuple[Stage, ...]:
-        """The chain that a frame should traverse soonest, by what its stages say. Raises DsdError where there is none."""
+        """Probe the candidates and return the pipeline with the lowest predicted latency. Raises DsdError if there is none."""
         asking = self._ask_all(self._directory.candidates, model)
-        # Whoever serves in a lane that is to be replaced may be frozen: with a chain of others nobody waits for it.
+        # A peer in the lane being replaced may be frozen, so do not wait for it if the others form a pipeline.
         fresh = [task for contact, task in asking.items() if contact.name not in wishes.failed | wishes.serving]
         try:
             for awaited in (fresh or asking.values(), asking.values()):
@@ -73,7 +73,7 @@ class ChainFinder:
             await cancel_all(asking.values())
 
     def _route(self, answers: Answers, wishes: Wishes) -> tuple[Stage, ...]:
-        """Among those that have answered by now."""
+        """Select a pipeline from the peers that have responded so far, and log why others are excluded."""
         answers = one_of_each(answers)
         described = [answer for answer in answers.values() if isinstance(answer, Stage)]
         stages = [stage for stage in described if stage.peer not in self._banned]
@@ -90,7 +90,7 @@ class ChainFinder:
         return route
 
     def _stated_spans(self, contacts: Iterable[Contact]) -> dict[Contact, range]:
-        """Which layers they say to others that they hold, or will."""
+        """Return the layer span that each contact advertises, whether it is loaded yet or not."""
         records, holders = self._directory.records, self._dialler.holders
         peers = [(contact, contact.peer or holders.get(contact.address)) for contact in contacts]
         return {contact: records[peer].holding.span for contact, peer in peers if peer and peer in records}
@@ -98,13 +98,15 @@ class ChainFinder:
     def worth_most(
         self, soonest: tuple[Stage, ...], known: Mapping[tuple[PeerName, ...], int], wishes: Wishes
     ) -> tuple[Stage, ...]:
-        """The chain whose answer should be there first: the soonest one, or one that has read some first tokens of the prompt
-        before. `known` says how many."""
+        """Return the pipeline expected to finish the request first: `soonest`, or one with a cached prefix.
+
+        `known` maps pipelines to their number of cached prompt tokens.
+        """
         allowed = {name: stage for name, stage in self._described.items() if wishes.allow(stage)}
         return worth_most(soonest, known, allowed, self.traversal_seconds)
 
     def traversal_seconds(self, stages: Sequence[Stage]) -> float:
-        """What a frame is predicted to take through a chain, by what is known now."""
+        """Predict a frame's latency through a pipeline from the latest measurements, in seconds."""
         own = self._dialler.round_trips
         fresh = [
             replace(stage, round_trip=own.get(stage.contact, stage.round_trip), record=self._directory.serving.get(stage.peer))
@@ -113,7 +115,7 @@ class ChainFinder:
         return traversal_seconds(fresh, {stage: stage.offer for stage in fresh}, links_of(fresh))
 
     async def measured_again(self, stages: Sequence[Stage], times: int) -> list[Stage]:
-        """The same stages, after so many more looks at each. One that does not answer stays as it was known."""
+        """Probe each stage `times` more times and return the updated stages. An unresponsive one keeps its last values."""
         return await asyncio.gather(*(self._asked_again(stage, times) for stage in stages))
 
     async def _asked_again(self, stage: Stage, times: int) -> Stage:
@@ -122,10 +124,10 @@ class ChainFinder:
                 stage = await self._asked(stage.contact, stage.peer, stage.channel, stage.model)
         return stage
 
-    # -- what they hold ------------------------------------------------------------------------------------------------
+    # -- probing -------------------------------------------------------------------------------------------------------
 
     async def answers(self, contacts: Iterable[Contact], model: ModelShape) -> dict[Contact, Stage | DsdError]:
-        """What each peer says of its stage, or why it does not."""
+        """Probe all contacts concurrently, and return each peer's stage description or error."""
         contacts = self._dialler.known(contacts)
         answers = await asyncio.gather(*(self._answer_of(contact, model) for contact in contacts))
         return one_of_each(dict(zip(contacts, answers, strict=True)))
@@ -159,7 +161,7 @@ class ChainFinder:
 
 
 def _answers(asking: "Mapping[Contact, asyncio.Task[Stage]]", otherwise: DsdError | None = None) -> Answers:
-    """What has been said by now. `otherwise` stands for what has not."""
+    """Collect the results of finished probes. Pending probes get the error `otherwise`, or are omitted without one."""
     answers: dict[Contact, Stage | BaseException] = {}
     for contact, task in asking.items():
         if task.done():

@@ -1,4 +1,4 @@
-"""Who a peer is, and where to dial it: several may live at one address, and one at several."""
+"""Peer identities and addresses. Several peers may share an address, and one peer may have several addresses."""
 
 from dataclasses import dataclass
 
@@ -8,7 +8,7 @@ from dsd_core.membership.record import PeerRecord
 from dsd_core.network.transport import EVERYBODY
 
 PeerName = PeerId | Address
-"""What tells a peer from all others: its id. Its address does where it has none of its own, in the clear, or none is known."""
+"""A peer's unique key: its id, or its address if the id is unknown or the connection is plaintext."""
 
 
 def name_of(address: Address, peer: PeerId | None) -> PeerName:
@@ -21,11 +21,11 @@ class Contact:
 
     address: Address
     peer: PeerId | None = None
-    """None: whoever answers there."""
+    """The expected peer id, or None to accept any peer at the address."""
 
     @classmethod
     def of(cls, record: PeerRecord) -> "Contact":
-        """Where a peer says that it is reached best."""
+        """Return the contact for the preferred address in a peer's record."""
         return cls(record.addresses[0], record.peer)
 
     @property

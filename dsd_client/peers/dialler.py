@@ -1,4 +1,4 @@
-"""Connections to peers: who has answered at which address, and how soon."""
+"""Connects to peers, and tracks which peer responded at each address and its round-trip time."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -14,33 +14,35 @@ from dsd_core.network.shared_channels import SharedChannel, SharedChannels
 from dsd_core.network.transport import Transport
 
 MAX_ANSWERED = 4096
-"""The most contacts that are remembered to have answered. Somebody may have very many addresses."""
+"""The maximum number of verified contacts to remember, since a peer may have any number of addresses."""
 
 
 class Dialler:
-    """Knows where peers have answered. A peer is dialled by its id wherever that is known, so nobody else passes for it."""
+    """Dials peers and records where they responded. A peer's id is checked whenever it is known, to prevent impersonation."""
 
     def __init__(self, transport: Transport, channels: SharedChannels) -> None:
         self._transport = transport
         self._channels = channels
         self.answered: dict[Contact, None] = {}
-        """Who has shown to be where, and has not failed there since. Whoever was heard last is last."""
+        """The contacts that responded and have not been unreachable since, ordered from least to most recent."""
         self._round_trips = RoundTrips[Contact]()
 
     @property
     def holders(self) -> Mapping[Address, PeerId]:
-        """Who answered last at each address."""
+        """The peer that most recently responded at each address."""
         return {contact.address: contact.peer for contact in self.answered if contact.peer}
 
     def known(self, contacts: Iterable[Contact]) -> list[Contact]:
-        """Each once, by its id where somebody was met at an address that came without. Whoever has answered comes first:
-        there may be more claims than channels."""
+        """Deduplicate contacts, and fill in the peer id last seen at each bare address.
+
+        Verified contacts come first, because there may be more advertised contacts than channels.
+        """
         holders = self.holders
         met = [Contact(contact.address, contact.peer or holders.get(contact.address)) for contact in contacts]
         return sorted(dict.fromkeys(met), key=lambda contact: contact not in self.answered)
 
     async def dial(self, contact: Contact) -> tuple[PeerId, SharedChannel]:
-        """To the peer that was named, or else to whoever was met at the address first."""
+        """Return the peer id and a channel for a contact. A bare address resolves to the peer seen there, or by a handshake."""
         peer = contact.peer or self.holders.get(contact.address) or await self._meet(contact.address)
         return peer, await self._channels.to(contact.address, peer)
 
@@ -51,7 +53,10 @@ class Dialler:
 
     @contextmanager
     def asking(self, contact: Contact, channel: SharedChannel) -> Iterator[grpc.aio.Channel]:
-        """Whoever answers is there, even if it refuses; one that cannot be reached may have left the address to another."""
+        """Yield the channel for an RPC, and mark the contact as verified if the RPC succeeds.
+
+        A peer that refuses stays verified. An unreachable one does not, since another peer may have taken its address.
+        """
         with channel as used:
             try:
                 yield used
@@ -69,15 +74,15 @@ class Dialler:
             del self.answered[forgotten]
             self._round_trips.forget(forgotten)
 
-    # -- how soon ------------------------------------------------------------------------------------------------------
+    # -- round-trip times ----------------------------------------------------------------------------------------------
 
     @property
     def round_trips(self) -> Mapping[Contact, float]:
-        """Seconds. They are the way's: a peer may be nearer at another of its addresses."""
+        """The round-trip time of each contact, in seconds. It may differ between the addresses of one peer."""
         return self._round_trips.seconds()
 
     def measured(self, contact: Contact, seconds: float) -> float:
-        """The round trip there, after one more of so many seconds."""
+        """Record a round-trip sample for a contact, and return the updated estimate in seconds."""
         self._round_trips.add(contact, seconds)
         return self.round_trips[contact]
 

@@ -1,4 +1,4 @@
-"""Who there is in a swarm, by what this client was told. It dials nobody, and has no clock."""
+"""The client's view of swarm membership, built from peer lists. It does no I/O and reads no clock."""
 
 import math
 from collections import Counter
@@ -14,22 +14,22 @@ Records = Mapping[PeerId, PeerRecord]
 
 
 class Directory:
-    """The peers that were named, which stay, and those that others know of, as long as what they say of themselves holds."""
+    """The known peers: seed peers, which never expire, and discovered peers, which expire with their records."""
 
     def __init__(self, named: Iterable[tuple[Address, PeerId | None]]) -> None:
         self.named = [Contact(address, peer) for address, peer in named]
         self.serving: Records = {}
         self.aside: Records = {}
-        """Peers that load, leave or are suspected: in no chain, and looked at where somebody wants to see all peers."""
+        """Peers that are loading, draining or suspected. They are probed only for status listings or as a last resort."""
         self._earlier: Mapping[PeerId, tuple[PeerRecord, float]] = {}
-        """Peers that served by an earlier list, and when: a node that has just come back knows nobody yet."""
+        """Serving peers from earlier lists, with the time last listed. A node that has just restarted lists no others yet."""
         self._suspected: Mapping[PeerId, Address] = {}
         self._disputed: Set[Address] = frozenset()
         """Addresses that more than one peer claims."""
         self._heard_at = -math.inf
 
     def hear(self, found: PeerList, now: float) -> None:
-        """Somebody has told whom it knows."""
+        """Update the directory from a peer list received at time `now`."""
         earlier = {**self._earlier, **{peer: (record, self._heard_at) for peer, record in self.serving.items()}}
         self._earlier = {peer: (record, at) for peer, (record, at) in earlier.items() if now - at <= record.ttl_seconds}
         self._heard_at = now
@@ -41,18 +41,18 @@ class Directory:
         self._disputed = {address for address, count in claims.items() if count > 1}
 
     def forget_expired(self, now: float) -> None:
-        """Nobody tells anything any more, and what peers said of themselves holds for a time."""
+        """Drop the serving peers whose records have outlived their TTL since the last peer list arrived."""
         age = now - self._heard_at
         self.serving = {peer: record for peer, record in self.serving.items() if age <= record.ttl_seconds}
 
     @property
     def candidates(self) -> list[Contact]:
-        """Who may serve."""
+        """The contacts to probe for a pipeline: the seed peers and the peers listed as serving."""
         return [*self.named, *map(Contact.of, self.serving.values())]
 
     @property
     def late_candidates(self) -> list[Contact]:
-        """Who was not said to serve and may do so by now: what we were told may be old."""
+        """Fallback contacts that are not listed as serving, but may be serving by now if the list is stale."""
         return [Contact.of(record) for record in (*self.aside.values(), *(record for record, _ in self._earlier.values()))]
 
     @property
@@ -64,12 +64,15 @@ class Directory:
         return {**self.aside, **self.serving}
 
     def is_suspected(self, peer: PeerId | Address | None) -> bool:
-        """Whether others say that it does not answer. Whoever answers us is not to be suspected."""
+        """Test whether other peers report a peer as unresponsive. Callers should trust a direct response over this report."""
         return peer in self._suspected or peer in self._suspected.values()
 
     def lasting(self, answered: Collection[Contact]) -> list[Contact]:
-        """Who serves, to be asked first another time: whoever has `answered`. At an address where nobody has, it is who was
-        named there, or who alone is said to be there."""
+        """Return the serving contacts to save as seeds for the next run.
+
+        These are the contacts in `answered` and, at an address where no peer responded, the seed peer or the only peer claiming
+        it.
+        """
         held = {contact.address for contact in answered}
         named = {contact.address for contact in self.named if contact.peer}
         return [

@@ -1,4 +1,4 @@
-"""Peers that are asked whom they know. One answer is enough: gossip tells all of them the same."""
+"""Fetches peer lists from the swarm. One response is enough, because gossip gives all peers the same list."""
 
 import asyncio
 import logging
@@ -20,22 +20,22 @@ log = logging.getLogger(__name__)
 Found = TypeVar("Found", list[PeerRecord], PeerList)
 
 ASKED = 3
-"""Peers that are asked at once: some may be gone or frozen."""
+"""The number of peers queried concurrently, since some may be gone or frozen."""
 DRAFTERS_SECONDS = 1.0
-"""Seconds that a peer may take to say who drafts. Nobody depends on that."""
+"""The timeout for listing drafters, in seconds. It is short because remote drafters are optional."""
 
 
 class Informants:
-    """Some of the peers in a directory, others each time."""
+    """Discovers stages and drafters by querying a new random sample of the known peers each time."""
 
     def __init__(self, directory: Directory, dialler: Dialler, swarm: bytes) -> None:
-        """`swarm` is the one whose members are wanted; b"" is the public one."""
+        """Restrict discovery to the members of `swarm`, where b"" means the public swarm."""
         self._directory = directory
         self._dialler = dialler
         self._swarm = swarm
 
     async def stages(self, manifest_hash: str) -> PeerList | None:
-        """The stages of a model; "": of all models. None where nobody knows any."""
+        """List the stages of a model, or of all models if `manifest_hash` is "". Return None if no queried peer knows any."""
         return await _first_answer([self._stages_at(contact, manifest_hash) for contact in self._some()])
 
     async def _stages_at(self, contact: Contact, manifest_hash: str) -> PeerList:
@@ -48,7 +48,7 @@ class Informants:
             return PeerList()
 
     async def drafters(self) -> list[PeerRecord]:
-        """Whatever they draft for."""
+        """List the records of the swarm's drafters, regardless of vocabulary."""
         return await _first_answer([self._drafters_at(contact) for contact in self._some()]) or []
 
     async def _drafters_at(self, contact: Contact) -> list[PeerRecord]:
@@ -62,7 +62,7 @@ class Informants:
             return []
 
     async def drafting_in(self, vocabulary_hash: str) -> AsyncGenerator[DrafterPeer, None]:
-        """The drafters of a vocabulary, as they answer. Peers that do not answer do not draft."""
+        """Yield the drafters with this vocabulary in the order in which they respond, skipping unresponsive peers."""
         told = map(Contact.of, await self.drafters())
         contacts = self._dialler.known([*self._directory.named, *told])
         asking = [asyncio.create_task(self._describe_drafter(contact)) for contact in contacts]
@@ -91,7 +91,7 @@ class Informants:
 
 
 async def _first_answer(asking: Sequence[Coroutine[object, object, Found]]) -> Found | None:
-    """The first that is not empty, if there is one."""
+    """Run the queries concurrently, and return the first non-empty result or None."""
     tasks = [asyncio.create_task(asks) for asks in asking]
     try:
         for answer in asyncio.as_completed(tasks):

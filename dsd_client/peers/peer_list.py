@@ -1,4 +1,4 @@
-"""What a swarm's peers say of themselves, as one of them passes it on."""
+"""Fetches, verifies and samples the signed peer records that a swarm member relays."""
 
 import asyncio
 import logging
@@ -22,23 +22,25 @@ from dsd_core.wire.v1 import peer_pb2, stage_pb2
 log = logging.getLogger(__name__)
 
 CALL_SECONDS = 5.0
-"""Seconds that a peer may take to say whom it knows."""
+"""The timeout of a ListPeers call, in seconds."""
 MAX_ALIKE = 8
-"""The most peers with the same span that are looked at ..."""
+"""The maximum number of peers with the same span that are probed."""
 MAX_LOOKED_AT = MAX_CHANNELS // 2
-"""... and the most in all: each wants a channel, and sessions have theirs."""
+"""The maximum number of peers probed in total. Each needs a channel, and half of the channels are left for sessions."""
 MAX_DRAFTERS = 32
-"""The most drafters that are asked. No record states a vocabulary, so drafters of all are among them, and a few that draft for
-us must not be missed."""
+"""The maximum number of drafters probed.
+
+Records do not state a vocabulary, so the sample must be large enough to include the few compatible drafters.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerList:
-    """Whom a peer knows of."""
+    """The records of the swarm members that one peer knows."""
 
     alive: tuple[PeerRecord, ...] = ()
     suspected: tuple[PeerRecord, ...] = ()
-    """Who answers neither it nor others. That is hearsay: what such a peer answers us counts for more."""
+    """Peers reported as unresponsive. A direct response from such a peer overrides the report."""
 
     def __bool__(self) -> bool:
         return bool(self.alive)
@@ -48,18 +50,20 @@ class PeerList:
 
 
 async def list_stages(channel: grpc.aio.Channel, manifest_hash: str, swarm: bytes) -> PeerList:
-    """The stages of a model that the peer behind `channel` knows of, with those that load or leave; "": of all models. Raises
-    DsdError.
+    """List the stages of a model that the peer behind `channel` knows, including loading and draining ones.
 
-    That a record is signed is checked here, that it is true is not: `require_true` compares it with what the stage says itself.
+    An empty `manifest_hash` selects all models. Only signatures are verified here: `require_true` compares a record with the
+    stage's own description. Raises DsdError if the call fails.
     """
     peers = await _list(channel, bytes.fromhex(manifest_hash), swarm)
     return peers.of(lambda record: record.role is Role.TARGET and manifest_hash in ("", record.holding.manifest_hash))
 
 
 async def list_drafters(channel: grpc.aio.Channel, swarm: bytes) -> list[PeerRecord]:
-    """The drafters that the peer behind `channel` knows of, whatever model they draft with; of very many some, drawn by lot.
-    Raises DsdError."""
+    """List a random sample of up to MAX_DRAFTERS serving drafters, of any model, that the peer behind `channel` knows.
+
+    Raises DsdError if the call fails.
+    """
     peers = await _list(channel, b"", swarm)
     drafters = [record for record in peers.alive if record.role is Role.DRAFTER and record.state is State.SERVING]
     return random.sample(drafters, min(len(drafters), MAX_DRAFTERS))
@@ -74,8 +78,7 @@ async def _list(channel: grpc.aio.Channel, manifest_hash: bytes, swarm: bytes) -
 
 
 def few_of_each_span(records: Iterable[PeerRecord]) -> list[PeerRecord]:
-    """A swarm may be larger than anybody wants to look at: of those that hold the same some, drawn by lot, and one of each
-    span before a second of any."""
+    """Return a bounded random sample of records to probe, taking one peer of each span before a second of any."""
     alike: defaultdict[range, list[PeerRecord]] = defaultdict(list)
     for record in records:
         alike[record.holding.span].append(record)
@@ -86,7 +89,7 @@ def few_of_each_span(records: Iterable[PeerRecord]) -> list[PeerRecord]:
 
 
 def require_true(record: PeerRecord, said: stage_pb2.DescribeResponse) -> None:
-    """Raises ProtocolError unless the stage describes itself as its record does."""
+    """Raise ProtocolError unless a stage's description matches its signed record."""
     holding = record.holding
     stated = (holding.manifest_hash, holding.span, holding.num_layers, holding.hidden_size, holding.vocab_size)
     span = range(said.first_layer, said.end_layer)

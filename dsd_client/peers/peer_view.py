@@ -1,4 +1,4 @@
-"""The peers of a swarm as this client sees them, for people to look at."""
+"""The status of a swarm's peers as seen from this client, for display."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -20,33 +20,36 @@ UNREACHABLE, SUSPECTED, REFUSED = "unreachable", "suspected", "refused"
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """One peer. None is what nobody has said, or measured."""
+    """The status of one peer. A field is None if it was neither advertised nor measured."""
 
     address: str
     state: str
-    """"serving", "joining" or "draining", as it says itself; "unreachable" where it does not answer us, "suspected" where it
-    answers others neither; "refused" where we cannot use it."""
+    """The peer's own state ("serving", "joining" or "draining"), or the reason why it is unavailable.
+
+    It is "unreachable" if it does not respond to this client, "suspected" if it does not respond to other peers either, and
+    "refused" if this client cannot use it.
+    """
     peer_id: str | None = None
     model: str | None = None
-    """What its owner calls it."""
+    """The model's name, as given by the node's operator."""
     layers: tuple[int, int] | None = None
-    """[first, end)."""
+    """The half-open range of layers that the peer holds, [first, end)."""
     num_layers: int | None = None
-    """Of the whole model."""
+    """The number of layers in the whole model."""
     dtype: str | None = None
-    """Of the hidden states that it passes on."""
+    """The dtype of the hidden states that the peer sends downstream."""
     round_trip_seconds: float | None = None
     frame_seconds: float | None = None
-    """The time of a pass with one token."""
+    """The duration of a single-token forward pass, in seconds."""
     tokens_per_second: float | None = None
-    """That it could compute one by one, by its own clock."""
+    """The stage's single-token decode rate, as measured by the peer itself."""
     free_positions: int | None = None
     total_positions: int | None = None
     in_route: bool = False
-    """Whether a session would go through it now."""
+    """Whether the peer is in the pipeline that a new session would use."""
     problem: str | None = None
     weights: str | None = None
-    """The format of its weights: a quantisation such as "Q8_0", or a dtype."""
+    """The format of the peer's weights: a quantisation such as "Q8_0", or a dtype."""
 
     @classmethod
     def of(
@@ -60,8 +63,11 @@ class PeerView:
         is_suspected: bool = False,
         quantisation: str = "",
     ) -> "PeerView":
-        """By what it has answered, and by its record where there is one. What it says now counts for more than what it said to
-        all. `peer` is who was asked, if that was known. `quantisation` is that of the client's model."""
+        """Build a peer's status from its probe result and its record, if any.
+
+        The probe result takes precedence. `peer` is the id that was probed, if known, and `quantisation` is that of the
+        client's model.
+        """
         stated: dict[str, Any] = {"peer_id": peer} if record is None else _stated(record)
         if record is not None:
             stated["weights"] = quantisation or record.holding.dtype
@@ -103,14 +109,14 @@ def _stated(record: PeerRecord) -> dict[str, Any]:
 
 
 def _absent_state(failure: DsdError, record: PeerRecord | None, is_suspected: bool) -> str:
-    """Of a peer that does not describe itself. One that loads refuses to."""
+    """Classify a peer whose probe failed. A loading peer refuses probes, so its state comes from its record."""
     if isinstance(failure, PeerLost | NoPeers | TimedOut) or (isinstance(failure, Refused) and failure.is_impostor):
         return SUSPECTED if is_suspected else UNREACHABLE
     return REFUSED if record is None or record.state is State.SERVING else record.state.value
 
 
 def coverage(peers: Sequence[PeerView]) -> list[int]:
-    """How many peers serve each layer of the client's model."""
+    """Count the peers that serve each layer of the client's model."""
     serving = [peer for peer in peers if peer.state == State.SERVING.value and peer.layers]
     layers = max((peer.num_layers or 0 for peer in serving), default=0)
     return [sum(layer in range(*peer.layers) for peer in serving if peer.layers) for layer in range(layers)]
@@ -118,14 +124,14 @@ def coverage(peers: Sequence[PeerView]) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """`problem` says why no session can open now; None: the model is covered."""
+    """The status of a model's peers. `problem` is the reason why no session can open, or None if all layers are served."""
 
     peers: Sequence[PeerView]
     problem: DsdError | None
 
 
 async def survey(swarm: Swarm, model: ModelShape) -> Survey:
-    """Ask around, and then each peer of the model. Raises NoPeers if none was named and none is remembered."""
+    """Refresh the peer list and probe each peer of the model. Raises NoPeers if no seed peer was given or saved."""
     records, answers = await swarm.look_at_all(model)
     route, problem = _route([answer for answer in answers.values() if isinstance(answer, Stage)], answers)
     seen = [

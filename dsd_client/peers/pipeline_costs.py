@@ -1,4 +1,4 @@
-"""What the stages of a pipeline advertise, combined into the prior that speculation plans with."""
+"""Combines the costs that a pipeline's stages advertise into the prior for planning speculation."""
 
 from collections.abc import Sequence
 from itertools import pairwise

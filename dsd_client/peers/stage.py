@@ -1,4 +1,4 @@
-"""A peer that holds a span of the model, and what it must not say."""
+"""The client's handle for a pipeline stage, and validation of the stage's description."""
 
 import asyncio
 import secrets
@@ -27,14 +27,16 @@ from dsd_core.wire.v1 import stage_pb2
 from dsd_core.wire.versions import versions_from_wire
 
 CALL_SECONDS = 10.0
-"""Seconds that a stage may take to answer."""
+"""The timeout for connecting to a stage and getting its description, in seconds."""
 NEAR_SECONDS = 0.010
-"""The round trip below which a stage may be on this very machine, in seconds: less than links between machines of two homes
-take, and more than stages of one slow machine, which answer in 4 to 6 ms."""
+"""The round-trip time below which a stage may be on this machine, in seconds.
+
+Links between two homes are slower, while stages on one slow machine respond in 4 to 6 ms.
+"""
 UNKNOWN_NODE_SECONDS = 0.001
-"""Seconds that a token more of a frame is taken to need at a stage that has not measured it."""
+"""The assumed cost of one more token in a frame, in seconds, for a stage that advertises no measurement."""
 CPU_SALT = secrets.token_bytes(TAG_BYTES)
-"""Sent to every stage, so that this process can compare their CPU tags."""
+"""The salt sent to every stage, so that this process can compare their CPU tags."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,15 +48,18 @@ class Stage:
     channel: SharedChannel
     description: stage_pb2.DescribeResponse
     round_trip: float
-    """Seconds that its answer takes, of late."""
+    """The recent round-trip time from this client to the stage, in seconds."""
     record: PeerRecord | None = None
-    """What it says of itself to the swarm, where we were told."""
+    """The record that the peer advertises to the swarm, if this client has received it."""
 
     @classmethod
     async def at(
         cls, address: Address, peer: PeerId, channel: SharedChannel, model: ModelShape, record: PeerRecord | None = None
     ) -> "Stage":
-        """Ask. Raises NoPeers where nobody answers, and what is wrong with the answer."""
+        """Probe a peer with a Describe call and validate the response.
+
+        Raises NoPeers if the peer is unreachable, and Refused or ProtocolError if its stage is unusable.
+        """
         request = stage_pb2.DescribeRequest(
             protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest, cpu_salt=CPU_SALT
         )
@@ -107,7 +112,7 @@ class Stage:
 
     @property
     def node_seconds(self) -> float:
-        """What one more token of a frame takes there."""
+        """The stage's marginal cost of one more token in a frame, in seconds."""
         return (self.record.capacity.node_seconds if self.record else 0.0) or UNKNOWN_NODE_SECONDS
 
     def __hash__(self) -> int:
@@ -115,22 +120,22 @@ class Stage:
 
 
 def names_of(stages: Iterable[Stage]) -> tuple[PeerName, ...]:
-    """Of a chain, first to last."""
+    """Return the peer names of a pipeline's stages, in order."""
     return tuple(stage.name for stage in stages)
 
 
 def are_near(stages: Sequence[Stage]) -> bool:
-    """They all answer so soon that they may compute on this very machine, and share it with the drafter."""
+    """Test whether all stages respond so fast that they may share this machine with the drafter."""
     return max(stage.round_trip for stage in stages) < NEAR_SECONDS
 
 
 def are_here(stages: Sequence[Stage]) -> bool:
-    """They all compute on this machine, however long links that are emulated take."""
+    """Test whether all stages have loopback addresses, regardless of any emulated link delay."""
     return all(stage.address.is_loopback for stage in stages)
 
 
 def require_sense(said: stage_pb2.DescribeResponse, address: Address) -> None:
-    """Raises ProtocolError for a description that no honest stage gives, Refused for one in another protocol."""
+    """Validate a stage's description. Raises ProtocolError if it is inconsistent, or Refused for an incompatible protocol."""
     theirs = versions_from_wire(said.protocol_version, said.oldest_protocol_version)
     VERSIONS.agree(theirs, peer=f"the peer at {address}")
     dtype_from_wire(said.dtype)
@@ -140,10 +145,10 @@ def require_sense(said: stage_pb2.DescribeResponse, address: Address) -> None:
 
 
 def require_model(said: stage_pb2.DescribeResponse, address: Address, model: ModelShape) -> None:
-    """Raises Refused for a stage of another model, ProtocolError for one that gives ours another shape than our files do.
+    """Check that a stage serves `model`. Raises Refused for another model, or ProtocolError if only the shape differs.
 
-    How long a context may be is not compared: releases differ in what they conclude from the same files. The smaller counts: we
-    ask for no more than we know of, and a stage grants no more than it does.
+    Context lengths are not compared, because releases derive different ones from the same files. The smaller one applies, since
+    client and stage each enforce their own limit.
     """
     if not is_same_model(_model(said), model):
         detail = " (same architecture, different weights)" if said.manifest_hash.hex() == model.manifest_hash else ""

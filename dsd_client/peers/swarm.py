@@ -1,4 +1,4 @@
-"""The peers of a swarm, and which of them serve the model."""
+"""The client's entry point to a swarm: peer discovery, connections and pipeline selection."""
 
 import asyncio
 import logging
@@ -34,24 +34,29 @@ from dsd_core.old_names import old_keywords
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 2.0
-"""Seconds for which a list of peers is good, and what they said of themselves, where nothing has failed since."""
+"""The time for which a peer list and a selected pipeline stay cached unless something fails, in seconds."""
 PAUSE_SECONDS = 0.3
-"""Seconds between two looks at peers that load, or may be coming."""
+"""The polling interval while waiting for peers to load or join, in seconds."""
 MEETING_SECONDS = 3.0
-"""Seconds for which a client that never had a chain waits for layers that nobody is known to hold. Nodes that were started
-together may not have met yet; with more, who really lacks a node would be told late."""
+"""The time to wait for uncovered layers before a client's first pipeline, in seconds.
+
+Nodes that were started together may not have discovered each other yet. A longer wait would delay the error when a node really
+is missing.
+"""
 CHOOSING_SECONDS = 35.0
-"""Seconds for which a client that named no model waits for peers that answer and do not say what they serve. A node that comes
-back looks for those whom it knew for up to 30 (SEED_ROUNDS of dsd_node/node.py) before it chooses."""
+"""The time that a client without a model name waits for reachable peers to advertise a model, in seconds.
+
+A restarted node looks for its former peers for up to 30 s (SEED_ROUNDS) before it chooses one.
+"""
 
 
 class Swarm:
-    """The peers that were named, those that they know, and a channel to each. Close it."""
+    """The seed peers, the peers discovered through them, and a channel to each. It must be closed after use."""
 
     def __init__(
         self, seeds: Seeds, transport: Transport, last: LastSwarm | None = None, banned: BannedPeers | None = None
     ) -> None:
-        """Those that were found are kept in `last`; those `banned` are in no chain."""
+        """Start from `seeds`. Discovered peers are saved in `last`, and `banned` peers are excluded from pipelines."""
         self._seeds = seeds
         self._last = last or LastSwarm(None)
         self._banned = banned or BannedPeers(None)
@@ -63,10 +68,9 @@ class Swarm:
         self._informants = Informants(self._directory, self._dialler, seeds.swarm or b"")
         self._looked_at = -math.inf
         self._chosen: dict[tuple[ModelShape, Wishes], tuple[float, tuple[Stage, ...]]] = {}
-        """For each model, and what the last stage must know: when the last chain was chosen among all stages that there are,
-        and the chain."""
+        """The cached (selection time, pipeline) for each model and set of requirements."""
         self._has_found = False
-        """Whether there ever was a chain."""
+        """Whether this client has ever found a pipeline."""
         self._is_closed = False
 
     async def close(self) -> None:
@@ -75,19 +79,21 @@ class Swarm:
         await self._channels.close()
 
     async def pause(self) -> None:
-        """Close all connections. Nobody is dialled before `resume`."""
+        """Close all connections, and open none until `resume` is called."""
         self._chosen.clear()
         await self._channels.pause()
 
     def resume(self) -> None:
         self._channels.resume()
 
-    # -- a chain -------------------------------------------------------------------------------------------------------
+    # -- pipeline selection --------------------------------------------------------------------------------------------
 
     async def chain(self, model: ModelShape, wishes: Wishes = ANY, *, patience: float = 0.0) -> tuple[Stage, ...]:
-        """The stages to send to, in order. A peer that does not answer is waited for only where no chain does without it, and
-        peers that load what is missing for `patience` seconds. Before the first chain layers that nobody is known to hold are
-        waited for too, for a moment. Without wishes it may be the chain that was chosen a moment ago.
+        """Return the stages of a pipeline for `model`, in order.
+
+        An unresponsive peer is awaited only if no pipeline exists without it. Peers that are loading the missing layers are
+        awaited for `patience` seconds. Before the first pipeline, uncovered layers are also awaited briefly. Unless `wishes`
+        are specific to a session, a recently selected pipeline may be reused.
 
         Raises NoPeers, Refused, NotCovered or TimedOut.
         """
@@ -105,7 +111,7 @@ class Swarm:
                     log.info("%s; waiting for %s, %.0f s at most", str(gap).partition(";")[0], whom, seconds)
                     said.add(type(gap))
                 if isinstance(gap, NotCovered):
-                    self._looked_at = -math.inf  # Who has come since is in no list that we have.
+                    self._looked_at = -math.inf  # The cached list lacks peers that have joined since.
             else:
                 self._has_found = True
                 return found
@@ -127,7 +133,7 @@ class Swarm:
         return chosen
 
     def choose_anew(self) -> None:
-        """A chain has failed: the next one is chosen by what its stages say then."""
+        """Discard the cached pipelines after a failure, so that the next selection probes the stages again."""
         self._chosen.clear()
 
     async def _choose(self, model: ModelShape, wishes: Wishes) -> tuple[Stage, ...]:
@@ -142,16 +148,18 @@ class Swarm:
     def worth_most(
         self, soonest: tuple[Stage, ...], known: Mapping[tuple[PeerName, ...], int], wishes: Wishes
     ) -> tuple[Stage, ...]:
-        """The chain whose answer should be there first: the soonest one, or one that has read some first tokens of the prompt
-        before. `known` says how many."""
+        """Return the pipeline expected to finish the request first: `soonest`, or one with a cached prefix.
+
+        `known` maps pipelines to their number of cached prompt tokens.
+        """
         return self._finder.worth_most(soonest, known, wishes)
 
     def traversal_seconds(self, stages: Sequence[Stage]) -> float:
-        """What a frame is predicted to take through a chain, by what is known now."""
+        """Predict a frame's latency through a pipeline from the latest measurements, in seconds."""
         return self._finder.traversal_seconds(stages)
 
     async def measured_again(self, stages: Sequence[Stage], times: int) -> list[Stage]:
-        """The same stages, after so many more looks at each. One that does not answer stays as it was known."""
+        """Probe each stage `times` more times and return the updated stages. An unresponsive one keeps its last values."""
         return await self._finder.measured_again(stages, times)
 
     # -- all peers -----------------------------------------------------------------------------------------------------
@@ -159,7 +167,7 @@ class Swarm:
     async def look_at_all(
         self, model: ModelShape
     ) -> tuple[Mapping[PeerId, PeerRecord], Mapping[Contact, Stage | DsdError]]:
-        """All that the peers of a model say of themselves, and what each answers, or why it does not. Raises NoPeers."""
+        """Probe all peers of a model, and return their records and probe results. Raises NoPeers if none is known."""
         self._require_peers()
         has_news = await self._look_around(model)
         answers = await self._finder.answers(self._directory.everybody, model)
@@ -169,13 +177,17 @@ class Swarm:
 
     @old_keywords(address="peer")
     def is_suspected(self, peer: PeerId | Address | None) -> bool:
-        """Whether others say of a peer, or of any at an address, that it does not answer. Whoever answers us is not to be
-        suspected."""
+        """Test whether other peers report a peer, or any peer at an address, as unresponsive.
+
+        Callers should trust a direct response over this report.
+        """
         return self._directory.is_suspected(peer)
 
     async def served_models(self, *, wait: bool = True) -> list[WantedModel]:
-        """Those that can be asked; none where nobody answers, or says what it serves. Nodes that were just started may still be
-        finding out; `wait` gives them time."""
+        """List the models that the swarm serves, or none if no peer responds or advertises one.
+
+        With `wait`, newly started nodes get time to choose their model.
+        """
         clock = asyncio.get_running_loop().time
         until, is_said = clock() + CHOOSING_SECONDS, False
         while self._gossips:
@@ -195,11 +207,11 @@ class Swarm:
         return recommended_drafter(records, model)
 
     async def known_drafters(self) -> list[PeerRecord]:
-        """The drafters that peers know of, whatever they draft for."""
+        """List the records of the swarm's drafters, regardless of vocabulary."""
         return await self._informants.drafters()
 
     def drafters(self, vocabulary_hash: str) -> AsyncGenerator[DrafterPeer, None]:
-        """The peers that draft in a vocabulary, as they answer. Peers that do not answer do not draft."""
+        """Yield the drafters with this vocabulary in the order in which they respond, skipping unresponsive peers."""
         return self._informants.drafting_in(vocabulary_hash)
 
     def _require_peers(self) -> None:
@@ -209,7 +221,7 @@ class Swarm:
             raise NoPeers("no peer was named; pass --join HOST:PORT of a running dsd-node, or try `dsd-client demo`")
 
     async def _look_around(self, model: ModelShape) -> bool:
-        """Ask others whom they know, unless that was done a moment ago. Returns whether somebody has told."""
+        """Refresh the peer list unless it is recent, and return whether a new list arrived."""
         now = asyncio.get_running_loop().time()
         if now - self._looked_at < LOOK_SECONDS or not self._gossips:
             return False
@@ -223,10 +235,10 @@ class Swarm:
         return True
 
     async def _remember(self) -> None:
-        """Whom to dial the next time."""
+        """Save the serving peers as seeds for the next run."""
         known = [(contact.address, contact.peer) for contact in self._directory.lasting(self._dialler.answered) if contact.peer]
         if not known and not any(peer for _, peer in self._seeds.peers):
-            return  # They may load yet: the address that was named is all there is.
+            return  # The peers may still be loading, so only the seed address is known.
         try:
             await asyncio.to_thread(self._last.keep, self._seeds.token(known))
         except (StorageFull, UsageError) as error:

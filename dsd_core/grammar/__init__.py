@@ -1,4 +1,4 @@
-"""What an answer must be like: JSON schemas and grammars, and which tokens they allow next. llguidance reads them."""
+"""Constrained decoding with llguidance: compiles JSON schemas to grammars, and computes the tokens allowed next."""
 
 from llguidance import __version__ as RELEASE
 

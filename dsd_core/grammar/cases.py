@@ -1,4 +1,4 @@
-"""What a normalised schema allows, in disjunctive normal form: a value matches one of its cases, and a case all of its parts.
+"""A normalised JSON schema in disjunctive normal form: a value matches one of its cases, and a case all of its parts.
 
 References and combinators are resolved one level at a time, so recursive schemas stay finite.
 """
@@ -17,7 +17,7 @@ Schema = Mapping[str, Any]
 KINDS = ("string", "integer", "number", "boolean", "null", "array", "object")
 COMBINATORS = frozenset({"$ref", "allOf", "anyOf", "$defs"})
 MAX_STEPS = 200_000
-"""The most subschemas visited for one schema. Unions within `allOf` multiply, and schemas come from strangers."""
+"""The maximum number of subschemas visited for one schema. Unions within `allOf` multiply, and schemas are untrusted."""
 
 
 class Resolver:
@@ -109,7 +109,7 @@ class Case:
 
     @cached_property
     def text(self) -> str:
-        """The terminal of its strings, without quotes or escapes; empty if any string is allowed."""
+        """The terminal of the case's strings, without quotes or escapes; empty if any string is allowed."""
         if self.choices is not None:
             return text_terminal({}, self.choices_of("string"))
         return " & ".join(filter(None, map(text_terminal, self.parts)))
@@ -175,7 +175,7 @@ class Case:
 
     @cached_property
     def _enums(self) -> list[set[tuple[str, Any]]]:
-        """Each value is paired with its type, because True == 1 in Python."""
+        """The values of each `enum`, paired with their JSON types because True == 1 in Python."""
         return [{(kind_of(value), value) for value in values} for values in self.all_of("enum")]
 
     def _has_type(self, kind: str) -> bool:

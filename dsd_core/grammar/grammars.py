@@ -1,4 +1,4 @@
-"""Where the matchers of a model come from."""
+"""Compiles and caches the grammar matchers of one model."""
 
 import asyncio
 from collections import OrderedDict
@@ -13,13 +13,16 @@ from dsd_core.grammar.vocabulary import read_vocabulary
 from dsd_core.model.interface import Tokenizer
 
 COMPILE_SECONDS = 5.0
-"""Seconds that a grammar may take to compile: more than any takes that llguidance's own limits allow."""
+"""The timeout for compiling a grammar, in seconds. It exceeds the time of any grammar within llguidance's own limits."""
 MOST_COMPILED = 16
-"""The most compiled grammars that are kept. The one that was used longest ago makes room."""
+"""The maximum number of cached compiled grammars. The least recently used is evicted."""
 
 
 class Grammars:
-    """Compiles outside the event loop, one at a time. The vocabulary is read when the first grammar comes: most never do."""
+    """A cache of grammars, which are compiled one at a time outside the event loop.
+
+    The vocabulary is loaded on first use, because most processes never see a grammar.
+    """
 
     def __init__(self, tokenizer: Callable[[], Tokenizer], vocab_size: int) -> None:
         self._tokenizer = tokenizer
@@ -27,10 +30,10 @@ class Grammars:
         self._vocabulary: LLTokenizer | None = None
         self._turn = asyncio.Lock()
         self._compiled: OrderedDict[Grammar, Matcher] = OrderedDict()
-        """At their beginnings. Agents ask for the same all the time, and audits and other lanes once more."""
+        """Matchers in their initial state, in LRU order. Agents repeat grammars, and audits and other lanes reuse them."""
 
     async def matcher(self, grammar: Grammar) -> Matcher:
-        """Raises UsageError for a grammar that cannot be obeyed, or what loading the tokenizer raises."""
+        """Return a new matcher for `grammar`. Raises UsageError if it cannot be enforced; tokenizer errors propagate."""
         async with self._turn:
             if grammar not in self._compiled:
                 self._compiled[grammar] = await self._compile(grammar)

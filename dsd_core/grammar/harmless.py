@@ -1,7 +1,7 @@
-"""What a grammar may hold before llguidance sees it. It comes from strangers, and nothing stops a compile that has begun.
+"""Checks untrusted grammars before llguidance compiles them, since a running compilation cannot be interrupted.
 
-llguidance has limits of its own, which end all but one thing within a second: `multipleOf` obeys none. So schemas stand in
-parts of their own, where they can be read.
+llguidance's own limits stop everything within a second, except for `multipleOf`. JSON schemas must therefore be separate
+subgrammars, where they can be inspected.
 """
 
 import json
@@ -15,16 +15,16 @@ from dsd_core.decoding.choice.target import LONGEST_GRAMMAR
 from dsd_core.errors import UsageError
 
 MOST_REMAINDERS = 10_000
-"""The most remainders by which llguidance tells the multiples of a schema: 10,007 of them take 0.07 s, 1,000,003 take 20."""
+"""The maximum number of remainders that llguidance may track for `multipleOf`: 10,007 take 0.07 s, 1,000,003 take 20 s."""
 MOST_PARTS = 256
-"""The most parts of a grammar."""
+"""The maximum number of subgrammars in a grammar."""
 JOINING = frozenset({"anyOf", "oneOf", "$ref"})
-"""Keywords that join schemas to what stands beside them. `allOf` always does. Then their remainders multiply."""
+"""Keywords that intersect subschemas with sibling keywords, as `allOf` always does. Their remainder counts then multiply."""
 EMBEDDED = re.compile(r"%(json|regex|lark|import)\b")
 
 
 def require_harmless(text: str) -> None:
-    """Raises UsageError for a grammar that would take too long to compile, or that is none."""
+    """Raise UsageError if a grammar is malformed or would take too long to compile."""
     if len(text) > LONGEST_GRAMMAR:
         raise UsageError(f"the schema has {len(text)} characters, and {LONGEST_GRAMMAR} is the most; leave some of it out")
     try:
@@ -53,14 +53,14 @@ def require_small_multiples(schema: Any) -> None:
 
 
 def _remainders(multiple: float) -> int:
-    """Of 0.25 there are 25: the point only moves."""
+    """Count the remainders needed for a `multipleOf`. The decimal point is ignored, so 0.25 needs 25."""
     _, digits, exponent = Decimal(repr(multiple)).normalize().as_tuple()
     assert isinstance(exponent, int), "JSON has no infinity"
     return int("".join(map(str, digits)) + "0" * max(0, exponent))
 
 
 def objects_in(value: Any) -> Iterator[Mapping[str, Any]]:
-    """All that are in a JSON value: references may lead anywhere."""
+    """Yield every object nested in a JSON value, since a `$ref` may point to any of them."""
     waiting = [value]
     while waiting:
         each = waiting.pop()

@@ -157,7 +157,7 @@ class JsonSyntax:
                 options.append(self._member(self._other_key(list(case.names), names + limits), values))
         return self._rules.rule(" | ".join(filter(None, options))) if any(options) else ""
 
-    # -- what differs between syntaxes -------------------------------------------------------------------------------------
+    # -- hooks for other syntaxes ------------------------------------------------------------------------------------------
 
     def _sign(self, sign: str) -> str:
         if not self._flexible:

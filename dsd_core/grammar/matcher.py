@@ -1,7 +1,7 @@
-"""Which tokens a grammar allows, anywhere in the tree of an answer's tokens.
+"""Computes the tokens that a grammar allows at any point in a completion's token tree.
 
-What is allowed is a function of the grammar and the answer so far, and of nothing else. So one matcher does for a session: it
-goes from node to node by steps back and forth, which take a microsecond each, and whoever takes over begins anew.
+The mask depends only on the grammar and the preceding output, so one matcher serves a whole session. It moves between tree
+tokens by rolling back and advancing, at a microsecond per step. A stage that takes over a session starts a new matcher.
 """
 
 from collections.abc import Sequence
@@ -24,37 +24,40 @@ CHARACTERS_PER_STACK_MIB = 512
 
 
 class Matcher:
-    """For one session, and one thread at a time."""
+    """The grammar state of one session. Only one thread may use it at a time."""
 
     def __init__(self, vocabulary: LLTokenizer, grammar: Grammar) -> None:
-        """Compile it: that takes milliseconds, a second at worst. Raises UsageError, which names what cannot be obeyed."""
+        """Compile `grammar`, which takes milliseconds, or a second at worst. Raises UsageError if it cannot be enforced."""
         require_harmless(grammar.text)
         self._ends = np.unique(np.array(grammar.end_tokens, dtype=np.int64))
         self._size = vocabulary.vocab_size
         if not (self._ends.size and self._ends[-1] < self._size):
             raise UsageError("the grammar names no token of the vocabulary that ends an answer; name the model's own")
         self._satisfied = vocabulary.eos_token
-        """How llguidance says that the answer may end here."""
+        """The token that llguidance allows to signal that the completion may end."""
         self._vocabulary = vocabulary
         stack_bytes = (8 + len(grammar.text) // CHARACTERS_PER_STACK_MIB) << 20
         self._matcher = on_large_stack(lambda: LLMatcher(vocabulary, grammar.text, log_level=0, limits=LIMITS), stack_bytes)
         self._path = np.empty(0, dtype=np.int64)
-        """Where the matcher stands."""
+        """The output tokens that the matcher has consumed."""
         self._at_start = self._matcher
-        """It never moves: an error of llguidance's stays, and then another is taken."""
+        """A matcher kept in the initial state. llguidance's errors are permanent, so recovery starts from a copy of it."""
         self._require_sound()
-        self.allowed(self._path)  # What leads nowhere shows only here.
+        self.allowed(self._path)  # An unsatisfiable grammar fails only when a mask is computed.
         self._at_start = self._matcher.deep_copy()
 
     def copy(self) -> "Matcher":
-        """One for another session."""
+        """Return an independent matcher in the initial state, for another session."""
         other = copy(self)
         other._begin_anew()
         return other
 
     def allowed(self, path: NDArray[np.int64]) -> NDArray[np.int64] | None:
-        """The tokens that may follow the answer's tokens `path`, ascending; None where those break the grammar or have ended
-        the answer: nothing there is ever committed. Raises UsageError where the grammar becomes too complex to go on."""
+        """Return the ids of the tokens that may follow the output tokens `path`, in ascending order.
+
+        Return None if `path` violates the grammar or has ended the completion, since nothing after it is ever committed. Raises
+        UsageError if the grammar exceeds llguidance's limits.
+        """
         if not self._go_to(path):
             return None
         mask = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
@@ -69,7 +72,7 @@ class Matcher:
         return tokens
 
     def valid_length(self, path: NDArray[np.int64]) -> int:
-        """Count the leading tokens of `path` that obey the grammar, without computing a mask. Raises as `allowed` does."""
+        """Count the leading tokens of `path` that match the grammar, without computing a mask. Raises as `allowed` does."""
         is_valid = self._go_to(path)
         length = len(self._path)
         if is_valid or path[length] not in self._ends:
@@ -80,21 +83,24 @@ class Matcher:
         return length + ended.is_accepting()
 
     def forced(self, path: NDArray[np.int64]) -> Sequence[int]:
-        """The tokens that must follow `path`, as many as are certain. Raises as `allowed` does."""
+        """Return the fast-forward tokens that the grammar forces after `path`. Raises UsageError as `allowed` does."""
         tokens = self._matcher.compute_ff_tokens() if self._go_to(path) else []
         self._require_sound()
         return tokens
 
     def likely(self, path: NDArray[np.int64]) -> int | None:
-        """The token after `path` that spells what must follow and no more, such as the quote before a text: another could bring
-        the text's first letters too. None where anything may follow, or where `path` breaks the grammar."""
+        """Return the first token of the text that the grammar forces after `path`, such as a string's opening quote.
+
+        It is only likely, because a longer token could include the string's first characters too. Return None if no text is
+        forced or `path` violates the grammar.
+        """
         text = self._matcher.compute_ff_bytes() if self._go_to(path) else b""
         self._require_sound()
-        whole = text.decode(errors="ignore").encode()  # It may end within a letter.
+        whole = text.decode(errors="ignore").encode()  # The bytes may end inside a UTF-8 character.
         return next(iter(self._vocabulary.tokenize_bytes(whole)), None) if whole else None
 
     def _go_to(self, path: NDArray[np.int64]) -> bool:
-        """Whether the grammar leads there."""
+        """Roll back and advance the matcher along `path`, and return whether the grammar accepted all of it."""
         shared = min(len(path), len(self._path))
         differ = np.flatnonzero(path[:shared] != self._path[:shared])
         kept = int(differ[0]) if differ.size else shared
@@ -118,7 +124,7 @@ class Matcher:
 
 
 def _reason(error: str) -> str:
-    """In one line, and without what llguidance says to its own developers."""
+    """Reduce an llguidance error to one line without its debugging details."""
     if error.startswith("NoExtension"):
         return "it allows nothing"
     lines = [line.strip() for line in error.splitlines() if line.strip() not in ("", "<non-verbose/>")]

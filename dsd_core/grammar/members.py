@@ -11,19 +11,22 @@ from dsd_core.grammar.rules import Rules
 STATE_BITS = 64
 """Bits of the parameter that a rule of llguidance carries."""
 MAX_EARLY_UNDECLARED = 3
-"""The most undeclared members before the required ones are complete. A model that forgot one would invent others for ever."""
+"""The maximum number of undeclared members before all required ones are written.
+
+Without a limit, a model that forgot a required member would invent others for ever.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
     rule: str
-    """Its key and its value."""
+    """The grammar rule for the member's key and value."""
     is_required: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """What an object may contain."""
+    """The members that a JSON object may contain, and the bounds on their number."""
 
     declared: Sequence[Member]
     undeclared: str

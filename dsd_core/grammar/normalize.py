@@ -26,7 +26,7 @@ UNENFORCEABLE = frozenset(
 APPLICATORS = frozenset({"$ref", "allOf", "anyOf", "oneOf", "if", "contains", "dependentSchemas"})
 """Keywords that may evaluate members. Without them `unevaluatedProperties` means `additionalProperties`."""
 MAX_TAG_DEPTH = 4
-"""How many levels of required properties are searched for what tells the branches of a `oneOf` apart."""
+"""The depth of required properties that is searched for a discriminator between the branches of a `oneOf`."""
 
 
 class Unenforceable(UsageError):

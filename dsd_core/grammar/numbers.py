@@ -9,13 +9,13 @@ import sys
 from decimal import Decimal
 
 MAX_DIGITS = 20
-"""Digits of 2**64. A double needs 17."""
+"""The maximum number of digits in a generated number, enough for 2**64. A double needs 17."""
 MAX_BOUND_DIGITS = 80
-"""The most digits of an integer whose bounds ask for more than MAX_DIGITS. 256 bits need 78."""
+"""The maximum number of digits of an integer whose bounds ask for more than MAX_DIGITS. 256 bits need 78."""
 MAX_LEADING_ZEROS = 10
-"""Zeros after "0." that do not count as digits."""
+"""The maximum number of zeros after "0." that do not count as significant digits."""
 MAX_FRACTIONS = 100
-"""The most fractional parts that are listed for a `multipleOf`."""
+"""The maximum number of fractional parts that are listed for a `multipleOf`."""
 FRACTION = r"(\.[0-9]+)?"
 DECIMAL = (
     rf"(/[1-9][0-9]*{FRACTION}/ & /[0-9.]{{1,{MAX_DIGITS}}}/ | /0(\.0{{0,{MAX_LEADING_ZEROS}}}([1-9][0-9]{{0,16}}|0))?/)"

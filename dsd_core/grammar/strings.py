@@ -19,7 +19,7 @@ ANYTHING = r"(.|\n)*"
 PIECE = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|.", re.DOTALL)
 """One element of a pattern: an escape, a class of characters or a character."""
 ASCII_CLASSES = {"d": "[0-9]", "D": "[^0-9]", "w": "[0-9A-Za-z_]", "W": "[^0-9A-Za-z_]"}
-"""Classes of characters as JSON schemas mean them. In grammars they take digits and letters of all scripts."""
+"""The ASCII character classes of JSON Schema patterns. In a Lark grammar, the same escapes would match all scripts."""
 
 
 def quoted(text: str) -> str:
@@ -49,8 +49,10 @@ def _bytes() -> LLTokenizer:
 
 
 def text_terminal(schema: Mapping[str, Any], choices: Sequence[str] = ()) -> str:
-    """Those that a schema allows which refers to no others; `choices` are all that it lists, if it does. Empty where any text
-    will do. Raises UsageError for limits that are none."""
+    """Return the terminal for the strings that a schema without references allows, or "" if it allows any.
+
+    `choices` are its enum values, if it has any. Raises UsageError for a malformed pattern or length limit.
+    """
     parts = [f"({' | '.join(map(quoted, choices))})"] if choices else []
     if "pattern" in schema:
         parts.append(_regex(_whole(schema["pattern"])))
@@ -63,7 +65,7 @@ def text_terminal(schema: Mapping[str, Any], choices: Sequence[str] = ()) -> str
 
 
 def limit_of(schema: Mapping[str, Any], name: str) -> int | None:
-    """How many there may be of something. Raises UsageError for what is no number."""
+    """Return a size keyword such as `minLength`, or None if absent. Raises UsageError unless it is a non-negative integer."""
     limit = schema.get(name)
     if limit is not None and not (type(limit) is int and limit >= 0):
         raise UsageError(f"{name} is a number from 0 on; check it")
@@ -79,7 +81,7 @@ def _regex(pattern: str) -> str:
 
 
 def _whole(pattern: Any) -> str:
-    """A terminal is the whole of a text, while a pattern may match anywhere in it."""
+    """Convert a JSON Schema pattern, which may match anywhere in a string, to a regex for the whole string."""
     if not isinstance(pattern, str):
         raise UsageError("a pattern is a text; check it")
     cases, depth = [list[str]()], 0

@@ -1,4 +1,4 @@
-"""Texts of each `format` that llguidance knows, as regular expressions, for those that stand without JSON's quotes."""
+"""Regular expressions for each string `format` that llguidance supports, for strings written without JSON quotes."""
 
 _DATE = (
     r"[0-9]{4}-((0[13578]|1[02])-(0[1-9]|[12][0-9]|3[01])|(0[469]|11)-(0[1-9]|[12][0-9]|30)|02-(0[1-9]|[12][0-9]))"

@@ -1,4 +1,4 @@
-"""A model's vocabulary as llguidance wants it, from either engine's tokenizer."""
+"""Builds llguidance's vocabulary from the tokenizer of either backend (llama.cpp or PyTorch)."""
 
 from collections.abc import Sequence
 from functools import cached_property, lru_cache
@@ -11,7 +11,7 @@ from dsd_core.model.interface import Tokenizer
 
 
 def read_vocabulary(tokenizer: Tokenizer, width: int) -> LLTokenizer:
-    """`width` is that of the model's scores. Takes some tenths of a second, for the largest vocabularies some seconds."""
+    """Build an llguidance vocabulary for logits of size `width`. This takes tenths of a second, or seconds for the largest."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     source = _OfGguf(tokenizer, width) if backend is None else _OfTransformers(backend.to_str(), tokenizer, width)
     source.encode = lru_cache(MOST_TEXTS)(source.encode)  # type: ignore[method-assign]
@@ -19,12 +19,15 @@ def read_vocabulary(tokenizer: Tokenizer, width: int) -> LLTokenizer:
 
 
 MOST_TEXTS = 8192
-"""The most texts whose tokens are remembered: what a schema forces is asked for again at each answer, and where another process
-has the vocabulary to ask takes a millisecond, or a hundred where that has to wait for a processor."""
+"""The maximum number of cached tokenizations.
+
+Text that a schema forces recurs in every completion. Tokenizing it in a worker process takes 1 ms, or 100 ms if that process
+has to wait for a CPU.
+"""
 MAX_MATCH_BYTES = 32
-"""The longest token that greedy tokenization looks for."""
+"""The maximum token length that greedy tokenization tries, in bytes."""
 SENTINEL = "\n"
-"""Encoded in front of a text to absorb the space that SentencePiece prepends."""
+"""A character encoded in front of a text to absorb the space that SentencePiece prepends."""
 
 
 class _Source:
@@ -84,8 +87,11 @@ class _OfGguf(_Source):
 
 
 class _OfTransformers(_Source):
-    """llguidance reads the bytes of tokens out of the tokenizer's own file; alone it would take control tokens that a schema
-    spells out for such tokens, where no answer could go on."""
+    """Adapts a transformers tokenizer, whose token bytes llguidance reads from the serialised tokenizer.
+
+    Encoding is done here, because llguidance would turn a control token spelled out in a schema into that token, which is a
+    dead end.
+    """
 
     def __init__(self, file: str, tokenizer: Tokenizer, width: int) -> None:
         import tokenizers
@@ -107,7 +113,7 @@ class _OfTransformers(_Source):
 
 
 def end_of(tokenizer: Tokenizer) -> int:
-    """The token by which llguidance says that an answer may end here. Which ones do so is the rule's affair."""
+    """Return the token that llguidance uses to signal that a completion may end. The request sets the actual end tokens."""
     end = tokenizer.eos_token_id
     if isinstance(end, int):
         return end
@@ -115,5 +121,5 @@ def end_of(tokenizer: Tokenizer) -> int:
 
 
 def _filled(pieces: Sequence[bytes], width: int) -> list[bytes]:
-    """A model may give scores for more numbers than there are tokens."""
+    """Pad or trim the token list to `width`, since a model may have more logits than tokens."""
     return [*pieces[:width], *[b""] * (width - len(pieces))]

@@ -1,1 +1,1 @@
-"""llama.cpp's own engine, unpatched, in a process of its own: spans of GGUF models, and their vocabularies."""
+"""The llama.cpp backend: runs spans and tokenizers of GGUF models on the unpatched library, in a worker process."""

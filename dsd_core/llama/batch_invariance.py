@@ -20,10 +20,10 @@ from dsd_core.llama.kv_cache import KvCache, State
 MAX_ROWS_WITH_BLAS = 31
 
 COMPACTION_INTERVAL = 1024
-"""Cells that are written between two compactions. One costs a few copies of the cache; each row reads its context anyway."""
+"""Cells written between compactions. A compaction copies the KV cache a few times; every row reads its context anyway."""
 
 _GET_SCHEDULER = "_ZNK13llama_context9get_schedEv"
-"""llama_context::get_sched(). The C interface has no way from a context to its backends."""
+"""The mangled name of llama_context::get_sched(). The C API offers no way to reach a context's ggml backends."""
 
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
     _GET_SCHEDULER: (C.c_void_p, C.c_void_p),

@@ -1,4 +1,4 @@
-"""A session's tree as the cache of llama.cpp sees it: which nodes were computed, and which are in the cache."""
+"""A session's token tree, recording which tokens have been computed and which are in llama.cpp's KV cache."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from dsd_core.errors import OutOfCapacity, ProtocolError
 
 ROOT = 0
-"""The id of the empty prefix, which has no cell."""
+"""The id of the token tree's root: the empty prefix, which has no KV cell."""
 
 
 @dataclass(slots=True, eq=False)
@@ -15,16 +15,16 @@ class Node:
     parent: "Node | None"
     position: int
     number: int
-    """How many nodes of the session came before it."""
+    """The token's arrival index within its session."""
     index: int = 0
-    """Row in the frame that it came with."""
+    """The token's row in the frame that carried it."""
     is_asked: bool = False
     computed: bool = False
     cached: bool = False
     sequence: int | None = None
-    """That it is the last node of."""
+    """The llama.cpp sequence that ends at this token, if any."""
     row: "Row | None" = None
-    """In the pass that is being planned."""
+    """The token's row in the forward pass being planned, if any."""
     children: "list[Node]" = field(default_factory=list)
 
     @property
@@ -34,19 +34,19 @@ class Node:
 
     @property
     def is_held(self) -> bool:
-        """A node below it is cached, so it is in that one's sequences."""
+        """Whether a child is in the KV cache, so that the child's sequences also hold this token."""
         return any(child.cached for child in self.children)
 
 
 @dataclass(slots=True, eq=False)
 class Row:
-    """A node to be computed, and the sequences that it is put into."""
+    """A tree token scheduled for a forward pass, with the llama.cpp sequences that it joins."""
 
     branches: "Branches"
     number: int
-    """Of the node within its session: what it was made of is remembered by it."""
+    """The token's arrival index within its session, under which its input is saved for recomputation."""
     index: int | None
-    """Its row in the frame; None if it was computed before, and nobody asks for what comes out."""
+    """The token's row in its frame, or None if it is being recomputed and its output is discarded."""
     position: int
     is_asked: bool
     sequences: list[int]
@@ -54,17 +54,17 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """A session's new nodes. Parents come before their children."""
+    """The tree tokens that one frame adds to a session. Parents precede their children."""
 
     branches: "Branches"
     nodes: Sequence[int]
     parents: Sequence[int]
     asked: Sequence[int]
-    """Rows whose scores are wanted."""
+    """Indices of the rows that need logits."""
 
 
 class Branches:
-    """A session's tree: at most `capacity` nodes, each in the cache or remembered."""
+    """A session's tree of at most `capacity` tokens, each either in the KV cache or recomputed on demand."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
@@ -73,22 +73,22 @@ class Branches:
         self.highest = ROOT
         self.number = 0
         self.tips: dict[int, Node] = {}
-        """The last node of each of its sequences."""
+        """The last tree token of each of the session's sequences, by sequence id."""
         self.parked: dict[int, Node] = {}
-        """Sequences that no leaf needs, each with the last node of the prefix that it still holds."""
+        """Sequences that no leaf needs, each mapped to the last token of the prefix that it still holds."""
         self.waiting: list[Node] = []
-        """Nodes that came and were not computed yet."""
+        """Tree tokens that have arrived but have not been computed yet."""
         self.deepest = -1
-        """Position that was reached."""
+        """The highest position that any token of the session has reached."""
         self.guard: int | None = None
-        """A sequence that holds all its nodes up to some position, where the cache needs one (`sequences.py`)."""
+        """The sequence that pins the session's KV cells under sliding-window attention (see `sequences.py`)."""
         self.unguarded: int | None = None
-        """The position from which on it does not."""
+        """The first position at which the guard sequence is out of date, or None if it is current."""
         self.is_lost = False
-        """A row hangs off a node that left the cache so long ago that nobody remembers what it was made of."""
+        """Whether a new row descends from an evicted token whose input is no longer saved, so it cannot be computed."""
 
     def check(self, nodes: Sequence[int], parents: Sequence[int]) -> None:
-        """Raises ProtocolError or OutOfCapacity for nodes that cannot be added, and changes nothing."""
+        """Validate new tree tokens without adding them. Raises ProtocolError or OutOfCapacity."""
         if len(self.nodes) - 1 + len(nodes) > self.capacity:
             raise OutOfCapacity(f"the session reserved {self.capacity} nodes and needs more; reserve more when opening it")
         highest, new = self.highest, set()
@@ -114,7 +114,7 @@ class Branches:
             self.deepest = max(self.deepest, new.position)
 
     def begin(self, length: int, number: int) -> None:
-        """A line of cached nodes, 1, 2, ..., is there from the start. `number` is that of the next node to come."""
+        """Start the tree with a cached prefix, with ids 1 to `length`. `number` is the next token's arrival index."""
         node = self.root
         for place in range(length):
             new = Node(place + 1, node, place, place, computed=True, cached=True)
@@ -123,7 +123,7 @@ class Branches:
         self.highest, self.deepest, self.number = length, length - 1, number
 
     def rename(self, line: Sequence[int]) -> None:
-        """Nothing is left but a line of nodes, which are 1, 2, ... from now on."""
+        """Renumber the tokens of `line`, the only path left in the tree, as 1, 2, ..."""
         nodes = [self.nodes[node] for node in line]
         for number, node in enumerate(nodes, 1):
             node.id = number
@@ -131,12 +131,12 @@ class Branches:
         self.highest = len(line)
 
     def end(self, sequence: int, node: Node) -> None:
-        """Let a sequence end with a node that has none."""
+        """Record that `sequence` ends at a tree token at which no other sequence ends."""
         self.tips[sequence] = node
         node.sequence = sequence
 
     def changed(self, position: int) -> None:
-        """Nodes came into the cache or left it, the first of them at this position."""
+        """Mark the guard sequence as out of date from `position` on, after tokens entered or left the KV cache."""
         self.unguarded = position if self.unguarded is None else min(position, self.unguarded)
 
 
@@ -149,14 +149,14 @@ def subtree(node: Node) -> Iterator[Node]:
 
 
 def sequence_through(node: Node) -> int:
-    """One that holds a cached node."""
+    """Return a sequence that contains the given cached tree token."""
     while node.sequence is None:
         node = next(child for child in node.children if child.cached)
     return node.sequence
 
 
 def common_ancestor(first: Node, second: Node) -> Node:
-    """The deepest node on the paths of both."""
+    """Return the lowest common ancestor of two tree tokens."""
     while first is not second:
         if first.position > second.position:
             first = first.above
@@ -166,7 +166,7 @@ def common_ancestor(first: Node, second: Node) -> Node:
 
 
 def tail_of(tip: Node, stop: Node) -> list[Node]:
-    """The nodes above `tip`, itself included and first, that are in no other leaf's sequence; not beyond `stop`."""
+    """Return `tip` and those of its ancestors below `stop` that no other cached leaf shares, deepest first."""
     tail = [tip]
     while tail[-1].above is not stop and sum(child.cached for child in tail[-1].above.children) == 1:
         tail.append(tail[-1].above)

@@ -1,6 +1,6 @@
-"""A model's chat template, rendered to the text that transformers makes of it, without transformers.
+"""Chat template rendering that matches transformers without importing it.
 
-A template comes with the model, from whoever made the file: it is foreign code, and runs in jinja2's sandbox.
+A template ships with the model file and is untrusted code, so it runs in jinja2's sandbox.
 """
 
 import json
@@ -31,9 +31,9 @@ def render(
     add_generation_prompt: bool = False,
     **variables: Any,
 ) -> str:
-    """The text of a chat. Templates read `bos_token` and the like from `variables`.
+    """Render a conversation as prompt text. `variables` supplies `bos_token` and other template variables.
 
-    Raises UsageError for messages that the template does not allow, and UnsupportedModel for a template that is none.
+    Raises UsageError if the template rejects the messages, and UnsupportedModel if it does not compile.
     """
     if not messages:
         raise UsageError("there are no messages; write one")
@@ -45,7 +45,7 @@ def render(
             add_generation_prompt=add_generation_prompt,
             **deepcopy({"tools": tools, "documents": documents, **variables}),
         )
-    except Exception as error:  # Foreign code may raise anything: TypeError, for one, where it adds a text to a list.
+    except Exception as error:  # A template may raise anything, such as TypeError when it adds a string to a list.
         raise UsageError(f"the model's chat template does not allow these messages: {_one_line(error)}") from error
 
 
@@ -53,7 +53,7 @@ def render(
 def _compiled(template: str) -> Template:
     try:
         return _environment().from_string(template)
-    except (TemplateSyntaxError, SyntaxError, RecursionError) as error:  # Python's own, for a `break` without a loop
+    except (TemplateSyntaxError, SyntaxError, RecursionError) as error:  # SyntaxError: a `break` outside a loop
         reason = f"line {error.lineno}: {error.message}" if isinstance(error, TemplateSyntaxError) else error
         message = f"the model's chat template cannot be read ({_one_line(reason)}); take another file of the model"
         raise UnsupportedModel(message) from error
@@ -70,7 +70,7 @@ def _environment() -> ImmutableSandboxedEnvironment:
 
 
 class Sandbox(ImmutableSandboxedEnvironment):
-    """Also allows `append` and `pop` on lists, which templates written for llama.cpp use (Kimi K2)."""
+    """A jinja2 sandbox that also allows list `append` and `pop`, which templates written for llama.cpp use (Kimi K2)."""
 
     def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
         if type(obj) is list and attr in ("append", "pop"):
@@ -85,18 +85,18 @@ class AssignableMessage(dict[str, Any], Namespace):
 
 
 class GenerationTag(Extension):
-    """`{% generation %}` marks what the assistant said, for those who train on it. The text is the same without it."""
+    """Support for `{% generation %}`, which marks assistant text for training and does not change the output."""
 
     tags = {"generation"}  # noqa: RUF012
 
     def parse(self, parser: Parser) -> nodes.Node:
         line = next(parser.stream).lineno
         body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
-        return nodes.Scope(body, lineno=line)  # What is set within is not seen after it: so it is with transformers.
+        return nodes.Scope(body, lineno=line)  # As in transformers, variables set in the block are local to it.
 
 
 class PlainNamespace(Namespace):
-    """jinja2's own, but for names that would lead out of the sandbox."""
+    """A jinja2 Namespace that rejects names starting with an underscore, which could escape the sandbox."""
 
     def __init__(*args: Any, **attributes: Any) -> None:  # so that `namespace(self=...)` is an attribute like any other
         self, *given = args
@@ -116,7 +116,7 @@ def _refuse_private(names: Iterable[str]) -> None:
 
 
 def _make_dict(*args: Any, **items: Any) -> dict[Any, Any]:
-    """A function, not the type: that has more to offer than a template should have."""
+    """Build a dictionary for a template without exposing the attributes of the `dict` type."""
     return dict(*args, **items)
 
 
@@ -127,7 +127,7 @@ def _to_json(
     separators: tuple[str, str] | None = None,
     sort_keys: bool = False,
 ) -> str:
-    """Unlike jinja2's own filter it leaves `<` and `&` as they are: models read them."""
+    """Serialise a value as JSON without escaping `<` and `&`, unlike jinja2's `tojson` filter."""
     if isinstance(value, Iterator):  # the result of `map` or `select`
         value = list(value)
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
@@ -142,11 +142,11 @@ def _strftime_now(form: str) -> str:
 
 
 REASONING = ("reasoning_content", "thinking", "reasoning")
-"""What a message's reasoning is called. Templates read one of the first two."""
+"""The message keys that may hold reasoning. Templates read one of the first two."""
 
 
 def _as_templates_read_it(message: Message) -> dict[str, Any]:
-    """Without what is None, which many templates would write out, and with its reasoning under the names they know."""
+    """Drop a message's None values, which many templates would print, and copy its reasoning to the keys that they read."""
     said = {name: value for name, value in message.items() if value is not None}
     reasoning = next((said[name] for name in REASONING if name in said), None)
     if reasoning is None:

@@ -40,14 +40,16 @@ from dsd_core.llama.messages import Answer, Message
 Array = NDArray[Any]
 
 REMOVE, COPY = 0, 1
-"""Kinds of operations: [REMOVE, sequence, start, 0, 0], [COPY, source, target, start, stop]."""
+"""KV cache operation codes, packed as [REMOVE, sequence, start, 0, 0] and [COPY, source, target, start, stop]."""
 
 READ = {"load_mode": 0, "use_mmap": False}
-"""Settings with which weights take memory of their own, by the names of old and new releases. Pages of a file look free, and
-would make room for sessions."""
+"""Model parameters that disable mmap, under their old and new names.
+
+Mapped weights would count as free memory, which would then be given to sessions.
+"""
 
 MOST_ROWS = 512
-"""The most rows of a pass. More at once is not faster, and takes more memory."""
+"""Maximum rows per forward pass. Larger batches use more memory and are no faster."""
 
 TILE_ROWS = 64
 """Rows of a flash attention tile on a CPU. Shorter passes attend at a fraction of the speed."""
@@ -56,17 +58,21 @@ NO_FREE_CELLS = 1
 """The result of llama_decode for rows that do not fit the KV cache, which it leaves unchanged."""
 
 OUTPUT_BYTES = 64 << 20
-"""Bytes for scores, or a sixteenth of the weights if that is more. The library has room for those of each row that comes out,
-also of the first span, whose scores nobody wants."""
+"""The logits buffer budget in bytes, raised to a sixteenth of the weights if that is larger.
+
+llama.cpp allocates logits for every output row, even in a span that only returns hidden states.
+"""
 
 
 PART = 1024
-"""Positions that are put away together, so that a few come back without the others."""
+"""Tokens per block of a swapped-out prefix, so that a short prefix can be restored without the rest."""
 
 
 def part_of(window: int) -> int:
-    """The same, where layers see so many positions. The library leaves out what a sequence's last node does not see, but nodes
-    that are taken back uncover it."""
+    """Return the tokens per swap block for a sliding window of `window` tokens (0: no window).
+
+    llama.cpp does not save cells outside the last token's window, but a truncated prefix needs them again.
+    """
     return window or PART
 
 
@@ -85,7 +91,7 @@ def answers(library: Library) -> dict[str, Answer]:
 
 
 class _Span:
-    """One model and its context. `load` comes first."""
+    """The worker's llama.cpp model and context. `load` must be the first request."""
 
     def __init__(self, library: Library) -> None:
         self._calls = library.calls
@@ -100,7 +106,7 @@ class _Span:
         fields = request.fields
         self._entry, self._exit = fields["entry"].encode(), fields["exit"].encode()
         self._ends: bool = fields["ends"]
-        self._on_tensor = OnTensor(self._watch())  # kept, since the library keeps only its address
+        self._on_tensor = OnTensor(self._watch())  # llama.cpp stores only the address, so keep a reference
         self._threads: int = fields["threads"]
         self._device = choose(devices_of(self._library), fields["device"])
         self._deterministic: bool = fields["deterministic"]
@@ -114,7 +120,7 @@ class _Span:
         return Message("loaded", {"window": self._window, "free": self._free_bytes()})
 
     def resize(self, request: Message) -> Message:
-        """The old cache goes before the new one comes, so that there need not be room for both."""
+        """Reallocate the KV cache, freeing the old one first so that both need not fit in memory."""
         fields = request.fields
         cells, sequences = fields["cells"], fields["sequences"]
         had_one = self._context is not None
@@ -145,7 +151,7 @@ class _Span:
         return Message("computed", {}, [output])
 
     def check_invariance(self, request: Message) -> Message:
-        """Kernels differ between processors and builds, so batch invariance is tested where it is promised."""
+        """Test batch invariance on this machine, since kernels differ by CPU and build. Raises UsageError if it fails."""
         positions, ones = np.arange(9, dtype=np.int32), np.ones(9, np.int32)
         hidden = np.random.default_rng(0).standard_normal((9, self._width), np.float32)
         columns = positions, ones, ones * np.int32(self._spare), ones.astype(np.int8), hidden
@@ -190,23 +196,23 @@ class _Span:
 
     @property
     def _spare(self) -> int:
-        """A sequence that no session has."""
+        """The id of a scratch sequence that belongs to no session."""
         return self._size[1]
 
     def _free_bytes(self) -> int | None:
-        """On the device. Of the processor's memory the library knows no more than the size."""
+        """Return the device's free bytes, or None for a CPU, for which llama.cpp reports only the total."""
         if self._device.kind == CPU:
             return None
         return next(device.free_bytes for device in devices_of(self._library) if device.index == self._device.index)
 
     def _load_model(self, path: Path, device: Device) -> int:
         params = self._calls.llama_model_default_params()
-        # A list that ends with None; an empty one is the CPU alone.
+        # The list is NULL-terminated; an empty list means CPU only.
         handle = None if device.kind == CPU else self._calls.ggml_backend_dev_get(device.index)
         devices = (C.c_void_p * 2)(handle, None)
         params.devices = C.cast(devices, C.c_void_p)
         for name, value in READ.items():
-            setattr(params, name, value)  # ctypes lets one be set that is no field
+            setattr(params, name, value)  # harmless if this release's struct lacks the field
         params.use_extra_bufts = not self._deterministic  # repacked weights
         model: int | None = self._calls.llama_model_load_from_file(os.fsencode(path), params)
         if model is None:
@@ -214,14 +220,14 @@ class _Span:
         return model
 
     def _open(self, cells: int, sequences: int) -> bool:
-        """Make a context, with two more sequences: the spare, and one for garbage. False if there is no memory for it."""
+        """Create a context with two extra sequences, for scratch and garbage. Return False if allocation fails."""
         sequences += 2
         params = self._calls.llama_context_default_params()
         params.n_ctx, params.n_seq_max, params.kv_unified = cells, sequences, True
         params.n_batch = params.n_ubatch = self._most_rows()
-        # The library has room for the scores of so many rows at once, and of one row of each sequence in any case.
+        # llama.cpp allocates logits for this many rows, and for at least one row per sequence.
         params.n_outputs_max = params.n_outputs_max_per_seq = sequences if self._ends else max(sequences, self._most_rows())
-        params.embeddings = not self._ends  # newer releases keep no room for scores then
+        params.embeddings = not self._ends  # newer releases then allocate no logits
         params.n_threads = params.n_threads_batch = self._threads
         if self._entry or self._exit:
             params.cb_eval = C.cast(self._on_tensor, C.c_void_p)
@@ -245,7 +251,7 @@ class _Span:
             self._cache.restore(state)
 
     def _most_rows(self) -> int:
-        """Of a pass. Each row of a span that does not end the model comes out, and takes room for scores."""
+        """Return the maximum rows per forward pass. Except in the last span, every row takes space in the logits buffer."""
         if self._deterministic and has_helper(self._library):
             return MAX_ROWS_WITH_BLAS
         if self._ends:
@@ -275,8 +281,11 @@ class _Span:
         return self._scores(int(marks.sum())) if self._ends else self._output
 
     def _watch(self) -> Callable[[int, bool, None], bool]:
-        """What the library calls for each tensor, hundreds of times a pass: whether it is to stop there; then, once the tensor
-        is made, whether it is to go on."""
+        """Build the eval callback that injects hidden states at the entry tensor and reads them at the exit tensor.
+
+        llama.cpp calls it hundreds of times per pass: to ask whether to pause at a tensor and, after a pause, whether to
+        continue.
+        """
         name_of, entry, exit_ = self._calls.ggml_get_name, self._entry, self._exit
 
         def on_tensor(tensor: int, asks: bool, _: None) -> bool:
@@ -287,12 +296,12 @@ class _Span:
                 self._calls.ggml_backend_tensor_set(tensor, self._input.ctypes.data, 0, self._input.nbytes)
                 return True
             self._calls.ggml_backend_tensor_get(tensor, self._output.ctypes.data, 0, self._output.nbytes)
-            return False  # neither norm nor head is computed
+            return False  # skips the final norm and the LM head
 
         return on_tensor
 
     def _scores(self, rows: int) -> Array:
-        """[rows, vocabulary], where the library has them: until the next pass."""
+        """Return a [rows, vocab_size] view of llama.cpp's logits buffer, valid until the next forward pass."""
         if not rows:
             return np.empty((0, self._vocabulary), np.float32)
         address = self._calls.llama_get_logits(self._context)

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import psutil  # type: ignore[import-untyped]
 
 VARIABLE = "DSD_CPU_TURNS"
-"""Set to 0, it makes a process compute without taking turns."""
+"""The environment variable that disables CPU turn-taking when set to 0."""
 
 MAX_TICKET_SECONDS = 3.0
 """The age at which a ticket expires, and so the longest wait. A longer pass is a prefill: its barriers are far apart, and the
@@ -44,9 +44,9 @@ class Ticket(NamedTuple):
         return "-".join(f"{number:x}" for number in self)
 
     def is_stale(self) -> bool:
-        """Whether it has expired, or its owner is stopped."""
+        """Return whether the ticket has expired or its owner is stopped."""
         age = (time.time_ns() - self.taken_ns) / 1e9
-        with suppress(psutil.Error):  # the pipe tells of a dead owner
+        with suppress(psutil.Error):  # a dead owner is detected through the pipe
             if age > RECHECK_SECONDS and psutil.Process(self.pid).status() == psutil.STATUS_STOPPED:
                 return True
         return abs(age) > MAX_TICKET_SECONDS
@@ -92,7 +92,7 @@ class CpuTurns:
 
 
 def queue_directory() -> Path | None:
-    """Where this user's workers queue, or None if they take no turns."""
+    """Return the directory in which this user's workers queue, or None if turn-taking is off."""
     if sys.platform == "win32" or os.environ.get(VARIABLE) == "0":
         return None
     parent = "/dev/shm" if os.access("/dev/shm", os.W_OK) else tempfile.gettempdir()
@@ -100,7 +100,7 @@ def queue_directory() -> Path | None:
 
 
 def usable_cores() -> set[int]:
-    """The numbers of the cores that this process may run on."""
+    """Return the ids of the cores that this process may run on."""
     return os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set(range(os.cpu_count() or 1))
 
 
@@ -133,7 +133,7 @@ def _tickets(directory: Path) -> Iterator[Ticket]:
 
 
 def _open_if_held(path: Path, pipes: ExitStack) -> int | None:
-    """The reading end of a ticket, or None if its owner has finished or died."""
+    """Open the read end of a ticket's pipe, or return None if its owner has finished or died."""
     with suppress(FileNotFoundError):
         pipe = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
         pipes.callback(os.close, pipe)

@@ -1,4 +1,4 @@
-"""The devices that a build of llama.cpp can compute on, and the choice among them by the names of `--device`."""
+"""Discovery of llama.cpp's compute devices, and selection by `--device` name."""
 
 import ctypes as C
 import re
@@ -10,28 +10,28 @@ from dsd_core.llama.library import Library
 from dsd_core.llama.messages import Answer, Message
 
 CPU, GPU, INTEGRATED, HELPER = 0, 1, 2, 3
-"""llama.cpp's numbers for types of devices (ggml_backend_dev_type). The last helps the CPU, as BLAS does."""
+"""Values of ggml_backend_dev_type. The last is an accelerator that assists the CPU, such as BLAS."""
 
 NAMES = {"mtl": "metal"}
-"""What people call a device, where the library has another name for it."""
+"""A map from llama.cpp's device names to `--device` names, where they differ."""
 
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """`name` is what `--device` takes: cpu, cuda, cuda:1, metal, rocm, vulkan."""
+    """A compute device. `name` is its `--device` value, such as cpu, cuda, cuda:1, metal, rocm or vulkan."""
 
     name: str
     description: str
     kind: int
     index: int
-    """In the library's list."""
+    """The device's index in llama.cpp's device list."""
     total_bytes: int
     free_bytes: int
-    """Now. Of the CPU the library says nothing but its total."""
+    """Free device memory in bytes at the time of listing. For a CPU, llama.cpp reports the total instead."""
 
 
 def devices_of(library: Library) -> list[Device]:
-    """All that a model can be computed on, as the library lists them."""
+    """Return the CPUs and GPUs that can run a model, in llama.cpp's order."""
     calls = library.calls
     found = []
     for index in range(calls.ggml_backend_dev_count()):
@@ -53,7 +53,7 @@ def has_helper(library: Library) -> bool:
 
 
 def choose(devices: Sequence[Device], wanted: str) -> Device:
-    """`auto` is the first graphics card, else the CPU. Raises UsageError for one that is not there."""
+    """Select a device by name; `auto` is the first GPU, else the CPU. Raises UsageError for an unknown name."""
     if wanted == "auto":
         return min(devices, key=lambda device: (GPU, INTEGRATED, CPU).index(device.kind))
     name = wanted.lower().removesuffix(":0")
@@ -65,12 +65,12 @@ def choose(devices: Sequence[Device], wanted: str) -> Device:
 
 
 def devices_in(reply: Message) -> list[Device]:
-    """What a worker process answered to `devices`."""
+    """Parse a worker's reply to the `devices` request."""
     return [Device(*row) for row in reply.fields["devices"]]
 
 
 def answers(library: Library) -> dict[str, Answer]:
-    """`devices`: a list of [name, description, kind, index, total_bytes, free_bytes]."""
+    """Return the `devices` handler, which lists [name, description, kind, index, total_bytes, free_bytes] per device."""
 
     def devices(_: Message) -> Message:
         found = devices_of(library)
@@ -81,7 +81,7 @@ def answers(library: Library) -> dict[str, Answer]:
 
 
 def _plain_name(name: str) -> str:
-    """CUDA1 is cuda:1, CUDA0 is cuda."""
+    """Convert a llama.cpp device name to its `--device` form: CUDA0 to cuda, CUDA1 to cuda:1."""
     letters, number = re.fullmatch(r"(.*?)(\d*)", name.lower()).groups()  # type: ignore[union-attr]
     plain = NAMES.get(letters, letters)
     return f"{plain}:{number}" if number.strip("0") else plain

@@ -13,7 +13,7 @@ State = NDArray[np.uint8]
 
 
 class KvCache:
-    """Valid as long as its context. llama.cpp chooses the cell for each new token."""
+    """A handle to a context's KV cache, valid while the context lives. llama.cpp chooses the cell for each new token."""
 
     def __init__(self, calls: Any, context: int) -> None:
         self._calls = calls

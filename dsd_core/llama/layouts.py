@@ -1,9 +1,8 @@
-"""The structs of llama.cpp that cross its interface by value, by release: they change between releases, and a field too many
-shifts all that follow it.
+"""Per-release ctypes layouts of the structs that llama.cpp passes by value.
 
-A release is what `llama_version()` and `ggml_version()` say. Several builds may share these names, so the values that a layout
-is known to begin with are compared when the library is loaded (`library.py`). Before there was a `llama_version()` the fields
-changed without any name for it, so of those releases only single builds are known, by the commit that `ggml_commit()` says.
+The structs change between releases, and one extra field shifts all later ones. A release is identified by `llama_version()` and
+`ggml_version()`. Several builds may report the same versions, so `library.py` also checks each struct's default values at load
+time. Builds that predate `llama_version()` are identified individually, by `ggml_commit()`.
 """
 
 import ctypes as C
@@ -15,7 +14,7 @@ Struct = type[C.Structure]
 
 
 class Batch(C.Structure):
-    """llama_batch: rows of one pass. Equal in all releases below."""
+    """The llama_batch struct, which holds the rows of one forward pass. It is the same in all supported releases."""
 
     _fields_ = (
         ("n_tokens", C.c_int32),
@@ -29,7 +28,7 @@ class Batch(C.Structure):
 
 
 def _model_params(*, before_gpu: tuple[Field, ...], after_vocabulary: tuple[Field, ...], last: tuple[Field, ...]) -> Struct:
-    """llama_model_params: how a model is loaded. They differ in how its file is read."""
+    """Build a release's llama_model_params struct. Releases differ in the fields that control file loading."""
     fields = (
         ("devices", C.c_void_p),
         ("tensor_buft_overrides", C.c_void_p),
@@ -56,7 +55,7 @@ def _context_params(
     outputs: tuple[Field, ...] = (("n_outputs_max", C.c_uint32), ("n_outputs_max_per_seq", C.c_uint32)),
     last: tuple[Field, ...] = (("ctx_other", C.c_void_p),),
 ) -> Struct:
-    """llama_context_params, which differ in four places."""
+    """Build a release's llama_context_params struct from the four groups of fields that vary."""
     fields = (
         *((name, C.c_uint32) for name in ("n_ctx", "n_batch", "n_ubatch", "n_seq_max", "n_rs_seq")),
         *outputs,
@@ -95,16 +94,18 @@ _SWITCHES = _model_params(
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """A release that spans were tried with, or whose header was read."""
+    """A supported llama.cpp release, either tested or transcribed from its header."""
 
     llama: str
-    """Its version, or the first digits of its commit where it has none."""
+    """The llama.cpp version, or the short commit hash of a build that has none."""
     ggml: str
     context_params: Struct
     model_params: Struct = _MODES
     cuts_windows: bool = True
-    """Whether models with sliding layers may be cut. Early releases decide for themselves which layers slide, whatever a file
-    says, and end if all of a span do."""
+    """Whether sliding-window models can be split into spans.
+
+    Early releases ignore the file's pattern of sliding layers, and abort if every layer of a span slides.
+    """
 
 
 _EARLY = _context_params(after_yarn=(_DEFRAG,), after_types=())
@@ -140,7 +141,7 @@ CONTEXT_DEFAULTS = {
     "n_samplers": 0,
     "ctx_other": None,
 }
-"""What each release says for itself, where it has the field. One that is shifted reads another's value here."""
+"""Expected defaults of llama_context_params, checked where a release has the field. A mismatch reveals a wrong layout."""
 
 MODEL_DEFAULTS = {
     "devices": None,

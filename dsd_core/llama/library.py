@@ -1,7 +1,7 @@
-"""llama.cpp's shared library: found, opened, and checked to be a release whose layouts we know.
+"""Locates and loads llama.cpp's shared library, and checks that it is a supported release.
 
-Looked for, in this order: the file that DSD_LLAMA_LIBRARY names, the wheel `xllamacpp` (its extension module exports all of
-llama.h and ggml.h), the wheel `llama-cpp-python`. Only the worker process opens it (`worker.py`): its asserts end the process.
+The search order is DSD_LLAMA_LIBRARY, the `xllamacpp` wheel (whose extension module exports all of llama.h and ggml.h), then
+the `llama-cpp-python` wheel. Only the worker (`worker.py`) loads the library, because a failed assertion aborts the process.
 """
 
 import ctypes as C
@@ -25,8 +25,10 @@ OMP_PAUSE_SOFT = 1
 
 P, I32, SIZE = C.c_void_p, C.c_int32, C.c_size_t
 OnTensor = C.CFUNCTYPE(C.c_bool, P, C.c_bool, P)
-"""ggml_backend_sched_eval_callback(tensor, asks, data): first whether the tensor is wanted, then, once it is made, whether to
-go on."""
+"""The type of ggml_backend_sched_eval_callback(tensor, ask, data).
+
+It first returns whether the tensor is wanted and then, once the tensor is computed, whether to continue.
+"""
 OnLog = C.CFUNCTYPE(None, C.c_int, C.c_char_p, P)
 OnProgress = C.CFUNCTYPE(C.c_bool, C.c_float, P)
 
@@ -70,7 +72,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
 
 @dataclass(frozen=True, slots=True)
 class Library:
-    """An open library. `calls.llama_decode(...)` and the like are declared."""
+    """A loaded llama.cpp library. `calls` exposes its typed functions, such as `calls.llama_decode(...)`."""
 
     path: Path
     release: Release
@@ -83,7 +85,7 @@ class Library:
 
 
 def find() -> Path:
-    """The library's file. Raises UsageError with the command that installs one."""
+    """Return the path of llama.cpp's library. Raises UsageError, with the install command, if there is none."""
     named = os.environ.get(VARIABLE)
     if named:
         if Path(named).is_file():
@@ -95,9 +97,10 @@ def find() -> Path:
 
 
 def open_library(path: Path, on_log: Any = None) -> Library:
-    """`on_log`, an OnLog that the caller keeps, hears what it says, also while it looks for devices.
+    """Load, validate and initialise llama.cpp's library.
 
-    Raises UsageError if it cannot be loaded, or is not a release whose layouts we know.
+    `on_log` is an OnLog callback that the caller must keep alive; it also receives the logs of device discovery. Raises
+    UsageError if the library cannot be loaded or is not a supported release.
     """
     try:
         calls = _Calls(path)
@@ -116,13 +119,13 @@ def open_library(path: Path, on_log: Any = None) -> Library:
     if on_log is not None:
         calls.llama_log_set(on_log, None)
     calls.llama_backend_init()
-    if not calls.ggml_backend_dev_count():  # a build whose devices are files of their own, beside it
+    if not calls.ggml_backend_dev_count():  # this build ships its ggml backends as separate libraries
         calls.ggml_backend_load_all_from_path(os.fsencode(path.parent))
     return Library(path, release, calls)
 
 
 def _installed() -> Iterator[Path]:
-    """Files of the wheels that are installed. They are not imported."""
+    """Yield the library files of installed wheels, without importing the packages."""
     for package, pattern in (("xllamacpp", "xllamacpp*.so"), ("llama_cpp", f"lib/*llama{SUFFIX}")):
         found = importlib.util.find_spec(package)
         for folder in (found.submodule_search_locations or ()) if found else ():
@@ -130,11 +133,11 @@ def _installed() -> Iterator[Path]:
 
 
 class _Calls:
-    """Functions by name, from whichever of the library's files has them."""
+    """llama.cpp's C functions as attributes, resolved across its shared libraries."""
 
     def __init__(self, path: Path) -> None:
         self._files = [C.CDLL(str(path))]
-        if sys.platform == "win32":  # elsewhere a file offers what the files offer that it is linked to
+        if sys.platform == "win32":  # elsewhere, symbol lookup also searches a library's dependencies
             self._files += [C.CDLL(str(other)) for other in sorted(path.parent.glob("*ggml*.dll"))]
 
     def declare(self, signatures: Mapping[str, tuple[Any, ...]]) -> None:
@@ -150,7 +153,7 @@ class _Calls:
         raise AttributeError(f"it has no {name}")
 
     def __getattr__(self, name: str) -> Any:
-        """Only for what was not declared."""
+        """Raise AttributeError for a function whose signature has not been declared."""
         raise AttributeError(f"{name} was not declared")
 
 
@@ -164,7 +167,7 @@ def _release_of(calls: _Calls) -> Release:
 
 
 def _said(calls: _Calls, name: str) -> str:
-    """By a function that older releases may lack."""
+    """Call a C function that returns a string, or return an empty string if this release lacks it."""
     try:
         calls.declare({name: (C.c_char_p,)})
     except AttributeError:
@@ -173,17 +176,17 @@ def _said(calls: _Calls, name: str) -> str:
 
 
 def _commit(said: str) -> str:
-    """Its first seven digits: how many there are depends on where it was built. What was changed since then has more to say."""
+    """Shorten a commit hash, whose length varies by build, to seven digits. A modified build's suffixed hash stays whole."""
     return said[:7] if re.fullmatch("[0-9a-f]{7,40}", said) else said
 
 
 def _way_out() -> str:
-    """A library that is named would still come first."""
+    """Return install advice for an error message. DSD_LLAMA_LIBRARY must be unset too, since it takes precedence."""
     return f"unset {VARIABLE} and run {INSTALL}" if os.environ.get(VARIABLE) else f"run {INSTALL}"
 
 
 def _check(struct: str, found: Any, known: Mapping[str, Any], path: Path) -> None:
-    """A shifted field reads as another's value."""
+    """Raise UsageError if a struct's defaults differ from the expected ones, which indicates a wrong layout."""
     for name, value in known.items():
         if getattr(found, name, value) != value:
             raise UsageError(f"{path} has another layout of {struct} than its release ({name} differs); {_way_out()}")

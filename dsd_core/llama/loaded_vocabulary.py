@@ -1,4 +1,4 @@
-"""A GGUF file's vocabulary in the worker process: what llama.cpp knows of its tokens, and the tokens of a text."""
+"""The worker side of a GGUF tokenizer: exports the vocabulary and tokenizes text with llama.cpp."""
 
 import ctypes as C
 from collections.abc import Callable, Iterator, Sequence
@@ -27,32 +27,34 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "llama_tokenize": (I32, P, C.c_char_p, I32, P, I32, C.c_bool, C.c_bool),
 }
 ERROR = 4
-"""llama.cpp's number for errors (ggml_log_level)."""
+"""The ggml_log_level value for errors."""
 
 LONGEST_PIECE = 1 << 16
-"""The most bytes that a token adds to a text."""
+"""Maximum length of one token's text, in bytes."""
 SHORT_TEXT = 1 << 12
-"""The most bytes of a text that is split on the thread's own stack."""
+"""Maximum bytes of text that are tokenized on the calling thread's stack."""
 STACK_BYTES = 1 << 29
-"""Bytes of the stack for longer ones. Some vocabularies split texts by std::regex, which calls itself for each character of a
-run, with some 400 bytes each time. A run longer than the stack would end the process. Of so large a stack only what is used
-takes memory."""
+"""The stack size in bytes for tokenizing long texts.
+
+Some pre-tokenizers use std::regex, which recurses for each character of a run at about 400 bytes per call, and an overflow
+would kill the process. Only the used part of the stack takes memory.
+"""
 
 Result = TypeVar("Result")
 
 
 class Override(C.Structure):
-    """llama_model_kv_override with a whole number."""
+    """The llama_model_kv_override struct with an integer value."""
 
     _fields_ = (("tag", C.c_int), ("key", C.c_char * 128), ("value", C.c_int64), ("rest", C.c_char * 120))
 
 
 ONE_PART = (Override * 2)(Override(tag=0, key=b"split.count", value=0))
-"""Overrides that make a model's first part pass for all of it: it has the whole vocabulary. An empty one ends the list."""
+"""Metadata overrides that load the first shard, which has the whole vocabulary, alone. An empty entry ends the list."""
 
 
 class LoadedVocabulary:
-    """Asked to `load` once, then to `tokenize`."""
+    """The worker's tokenizer handlers. `load` must be called once before `tokenize`."""
 
     def __init__(self, library: Library) -> None:
         self._calls = library.calls
@@ -61,9 +63,10 @@ class LoadedVocabulary:
         self._buffer = C.create_string_buffer(LONGEST_PIECE)
 
     def load(self, request: Message) -> Message:
-        """Of the file `path`: the metadata that `keys` name, `ends`, and for each token its attributes, text and bytes.
+        """Load the vocabulary of the GGUF file `path`.
 
-        Raises ModelNotFound for a file without a usable vocabulary.
+        The reply has the metadata named in `keys`, the end-of-generation tokens, and each token's attributes, name and bytes.
+        Raises ModelNotFound if the file has no usable vocabulary.
         """
         path = Path(request.fields["path"])
         model = self._open(path)
@@ -77,9 +80,9 @@ class LoadedVocabulary:
         return Message("vocabulary", {"metadata": metadata, "ends": ends}, [attributes, *pack(texts), *pack(pieces)])
 
     def tokenize(self, request: Message) -> Message:
-        """The tokens of a text, which comes as bytes.
+        """Tokenize the request's UTF-8 bytes.
 
-        `add_special`: with what the model wants before and after each text; `parse_special`: control tokens in it are such.
+        `add_special` adds the model's BOS and EOS tokens, and `parse_special` recognises control tokens in the text.
         """
         text = request.arrays[0].tobytes()
         flags = request.fields["add_special"], request.fields["parse_special"]
@@ -98,7 +101,7 @@ class LoadedVocabulary:
         return model
 
     def _tokens(self, text: bytes, add_special: bool, parse_special: bool) -> NDArray[np.int32]:
-        room = len(text) + 2  # nearly always enough: a token is a byte at least
+        room = len(text) + 2  # nearly always enough: a token covers at least one byte
         while True:
             tokens = np.empty(room, np.int32)
             arguments = len(text), tokens.ctypes.data, room, add_special, parse_special
@@ -112,12 +115,12 @@ class LoadedVocabulary:
         return list(map(call, repeat(self._vocabulary), tokens))
 
     def _piece(self, vocabulary: int | None, token: int) -> bytes:
-        """What it adds to a text."""
+        """Return the bytes that a token decodes to."""
         length = self._calls.llama_token_to_piece(vocabulary, token, self._buffer, LONGEST_PIECE, 0, True)
         return C.string_at(self._buffer, max(0, length))
 
     def _metadata(self, model: int, key: str) -> str | None:
-        """As text, whatever it is. None if the file does not have it."""
+        """Return a GGUF metadata value as a string, or None if the key is absent."""
         length = self._calls.llama_model_meta_val_str(model, key.encode(), None, 0)
         if length < 0:
             return None
@@ -127,7 +130,7 @@ class LoadedVocabulary:
 
     @contextmanager
     def _errors(self) -> Iterator[list[str]]:
-        """What the library has to say against what it is asked meanwhile."""
+        """Collect the errors that llama.cpp logs inside the `with` block."""
         said: list[str] = []
 
         def on_log(level: int, text: bytes, _: None) -> None:
@@ -147,7 +150,7 @@ def answers(library: Library) -> dict[str, Answer]:
 
 
 def pack(texts: Sequence[bytes]) -> list[NDArray[Any]]:
-    """One after the other, and where each ends."""
+    """Pack byte strings into two arrays: their end offsets and their concatenation."""
     return [np.cumsum([len(text) for text in texts], dtype=np.int64), np.frombuffer(b"".join(texts), np.uint8)]
 
 

@@ -19,7 +19,7 @@ _LENGTH = struct.Struct("=I")
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """`fields` is whatever JSON has."""
+    """A request to the worker process, or its reply. `fields` must be JSON-serialisable."""
 
     kind: str
     fields: dict[str, Any] = field(default_factory=dict)
@@ -27,7 +27,7 @@ class Message:
 
 
 Answer = Callable[[Message], Message]
-"""Computes what is asked. A DsdError that it raises is raised again where it was asked; anything else ends the process."""
+"""A request handler in the worker. A DsdError is re-raised in the parent; any other exception ends the worker."""
 
 
 def write(stream: BinaryIO, message: Message) -> None:
@@ -41,7 +41,7 @@ def write(stream: BinaryIO, message: Message) -> None:
 
 
 def read(stream: BinaryIO) -> Message | None:
-    """None at the end of the stream, also in the middle of a message."""
+    """Read one message, or return None if the stream ends before or within it."""
     length = stream.read(_LENGTH.size)
     if len(length) < _LENGTH.size:
         return None
@@ -49,7 +49,7 @@ def read(stream: BinaryIO) -> Message | None:
     try:
         kind, fields, shapes = json.loads(header)
         arrays = [_read_array(stream, np.dtype(dtype), shape) for dtype, shape in shapes]
-    except (ValueError, EOFError):  # cut short: the other end is gone
+    except (ValueError, EOFError):  # truncated: the other process has exited
         return None
     return Message(kind, fields, arrays)
 

@@ -1,4 +1,4 @@
-"""A worker process (`worker.py`) as its owner sees it: asked one thing at a time, and outlived."""
+"""The parent's handle to a llama.cpp worker process (`worker.py`). It sends one request at a time and survives crashes."""
 
 import os
 import re
@@ -21,28 +21,33 @@ from dsd_core.llama import library
 from dsd_core.llama.messages import Message, read, write
 
 PATIENCE = 600.0
-"""Seconds that a worker may be silent while it is asked something: a frame of the largest models on the slowest machines."""
+"""The default timeout of a worker request in seconds, sized for a frame of the largest models on the slowest machines."""
 
 SPIN_VARIABLE, SPIN = "GOMP_SPINCOUNT", "100000"
-"""Turns that a thread of the library waits awake for its next task. With fewer, threads sleep in the midst of a frame that
-comes after a pause; with more they take the core from other programs. A client's drafter has this value, between those of
-nodes."""
+"""The default OpenMP spin count: how many iterations an idle thread busy-waits before it sleeps.
+
+With fewer, threads sleep in the middle of a frame that follows a pause; with more, they take CPU time from other programs. A
+client's drafter uses this value, which lies between the two for nodes.
+"""
 
 SPIN_SHARED = "10000"
-"""The same, for nodes on loopback, which share their cores with each other's event loops and with the client."""
+"""The OpenMP spin count for nodes on loopback, which share cores with each other's event loops and with the client."""
 
 SPIN_ALONE = "1000000"
-"""The same, for other nodes: their threads stay awake between frames, unless another worker computes too (`cpu_turns.py`). Ten
-layers of SmolLM2 after a pause of 40 ms, in ms a token: 10,000 15.4; 100,000 9.8; 1,000,000 5.6."""
+"""The OpenMP spin count for nodes that are not on loopback.
+
+Their threads stay awake between frames, unless another worker also computes (`cpu_turns.py`). After a 40 ms pause, ten layers
+of SmolLM2 took 15.4 ms per token at 10,000, 9.8 ms at 100,000 and 5.6 ms at 1,000,000.
+"""
 
 
 class WorkerProcess:
-    """Safe to be asked by several threads, who take turns."""
+    """A thread-safe handle to a llama.cpp worker process. Requests run one at a time."""
 
     def __init__(self, path: Path) -> None:
-        """Use `start`."""
+        """Spawn the worker without waiting for it to be ready. Callers should use `start`."""
         self.cuts_windows = True
-        """As `Release` says."""
+        """Whether the loaded llama.cpp release can split sliding-window models into spans."""
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "dsd_core.llama.worker", str(path)],
             stdin=subprocess.PIPE,
@@ -50,7 +55,7 @@ class WorkerProcess:
             stderr=subprocess.PIPE,
             bufsize=1 << 16,
             env=_environment(),
-            # The terminal's Ctrl-C is for the node alone: the first of these on Windows, the second elsewhere.
+            # Keep the terminal's Ctrl-C from reaching the worker: the first option on Windows, the second elsewhere.
             creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
             start_new_session=True,
         )
@@ -61,7 +66,7 @@ class WorkerProcess:
 
     @classmethod
     def start(cls) -> "WorkerProcess":
-        """With the library that `library.find` finds. Raises UsageError if there is none, or not one that we know."""
+        """Start a worker and wait until it is ready. Raises UsageError if llama.cpp is missing or unsupported."""
         process = cls(library.find())
         try:
             process.cuts_windows = process._reply(PATIENCE).fields["cuts_windows"]
@@ -79,24 +84,24 @@ class WorkerProcess:
         return self._process.poll() is not None
 
     def ask(self, kind: str, *arrays: NDArray[Any], patience: float | None = None, **fields: Any) -> Message:
-        """The worker's answer, for which it has so many seconds, or PATIENCE.
+        """Send a request and return the reply, waiting up to `patience` seconds (default: `PATIENCE`).
 
-        Raises the DsdError that the worker answers with, or PeerLost or TimedOut if it is no more.
+        Re-raises the worker's DsdError. Raises PeerLost if the worker exits, and TimedOut if it does not reply.
         """
         with self._turn:
             try:
                 write(self._process.stdin, Message(kind, fields, arrays))  # type: ignore[arg-type]
-            except (OSError, ValueError):  # broken, or closed
+            except (OSError, ValueError):  # the pipe is broken or closed
                 raise self._lost() from None
             return self._reply(PATIENCE if patience is None else patience)
 
     def close(self) -> None:
-        """End it, whatever it does. Closing twice is harmless."""
+        """Kill the worker, even during a request. Closing twice is harmless."""
         self._process.kill()
         self._process.wait()
         self._listener.join()
         for stream in (self._process.stdin, self._process.stdout, self._process.stderr):
-            with suppress(OSError):  # what it was not told any more
+            with suppress(OSError):  # buffered input can no longer be flushed
                 stream.close()  # type: ignore[union-attr]
 
     def _reply(self, patience: float) -> Message:
@@ -109,8 +114,8 @@ class WorkerProcess:
         return reply
 
     def _wait(self, patience: float) -> None:
-        """Until it says something or ends. Raises TimedOut if it does neither."""
-        if sys.platform == "win32":  # pipes cannot be waited for there; its end is noticed
+        """Wait until the worker replies or exits. After `patience` seconds, kill it and raise TimedOut."""
+        if sys.platform == "win32":  # pipes cannot be polled there, but the read still detects an exit
             return
         waiting = select.poll()
         waiting.register(self._process.stdout, select.POLLIN)  # type: ignore[arg-type]
@@ -119,7 +124,7 @@ class WorkerProcess:
             raise TimedOut(f"llama.cpp did not answer for {patience:.0f} seconds and was ended; restart with fewer layers")
 
     def _lost(self) -> DsdError:
-        """What is known of its end, in one line."""
+        """Reap the worker and return a PeerLost error with its last stderr line or its exit status."""
         self._process.kill()
         code = self._process.wait()
         self._listener.join(timeout=1)
@@ -130,7 +135,7 @@ class WorkerProcess:
         for line in self._process.stderr:  # type: ignore[union-attr]
             if line.strip():
                 words = line.decode(errors="replace").strip()
-                self._words.append(re.sub(r"^/\S*/", "", words)[:300])  # an assert names its file as it was built
+                self._words.append(re.sub(r"^/\S*/", "", words)[:300])  # strip the build directory from assertions
 
 
 def _environment() -> dict[str, str]:

@@ -37,7 +37,7 @@ from dsd_core.llama.branches import (
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """Take what lies at positions from `start` on out of a sequence."""
+    """A KV cache operation that removes the positions from `start` on from a sequence."""
 
     sequence: int
     start: int
@@ -45,7 +45,7 @@ class Remove:
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """Let a sequence hold what another holds at positions from `start` on, below `stop`."""
+    """A KV cache operation that shares positions [start, stop) of `source` with `target`."""
 
     source: int
     target: int
@@ -58,18 +58,21 @@ Operation = Remove | Copy
 
 @dataclass(slots=True)
 class Pass:
-    """Operations on the cache, and then rows to be computed together."""
+    """One planned forward pass: KV cache operations to apply first, then a batch of rows."""
 
     operations: list[Operation]
     rows: list[Row]
 
 
 class Sequences:
-    """Shares `count` sequences out among sessions. A session gets along with one, and with two where layers slide."""
+    """An allocator of llama.cpp sequence ids. A session needs at least one, or two with sliding-window attention."""
 
     def __init__(self, count: int, *, remembered: int, window: int = 0) -> None:
-        """What the last `remembered` nodes of a session were made of is known to whoever computes. `window` is how many
-        positions the sliding layers see; 0 if there are none."""
+        """Manage `count` sequences.
+
+        The caller must save the inputs of each session's last `remembered` tokens for recomputation. `window` is the sliding
+        window in tokens, or 0 if the model has none.
+        """
         self.count = 0
         self.window = window
         self._remembered = remembered
@@ -77,7 +80,7 @@ class Sequences:
         self._free_guards: list[int] = []
         self._sessions: list[Branches] = []
         self._due: list[Operation] = []
-        """Operations for the next pass."""
+        """KV cache operations to apply before the next forward pass."""
         self.grow(count)
 
     def open(self, capacity: int) -> Branches:
@@ -88,8 +91,11 @@ class Sequences:
         return branches
 
     def open_line(self, capacity: int, length: int) -> Branches:
-        """A session whose tree begins with a line of nodes, 1, 2, ... What they were made of is not known. Their sequence is
-        that of the last, and the guard holds them too: both are empty, and to be filled before the next pass."""
+        """Open a session that starts with a prefix of `length` tokens, with ids 1, 2, ...
+
+        The prefix has no saved inputs. The last token's sequence and the guard are empty, and the caller must fill both before
+        the next pass.
+        """
         branches = self.open(capacity)
         branches.begin(length, length + self._remembered)
         if length:
@@ -99,7 +105,7 @@ class Sequences:
         return branches
 
     def copy_line(self, source: Branches, line: Sequence[int], capacity: int) -> Branches:
-        """The same with a line of another session's nodes, all of them in the cache."""
+        """Open a session that shares the KV cells of `line`, a fully cached path in another session's tree."""
         branches = self.open_line(capacity, len(line))
         for sequence in branches.tips:
             self._due.append(Copy(sequence_through(source.nodes[line[-1]]), sequence, 0, len(line)))
@@ -107,8 +113,7 @@ class Sequences:
         return branches
 
     def keep(self, branches: Branches, line: Sequence[int]) -> None:
-        """Free all but a line of nodes, all of them in the cache, which are 1, 2, ... from now on. What they were made of is
-        forgotten."""
+        """Prune the tree to the fully cached path `line`, renumber it as 1, 2, ..., and invalidate its saved inputs."""
         for node, below in zip((ROOT, *line), (*line, None), strict=True):
             others = [child.id for child in branches.nodes[node].children if child.id != below]
             self.free(branches, others)
@@ -116,12 +121,12 @@ class Sequences:
         branches.number += self._remembered
 
     def cut(self, branches: Branches, length: int) -> None:
-        """Of a kept line leave so many nodes."""
+        """Truncate a cached prefix to `length` tokens."""
         self.free(branches, [length + 1])
         branches.highest = length
 
     def settle(self) -> Pass:
-        """No rows, but what is due, and all guards in place. The library may look for free cells after it."""
+        """Return an empty pass that applies pending operations and updates all guards, so llama.cpp may allocate cells."""
         return _Planner(self, [], 0, 0).plan()
 
     def close(self, branches: Branches) -> None:
@@ -133,22 +138,22 @@ class Sequences:
         self._sessions.remove(branches)
 
     def grow(self, count: int) -> None:
-        """There are more sequences from now on."""
+        """Raise the number of available sequences to `count`."""
         for sequence in range(self.count, count):
             heappush(self._free_guards if self.window and sequence % 2 else self._free, sequence)
         self.count = count
 
     def free(self, branches: Branches, nodes: Iterable[int]) -> None:
-        """Nodes that no later one will hang off, nor off what descends from them."""
+        """Remove the given tree tokens and their descendants. No later token may have one of them as its parent."""
         for node_id in sorted(nodes):
             node = branches.nodes.get(node_id)
             if node is not None and node is not branches.root:
                 self._cut(branches, node)
 
     def plan(self, arrivals: Sequence[Arrival], *, rows: int, asked: int) -> Iterator[Pass]:
-        """Passes of at most so many rows, and so many that scores are asked of, until all nodes are computed.
+        """Yield passes of at most `rows` rows, `asked` of them with logits, until all new tokens are computed.
 
-        A session whose `is_lost` is set on the way gets nothing more computed.
+        If a session's `is_lost` is set during planning, its remaining tokens are skipped.
         """
         for arrival in arrivals:
             arrival.branches.add(arrival)
@@ -162,7 +167,7 @@ class Sequences:
 
     @property
     def share(self) -> int:
-        """Sequences that a session may have while others want some."""
+        """Each session's fair share of sequences under contention."""
         return self.count // (2 if self.window else 1) // max(1, len(self._sessions))
 
     def take_due(self) -> list[Operation]:
@@ -173,11 +178,11 @@ class Sequences:
         return heappop(self._free) if self._free else None
 
     def unguarded(self) -> list[Branches]:
-        """Sessions whose guards have something to do: their next node may not see the first any more."""
+        """Return the sessions that have filled the sliding window and whose guard sequence is out of date."""
         return [each for each in self._sessions if each.unguarded is not None and each.deepest + 1 >= self.window > 0]
 
     def richest(self) -> list[Branches]:
-        """Sessions by how many sequences they have, most first."""
+        """Return the sessions in descending order of the number of sequences that they use."""
         return sorted(self._sessions, key=lambda branches: len(branches.tips), reverse=True)
 
     def is_forgotten(self, branches: Branches, node: Node) -> bool:
@@ -188,12 +193,12 @@ class Sequences:
         heappush(self._free, sequence)
 
     def _cut(self, branches: Branches, node: Node) -> None:
-        """Take a node and its descendants out of the tree. Its parent may be the last node of a sequence then."""
+        """Remove a tree token and its descendants. Its parent may become the end of a sequence."""
         parent = node.above
         parent.children.remove(node)
         branches.changed(node.position)
         ended = []
-        if node.id == branches.highest:  # it was foreseen, and another may come under its id
+        if node.id == branches.highest:  # the id of a run-ahead token may be reused
             branches.highest -= 1
         for gone in subtree(node):
             del branches.nodes[gone.id]
@@ -210,7 +215,7 @@ class Sequences:
 
 
 class _Planner:
-    """One pass in the making."""
+    """The builder of one forward pass, which assigns sequences to waiting tree tokens."""
 
     def __init__(self, sequences: Sequences, sessions: Sequence[Branches], rows: int, asked: int) -> None:
         self._sequences = sequences
@@ -226,13 +231,13 @@ class _Planner:
         return self._pass.operations
 
     def take_for(self, branches: Branches) -> int:
-        """An empty sequence for a session that has none."""
+        """Return an empty sequence for a session that has none."""
         sequence = self._take(branches, branches.root, is_bounded=False)
         assert sequence is not None, "there is one for each session"
         return sequence
 
     def plan(self) -> Pass:
-        # First what fits each session's share, so that nobody waits for one that wants more.
+        # Place each session's fair share first, so that a wide tree does not delay other sessions.
         for is_bounded in (True, False) if len(self._sessions) > 1 else (False,):
             for branches in self._sessions:
                 self._place_all(branches, is_bounded)
@@ -253,7 +258,7 @@ class _Planner:
         branches.waiting = [] if branches.is_lost else waiting
 
     def _place(self, branches: Branches, node: Node, is_bounded: bool) -> bool:
-        """Put a node into the pass, after those of its ancestors that left the cache. False if it has to wait."""
+        """Add a tree token to the pass, after any evicted ancestors. Return False if it has to wait."""
         evicted, ancestor = [], node.above
         if not ancestor.computed:
             return False
@@ -266,7 +271,7 @@ class _Planner:
         return all(self._put(branches, each, is_bounded) for each in (*reversed(evicted), node))
 
     def _put(self, branches: Branches, node: Node, is_bounded: bool) -> bool:
-        """Let a node follow its parent in a sequence that ends there."""
+        """Append a tree token to a sequence that ends at its parent. Return False if no row or sequence is available."""
         is_asked = node.is_asked and not node.computed
         if len(self._pass.rows) == self._max_rows or (is_asked and self._asked == self._max_asked):
             return False
@@ -284,12 +289,12 @@ class _Planner:
         return True
 
     def _branch_off(self, branches: Branches, node: Node, is_bounded: bool) -> bool:
-        """Let a sequence end at a node that others go on from. False if there is none to be had."""
+        """Fork a sequence that ends at an inner tree token. Return False if no sequence is available."""
         sequence = self._take(branches, node, is_bounded)
         if sequence is None:
             return node.sequence is not None
         base = node
-        while base.row is not None:  # it is computed in this very pass, and put into both sequences
+        while base.row is not None:  # ancestors computed in this pass join both sequences
             base.row.sequences.append(sequence)
             base = base.above
         last = branches.parked.pop(sequence, None)
@@ -302,7 +307,10 @@ class _Planner:
         return True
 
     def _take(self, branches: Branches, node: Node, is_bounded: bool) -> int | None:
-        """An empty sequence or one that the session parked. None if there is none, or one was taken back to `node`."""
+        """Return an empty sequence or one that the session parked, evicting a leaf if necessary.
+
+        Return None if there is none, or if the eviction left a sequence ending at `node`.
+        """
         share, own = self._sequences.share, len(branches.tips)
         if is_bounded and own >= share:
             return None
@@ -322,12 +330,12 @@ class _Planner:
         return self._evict(branches, idle, node) if idle else None
 
     def _idle_tip(self, branches: Branches) -> Node | None:
-        """The leaf that is soonest computed again, and none that a row of this pass or of the next goes on from."""
+        """Choose a leaf outside this pass to evict: preferably one without waiting children, then the cheapest to recompute."""
         idle = [tip for tip in branches.tips.values() if tip.row is None]
         return min(idle, key=lambda tip: (is_awaited(tip), len(tail_of(tip, branches.root)), tip.id), default=None)
 
     def _evict(self, branches: Branches, tip: Node, stop: Node) -> int | None:
-        """Take a leaf, and what only its sequence holds, out of the cache. The sequence is free then, or ends at `stop`."""
+        """Evict a leaf and its unshared ancestors. Return the freed sequence, or None if it now ends at `stop`."""
         tail = tail_of(tip, stop)
         for node in tail:
             node.cached = False
@@ -343,7 +351,7 @@ class _Planner:
         return None
 
     def _guard(self, branches: Branches) -> None:
-        """Let the guard hold what is in the cache before this pass: each node once."""
+        """Update the guard sequence to hold every token of the session that was cached before this pass, once each."""
         start, branches.unguarded = branches.unguarded, None
         assert start is not None, "it was asked for"
         assert branches.guard is not None, "each session has one where layers slide"

@@ -1,4 +1,4 @@
-"""A session's rows on their way through the passes of one `compute`: what they are made of, and what comes out."""
+"""The inputs and outputs of one session's frame across the forward passes of a `compute` call."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -13,15 +13,17 @@ from dsd_core.model.interface import Output, TreeRows
 from dsd_core.wire.hidden import DType, HiddenStates
 
 Inputs = NDArray[Any]
-"""[rows] tokens in int32, or [rows, hidden_size] hidden states in float32."""
+"""A span's input: [rows] int32 token ids, or [rows, hidden_size] float32 hidden states."""
 
 LARGEST = 1e30
-"""The bound of hidden states. What is larger leaves the range of float32 within a few layers, and spoils the cache for others
-too."""
+"""The bound on the magnitude of hidden states.
+
+Larger values overflow float32 within a few layers and corrupt the KV cache for other sessions too.
+"""
 
 
 def tokens_of(rows: TreeRows, vocab_size: int) -> Inputs:
-    """Raises ProtocolError for what the library would end itself over."""
+    """Return the [rows] int32 token ids. Raises ProtocolError for invalid ids, on which llama.cpp would abort."""
     tokens = rows.tokens
     if len(tokens) != len(rows.nodes) or not len(tokens) or int(tokens.min()) < 0 or int(tokens.max()) >= vocab_size:
         raise ProtocolError(f"the first stage takes token ids below {vocab_size}")
@@ -29,7 +31,7 @@ def tokens_of(rows: TreeRows, vocab_size: int) -> Inputs:
 
 
 def hidden_of(rows: TreeRows, hidden_size: int) -> Inputs:
-    """Raises ProtocolError for what no honest peer sends."""
+    """Return the [rows, hidden_size] float32 hidden states. Raises ProtocolError for a wrong type, shape or range."""
     hidden = rows.hidden
     shape = (DType.FLOAT32, len(rows.nodes), hidden_size)
     if hidden is not None and hidden.rows and (hidden.dtype, hidden.rows, hidden.width) == shape:
@@ -40,7 +42,7 @@ def hidden_of(rows: TreeRows, hidden_size: int) -> Inputs:
 
 
 def is_sound(states: NDArray[np.float32]) -> bool:
-    """Finite, and not so large that the next sums are not."""
+    """Return whether all values are finite and small enough not to overflow in later layers."""
     return not states.size or bool(states.min() > -LARGEST and states.max() < LARGEST)
 
 
@@ -56,24 +58,24 @@ class SessionFrame:
         self._missing = len(inputs)
         self._output: NDArray[np.float32] | None = None
         self._places = {row: place for place, row in enumerate(rows.asked if ends else range(len(inputs)))}
-        """Of what comes out, by its row."""
+        """A map from frame row to output row."""
 
     @property
     def is_done(self) -> bool:
         return not self._missing or self.branches.is_lost
 
     def inputs_of(self, rows: Sequence[Row]) -> Inputs:
-        """What rows of a pass are made of, which may have been computed before."""
+        """Return the inputs for the given rows of a pass, using saved inputs for rows that are recomputed."""
         indices = [row.index for row in rows]
         if indices == list(range(len(self._inputs))):
             return self._inputs
         return np.stack([self._memory.recall(row.number) if row.index is None else self._inputs[row.index] for row in rows])
 
     def take(self, rows: Sequence[Row], output: NDArray[np.float32]) -> None:
-        """What came of new rows: hidden states of each, or scores of those that are asked for them."""
+        """Store a pass's output for new rows: hidden states for each, or logits for those that need them."""
         self._missing -= len(rows)
         places = [self._places[row.index] for row in rows if row.index in self._places]
-        if places == list(range(len(self._places))):  # all at once, as nearly always
+        if places == list(range(len(self._places))):  # the common case: one pass covers the frame
             self._output = output
             return
         if self._output is None:
@@ -81,7 +83,7 @@ class SessionFrame:
         self._output[places] = output
 
     def result(self) -> Output:
-        """Raises UnsupportedModel if values left the range of float32."""
+        """Return the frame's logits or hidden states. Raises UnsupportedModel if values overflowed float32."""
         assert self._output is not None, "nothing has come out yet"
         if not is_sound(self._output):
             raise UnsupportedModel("values left the range of float32; serve this model in another number format")

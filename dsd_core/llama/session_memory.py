@@ -1,4 +1,4 @@
-"""One session's part of the cache, and what its last nodes were made of."""
+"""One session's share of llama.cpp's KV cache, and the saved inputs of its most recent tokens."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,20 +9,20 @@ from numpy.typing import NDArray
 from dsd_core.llama.branches import Branches
 
 REMEMBERED = 512
-"""Nodes whose input is kept, to compute them again. What an honest client has in flight at once is far less."""
+"""The number of recent tokens whose inputs are saved for recomputation. A well-behaved client has far fewer in flight."""
 
 
 class LlamaMemory:
-    """Implements `SessionMemory`. Made by `LlamaSpan.reserve`."""
+    """A session's KV cache on the llama.cpp backend. It implements `SessionMemory` and is created by `LlamaSpan.reserve`."""
 
     def __init__(self, branches: Branches, nbytes: int, release: Callable[["LlamaMemory"], None]) -> None:
         self.branches = branches
         self.nbytes = nbytes
         self.closed = False
         self.is_kept = False
-        """Its session has ended: it is a line of nodes, and room for no more."""
+        """Whether the session has ended and left a cached prefix: a single path of tokens with no spare capacity."""
         self.stored: int | None = None
-        """The number under which the worker process holds it as bytes, where it is not in the cache."""
+        """The id under which the worker stores this prefix while it is swapped out of the KV cache, else None."""
         self._release = release
         self._inputs: NDArray[Any] | None = None
 
@@ -32,7 +32,7 @@ class LlamaMemory:
 
     @property
     def last(self) -> int:
-        """Of a kept line in the cache, the sequence that holds it."""
+        """The llama.cpp sequence that holds this cached prefix, which must not be swapped out."""
         sequence = self.branches.nodes[self.capacity].sequence
         assert sequence is not None, "the last node of a line is a leaf"
         return sequence
@@ -57,13 +57,13 @@ class LlamaMemory:
             self._release(self)
 
     def lose(self) -> None:
-        """The cache that it was part of is no more."""
+        """Mark the allocation as closed without releasing it, as when the worker's KV cache no longer exists."""
         self.closed = True
         self.nbytes = 0
         self._inputs = None
 
     def remember(self, inputs: NDArray[Any]) -> None:
-        """Called before the nodes that are made of them are planned."""
+        """Save the inputs of new tokens in a ring buffer for recomputation. Call this before the tokens are planned."""
         if self._inputs is None:
             self._inputs = np.empty((REMEMBERED, *inputs.shape[1:]), inputs.dtype)
         end = self.branches.number + len(inputs)
@@ -71,7 +71,7 @@ class LlamaMemory:
         self._inputs[np.arange(end - len(last), end) % REMEMBERED] = last
 
     def recall(self, number: int) -> NDArray[Any]:
-        """The input of a node, by its number within the session."""
+        """Return a tree token's saved input by its arrival index."""
         assert self._inputs is not None, "only what was computed is computed again"
         again: NDArray[Any] = self._inputs[number % REMEMBERED]
         return again

@@ -35,33 +35,34 @@ from dsd_core.model.memory import available_bytes
 from dsd_core.wire.hidden import DType
 
 FIRST_CELLS = 4096
-"""Positions that the cache has room for at first, and again when the last session has gone."""
+"""The initial KV cache size in tokens, restored when the last session closes."""
 LEAST_CELLS = 512
-"""The fewest that it begins with, where there is no room for more."""
+"""The smallest initial KV cache size in tokens, used when memory is short."""
 CELL_STEP = 256
-"""Positions by which the cache grows. The library rounds up to a multiple of them."""
+"""The granularity of the KV cache size in tokens. llama.cpp rounds up to a multiple of it."""
 
 FEW_SEQUENCES, ALL_SEQUENCES = 64, 254
-"""Sequences of a context, at first and where there are many sessions. The library keeps room for the scores of each. It has 256
-at most, and two are the worker's own."""
+"""Sequences per context, initially and with many sessions.
+
+llama.cpp allocates a row of logits for each. It allows 256, of which the worker uses two itself.
+"""
 SEQUENCES_A_SESSION = 4
-"""Sequences for each session, below which there are too few."""
+"""The number of sequences per session below which the context is enlarged to `ALL_SEQUENCES`."""
 MOST_SESSIONS = ALL_SEQUENCES // 2
-"""The most sessions. Where layers slide each takes two sequences."""
+"""Maximum concurrent sessions. With sliding-window attention, each needs two sequences."""
 
 SLOWEST_DISK = 20e6
-"""Bytes a second that weights come in at from the slowest disk. A worker has time for that when it loads them."""
+"""The lowest expected disk throughput in bytes per second, which sets the timeout for loading weights."""
 
 BYTES_A_CORE = 8 << 20
-"""Bytes of weights for each core that is used. With fewer to read and multiply, cores spend longer waiting for each other than
-they save."""
+"""Minimum bytes of weights per thread for a small model. Below this, synchronisation costs more than a thread saves."""
 
 
 class LlamaSpan:
-    """Implements `Span`."""
+    """A range of a GGUF model's layers, run by llama.cpp in a worker process. Implements `Span`."""
 
     def __init__(self, file: SpanFile, device: str = "auto", *, deterministic: bool = False) -> None:
-        """Starts the process and loads the file. Raises UsageError, InvalidWeights, UnsupportedModel or OutOfCapacity."""
+        """Start the worker and load the file. Raises UsageError, InvalidWeights, UnsupportedModel or OutOfCapacity."""
         self.layers = file.layers
         self.starts = file.layers.start == 0
         self.ends = file.layers.stop == file.num_layers
@@ -75,9 +76,9 @@ class LlamaSpan:
         self._deterministic = deterministic
         self._threads = _threads()
         self._memories: list[LlamaMemory] = []
-        """That are in the cache."""
+        """The sessions and cached prefixes that are resident in the KV cache."""
         self._stored: list[LlamaMemory] = []
-        """That the worker holds as bytes."""
+        """The cached prefixes that are swapped out to the worker's host memory."""
         self._numbers = count()
         self._start()
 
@@ -85,13 +86,16 @@ class LlamaSpan:
         return nodes * self._file.position_bytes
 
     def room(self) -> int | None:
-        """What sessions can have for certain: half of what is free and what the cache takes. While it grows, what was in it is
-        kept in the other half."""
+        """Return the KV cache bytes that can still be reserved, or None if free memory is unknown.
+
+        Sessions may use half of the sum of free memory and the current cache; the other half holds a copy of the cache while it
+        is resized.
+        """
         free = available_bytes() if self._free_bytes is None else self._free_bytes
         return None if free is None else max(0, (free + self.kv_bytes(self._cells)) // 2 - self.kv_bytes(self._reserved))
 
     def reserve(self, nodes: int) -> SessionMemory:
-        """Raises OutOfCapacity. If llama.cpp has ended, it is started anew first."""
+        """Reserve KV cache for a session of `nodes` tokens, restarting a dead worker first. Raises OutOfCapacity."""
         if self._worker.ended:
             require_unchanged(self._file.path, self._stamp)
             self.close()
@@ -102,13 +106,16 @@ class LlamaSpan:
         return memory
 
     def grow(self, memory: SessionMemory, nodes: int) -> None:
-        """As in `Span`, like the next three. These also raise PeerLost, if llama.cpp has ended, or ends."""
+        """Raise a session's capacity to `nodes` tokens.
+
+        Like `keep`, `resume` and `copy`, raises PeerLost if llama.cpp exits.
+        """
         own = _open(memory)
         self._make_room(nodes - own.capacity, sessions=0)
         own.resize(nodes, self.kv_bytes(nodes))
 
     def keep(self, memory: SessionMemory, line: Sequence[int]) -> None:
-        """Keeps nothing if some of the line has left the cache for other branches."""
+        """Retain the path `line` as a cached prefix, or release the session's KV cache if part of the path was evicted."""
         own = _open(memory)
         if not line or not _are_cached(own, line):
             return own.close()
@@ -128,7 +135,7 @@ class LlamaSpan:
         self._ask("forget", number=stored)
 
     def copy(self, memory: SessionMemory, line: Sequence[int], nodes: int) -> SessionMemory:
-        """Nodes that are in the cache are there once for all that begin with them."""
+        """Open a session of `nodes` tokens that starts with the prefix `line`. Resident KV cells are shared, not duplicated."""
         source = _open(memory)
         self._make_room(nodes)
         if source.closed or (source.stored is None and not _are_cached(source, line)):
@@ -142,7 +149,10 @@ class LlamaSpan:
         return copied
 
     def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | DsdError]]:
-        """As in `Span`. Raises PeerLost or TimedOut if llama.cpp ends; all sessions are closed then."""
+        """Run a batch of frames and yield their outputs or errors in order, as they finish.
+
+        Raises PeerLost or TimedOut if llama.cpp exits or hangs, which closes all sessions.
+        """
         self._put_kept_away()
         frames = deque([self._begin(rows) for rows in batch])
         running = {frame.branches: frame for frame in frames if isinstance(frame, SessionFrame)}
@@ -152,10 +162,10 @@ class LlamaSpan:
                 self._run(planned, running)
                 if results := self._results(frames):
                     yield results
-            if results := self._results(frames):  # what was wrong from the start, or turned out to be
+            if results := self._results(frames):  # frames that failed validation or planning
                 yield results
         finally:
-            for frame in frames:  # whoever asked stopped listening
+            for frame in frames:  # left over if the caller stopped iterating
                 self._discard(frame)
 
     def use_few_cores(self) -> None:
@@ -167,7 +177,7 @@ class LlamaSpan:
         self._worker.close()
 
     def _start(self) -> None:
-        """A new process, and a cache with nobody in it."""
+        """Start a worker, load the weights and allocate an empty KV cache."""
         self._worker = WorkerProcess.start()
         try:
             self._load()
@@ -177,7 +187,7 @@ class LlamaSpan:
             self._empty_cache(cells)
             if self._deterministic:
                 self._ask("check")
-        except PeerLost as error:  # an assert: the file is not what the library expects
+        except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
             self._worker.close()
             what, layers = str(error).rpartition("; ")[0], f"{self.layers.start}:{self.layers.stop}"
             raise UnsupportedModel(f"layers {layers} cannot be served: {what}; choose others") from error
@@ -186,7 +196,7 @@ class LlamaSpan:
             raise
 
     def _load(self) -> None:
-        """Raises OutOfCapacity before it reads."""
+        """Load the weights onto the chosen device. Raises OutOfCapacity before reading them if they do not fit."""
         file = self._file
         device = choose(devices_in(self._worker.ask("devices")), self._device)
         free = available_bytes() if device.kind == CPU else device.free_bytes
@@ -208,7 +218,7 @@ class LlamaSpan:
         self._free_bytes: int | None = loaded.fields["free"]
 
     def _begin(self, rows: TreeRows) -> SessionFrame | DsdError:
-        """Take note of what was freed, and of the rows if nothing is wrong with them."""
+        """Free pruned tokens and validate the new rows. Return the frame to compute, or the error."""
         memory = rows.memory
         assert isinstance(memory, LlamaMemory), "it was reserved here"
         if memory.closed:
@@ -223,7 +233,7 @@ class LlamaSpan:
         return SessionFrame(rows, memory, inputs, ends=self.ends)
 
     def _run(self, planned: Pass, frames: Mapping[Branches, SessionFrame]) -> None:
-        """Compute a pass, and give each session what came of its rows."""
+        """Run one forward pass and distribute its output to the sessions' frames."""
         rows = planned.rows
         marks = [row.is_asked or not self.ends for row in rows]
         reply = self._ask(
@@ -238,7 +248,7 @@ class LlamaSpan:
         _hand_out(reply.arrays[0], rows, marks, frames)
 
     def _results(self, frames: deque[SessionFrame | DsdError]) -> list[Output | DsdError]:
-        """Of those that are done, up to the first that is not. They leave the queue."""
+        """Pop the finished frames from the front of the queue and return their results."""
         results = []
         while frames and (isinstance(frames[0], DsdError) or frames[0].is_done):
             results.append(self._result(frames.popleft()))
@@ -258,7 +268,7 @@ class LlamaSpan:
             return error
 
     def _discard(self, frame: SessionFrame | DsdError) -> None:
-        """Keep nothing of a session's rows."""
+        """Remove a frame's tokens from its session's tree."""
         if isinstance(frame, SessionFrame):
             frame.branches.waiting = []
             self._sequences.free(frame.branches, frame.arrival.nodes)
@@ -278,7 +288,7 @@ class LlamaSpan:
     # -- what is kept --------------------------------------------------------------------------------------------------
 
     def _resume_in_cache(self, memory: LlamaMemory, kept: int, nodes: int) -> None:
-        memory.is_kept = False  # else it would make room for itself
+        memory.is_kept = False  # or it could be swapped out to free capacity for itself
         try:
             self._make_room(nodes - memory.capacity, sessions=0)
         except OutOfCapacity:
@@ -292,7 +302,7 @@ class LlamaSpan:
             self._put_away(memory)
 
     def _put_away(self, memory: LlamaMemory) -> None:
-        """Out of the cache, where its cells slow everybody. If there is no memory for its bytes it is gone."""
+        """Swap a cached prefix out of the KV cache, where it slows all sessions. Drop it if host memory is short."""
         free = available_bytes()
         if free is not None and memory.nbytes > free:
             return memory.close()
@@ -305,9 +315,9 @@ class LlamaSpan:
         memory.put_away(number, reply.fields["nbytes"])
 
     def _bring_back(self, memory: LlamaMemory, kept: int, nodes: int) -> Branches:
-        """The first nodes of a line that is held as bytes, for another session. The bytes stay. Raises OutOfCapacity."""
+        """Restore the first `kept` tokens of a swapped-out prefix for a session, keeping the copy. Raises OutOfCapacity."""
         part = part_of(self._window)
-        self._make_room(max(nodes, min(memory.capacity, -(-kept // part) * part)))  # only whole parts can be read
+        self._make_room(max(nodes, min(memory.capacity, -(-kept // part) * part)))  # only whole blocks can be restored
         branches = self._sequences.open_line(nodes, kept)
         if kept:
             self._run(self._sequences.settle(), {})
@@ -319,11 +329,11 @@ class LlamaSpan:
 
     @property
     def _reserved(self) -> int:
-        """Nodes that sessions may have."""
+        """The total capacity, in tokens, of all sessions and prefixes resident in the KV cache."""
         return sum(memory.capacity for memory in self._memories)
 
     def _make_room(self, nodes: int, sessions: int = 1) -> None:
-        """Let the cache have room for so many more nodes and sessions. Raises OutOfCapacity."""
+        """Ensure that the KV cache fits `nodes` more tokens and `sessions` more sessions. Raises OutOfCapacity."""
         needed, sequences = self._needs(nodes, sessions)
         if needed > self._cells or sequences > self._sequences.count or len(self._memories) + sessions > MOST_SESSIONS:
             self._put_kept_away()
@@ -334,7 +344,7 @@ class LlamaSpan:
             return
         if needed > self._cells and not self._fits(needed):
             raise OutOfCapacity(f"{nodes} positions need {self.kv_bytes(nodes)} bytes, more than is left; ask for fewer")
-        # Twice as much as before, so that it is not moved for each session that comes.
+        # Double the size, so that the cache is not reallocated for every new session.
         cells = max(needed, self._cells)
         if needed > self._cells and self._fits(2 * self._cells):
             cells = max(needed, 2 * self._cells)
@@ -342,21 +352,21 @@ class LlamaSpan:
         self._sequences.grow(sequences)
 
     def _needs(self, nodes: int, sessions: int) -> tuple[int, int]:
-        """Cells and sequences, with so many more nodes and sessions."""
+        """Return the cells and sequences needed after adding `nodes` tokens and `sessions` sessions."""
         slack = CELL_STEP if self._deterministic else 0  # a full append-only cache would be compacted at every pass
         cells = -(-(self._reserved + nodes + slack) // CELL_STEP) * CELL_STEP
         are_few = (len(self._memories) + sessions) * SEQUENCES_A_SESSION > self._sequences.count
         return cells, ALL_SEQUENCES if are_few else self._sequences.count
 
     def _fits(self, cells: int) -> bool:
-        """The old cache is gone before the new one comes, but what was in it is kept in between."""
+        """Return whether a KV cache of `cells` cells fits in memory beside a temporary copy of the current contents."""
         free = available_bytes() if self._free_bytes is None else self._free_bytes
         return free is None or self.kv_bytes(cells + self._reserved) <= free + self.kv_bytes(self._cells)
 
     def _release(self, memory: LlamaMemory) -> None:
         if memory.stored is not None:
             self._stored.remove(memory)
-            with suppress(DsdError):  # it is gone in any case
+            with suppress(DsdError):  # a dead worker has freed it too
                 self._ask("forget", number=memory.stored)
             return
         self._memories.remove(memory)
@@ -364,11 +374,11 @@ class LlamaSpan:
         self._shrink()
 
     def _shrink(self) -> None:
-        """The last session to go leaves a small cache."""
+        """Shrink the KV cache if no session is active."""
         if not all(memory.is_kept for memory in self._memories):
             return
         wanted = max(FIRST_CELLS, 2 * self._needs(0, 0)[0])
-        with suppress(DsdError):  # the next session finds out
+        with suppress(DsdError):  # the next session handles a dead worker
             if self._memories and self._cells > 2 * wanted:
                 self._resize(wanted, self._sequences.count)
             elif not self._memories and (self._cells, self._sequences.count) > (FIRST_CELLS, FEW_SEQUENCES):
@@ -379,7 +389,7 @@ class LlamaSpan:
         self._sequences = Sequences(FEW_SEQUENCES, remembered=REMEMBERED, window=self._window)
 
     def _clean(self) -> None:
-        """Numbers that are not finite spoil other rows even where these do not look: leave them behind."""
+        """Rebuild the KV cache without its freed cells, whose non-finite values corrupt other rows even when masked."""
         self._run(Pass(self._sequences.take_due(), []), {})
         self._resize(self._cells, self._sequences.count)
 
@@ -391,7 +401,7 @@ class LlamaSpan:
 
 
 def _threads() -> int:
-    """OMP_NUM_THREADS as for other libraries, else the cores that we may use."""
+    """Return the thread count: OMP_NUM_THREADS if set, else the number of usable cores."""
     named = os.environ.get("OMP_NUM_THREADS", "")
     if named.isdecimal() and int(named):
         return int(named)
@@ -399,7 +409,7 @@ def _threads() -> int:
 
 
 def _open(memory: SessionMemory) -> LlamaMemory:
-    """Raises PeerLost if it is gone."""
+    """Return a session's KV cache as this backend's type. Raises PeerLost if it is closed."""
     assert isinstance(memory, LlamaMemory), "it was reserved here"
     if memory.closed:
         raise PeerLost("the session's keys and values are gone; open it again")
@@ -418,7 +428,7 @@ def _packed(operation: Operation) -> tuple[int, int, int, int, int]:
 
 
 def _inputs_of(rows: Sequence[Row], frames: Mapping[Branches, SessionFrame]) -> Inputs:
-    """What the rows of a pass are made of, in their order."""
+    """Gather the inputs of a pass from the sessions' frames, in row order."""
     places: dict[Branches, list[int]] = {}
     for place, row in enumerate(rows):
         places.setdefault(row.branches, []).append(place)
@@ -434,7 +444,7 @@ def _inputs_of(rows: Sequence[Row], frames: Mapping[Branches, SessionFrame]) -> 
 def _hand_out(
     output: NDArray[np.float32], rows: Sequence[Row], marks: Sequence[bool], frames: Mapping[Branches, SessionFrame]
 ) -> None:
-    """`output` has a row for each that is marked. What was only computed again is nobody's."""
+    """Distribute `output`, which has one row per marked input row, to the frames. Recomputed rows are discarded."""
     shares: dict[Branches, tuple[list[Row], list[int]]] = {}
     place = 0
     for row, is_marked in zip(rows, marks, strict=True):

@@ -1,6 +1,6 @@
-"""What a model's tokens are called and what they add to a text, as transformers has both.
+"""Token names and detokenization for GGUF models, matching transformers.
 
-In plain Python, and quick: a streamed answer reads a few tokens again with each new one.
+This runs in plain Python and must be fast, because streaming decodes the last few tokens again for each new one.
 """
 
 import re
@@ -9,39 +9,38 @@ from dataclasses import dataclass
 from itertools import groupby
 
 UNKNOWN, UNUSED, CONTROL, USER_DEFINED, BYTE = 1, 2, 8, 16, 32
-"""llama.cpp's numbers for what a token is (llama_token_attr)."""
+"""Bit flags of llama_token_attr."""
 INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 PADDING = re.compile(r"\[PAD\d+\]")
-"""The form of tokens that files make up for rows of the embedding which the model's own tokenizer does not know."""
+"""The pattern of placeholder tokens that GGUF files add for embedding rows unknown to the original tokenizer."""
 CONTROL_FORM = re.compile(r"<\|.+\|>")
-"""The form of tokens that whoever writes a file calls control tokens. llama.cpp makes ordinary ones of some, so that they are
-shown."""
+"""The pattern of tokens that GGUF converters mark as control tokens. llama.cpp unmarks some so that they are displayed."""
 MARK_FORM = re.compile(r"<\S+>")
 
 
 @dataclass(frozen=True, slots=True)
 class TokenTable:
-    """Tokens by their number."""
+    """A vocabulary's token names, bytes and classes, indexed by token id."""
 
     names: Sequence[str | None]
-    """None where the model's own tokenizer has no such token."""
+    """Each token's name, or None for padding that the original tokenizer does not have."""
     pieces: Sequence[bytes]
     special: frozenset[int]
-    """No part of what is said."""
+    """Ids of the special tokens, which are not part of the visible text."""
     marks: frozenset[int]
-    """Those, and others that stand for more than their text, such as <tool_call>."""
+    """Ids of the special tokens and of other markup tokens, such as <tool_call>."""
     single_bytes: frozenset[int]
-    """They spell out what has no token of its own, where all others are whole characters."""
+    """Ids of the byte-fallback tokens, which encode characters that have no token of their own."""
     drops_first_space: bool
     """Whether the tokenizer puts a space before each text."""
     always_found: Sequence[str]
-    """Control tokens that llama.cpp finds in any text, whatever it is told."""
+    """Control tokens that llama.cpp recognises in text even when `parse_special` is off."""
 
     @classmethod
     def of(
         cls, attributes: Sequence[int], texts: Iterable[bytes], pieces: Sequence[bytes], *, drops_first_space: bool
     ) -> "TokenTable":
-        """Of what the library says of each token."""
+        """Build the table from the attributes, names and bytes that llama.cpp reports for each token."""
         names = _names(attributes, [text.decode(errors="surrogateescape") for text in texts])
         kinds = list(enumerate(attributes))
         forced = [token for token, kind in kinds if kind & USER_DEFINED and CONTROL_FORM.fullmatch(names[token] or "")]
@@ -58,7 +57,7 @@ class TokenTable:
         )
 
     def text(self, tokens: Iterable[int], *, skip_special: bool) -> str:
-        """Halves of characters are U+FFFD. A number without a token has no text."""
+        """Decode tokens to text. Incomplete characters become U+FFFD, and unknown ids are skipped."""
         skipped = self.special if skip_special else frozenset()
         kept = [token for token in tokens if 0 <= token < len(self.pieces) and token not in skipped]
         runs = groupby(kept, self.single_bytes.__contains__)
@@ -69,7 +68,7 @@ class TokenTable:
         return b"".join(map(self.pieces.__getitem__, tokens)).decode(errors="replace")
 
     def _spelled(self, tokens: Iterable[int]) -> str:
-        """All or nothing: with one byte too many none of them is a character."""
+        """Decode a run of byte-fallback tokens. If the run is not valid UTF-8, every byte becomes U+FFFD."""
         spelled = b"".join(map(self.pieces.__getitem__, tokens))
         try:
             return spelled.decode()
@@ -78,7 +77,10 @@ class TokenTable:
 
 
 def _names(attributes: Sequence[int], texts: Sequence[str]) -> list[str | None]:
-    """Vocabularies write a space as Ġ or as ▁. Where it is ▁, files have some tokens with plain spaces."""
+    """Return token names as transformers spells them.
+
+    Vocabularies write a space as Ġ or ▁; in the latter case, GGUF files store some tokens with plain spaces.
+    """
     has_lines = "Ġ" not in texts
 
     def name(kind: int, text: str) -> str | None:
@@ -90,5 +92,5 @@ def _names(attributes: Sequence[int], texts: Sequence[str]) -> list[str | None]:
 
 
 def _unused_piece(name: str | None) -> bytes:
-    """The library has no text for tokens that are never said. transformers has."""
+    """Return the bytes that transformers decodes an unused token to; llama.cpp gives it none."""
     return (name or "").replace("▁", " ").encode(errors="surrogateescape")

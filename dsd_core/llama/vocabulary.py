@@ -1,6 +1,6 @@
-"""The tokenizer of a GGUF model, and what its file advises for sampling. Neither torch nor transformers is needed.
+"""A GGUF model's tokenizer and sampling defaults, without torch or transformers.
 
-What tokens say is known here. The tokens of a text are asked of llama.cpp, in a worker process.
+Decoding runs in this process. Encoding is delegated to llama.cpp in a worker process.
 """
 
 import re
@@ -27,7 +27,7 @@ NAMED_TOKENS = {
     "pad_token": "tokenizer.ggml.padding_token_id",
     "mask_token": "tokenizer.ggml.mask_token_id",
 }
-"""Keys of the metadata that name special tokens, by the names that templates have for these."""
+"""The GGUF metadata keys of special token ids, by chat template variable."""
 SAMPLING = {
     "temperature": "general.sampling.temp",
     "top_k": "general.sampling.top_k",
@@ -44,13 +44,13 @@ SENTENCEPIECE = "llama"
 SENTENCEPIECE_TOKENS = {"unk_token": 0, "bos_token": 1, "eos_token": 2}
 """Special tokens of a SentencePiece vocabulary whose file names none."""
 COMPOSED = frozenset({"qwen2", "qwen35", "command-r", "olmo"})
-"""Tokenizers that read a letter and its accent as one character where there is one. llama.cpp leaves that to its caller."""
+"""Pre-tokenizers that need NFC normalisation, which llama.cpp leaves to its caller."""
 
 
 def load_vocabulary(path: Path) -> "Vocabulary":
-    """Of a GGUF file: a whole model, the first part of one, or its metadata alone.
+    """Load the tokenizer of a GGUF file: a whole model, its first shard, or its metadata alone.
 
-    Raises ModelNotFound if it has no usable tokenizer, UsageError if llama.cpp is not to be had.
+    Raises ModelNotFound if the file has no usable tokenizer, and UsageError if llama.cpp is unavailable.
     """
     vocabulary = Vocabulary(path)
     _in_use[path] = vocabulary
@@ -58,9 +58,9 @@ def load_vocabulary(path: Path) -> "Vocabulary":
 
 
 def generation_settings(path: Path) -> Mapping[str, Any]:
-    """What a GGUF file advises, by the names of generation_config.json. Costs nothing while its vocabulary is in use.
+    """Return a GGUF file's sampling defaults under the keys of generation_config.json.
 
-    Raises as `load_vocabulary` does.
+    Reuses the file's vocabulary if it is loaded. Raises the same errors as `load_vocabulary`.
     """
     vocabulary = _in_use.get(path)
     return (Vocabulary(path) if vocabulary is None else vocabulary).generation_settings
@@ -70,10 +70,10 @@ _in_use: "weakref.WeakValueDictionary[Path, Vocabulary]" = weakref.WeakValueDict
 
 
 class Vocabulary:
-    """A `Tokenizer` (model/interface.py). Several threads may use it. Its process ends with the last use of it."""
+    """A thread-safe `Tokenizer` for a GGUF model. Its worker process exits when the object is garbage-collected."""
 
     def __init__(self, path: Path) -> None:
-        """Use `load_vocabulary`."""
+        """Start a worker and read the file's vocabulary. Callers should use `load_vocabulary`."""
         self._process = VocabularyProcess(path, KEYS)
         weakref.finalize(self, self._process.close)
         loaded = self._process.load()
@@ -105,7 +105,7 @@ class Vocabulary:
 
     @property
     def generation_settings(self) -> Mapping[str, Any]:
-        """`eos_token_id`: all that end an answer. The rest is there if the file has it."""
+        """The file's sampling defaults, if any, and `eos_token_id`, which lists all tokens that end a completion."""
         sampling = {name: float(self._metadata[key]) for name, key in SAMPLING.items() if key in self._metadata}
         settings: dict[str, Any] = {"eos_token_id": self._end_tokens(), **sampling}
         if sampling:
@@ -116,12 +116,12 @@ class Vocabulary:
 
     @property
     def pieces(self) -> Sequence[bytes]:
-        """What each token adds to a text."""
+        """The bytes that each token decodes to, indexed by token id."""
         return self._tokens.pieces
 
     @property
     def marks(self) -> frozenset[int]:
-        """Tokens that stand for more than their text."""
+        """Ids of the special tokens and of other markup tokens, such as <tool_call>."""
         return self._tokens.marks
 
     def __len__(self) -> int:
@@ -131,9 +131,9 @@ class Vocabulary:
         return self._numbers
 
     def encode(self, text: str, *, add_special_tokens: bool = True, split_special_tokens: bool = False) -> list[int]:
-        """Control tokens that stand in the text are such, unless they are to be split: then all of it is plain text.
+        """Tokenize text. With `split_special_tokens`, control tokens in it are treated as plain text.
 
-        Raises UsageError for a text that llama.cpp does not survive.
+        Raises UsageError if the text crashes llama.cpp.
         """
         if self._metadata.get(PRE_TOKENIZER) in COMPOSED:
             text = unicodedata.normalize("NFC", text)
@@ -158,9 +158,9 @@ class Vocabulary:
         tokenize: bool = False,
         **options: Any,
     ) -> Any:
-        """The text of a chat, or its tokens. Further options are those of `render`, and whatever the template asks for.
+        """Render a conversation as prompt text or token ids. `options` are passed to `render` and the template.
 
-        Raises UsageError for messages that the template does not allow, UnsupportedModel for a template that is none.
+        Raises UsageError if the template rejects the messages, and UnsupportedModel if it does not compile.
         """
         template = self._metadata.get(TOOL_TEMPLATE, self.chat_template) if tools else self.chat_template
         if template is None:
@@ -170,11 +170,11 @@ class Vocabulary:
         return self.encode(text, add_special_tokens=False) if tokenize else text
 
     def _end_tokens(self) -> list[int]:
-        """Where the file names no end, llama.cpp takes a token that may be any: a comma, for one."""
+        """Return the end-of-generation tokens, without the arbitrary one (even a comma) that llama.cpp picks by default."""
         return [token for token in self._ends if token == self.eos_token_id or token in self._tokens.special]
 
     def _cut_control_tokens(self, text: str) -> list[str]:
-        """The text in parts, so that no part has one that llama.cpp would find all the same."""
+        """Split text in the middle of each control token that llama.cpp would recognise even with `parse_special` off."""
         if not self._tokens.always_found:
             return [text]
         endings = "|".join(re.escape(name.removeprefix("<|")) for name in self._tokens.always_found)

@@ -1,4 +1,4 @@
-"""The worker process that has a file's vocabulary, as its owner sees it: lost, it is started anew."""
+"""The parent's handle to a tokenizer worker process, which is restarted after a crash."""
 
 import threading
 from pathlib import Path
@@ -11,10 +11,10 @@ from dsd_core.llama.process import WorkerProcess
 
 
 class VocabularyProcess:
-    """Safe to be asked by several threads, who take turns."""
+    """A thread-safe handle to a tokenizer worker process. Requests run one at a time."""
 
     def __init__(self, path: Path, keys: list[str]) -> None:
-        """`load` comes next."""
+        """Store the GGUF path and the metadata keys to read. The worker starts when `load` is called."""
         self._path = path
         self._keys = keys
         self._worker: WorkerProcess | None = None
@@ -22,9 +22,9 @@ class VocabularyProcess:
         self._closed = False
 
     def load(self) -> Message:
-        """Start it, and read the vocabulary as in `LoadedVocabulary.load`.
+        """Start the worker and return the reply of `LoadedVocabulary.load`.
 
-        Raises ModelNotFound if there is no usable one, also where llama.cpp does not survive it.
+        Raises ModelNotFound if the vocabulary is unusable or crashes llama.cpp.
         """
         worker = WorkerProcess.start()
         try:
@@ -39,7 +39,7 @@ class VocabularyProcess:
         return loaded
 
     def tokenize(self, text: str, *, add_special: bool, parse_special: bool) -> list[int]:
-        """As in `LoadedVocabulary.tokenize`. Raises UsageError for a text that llama.cpp does not survive."""
+        """Tokenize text in the worker, restarting it once if needed. Raises UsageError if the text crashes llama.cpp."""
         content = np.frombuffer(text.encode(), np.uint8)
 
         def ask() -> list[int]:
@@ -51,7 +51,7 @@ class VocabularyProcess:
         with self._turn:
             try:
                 return ask()
-            except PeerLost:  # perhaps long ago, and for want of memory
+            except PeerLost:  # the worker may have died earlier, for example out of memory
                 self._restart()
             try:
                 return ask()
@@ -60,7 +60,7 @@ class VocabularyProcess:
                 raise UsageError(message) from error
 
     def close(self) -> None:
-        """End it, whatever it does. Closing twice is harmless."""
+        """Kill the worker, even during a request. Closing twice is harmless."""
         self._closed = True
         if self._worker:
             self._worker.close()
@@ -73,5 +73,5 @@ class VocabularyProcess:
 
 
 def _what_happened(error: PeerLost) -> str:
-    """Without its advice, which is for nodes."""
+    """Return the cause in a worker's error message without the advice, which applies only to nodes."""
     return str(error).rpartition("; ")[0]

@@ -33,12 +33,11 @@ from dsd_core.llama.messages import Answer, Message, read, write
 OFFERS: tuple[Callable[[Library], dict[str, Answer]], ...] = (devices.answers, context.answers, loaded_vocabulary.answers)
 
 ERROR, CONTINUED = 4, 5
-"""llama.cpp's numbers for levels of its log (ggml_log_level). Below errors it tells of every tensor; a line that is continued
-has the level of the last."""
+"""Values of ggml_log_level. Levels below ERROR log every tensor; CONTINUED inherits the previous line's level."""
 
 
 def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
-    """Open the library, say so, and answer until no more is asked."""
+    """Load the library, send `ready`, and handle requests until the input ends."""
     try:
         library = open_library(path, _on_log)
     except DsdError as error:
@@ -58,7 +57,7 @@ def _refusal(error: DsdError) -> Message:
 
 
 class _Log:
-    """Lets errors through to standard error."""
+    """A llama.cpp log callback that forwards only errors to stderr."""
 
     def __init__(self) -> None:
         self._is_error = False
@@ -70,7 +69,7 @@ class _Log:
 
 
 _on_log = OnLog(_Log())
-"""Kept, since the library keeps only its address."""
+"""The log callback, kept alive here because llama.cpp stores only its address."""
 
 
 def _requests_from(stream: BinaryIO) -> Iterator[Message]:
@@ -79,18 +78,18 @@ def _requests_from(stream: BinaryIO) -> Iterator[Message]:
 
 
 def _end_with_input() -> None:
-    """While an answer is computed nobody reads, so another thread waits for the other end to go away."""
+    """Exit as soon as the parent closes stdin. This runs in a thread, since stdin is not read during a request."""
     waiting = select.poll()
-    waiting.register(0, 0)  # for nothing but its end
+    waiting.register(0, 0)  # an empty mask reports only hang-ups and errors
     waiting.poll()
     os._exit(0)
 
 
 def main() -> None:
-    # The library may print: what goes to standard output is ours alone.
+    # Redirect the library's prints to stderr, so that they cannot corrupt the replies.
     replies = os.fdopen(os.dup(1), "wb", buffering=1 << 16)
     os.dup2(2, 1)
-    if hasattr(select, "poll"):  # on Windows the answer is finished first
+    if hasattr(select, "poll"):  # on Windows, the current request finishes first
         threading.Thread(target=_end_with_input, name="end of input", daemon=True).start()
     serve(Path(sys.argv[1]), _requests_from(os.fdopen(0, "rb", buffering=1 << 16)), replies)
 

@@ -1,6 +1,6 @@
-"""Channels between peers."""
+"""Connections between peers: identities, mutual TLS, gRPC channels and join tokens."""
 
 import os
 
-# Else gRPC's core writes to stderr by itself; what concerns us reaches us as an exception.
+# Silence gRPC's own logging to stderr. Relevant failures arrive as exceptions.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")

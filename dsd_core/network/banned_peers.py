@@ -1,4 +1,4 @@
-"""Peers that we will have nothing to do with, and those that are on their way there."""
+"""Persistent bans of misbehaving peers, and the strikes that lead to a ban."""
 
 from collections import Counter
 from contextlib import suppress
@@ -9,18 +9,18 @@ from dsd_core.network import private_file
 
 DIRECTORY = "banned_peers"
 REASON = 200
-"""Characters of a reason that are shown."""
+"""Maximum characters of a ban's reason that are displayed."""
 
 
 class BannedPeers:
-    """A file for each, named by its id, with the reason in it: people can add one with `touch`, and delete one."""
+    """The ban list: one file per peer id, containing the reason. Users can ban with `touch` and unban with `rm`."""
 
     def __init__(self, data_dir: Path | None) -> None:
-        """Kept in `data_dir`; with None, of this process alone."""
+        """Store bans in `data_dir`, or only in memory if it is None."""
         self._directory = data_dir / DIRECTORY if data_dir else None
         self._banned: dict[PeerId, str] = {}
         if data_dir and self._directory:
-            with suppress(OSError):  # `touch` makes no directory; where there can be none, a ban will say so
+            with suppress(OSError):  # `touch` needs the directory; a failure is reported at the first ban
                 data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
                 self._directory.mkdir(mode=0o700, exist_ok=True)
 
@@ -28,7 +28,7 @@ class BannedPeers:
         return peer in self._banned or (self._directory is not None and (self._directory / peer).exists())
 
     def reason(self, peer: PeerId) -> str:
-        """Why a peer is banned; empty where nobody said, or it is not."""
+        """Return why a peer is banned, or an empty string if it is not banned or no reason was recorded."""
         if peer in self._banned or self._directory is None:
             return self._banned.get(peer, "")
         try:
@@ -37,7 +37,7 @@ class BannedPeers:
             return ""
 
     def ban(self, peer: PeerId, why: str) -> None:
-        """Twice does no harm. On a full disk, for this process alone. Raises UsageError for a directory of no use."""
+        """Ban a peer, only in memory if the disk is full. Idempotent. Raises UsageError for an unusable directory."""
         if self._directory is None or private_file.create_if_room(self._directory / peer, f"{why}\n".encode()) is None:
             self._banned.setdefault(peer, why)
 
@@ -46,13 +46,13 @@ STRIKES_DIRECTORY = "struck_peers"
 
 
 class StruckPeers:
-    """Peers that were caught at something small. Strikes are never forgiven, so they outlive the process.
+    """Strikes against peers for minor violations. They never expire, and persist across restarts.
 
-    A file for each strike, ID.1, ID.2 and so on, with the reason in it.
+    Each strike is a file (ID.1, ID.2, ...) that contains the reason.
     """
 
     def __init__(self, data_dir: Path | None) -> None:
-        """Kept in `data_dir`; with None, of this process alone."""
+        """Store strikes in `data_dir`, or only in memory if it is None."""
         self._directory = data_dir / STRIKES_DIRECTORY if data_dir else None
         self._strikes: Counter[PeerId] = Counter()
 
@@ -60,7 +60,7 @@ class StruckPeers:
         return self._strikes[peer] + self._count_kept(peer)
 
     def strike(self, peer: PeerId, why: str) -> None:
-        """On a full disk it counts for this process alone. Raises UsageError for a directory of no use."""
+        """Record a strike, only in memory if the disk is full. Raises UsageError for an unusable directory."""
         if self._directory is None or self._keep(self._directory, peer, why) is None:
             self._strikes[peer] += 1
 

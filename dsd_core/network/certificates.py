@@ -24,24 +24,24 @@ if TYPE_CHECKING:
     import grpc.aio
 
 CHANNEL_OPTIONS: list[tuple[str, str]] = [("grpc.ssl_target_name_override", SERVER_NAME)]
-"""Options that each channel with `channel_credentials` needs: peers are known by key, whatever address they are dialled at."""
+"""Options required with `channel_credentials`, because peers are authenticated by key and not by host name."""
 
 
 def server_credentials(identity: Identity) -> grpc.ServerCredentials:
-    """For a port on which callers have to show a certificate. Any will do for the connection: ask `caller` in each call."""
+    """Return server credentials that require a client certificate. Anyone can issue one, so check `caller` in each RPC."""
     leaf = server_leaf(identity)
     roots = open_ca().public_bytes(Encoding.PEM)
     return grpc.ssl_server_credentials([(leaf.key, leaf.certificate)], roots, require_client_auth=True)
 
 
 def channel_credentials(identity: Identity, peer: PeerId) -> grpc.ChannelCredentials:
-    """For a channel on which only `peer` can answer, and which shows it who we are. Raises Refused for an id of nobody's."""
+    """Return credentials that accept only `peer` and present our identity. Raises Refused for the open CA's id."""
     leaf = client_leaf(identity)
     return grpc.ssl_channel_credentials(anchor_of(peer).public_bytes(Encoding.PEM), leaf.key, leaf.certificate)
 
 
 def caller(context: "grpc.aio.ServicerContext[Any, Any]") -> PeerId:
-    """The peer that made a call, proven by its connection. Raises Refused if there is no proof."""
+    """Return the authenticated peer id of an RPC's caller. Raises Refused if the connection does not prove one."""
     proof = {name: list(values) for name, values in context.auth_context().items()}
     # The server's TLS would accept 1.2, where the client's certificate travels in the clear.
     if proof.get("ssl_tls_version") != [b"TLSv1.3"]:
@@ -54,9 +54,9 @@ def caller(context: "grpc.aio.ServicerContext[Any, Any]") -> PeerId:
 
 
 async def peer_id_at(address: Address, timeout_seconds: float = 5.0) -> PeerId:
-    """Who answers at an address, to be trusted on first use: whoever it is does hold the key of that id.
+    """Return the id of the peer at an address, proven by a TLS handshake, for trust on first use.
 
-    Raises NoPeers if nothing listens there, TimedOut, or ProtocolError for what is not one of us.
+    Raises NoPeers if nothing listens there, ProtocolError if the server is not a DSD peer, or TimedOut.
     """
     try:
         async with asyncio.timeout(timeout_seconds):
@@ -65,7 +65,7 @@ async def peer_id_at(address: Address, timeout_seconds: float = 5.0) -> PeerId:
         raise TimedOut(f"the peer at {address} did not answer in time; it may be overloaded or frozen") from None
     except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, BrokenPipeError, EOFError):
         raise ProtocolError(f"what listens on {address} does not speak TLS 1.3; check that it is a dsd-node") from None
-    except (OSError, UnicodeError):  # The latter for what cannot be a host's name, as in "a..b".
+    except (OSError, UnicodeError):  # UnicodeError: an invalid host name, such as "a..b".
         raise NoPeers(f"nothing answers at {address}; check the address, and that its dsd-node is running") from None
     except (ProtocolError, Refused):
         raise ProtocolError(f"what listens on {address} is not one of us; check that it is a dsd-node") from None
@@ -82,7 +82,7 @@ async def _certificate_at(address: Address) -> bytes:
 
 
 def _unverified() -> ssl.SSLContext:
-    """TLS checks that the server holds its leaf's key, even so; whose it is, is checked afterwards."""
+    """Return a TLS context that accepts any issuer. The server must still hold its key; the issuer is checked afterwards."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

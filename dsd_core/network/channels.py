@@ -1,4 +1,4 @@
-"""How gRPC is set up here. Each value was measured; several names are silently ignored when misspelt."""
+"""gRPC channel and server options. Each value was measured; gRPC silently ignores misspelt option names."""
 
 import asyncio
 from contextlib import suppress
@@ -15,22 +15,22 @@ _ALIVE: Options = [
 ]
 
 MAX_MESSAGE_BYTES = 8 << 20
-"""The most bytes of a message, either way."""
+"""Maximum size of a sent or received gRPC message, in bytes."""
 
 SERVER_OPTIONS: Options = [
     *_ALIVE,
-    # A caller that is gone costs memory for so long, and nobody waits for it.
+    # A longer interval suffices here: a vanished caller holds memory but blocks nobody.
     ("grpc.keepalive_time_ms", 10_000),
     # Without it clients may not ping between calls either.
     ("grpc.keepalive_permit_without_calls", 1),
-    # Or a peer's pings are answered with GOAWAY "too many pings".
+    # Otherwise a peer's pings are answered with GOAWAY "too many pings".
     ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-    # No compression: a small frame must not unfold into a large one.
+    # No compression, which rules out decompression bombs.
     ("grpc.compression_enabled_algorithms_bitset", 1),
     ("grpc.server_handshake_timeout_ms", 5_000),
-    # Of one connection; a peer may make several, so quotas.py counts its calls as well.
+    # This limit is per connection. A peer may open several, so quotas.py also counts its calls.
     ("grpc.max_concurrent_streams", 512),
     ("grpc.max_connection_idle_ms", 300_000),
     ("grpc.max_metadata_size", 16 << 10),
@@ -50,12 +50,11 @@ GOSSIP_OPTIONS: Options = [
     ("grpc.max_reconnect_backoff_ms", 5_000),
     ("grpc.use_local_subchannel_pool", 1),
 ]
-"""Options of channels for rare calls to very many peers. To ping all of them in between would take most of what gossip
-sends."""
+"""Channel options for infrequent calls to many peers. Idle channels are not pinged, which would dominate gossip traffic."""
 
 CLIENT_OPTIONS: Options = [
     *GOSSIP_OPTIONS,
-    # Who asks a question after a pause is not to wait for a stage that was lost meanwhile.
+    # Ping while idle, so that a request after a pause does not wait for a stage that has died.
     ("grpc.keepalive_permit_without_calls", 1),
 ]
 
@@ -65,8 +64,7 @@ _ON_THE_WAY = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTIN
 
 
 async def settled(channel: grpc.aio.Channel, seconds: float) -> None:
-    """Once there is a connection, or none could be made in that time. A call that is begun then takes as long as the way and
-    the answer, and not as long as shaking hands."""
+    """Wait up to `seconds` for the channel to connect or fail, so that the next call's latency excludes the handshake."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             while (state := channel.get_state(try_to_connect=True)) in _ON_THE_WAY:
@@ -74,8 +72,10 @@ async def settled(channel: grpc.aio.Channel, seconds: float) -> None:
 
 
 async def break_noticed(channel: grpc.aio.Channel) -> None:
-    """To be awaited between a call whose connection broke and the next: a call hears of that before its channel does,
-    which would give the next one the same broken connection."""
+    """Wait briefly for the channel to notice a broken connection before a retry.
+
+    A call fails before its channel changes state, so an immediate retry would reuse the broken connection.
+    """
     with suppress(TimeoutError):
         async with asyncio.timeout(NOTICE_SECONDS):
             await channel.wait_for_state_change(grpc.ChannelConnectivity.READY)

@@ -16,9 +16,9 @@ from dsd_core.errors import DsdError
 from dsd_core.network import private_file
 
 TAG_BYTES = 16
-"""The length of a tag and of a salt."""
+"""The length of a CPU tag and of its salt, in bytes."""
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-"""Linux draws it at boot, and all users and containers of a machine see the same value."""
+"""The file with Linux's random boot id, which is the same for all users and containers of a machine."""
 
 
 def cpu_tag(salt: bytes) -> bytes:

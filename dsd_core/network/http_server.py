@@ -1,4 +1,4 @@
-"""An HTTP server that leaves signals and logs to the program it is part of."""
+"""An embeddable HTTP server that leaves signal handling and logging to the host program."""
 
 import socket
 from collections.abc import Iterator
@@ -11,18 +11,21 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from dsd_core.errors import AddressInUse
 
 KEPT_SECONDS = 620
-"""Seconds that a connection stays open between requests. One that is on its way while the server closes is lost, so the caller
-must be first to close: proxies and clients do so after 15 to 90 s unless told otherwise, those of some clouds after 600."""
+"""The HTTP keep-alive timeout in seconds.
+
+A request in flight when the server closes is lost, so the client must close first. Proxies and clients default to 15 to 90 s,
+and some cloud load balancers to 600 s.
+"""
 PORTS_TRIED = 8
-"""Ports that are tried until one is free in IPv4 and IPv6 alike."""
+"""Maximum attempts to find a port that is free on both IPv4 and IPv6."""
 
 
 class HttpServer(uvicorn.Server):
-    """`serve([listen(host, port)])` until `should_exit`; connections then have `grace_seconds` to end."""
+    """A uvicorn server that runs `serve(sockets)` until `should_exit`, then gives connections `grace_seconds` to finish."""
 
     def __init__(self, app: Any, *, grace_seconds: int) -> None:
         quiet: dict[str, Any] = {"log_config": None, "log_level": "warning", "access_log": False}
-        # What else is installed beside uvicorn does not decide who reads a request.
+        # Pin the HTTP parser, which uvicorn would otherwise choose from the installed packages.
         reading: dict[str, Any] = {"http": _Http, "ws": "none", "lifespan": "off"}
         config = uvicorn.Config(
             app, timeout_keep_alive=KEPT_SECONDS, timeout_graceful_shutdown=grace_seconds, **quiet, **reading
@@ -35,7 +38,7 @@ class HttpServer(uvicorn.Server):
 
 
 class _Http(H11Protocol):
-    """uvicorn's own. Callers that offer HTTP/2 beside a request, as Java's do, are answered by HTTP/1.1, without a warning."""
+    """uvicorn's HTTP/1.1 protocol without the warning for HTTP/2 upgrade offers, which Java clients send."""
 
     def _unsupported_upgrade_warning(self) -> None:
         pass
@@ -43,15 +46,17 @@ class _Http(H11Protocol):
 
 @contextmanager
 def listening(host: str, port: int) -> Iterator[list[socket.socket]]:
-    """Sockets that are open within the block: for `localhost` of IPv4 and IPv6, since callers take either for it, else one.
-    Raises AddressInUse."""
+    """Open listening sockets for the duration of the block.
+
+    `localhost` gets both IPv4 and IPv6, since clients may resolve it to either. Raises AddressInUse.
+    """
     with ExitStack() as opened:
         listeners = _on_localhost(port) if host == "localhost" else [listen(host, port)]
         yield [opened.enter_context(listener) for listener in listeners]
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Raises AddressInUse."""
+    """Return a TCP socket listening on `host` and `port`. Raises AddressInUse if it cannot be bound."""
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         return socket.create_server((host, port), family=family, backlog=2048)
@@ -62,7 +67,7 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 def _on_localhost(port: int) -> list[socket.socket]:
-    """With port 0 the system chooses one for IPv4, which may be taken in IPv6: then it chooses again."""
+    """Listen on one port on IPv4 and IPv6 loopback. For port 0, retry if the assigned port is taken on IPv6."""
     if not _has_ipv6():
         return [listen("127.0.0.1", port)]
     for attempt in range(1, PORTS_TRIED + 1):
@@ -77,7 +82,7 @@ def _on_localhost(port: int) -> list[socket.socket]:
 
 
 def _has_ipv6() -> bool:
-    """Containers often have none, not even for themselves."""
+    """Return whether IPv6 loopback is available; containers often lack it."""
     try:
         listen("::1", 0).close()
     except AddressInUse:

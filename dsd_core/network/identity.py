@@ -1,4 +1,4 @@
-"""Who a peer is: an Ed25519 key. Its public half, in base32, is the peer's id, so whoever signs proves the id."""
+"""Peer identities. A peer id is an Ed25519 public key in base32, so a signature proves ownership of the id."""
 
 import re
 from pathlib import Path
@@ -23,7 +23,7 @@ def public_key_of(peer: PeerId) -> Ed25519PublicKey:
 
 
 def verify(peer: PeerId, domain: bytes, message: bytes, signature: bytes) -> bool:
-    """Whether `peer` signed `message` for this very purpose. False for whatever is malformed."""
+    """Return whether `peer` signed `message` under `domain`. A malformed id or signature gives False."""
     try:
         public_key_of(peer).verify(signature, _signed(domain, message))
     except (InvalidSignature, UsageError):
@@ -32,7 +32,7 @@ def verify(peer: PeerId, domain: bytes, message: bytes, signature: bytes) -> boo
 
 
 class Identity:
-    """Our own key. It signs, and never leaves this object but for its file."""
+    """This peer's private signing key, which is exported only to its key file."""
 
     def __init__(self, key: Ed25519PrivateKey) -> None:
         self._key = key
@@ -40,7 +40,7 @@ class Identity:
 
     @classmethod
     def load_or_create(cls, data_dir: Path) -> "Identity":
-        """The identity kept in `data_dir`, made there if there is none. Raises UsageError for a file not to be trusted."""
+        """Load the identity in `data_dir`, creating it if absent. Raises UsageError for a damaged or insecure key file."""
         path = data_dir / KEY_FILE
         kept = private_file.read(path)
         if kept is None:
@@ -50,11 +50,11 @@ class Identity:
 
     @classmethod
     def ephemeral(cls) -> "Identity":
-        """Of this process alone."""
+        """Generate an identity that is not saved to disk."""
         return cls(Ed25519PrivateKey.generate())
 
     def sign(self, domain: bytes, message: bytes) -> bytes:
-        """`domain` says what the signature is for, as in b"dsd-record-v1": for anything else it is worthless."""
+        """Sign `message` under a domain such as b"dsd-record-v1". The signature is invalid in any other domain."""
         return self._key.sign(_signed(domain, message))
 
     def issue(self, certificate: x509.CertificateBuilder) -> x509.Certificate:
@@ -62,7 +62,7 @@ class Identity:
         return certificate.sign(self._key, None)
 
     def vouch(self, statement: bytes) -> bytes:
-        """Sign what another protocol prescribes to the byte; it begins with a prefix that is no domain of ours."""
+        """Sign exact bytes defined by another protocol. They must not start like a DSD domain or a certificate."""
         assert not statement.startswith((b"dsd-", b"\x30"))
         return self._key.sign(statement)
 
@@ -72,14 +72,17 @@ class Identity:
         )
 
     def _heading(self) -> bytes:
-        """PEM may follow other text. A key that lost a bit is a key all the same, but not of the id above it."""
+        """Return the key file's first line, which names the peer id.
+
+        It acts as a checksum, since a corrupted key is still a valid key. PEM allows leading text.
+        """
         return f"peer id: {self.peer_id}\n".encode()
 
     @classmethod
     def _from_file(cls, path: Path, kept: bytes) -> "Identity":
         try:
             key = serialization.load_pem_private_key(kept, password=None)
-        except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):  # The last for a key too short for its kind.
+        except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):  # InternalError: a truncated key.
             key = None
         if isinstance(key, Ed25519PrivateKey):
             identity = cls(key)

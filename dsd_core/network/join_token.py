@@ -17,9 +17,9 @@ from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of, public_bytes_of
 
 MAX_CHARACTERS = 2048
-"""The most characters of a token. A longer one is hard to paste, so the last peers are left out."""
+"""Maximum length of a join token. Longer ones are hard to paste, so trailing seeds are dropped."""
 MAX_SEEDS = 16
-"""The most peers that a token names."""
+"""Maximum number of seed peers in a join token."""
 SWARM_BYTES = range(1, 65)
 SECRET_BYTES = range(16, 65)
 
@@ -30,21 +30,21 @@ _QUOTES = " \t\r\n\"'`<>()"
 _KEY_BYTES = 32
 """Bytes of an Ed25519 public key."""
 _CHECKSUM_BYTES = 6
-"""Bytes of the checksum that shows a token to be mistyped or cut off."""
+"""Length in bytes of the checksum that detects a mistyped or truncated join token."""
 
 _SEED, _SWARM, _SECRET = 0, 2, 4
-"""Numbers for the kinds of a token's fields."""
+"""Type codes of a join token's fields."""
 
 
 @dataclass(frozen=True, slots=True)
 class JoinToken:
-    """Raises UsageError for what no token can hold."""
+    """The seed peers and credentials needed to join a swarm. Construction raises UsageError for invalid values."""
 
     seeds: tuple[tuple[Address, PeerId], ...]
     swarm: bytes | None = None
-    """Which swarm it is, where it is not the public one."""
+    """The swarm id, or None for the public swarm."""
     secret: bytes | None = field(default=None, repr=False)
-    """What members of a private swarm have in common. Whoever sees the token has it."""
+    """A private swarm's shared secret, readable by anyone who sees the token."""
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.seeds) <= MAX_SEEDS:
@@ -58,11 +58,11 @@ class JoinToken:
 
     @staticmethod
     def looks_like_one(text: str) -> bool:
-        """Rather than like an address, which has a colon."""
+        """Return whether `text` looks like a join token rather than an address, which contains a colon."""
         return text.strip(_QUOTES).lower().startswith("dsd") and ":" not in text
 
     def encode(self) -> str:
-        """Without the last seeds where it would be too long to paste with them. Raises UsageError if it is with one alone."""
+        """Encode the token, dropping trailing seeds until it fits. Raises UsageError if it is too long with a single seed."""
         fields = [(_SEED, public_bytes_of(peer) + str(address).encode()) for address, peer in self.seeds]
         fields += [(kind, value) for kind, value in ((_SWARM, self.swarm), (_SECRET, self.secret)) if value is not None]
         payload = b"".join(bytes([kind]) + len(value).to_bytes(2, "big") + value for kind, value in fields)
@@ -75,9 +75,9 @@ class JoinToken:
 
     @classmethod
     def decode(cls, text: str) -> "JoinToken":
-        """Blanks and line breaks are no part of it, wherever a mail or a terminal put them.
+        """Parse a join token, ignoring whitespace inserted by mail clients or terminals.
 
-        Raises UsageError, of which kind only its message says: a slip in copying, a newer release, or nonsense.
+        Raises UsageError if the token is miscopied, malformed or from a newer release.
         """
         seeds: list[tuple[Address, PeerId]] = []
         single: dict[int, bytes] = {}

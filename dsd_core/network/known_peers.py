@@ -1,4 +1,4 @@
-"""Which peer was met at which address: trust on first use, remembered."""
+"""Trust on first use: pins each address to the first peer id seen there."""
 
 from pathlib import Path
 from urllib.parse import quote
@@ -12,23 +12,23 @@ DIRECTORY = "known_peers"
 
 
 class KnownPeers:
-    """A file for each address, with a peer id in it: processes never overwrite each other's, and people can delete one."""
+    """Pinned peer ids, one file per address, so that processes do not overwrite each other and users can delete a pin."""
 
     def __init__(self, data_dir: Path | None) -> None:
-        """Kept in `data_dir`; with None, remembered for this process alone."""
+        """Store pins in `data_dir`, or only in memory if it is None."""
         self._directory = data_dir / DIRECTORY if data_dir else None
         self._met: dict[str, PeerId] = {}
 
     def get(self, address: Address) -> PeerId | None:
-        """Raises UsageError for a damaged file."""
+        """Return the peer id pinned to an address, or None. Raises UsageError for a damaged file."""
         path = self._directory / _key(address) if self._directory else None
         kept = private_file.read(path) if path else None
         return self._met.get(_key(address)) if path is None or kept is None else _parse(kept, path)
 
     def pin(self, address: Address, peer: PeerId) -> bool:
-        """Remember who is at an address; True if nobody was known there. Raises Refused if it was somebody else.
+        """Pin a peer id to an address, and return whether the pin is new.
 
-        On a full disk it is remembered for this process alone.
+        Raises Refused if another peer is pinned there. If the disk is full, the pin is held only in memory.
         """
         if self._remember(address, parse_peer_id(peer)):
             return True
@@ -53,7 +53,7 @@ class KnownPeers:
 
 
 def _key(address: Address) -> str:
-    """A file name on all systems, and one for each address."""
+    """Return a portable file name that is unique to the address."""
     return quote(str(address).lower(), safe="")
 
 

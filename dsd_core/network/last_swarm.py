@@ -1,4 +1,4 @@
-"""The swarm that a peer was in last, kept on disk as a join token: a seed is needed only once."""
+"""Saves the most recently joined swarm as a join token, so that `--join` is needed only once."""
 
 import os
 from collections.abc import Sequence
@@ -14,26 +14,28 @@ FILE = "swarm.token"
 
 
 class LastSwarm:
-    """One token in a file, always whole, and below it the model that a node served. People can read it, copy it, and delete
-    it to be strangers again."""
+    """An atomically written file with the last swarm's join token and, below it, the model that the node served.
+
+    Users can read it, copy it, or delete it to forget the swarm.
+    """
 
     def __init__(self, data_dir: Path | None) -> None:
-        """Kept in `data_dir`; with None, not at all."""
+        """Store the token in `data_dir`, or nowhere if it is None."""
         self._path = data_dir / FILE if data_dir else None
 
     def read(self) -> JoinToken | None:
-        """Raises UsageError for a damaged file."""
+        """Return the saved join token, or None. Raises UsageError for a damaged file."""
         return self._read()[0]
 
     def seeds(self, join: Sequence[str]) -> Seeds:
-        """Those that `--join` names; with none, of the last swarm, if there was one. Raises UsageError."""
+        """Return the seeds given by `--join`, or else those of the last swarm. Raises UsageError if they are invalid."""
         if join:
             return Seeds.parse(join)
         token, model = self._read()
         return replace(Seeds.of(token), model=model)
 
     def keep(self, token: JoinToken, model: str | None = None) -> None:
-        """Raises StorageFull or UsageError where it cannot be written."""
+        """Save the join token and the served model. Raises StorageFull or UsageError if the write fails."""
         if self._path is not None:
             private_file.replace(self._path, os.fsencode(f"{token.encode()}\n{model or ''}"))
 

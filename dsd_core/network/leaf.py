@@ -1,7 +1,7 @@
-"""The certificates that peers show each other, and who is behind one.
+"""Creates TLS leaf certificates and extracts peer ids from them.
 
-The TLS key is P-256, as gRPC refuses Ed25519 there, and fresh at each start. A server's is issued by its identity, so
-that an id alone pins it; a client's names its identity in an extension, as its issuer is the open CA.
+The TLS key is P-256, because gRPC rejects Ed25519 there, and is regenerated at each start. A server's certificate is issued by
+its identity, so the peer id alone pins it. A client's is issued by the open CA and names its identity in an extension.
 """
 
 from dataclasses import dataclass, field
@@ -25,21 +25,21 @@ from dsd_core.network.trust_anchor import (
 )
 
 SERVER_NAME = "peer.dsd"
-"""The name in every server's certificate. If each had its own, it would show on the wire whom one dials."""
+"""The host name in every server certificate. A per-peer name would reveal on the wire which peer is dialled."""
 
 MAX_CERTIFICATE_BYTES = 4096
-"""The most bytes of a certificate. Ours take 800. What is remembered of callers is bounded with it."""
+"""Maximum certificate size in bytes, which bounds the cache of verified callers. DSD's own take about 800."""
 
 _MALFORMED = (
     ValueError,
     TypeError,
-    KeyError,  # Of older releases of cryptography, for an unknown type of string in a name.
+    KeyError,  # Older releases of cryptography raise it for an unknown string type in a name.
     UnsupportedAlgorithm,
-    InternalError,  # As for a key too short for its kind.
+    InternalError,  # Raised for a truncated key, for example.
     x509.DuplicateExtension,
     x509.InvalidVersion,
     x509.UnsupportedGeneralNameType,
-    Warning,  # Where warnings are errors: odd serial numbers and names get no more than that.
+    Warning,  # Raised for odd serial numbers and names when warnings are errors.
 )
 
 
@@ -60,7 +60,7 @@ def server_leaf(identity: Identity) -> Leaf:
 
 @lru_cache(maxsize=16)
 def client_leaf(identity: Identity) -> Leaf:
-    """One for all connections of an identity: servers remember whom they have checked."""
+    """Return an identity's client certificate, reused for all connections so that servers can cache its verification."""
     key = ec.generate_private_key(ec.SECP256R1())
     builder = _usable_for(ExtendedKeyUsageOID.CLIENT_AUTH, unsigned_certificate("tls", key.public_key(), OPEN_CA_NAME))
     vouched = x509.UnrecognizedExtension(signed_key.OID, signed_key.encode(identity, key.public_key()))
@@ -69,7 +69,7 @@ def client_leaf(identity: Identity) -> Leaf:
 
 
 def peer_behind_server(der: bytes) -> PeerId:
-    """Who issued a server's leaf. Raises ProtocolError unless one of us did."""
+    """Return the peer id that issued a server certificate. Raises ProtocolError if no peer identity signed it."""
     try:
         leaf = x509.load_der_x509_certificate(_bounded(der))
         (name,) = leaf.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)
@@ -83,10 +83,9 @@ def peer_behind_server(der: bytes) -> PeerId:
 
 @lru_cache(maxsize=1024)
 def peer_behind_client(pem: bytes) -> PeerId:
-    """Who vouches for the key of a client's leaf. Raises ProtocolError unless somebody does.
+    """Return the peer id that signed a client certificate's key. Raises ProtocolError if there is none.
 
-    It proves a caller only on a connection where TLS has shown that the caller holds that key. Subject, issuer and names
-    are anybody's to choose.
+    This authenticates a caller only if TLS has proven that it holds the key. Subject, issuer and names are untrusted.
     """
     try:
         leaf = x509.load_pem_x509_certificate(_bounded(pem))

@@ -1,4 +1,4 @@
-"""Small files that nobody else may write or read, always whole: made once, or replaced by another."""
+"""Small owner-only files that are created and replaced atomically."""
 
 import logging
 import os
@@ -13,21 +13,21 @@ from dsd_core.errors import StorageFull, UsageError
 log = logging.getLogger(__name__)
 
 MAX_BYTES = 4096
-"""The most bytes of a file, unless its reader expects more."""
+"""The default size limit for reading a private file, in bytes."""
 
 
 def create(path: Path, content: bytes) -> bool:
-    """Put `content` at `path`, whole or not at all. False if there is a file already, which then stays as it is.
+    """Create a file atomically, or return False and leave it unchanged if it exists.
 
-    Of several processes that race one wins, and all read the same. Raises StorageFull where there is no room, and
-    UsageError where it cannot be for another reason.
+    If processes race, one wins and all read the same content. Raises StorageFull if the disk is full, and UsageError for other
+    failures.
     """
-    # Unlike a rename, a link never replaces what another process was first to put there.
+    # Unlike a rename, a link never replaces a file that another process created first.
     return _write(path, content, os.link)
 
 
 def create_if_room(path: Path, content: bytes) -> bool | None:
-    """As `create`; on a full disk None, and a warning: no reason to stop for whoever can remember it without a file."""
+    """Create a file like `create`, but log a warning and return None if the disk is full."""
     try:
         return create(path, content)
     except StorageFull as error:
@@ -36,13 +36,15 @@ def create_if_room(path: Path, content: bytes) -> bool | None:
 
 
 def replace(path: Path, content: bytes) -> None:
-    """Put `content` at `path`, whole or not at all, in place of what is there. Raises StorageFull or UsageError."""
+    """Write a file atomically, replacing any existing one. Raises StorageFull or UsageError."""
     _write(path, content, os.replace)
 
 
 def read(path: Path, most: int = MAX_BYTES) -> bytes | None:
-    """None if there is no such file; one byte more than `most` of one that is longer. Raises UsageError for one that others
-    could have written or read."""
+    """Read up to `most` + 1 bytes of a file, or return None if it does not exist.
+
+    The extra byte reveals an oversized file. Raises UsageError if other users could have read or written it.
+    """
     try:
         _require_own(path.parent, path.parent.stat(), others_may=0o055)
         _require_own(path, path.stat(), others_may=0)
@@ -93,7 +95,7 @@ def _require_own(path: Path, status: os.stat_result, *, others_may: int) -> None
 
 
 def _letters(mode: int) -> str:
-    """As chmod names them, whoever of group and others it is about."""
+    """Return the chmod letters (rwx) of the permissions that `mode` grants to group or others."""
     return "".join(letter for letter, bits in (("r", 0o44), ("w", 0o22), ("x", 0o11)) if mode & bits)
 
 

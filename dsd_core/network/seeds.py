@@ -1,4 +1,4 @@
-"""Whom to ask first, and in which swarm: what `--join` says."""
+"""Parses `--join` into the peers to contact first and the swarm that they belong to."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -11,18 +11,20 @@ from dsd_core.network.join_token import MAX_SEEDS, JoinToken
 
 @dataclass(frozen=True, slots=True)
 class Seeds:
-    """Where each peer lives; None is whoever answers there, where only an address was given. Several may share an address.
-    `swarm` is None in the public one."""
+    """A swarm's bootstrap peers, as (address, peer id) pairs.
+
+    The id is None if only an address was given, and several peers may share an address. `swarm` is None for the public swarm.
+    """
 
     peers: tuple[tuple[Address, PeerId | None], ...] = ()
     swarm: bytes | None = None
     secret: bytes | None = field(default=None, repr=False)
     model: str | None = None
-    """What we served there last."""
+    """The model that this node last served in the swarm."""
 
     @classmethod
     def parse(cls, join: Sequence[str]) -> "Seeds":
-        """From each HOST:PORT or join token. Raises UsageError for neither, and for tokens of different swarms."""
+        """Parse HOST:PORT addresses and join tokens. Raises UsageError for other input, or tokens of different swarms."""
         join = _whole(join)
         tokens = [JoinToken.decode(text) for text in join if JoinToken.looks_like_one(text)]
         if len({(token.swarm, token.secret) for token in tokens}) > 1:
@@ -38,7 +40,7 @@ class Seeds:
         return cls(token.seeds, token.swarm, token.secret) if token else cls()
 
     def beside(self, last: "Seeds") -> "Seeds":
-        """These, and those of the last swarm where it is the same: where one of these is of it, by address or by key."""
+        """Merge in the saved seeds if they belong to the same swarm and share an address or a peer id with these."""
         addresses, known = dict(last.peers), {peer for _, peer in last.peers}
         is_same = any(peer in known if peer else address in addresses for address, peer in self.peers)
         if not is_same or (self.swarm, self.secret) != (last.swarm, last.secret):
@@ -46,9 +48,11 @@ class Seeds:
         return replace(last, peers=tuple(dict.fromkeys([*last.peers, *self.peers])))
 
     def token(self, known: Sequence[tuple[Address, PeerId]]) -> JoinToken:
-        """For this swarm: first peers that are known now, but half of the places are for those that were known before. Others
-        may still name one of them."""
-        # Who is not known now, though another is at the address, has given it up, or shares it with one that will know of both.
+        """Build a join token that lists currently known peers first.
+
+        Up to half of the slots go to earlier seeds, which other peers may still refer to.
+        """
+        # Drop an earlier seed if another peer now has its address: it has left, or the other peer knows of it.
         known_now = {each for address_and_peer in known for each in address_and_peer}
         before = [(address, peer) for address, peer in self.peers if peer and not {address, peer} & known_now]
         first, rest = known[: MAX_SEEDS // 2], known[MAX_SEEDS // 2 :]
@@ -57,8 +61,10 @@ class Seeds:
 
 
 def _whole(join: Sequence[str]) -> list[str]:
-    """A variable is split where it has blanks or line breaks, and a token may have been pasted with some: what follows one that
-    is not whole, and is neither an address nor the beginning of another, is the rest of it."""
+    """Rejoin tokens that were split at whitespace, as happens when one is pasted into an environment variable.
+
+    Text after an incomplete token continues it, unless it is an address or the start of another token.
+    """
     texts: list[str] = []
     for text in join:
         if texts and ":" not in text and not JoinToken.looks_like_one(text) and _is_cut(texts[-1]):

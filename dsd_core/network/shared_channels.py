@@ -1,4 +1,4 @@
-"""Channels to other peers, shared by all that goes to the same peer at the same address."""
+"""A pool of gRPC channels, shared by all calls to the same peer at the same address."""
 
 import asyncio
 from types import TracebackType
@@ -12,17 +12,16 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network.transport import Transport
 
 MAX_CHANNELS = 256
-"""The most channels that are open. Clients choose where their sessions go on to, and whoever signs records whom we dial: both
-could choose without end."""
+"""Maximum open channels. Clients and gossip records decide which peers are dialled, so the pool needs a bound."""
 
 
 class SharedChannel:
-    """A channel that stays open while anybody is inside it. Enter it as often as it is used, also at once."""
+    """A reference-counted channel. Each use enters it as a context manager, which protects it from eviction."""
 
     def __init__(self, address: Address, channel: grpc.aio.Channel) -> None:
         self._address = address
         self._channel: grpc.aio.Channel | None = channel
-        """None once it is closed: gRPC ends with the last of its channels, whoever remembers this one."""
+        """The gRPC channel, or None once closed, so that a stale reference cannot keep gRPC from shutting down."""
         self._users = 0
 
     @property
@@ -34,7 +33,7 @@ class SharedChannel:
         return self._channel is None or self._channel.get_state() is grpc.ChannelConnectivity.SHUTDOWN
 
     def __enter__(self) -> grpc.aio.Channel:
-        """Raises PeerLost where it was closed while nobody used it."""
+        """Acquire the channel. Raises PeerLost if it has been closed."""
         if self._channel is None or self.is_closed:
             raise PeerLost(f"the connection to {self._address} was given up")
         self._users += 1
@@ -52,18 +51,24 @@ class SharedChannel:
 
 
 class SharedChannels:
-    """One channel to each peer at each address: who else claims to be there spoils nobody's. Close them."""
+    """An LRU pool of channels that its owner must close.
+
+    Channels are keyed by address and peer id, so a false claim to an address cannot affect another peer's channel.
+    """
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._shared: dict[tuple[Address, PeerId], SharedChannel] = {}
-        """The one that was asked for last is last."""
+        """The open channels, least recently requested first."""
         self._may_open = asyncio.Event()
         self._may_open.set()
 
     async def to(self, address: Address, peer: PeerId) -> SharedChannel:
-        """Enter it before you wait for anything else, or it may be closed to make room. Raises OutOfCapacity where too many
-        are in use."""
+        """Return the pooled channel to a peer, creating it if needed.
+
+        Enter it before the next await, or it may be evicted. Raises OutOfCapacity if the pool is full and all channels are in
+        use.
+        """
         await self._may_open.wait()
         there = address, peer
         while there not in self._shared and len(self._shared) >= MAX_CHANNELS:
@@ -73,23 +78,23 @@ class SharedChannels:
         return shared
 
     def _take_unused(self) -> SharedChannel:
-        """The one that was asked for longest ago, of those that nobody uses."""
+        """Remove and return the least recently requested idle channel. Raises OutOfCapacity if none is idle."""
         for there, shared in self._shared.items():
             if not shared.is_used:
                 return self._shared.pop(there)
         raise OutOfCapacity(f"{MAX_CHANNELS} other peers are talked to already; choose another node, or end a session")
 
     async def hang_up(self, peer: PeerId) -> None:
-        """Close all that lead to a peer, whoever uses them."""
+        """Close all channels to a peer, including those in use."""
         for there in [there for there in self._shared if there[1] == peer]:
             await self._shared.pop(there).close()
 
     async def close(self) -> None:
-        """All of them, whoever uses them."""
+        """Close all channels, including those in use."""
         await asyncio.gather(*(shared.close() for shared in self._shared.values()))
 
     async def pause(self) -> None:
-        """Close all of them; whoever asks for one gets a new one after `resume`."""
+        """Close all channels, and make requests for new ones wait until `resume`."""
         self._may_open.clear()
         await self.close()
         self._shared.clear()

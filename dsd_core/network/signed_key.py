@@ -32,7 +32,7 @@ def encode(identity: Identity, certified: CertificatePublicKeyTypes) -> bytes:
 
 
 def check(extension: bytes, certified: CertificatePublicKeyTypes) -> PeerId:
-    """Who vouches for the key. Raises ProtocolError unless somebody does, in exactly this shape."""
+    """Return the peer id that signed the certified key. Raises ProtocolError for a malformed or invalid extension."""
     key, signature = extension[_KEY], extension[_SIGNATURE]
     if extension != _BEFORE_KEY + key + _BEFORE_SIGNATURE + signature:
         raise ProtocolError("a certificate's identity has a shape of its own")

@@ -1,4 +1,4 @@
-"""A peer's signature under what it says about itself."""
+"""Signing and verification of peer records."""
 
 from dsd_core.errors import ProtocolError
 from dsd_core.membership.record import PeerRecord, SignedRecord
@@ -9,7 +9,7 @@ DOMAIN = b"dsd-record-v1"
 
 
 def sign(identity: Identity, record: PeerRecord) -> SignedRecord:
-    """`record` must be of `identity` itself."""
+    """Sign a peer record, which must describe `identity` itself."""
     assert record.peer == identity.peer_id, "a record is about its signer"
     content = record_to_wire(record).SerializeToString(deterministic=True)
     assert len(content) <= MAX_RECORD_BYTES, "the limits on each part keep the whole below"
@@ -17,6 +17,6 @@ def sign(identity: Identity, record: PeerRecord) -> SignedRecord:
 
 
 def require_signature(signed: SignedRecord) -> None:
-    """Raises ProtocolError unless the record's own peer signed it. Some 130 µs."""
+    """Verify that a record is signed by the peer that it describes, or raise ProtocolError. Takes about 130 µs."""
     if not verify(signed.record.peer, DOMAIN, signed.content, signed.signature):
         raise ProtocolError(f"a record of {signed.record.peer} is not signed by that peer; do not trust who sent it")

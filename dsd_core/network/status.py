@@ -1,4 +1,4 @@
-"""Our errors across a call: the class by name in the trailing metadata, the message as the status text."""
+"""Maps DSD errors to and from gRPC statuses: the class name goes in trailing metadata, the message in the status text."""
 
 import asyncio
 import math
@@ -13,10 +13,10 @@ from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, P
 
 ERROR_KEY = "dsd-error"
 RETRY_KEY = "dsd-retry-after"
-"""The metadata key of the seconds after which a refused caller may ask again."""
+"""The trailing metadata key for the seconds after which a refused caller may retry."""
 
 LONGEST_RETRY_SECONDS = 600.0
-"""The most seconds after which we ask again, whatever a peer says."""
+"""The cap on a peer's retry-after hint, in seconds."""
 
 _CODES: dict[type[DsdError], grpc.StatusCode] = {
     OutOfCapacity: grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -28,7 +28,7 @@ _CODES: dict[type[DsdError], grpc.StatusCode] = {
 }
 
 LOADING = "this node is still loading its layers"
-"""Every refusal for that reason begins so, of earlier releases too."""
+"""The prefix of a loading node's refusal. Earlier releases send it too, so it must not change."""
 
 _BROKEN_WRITE = "Internal error from Core"
 """gRPC's message for a write that finds the connection gone before the call's status has come."""
@@ -39,14 +39,16 @@ _CLASSES: dict[str, type[DsdError]] = {
 
 
 async def abort(context: "grpc.aio.ServicerContext[object, object]", error: DsdError) -> None:
-    """End a call with one of our errors. Never returns."""
+    """Abort an RPC with a DSD error. Never returns."""
     code = _CODES.get(type(error), grpc.StatusCode.INTERNAL)
     await context.abort(code, str(error), trailing_metadata=((ERROR_KEY, type(error).__name__), *_retry_hint(error)))
 
 
 def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
-    """The error behind a failed call to `peer`, ours where the peer named one. That we are to blame is not for it to say: what
-    it refuses, another may do."""
+    """Convert a failed RPC to a DSD error, using the class that the peer named, if any.
+
+    Errors that blame the caller become Refused, since another peer may accept the same request.
+    """
     said = dict(failure.trailing_metadata() or ())
     kind = _CLASSES.get(str(said.get(ERROR_KEY)))
     if kind is None:
@@ -64,8 +66,10 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
 
 @contextmanager
 def errors_of(peer: str) -> Iterator[None]:
-    """Raises our error for whatever gRPC raises out of a call to `peer`. A channel that is closed under a call cancels it,
-    and so whoever waits for it, whom nobody else has cancelled: that peer is lost."""
+    """Translate gRPC exceptions from calls to `peer` into DSD errors.
+
+    Closing a channel cancels its calls, so CancelledError becomes PeerLost unless the task itself was cancelled.
+    """
     try:
         yield
     except grpc.aio.AioRpcError as failure:
@@ -96,7 +100,7 @@ def _retry_hint(error: DsdError) -> tuple[tuple[str, str], ...]:
 
 
 def _seconds(hint: str | bytes | None) -> float | None:
-    """A peer's word: it may be anything, and must not make us wait forever."""
+    """Parse and cap an untrusted retry-after hint in seconds. Return None if it is invalid."""
     try:
         seconds = float(hint or "")
     except ValueError:
@@ -128,11 +132,11 @@ def _transport_error(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
 
 
 def unreachable(error: DsdError) -> DsdError:
-    """A peer that is lost before anything was asked of it was never there."""
+    """Convert PeerLost to NoPeers, for a peer that failed at first contact. Other errors are returned unchanged."""
     return NoPeers(str(error)) if isinstance(error, PeerLost) else error
 
 
 def _is_impostor(details: str | None) -> bool:
-    """A handshake that failed for the key that was shown; a plaintext server shows none."""
+    """Return whether a TLS handshake failed because of the server's key, and not because the server is plaintext."""
     text = details or ""
     return ("Tls handshake failed" in text or "Hostname Verification" in text) and "WRONG_VERSION_NUMBER" not in text

@@ -1,4 +1,4 @@
-"""The generated client, with the types of its asyncio form."""
+"""Constructors for the generated gRPC stubs, typed for asyncio."""
 
 from typing import TYPE_CHECKING, cast
 
@@ -13,15 +13,15 @@ if TYPE_CHECKING:
 
 
 def stage_stub(channel: grpc.aio.Channel) -> "StageServiceAsyncStub":
-    """Calls to the stage behind a channel. One class serves both forms at run time; only the types differ."""
+    """Return a StageService stub typed for asyncio. At run time, the sync and async stubs are the same class."""
     return cast("StageServiceAsyncStub", stage_pb2_grpc.StageServiceStub(channel))
 
 
 def peer_stub(channel: grpc.aio.Channel) -> "PeerServiceAsyncStub":
-    """Calls to the peer behind a channel, about other peers."""
+    """Return a PeerService stub typed for asyncio."""
     return cast("PeerServiceAsyncStub", peer_pb2_grpc.PeerServiceStub(channel))
 
 
 def draft_stub(channel: grpc.aio.Channel) -> "DraftServiceAsyncStub":
-    """Calls to the drafter behind a channel."""
+    """Return a DraftService stub typed for asyncio."""
     return cast("DraftServiceAsyncStub", drafter_pb2_grpc.DraftServiceStub(channel))

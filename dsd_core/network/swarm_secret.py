@@ -1,7 +1,7 @@
-"""A private swarm: who knows its secret proves so in each call, and shows it to nobody.
+"""Private swarms: each RPC proves knowledge of the shared secret without revealing it.
 
-The proof is an HMAC over both ends of the call. TLS shows that the caller is who it is, and pins who answers: so a proof that
-somebody got to see, as every peer that is called does, is worth nothing to anybody else, nor towards anybody else.
+The proof is an HMAC over the caller's and the server's peer ids. TLS authenticates both, so a proof cannot be replayed by
+another caller or against another server.
 """
 
 import hashlib
@@ -17,11 +17,11 @@ SECRET_BYTES = 32
 """Bytes of a private swarm's secret. Join tokens depend on it."""
 PROOF_KEY = "dsd-swarm-proof"
 _SWARM_ID_BYTES = 16
-"""Bytes of the public name that is derived from it."""
+"""Length in bytes of the public swarm id that is derived from the secret."""
 
 
 def swarm_id(secret: bytes) -> bytes:
-    """What a private swarm is called; it gives nothing away."""
+    """Derive a private swarm's public id, which reveals nothing about the secret."""
     return hmac.digest(secret, b"dsd-swarm-id-v1", hashlib.sha256)[:_SWARM_ID_BYTES]
 
 
@@ -31,13 +31,13 @@ def proof(secret: bytes, caller: PeerId, server: PeerId) -> str:
 
 
 def require_proof(secret: bytes, caller: PeerId, server: PeerId, shown: object) -> None:
-    """Raises Refused unless the caller has shown that it knows the secret."""
+    """Verify the caller's proof of the swarm secret. Raises Refused if it is missing or wrong."""
     if not isinstance(shown, str) or not hmac.compare_digest(shown.encode(), proof(secret, caller, server).encode()):
         raise Refused("this swarm is private; join it with a token that one of its members gives you")
 
 
 class ProofInEachCall(grpc.AuthMetadataPlugin):
-    """For `grpc.metadata_call_credentials` of a channel to one peer."""
+    """A gRPC call credentials plugin that attaches the swarm proof to every RPC to one peer."""
 
     def __init__(self, shown: str) -> None:
         self._metadata = ((PROOF_KEY, shown),)

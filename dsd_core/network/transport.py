@@ -1,4 +1,4 @@
-"""How peers reach each other and know each other: over mutual TLS, or, on one machine and on request, in the clear."""
+"""Transports that connect and authenticate peers: mutual TLS, or opt-in plaintext on loopback."""
 
 import hashlib
 import logging
@@ -21,27 +21,27 @@ log = logging.getLogger(__name__)
 
 
 class Transport(Protocol):
-    """One peer's end of all its connections."""
+    """The interface through which a peer listens, dials and authenticates callers."""
 
     @property
     def peer_id(self) -> PeerId:
-        """Our own."""
+        """This peer's own id."""
         ...
 
     def listen(self, server: grpc.aio.Server, address: Address) -> int:
-        """Returns the port. Raises RuntimeError where nobody can listen, UsageError where we may not."""
+        """Bind the server and return its port. Raises RuntimeError if binding fails, UsageError for a forbidden address."""
         ...
 
     async def meet(self, address: Address) -> PeerId:
-        """Who answers at an address that came without a peer id. Raises DsdError."""
+        """Discover the peer id at an address. Raises DsdError if the peer is unreachable or untrusted."""
         ...
 
     def channel(self, address: Address, peer: PeerId) -> grpc.aio.Channel:
-        """On which nobody but `peer` can answer. It dials when first used; close it."""
+        """Return a channel on which only `peer` can respond. It connects on first use, and the caller must close it."""
         ...
 
     def caller(self, context: Any) -> PeerId:
-        """Who makes a call. Raises Refused if that is not proven."""
+        """Return the peer id of an RPC's caller. Raises Refused if the caller is not authenticated."""
         ...
 
 
@@ -54,17 +54,17 @@ class Secure:
         self.identity = identity
         self._known = known
         self._secret = secret
-        """Of a private swarm: whoever does not know it is refused (swarm_secret.py)."""
+        """A private swarm's secret. Callers that cannot prove it are refused (swarm_secret.py)."""
         self._options = options
 
     @classmethod
     def kept_in(cls, data_dir: Path | None, secret: bytes | None = None) -> "Secure":
-        """Identity and known peers of a directory; with None, of this process alone."""
+        """Create a transport from the identity and pinned peers in `data_dir`, or an ephemeral one if it is None."""
         identity = Identity.load_or_create(data_dir) if data_dir else Identity.ephemeral()
         return cls(identity, KnownPeers(data_dir), secret)
 
     def for_gossip(self) -> "Secure":
-        """The same peer, whose channels are as gossip needs them."""
+        """Return a transport with the same identity that uses the gossip channel options."""
         return Secure(self.identity, self._known, self._secret, GOSSIP_OPTIONS)
 
     @property
@@ -95,12 +95,15 @@ class Secure:
 
 
 EVERYBODY = peer_id_of(hashlib.sha256(b"dsd: everybody in the clear").digest())
-"""The peer id that all peers share without TLS. Nobody holds its key, so it is worth nothing with TLS. It is the same in all
-processes, because stages are named to each other."""
+"""The peer id shared by all plaintext peers.
+
+Nobody holds its private key, so it is useless with TLS. It is the same in every process, because stages refer to each other by
+id.
+"""
 
 
 class Plaintext:
-    """No TLS, on loopback addresses only. Nobody proves anything: every peer passes for the same one."""
+    """An unauthenticated, unencrypted transport for loopback only. All peers share one id."""
 
     @property
     def peer_id(self) -> PeerId:
@@ -123,7 +126,7 @@ class Plaintext:
 
 
 def transport(data_dir: Path | None, *, insecure_loopback: bool, secret: bytes | None = None) -> Transport:
-    """What the options of a command or of the SDK ask for. Raises UsageError for a secret in the clear."""
+    """Create the transport selected by CLI or SDK options. Raises UsageError for a private swarm without TLS."""
     if not insecure_loopback:
         return Secure.kept_in(data_dir, secret)
     if secret is not None:

@@ -1,4 +1,4 @@
-"""What the two ends of a connection check certificates against. Neither is a secret, and nobody has to be asked for it."""
+"""Root certificates for both ends of a TLS connection. They are public and derived locally."""
 
 import datetime
 import hashlib
@@ -15,7 +15,7 @@ from dsd_core.network.identity import public_key_of
 
 OPEN_CA_NAME = "dsd open client CA"
 
-# The clocks of volunteers' machines are wrong, and expiry would protect nobody: a TLS key is made at each start.
+# Certificates never expire: peers' clocks may be wrong, and TLS keys are regenerated at each start anyway.
 _FAR_PAST = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _FAR_FUTURE = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 
@@ -36,33 +36,33 @@ def named(name: str) -> x509.Name:
 
 
 def anchor_of(peer: PeerId) -> x509.Certificate:
-    """The root for connections to `peer`, from its id alone. Raises Refused for an id that proves nothing.
+    """Build the root certificate for connections to `peer` from its id. Raises Refused for the open CA's id.
 
-    An anchor counts for its name and key (RFC 5280, 6.1.1 d); nobody checks its signature, which is a throwaway key's.
+    Only a trust anchor's name and key matter (RFC 5280, 6.1.1 d), so it is signed with a throwaway key.
     """
     require_secret(peer)
     return _root(peer, public_key_of(peer), Ed25519PrivateKey.generate())
 
 
 def require_secret(peer: PeerId) -> None:
-    """Raises Refused for the one id under which everybody could sign."""
+    """Raise Refused if `peer` is the id of the open CA, whose private key is public."""
     if peer == _open_ca_id():
         raise Refused("the peer's key is known to everybody, so it proves nothing; it needs an identity of its own")
 
 
 @cache
 def open_ca_key() -> Ed25519PrivateKey:
-    """Of an authority that certifies anybody, since its private key is this line.
+    """Return the deliberately public private key of the open CA, which issues all client certificates.
 
-    gRPC's server asks for no client certificate without a root to check it against. Whoever is behind the certificate
-    is proven by its extension. As a *client's* root it would let anybody answer as anybody.
+    A gRPC server requests client certificates only if it has a root to check them against. The client's identity is proven by
+    the certificate's extension instead. Used as a *client's* root, this CA would let anyone impersonate any server.
     """
     return Ed25519PrivateKey.from_private_bytes(hashlib.sha256(b"dsd open client CA v1: not a secret").digest())
 
 
 @cache
 def open_ca() -> x509.Certificate:
-    """A server's root, and never a client's."""
+    """Return the open CA's root certificate. Servers trust it for client certificates; clients must never trust it."""
     return _root(OPEN_CA_NAME, open_ca_key().public_key(), open_ca_key())
 
 

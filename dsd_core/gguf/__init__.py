@@ -1,1 +1,1 @@
-"""GGUF files: read, found, fetched in part, and cut into spans. What computes them is in `dsd_core/llama`."""
+"""The GGUF file format: parsing, partial downloads, conversion from safetensors, and splitting into spans of layers."""

@@ -1,4 +1,4 @@
-"""Which of many GGUF files is the model that was meant: repositories hold one model in several quantisations."""
+"""Select a GGUF file by quantisation or name, since a repository often holds one model in several quantisations."""
 
 import re
 from collections.abc import Iterable
@@ -10,9 +10,9 @@ from dsd_core.gguf.weights import part_names
 from dsd_core.model.nearest import advice
 
 FAVOURITE = "Q4_K_M"
-"""The quantisation that is taken where none is named, as in llama.cpp."""
+"""The quantisation used when the user names none, as in llama.cpp."""
 BESIDE_MODELS = ("mmproj", "imatrix")
-"""Words in the names of vision projectors and importance matrices. Models quantised with a matrix may have the second too."""
+"""Words in the file names of vision projectors and importance matrices. A full model may be named "imatrix" too."""
 DRAFT_HEADS = ("mtp", "dflash", "eagle3", "dspark")
 """First words of the names of draft heads. Elsewhere in a name they may belong to a full model."""
 _QUANTISATION = re.compile(r"(?:^|[-._])((?:UD-)?(?:I?Q|TQ)\d\w*|MXFP4\w*|NVFP4\w*|B?F16|FP16|F32)(?=$|[-.])", re.IGNORECASE)
@@ -20,9 +20,9 @@ _PART = re.compile(r"-\d{5}-of-\d{5}$")
 
 
 def choose(files: Iterable[str], wanted: str, place: str) -> list[str]:
-    """All parts of the file of the quantisation that is wanted; "" is the favourite, or the only one.
+    """Return all parts of the GGUF file with the `wanted` quantisation; "" selects the default, or the only model.
 
-    Raises ModelNotFound, which says what there is.
+    Raises ModelNotFound with the available choices if no model matches, or several do.
     """
     models = models_among(files)
     if not models:
@@ -55,9 +55,10 @@ def matching(files: Iterable[str], wanted: str) -> list[str]:
 
 
 def to_convert(files: Iterable[str], wanted: str, place: str) -> str:
-    """The quantisation that is made here of a checkpoint of safetensors, as no GGUF file has it; else "".
+    """Return the quantisation to convert a safetensors checkpoint to, or "" if no conversion applies.
 
-    Raises ModelNotFound where there is a checkpoint, and the quantisation is none that is made here.
+    An existing GGUF file takes precedence. Raises ModelNotFound if there is only a checkpoint and the converter does not
+    support `wanted`.
     """
     names = list(files)
     models = models_among(names)
@@ -73,18 +74,18 @@ def to_convert(files: Iterable[str], wanted: str, place: str) -> str:
 
 
 def models_among(files: Iterable[str]) -> list[str]:
-    """The first or only part of each model, without what merely lies beside models."""
+    """Return the first or only part of each GGUF model, skipping auxiliary files such as vision projectors."""
     return sorted({part_names_of(name)[0] for name in files if _is_model(name)})
 
 
 def part_names_of(name: str) -> list[str]:
-    """As `part_names`, in its folder."""
+    """Return the paths of all parts of a possibly split GGUF file, given the path of any part."""
     path = PurePosixPath(name)
     return [str(path.with_name(part)) for part in part_names(path.name)]
 
 
 def quantisation(name: str) -> str:
-    """What a file's name, or its folder's, says of how it is quantised; else the name."""
+    """Return the quantisation in the name of a file or its folder, falling back to the file's stem."""
     found: list[str] = _QUANTISATION.findall(_stem(name)) or _QUANTISATION.findall(PurePosixPath(name).parent.name)
     return found[-1] if found else _stem(name)
 
@@ -104,7 +105,7 @@ def _is_model(name: str) -> bool:
 
 
 def _without_draft_heads(models: list[str]) -> list[str]:
-    """If every file is named like a draft head, that is just the model's name."""
+    """Filter out draft heads, unless every file is named like one: then that is just the model's name."""
     return [name for name in models if _stem(name).lower().partition("-")[0] not in DRAFT_HEADS] or models
 
 

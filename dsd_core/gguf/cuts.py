@@ -1,4 +1,4 @@
-"""Where a model may be cut, and what a span must say and hold so that the library computes what the whole model would.
+"""Split a GGUF model into spans, with metadata and tensors that make llama.cpp compute the same as in the full model.
 
     whole     token_embd | blk.0 ... blk.9 ... blk.19 ... | output_norm, output
     a span                 blk.0 ... blk.9                   with everything that counts layers counted anew
@@ -24,26 +24,26 @@ WINDOW = "attention.sliding_window"
 PATTERN = "attention.sliding_window_pattern"
 DRAFT_LAYERS = "nextn_predict_layers"
 LITE_SIZES = (26, 27)
-"""Layers of DeepSeek's small models. The library knows them by that."""
+"""Layer counts by which llama.cpp recognises DeepSeek's Lite models."""
 SCALED_BY_WIDTH = {"gemma2": 46, "gemma3": 62}
-"""Layers of models that scale their attention otherwise. The library knows them by that."""
+"""Layer counts by which llama.cpp recognises the Gemma models that scale attention by hidden size per head."""
 ROPE_BASE = 10_000.0
-"""The base of rotary embeddings where a file names none."""
+"""The RoPE base frequency used when a GGUF file specifies none."""
 
 EMBEDDING, HEAD, LONG_ROPE, SHORT_ROPE = "token_embd.", "output.", "rope_factors_long.weight", "rope_factors_short.weight"
 
 
 @dataclass(frozen=True, slots=True)
 class Piece(TensorShape):
-    """A tensor of a span."""
+    """A tensor of a span file, with a reference to the full model's tensor that supplies its data."""
 
     source: str
-    """The model's tensor that it is; "" for a hole."""
+    """Name of the full model's tensor to copy; "" for an unused tensor, which is left as a sparse hole."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """A span as a file is to have it."""
+    """The plan of a span file: its metadata, its tensors, and the graph tensors where hidden states enter and leave."""
 
     metadata: Mapping[str, bytes]
     tensors: Mapping[str, Piece]
@@ -52,7 +52,7 @@ class Cut:
 
 
 class Cutter:
-    """One model, and the spans that it may be cut into. Raises UnsupportedModel where its architecture is not served."""
+    """Splits a GGUF model into spans of layers. Construction raises UnsupportedModel for an unsupported architecture."""
 
     def __init__(self, model: Hyperparameters, tensors: Mapping[str, TensorShape], *, cuts_windows: bool = True) -> None:
         self.model = model
@@ -60,38 +60,40 @@ class Cutter:
         self.num_layers = model.num_layers
         self.family = family_of(model)
         self._slides = _sliding_layers(model, self.family)
-        # Where the library has a pattern of its own, no file says which layers slide.
+        # If llama.cpp hard-codes the pattern, the metadata does not say which layers use a sliding window.
         has_windows = self._slides is not None or (self.family.step > 1 and model.number(WINDOW, 0) > 0)
         self._is_whole = has_windows and not cuts_windows
         self._step = math.lcm(self.family.step, max(1, model.number("interleave_moe_layer_step", 1)))
 
     def without_cut_windows(self) -> "Cutter":
-        """For releases of the library that can serve a model with sliding layers only whole."""
+        """Return a copy that never splits sliding-window models, for llama.cpp releases that can only serve them whole."""
         return Cutter(self.model, self.tensors, cuts_windows=False)
 
     @property
     def is_tied(self) -> bool:
-        """Whether the head is the embedding."""
+        """Whether the LM head shares its weights with the token embedding."""
         return "output.weight" not in self.tensors
 
     @cached_property
     def position_bytes(self) -> list[int]:
-        """[stored_layers] what the key and the value of one position take."""
+        """KV cache bytes per token for each layer, shape [stored_layers]."""
         return [int(nbytes) for nbytes in position_bytes(self.model, self._slides)]
 
     @cached_property
     def refused(self) -> frozenset[range]:
-        """All spans that cannot be served."""
+        """All layer ranges of the model that cannot be served as a span."""
         ends = itertools.combinations(range(self.num_layers + 1), 2)
         return frozenset(span for span in itertools.starmap(range, ends) if not self.allows(span))
 
     @property
     def is_whole_as_it_is(self) -> bool:
-        """Whether the model's own file does for all of its layers. Long ropes depend on how long a context is asked for."""
+        """Whether the original file can serve the full model. LongRoPE files cannot: their factors vary with the context size.
+        """
         return LONG_ROPE not in self.tensors
 
     def cut(self, span: range) -> Cut:
-        """Raises InvalidSpan, which says where the model may be cut."""
+        """Plan the span file for a range of layers. Raises InvalidSpan, listing the valid split points, if it is not allowed.
+        """
         self.require(span)
         starts, ends = span.start == 0, span.stop == self.num_layers
         changes = {**self._changes(span), "vocab_size": self._rows(span)}
@@ -117,7 +119,7 @@ class Cutter:
         )
 
     def allows(self, span: range) -> bool:
-        """Whether the library computes these layers alone as it does among the others."""
+        """Return whether llama.cpp computes the layers of `span` in isolation as it does within the full model."""
         if span == range(self.num_layers):
             return True
         fits = all(border % self._step == 0 or border == self.num_layers for border in (span.start, span.stop))
@@ -135,12 +137,12 @@ class Cutter:
         return self.model.architecture in ("deepseek2", "mistral4")
 
     def _rows(self, span: range) -> int:
-        """Of the vocabulary: a span in the middle has one, since a model without any is refused."""
+        """Return a span file's vocabulary size. A middle span gets 1, because llama.cpp rejects an empty vocabulary."""
         is_inner = span.start > 0 and span.stop < self.num_layers
         return 1 if is_inner else self.tensors["token_embd.weight"].shape[1]
 
     def _changes(self, span: range) -> dict[str, Value]:
-        """What the metadata of a span says otherwise than the model's."""
+        """Return the metadata values that a span file overrides in the full model's metadata."""
         model = self.model
         changes: dict[str, Value] = {name: value[span.start : span.stop] for name, value in _arrays_by_layer(model)}
         changes["block_count"] = len(span)
@@ -161,13 +163,13 @@ class Cutter:
         return changes
 
     def _guessed_by_size(self) -> dict[str, Value]:
-        """What the library guesses from the number of layers, where DeepSeek's kin do not say it."""
+        """Return explicit values for the DeepSeek-style settings that llama.cpp would otherwise infer from the layer count."""
         is_flash = self.num_layers == 47 and self.tensors["token_embd.weight"].shape[1] == 154_880
         gating = self.model.number("expert_gating_func", 2 if is_flash else 1)
         return {"attention.q_lora_rank": self.model.number("attention.q_lora_rank", 0), "expert_gating_func": gating}
 
     def _window(self, slides: NDArray[np.bool_]) -> dict[str, Value]:
-        """Which layers slide, said one by one; and where none does, a window that hides nothing."""
+        """Return a span's per-layer sliding-window metadata. If no layer slides, the window is set to mask nothing."""
         if slides.any():
             return {PATTERN: slides}
         if self.family.can_be_global == "no window":
@@ -189,14 +191,16 @@ class Cutter:
                 yield name, Piece(tensor.type, tensor.shape, name)
 
     def _outer_piece(self, name: str, tensor: TensorShape, span: range) -> Piece:
-        """Of the embedding or the head: all of it where it is read, and a hole where it is not."""
+        """Plan an embedding or LM head tensor: a full copy if the span uses it, otherwise a sparse hole."""
         starts, ends = span.start == 0, span.stop == self.num_layers
         is_read = ends if name.startswith(HEAD) else starts or (ends and self.is_tied)
         shape = (*tensor.shape[:-1], min(tensor.shape[-1], self._rows(span)))
         return Piece(tensor.type, shape, name if is_read else "")
 
     def _is_without_ropes(self, span: range) -> bool:
-        """Gemma 4 has factors for the ropes of its global layers, and the library refuses a tensor too many."""
+        """Return whether a span must omit Gemma 4's RoPE factors. Only global layers use them, and llama.cpp rejects unused
+        tensors.
+        """
         return (
             self.model.architecture == "gemma4"
             and self._slides is not None
@@ -205,7 +209,7 @@ class Cutter:
 
 
 def _sliding_layers(model: Hyperparameters, family: Family) -> NDArray[np.bool_] | None:
-    """[stored_layers] whether a layer sees a window alone, or None where the architecture has no such pattern."""
+    """Return a mask [stored_layers] of the sliding-window layers, or None if the model has no such pattern."""
     if not model.number(WINDOW, 0) or not (family.period or PATTERN in model.values):
         return None
     pattern = model.values.get(PATTERN, family.period)
@@ -223,7 +227,7 @@ def _arrays_by_layer(model: Hyperparameters) -> Iterator[tuple[str, NDArray[np.g
 
 
 def _listed(borders: list[int]) -> str:
-    """Layers by number; runs of them by their ends."""
+    """Format layer numbers for a message, collapsing consecutive runs: "2, 4 to 7"."""
     runs: list[list[int]] = []
     for border in borders:
         if runs and runs[-1][-1] == border - 1:
@@ -234,11 +238,11 @@ def _listed(borders: list[int]) -> str:
 
 
 ELEMENT_BYTES = 2
-"""Bytes of a number of keys or values, which are kept with 16 bits."""
+"""Bytes per KV cache element: keys and values are stored in 16 bits."""
 
 
 def position_bytes(model: Hyperparameters, slides: NDArray[np.bool_] | None) -> NDArray[np.int64]:
-    """[stored_layers] bytes of one position's key and value. `slides` says which layers see a window alone, if any do."""
+    """Return the KV cache bytes per token of each layer, [stored_layers]. `slides` marks any sliding-window layers."""
     heads = model.by_layer("attention.head_count")
     key_value_heads = model.by_layer("attention.head_count_kv", int(heads[0]))
     width = model.number("embedding_length") // max(1, int(heads[0]))
@@ -249,7 +253,7 @@ def position_bytes(model: Hyperparameters, slides: NDArray[np.bool_] | None) -> 
 
 
 def _widths(model: Hyperparameters, name: str, default: int, slides: NDArray[np.bool_] | None) -> NDArray[np.int64]:
-    """[stored_layers] of one head; sliding layers may have narrower ones."""
+    """Return the key or value head dimension of each layer, [stored_layers]. It may be smaller in sliding-window layers."""
     widths = np.full(model.stored_layers, model.number(name, default))
     if slides is not None and f"{name}_swa" in model.values:
         widths[slides] = model.number(f"{name}_swa")

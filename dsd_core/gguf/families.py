@@ -1,8 +1,8 @@
-"""The architectures that can be served in spans, and how each of them takes being cut.
+"""The GGUF architectures that can be split into spans, and the rules for splitting each.
 
-llama.cpp knows a span as a model with fewer layers. Some architectures take that as it comes; others derive from a layer's
-number, or from how many there are, which layers slide, have no rope, or are scaled how, and would compute something else
-without a word. So what is not listed here is refused, and each entry is held by a test with a tiny model of its kind.
+llama.cpp sees a span as a model with fewer layers. Some architectures derive sliding windows, RoPE use or scaling from the
+layer index or count, and would silently compute wrong results. Unlisted architectures are therefore rejected, and every entry
+is tested with a tiny model.
 """
 
 from collections.abc import Callable, Mapping
@@ -14,27 +14,28 @@ from dsd_core.gguf.hyperparameters import Hyperparameters
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """What a cut has to heed, besides what `cuts.py` does for every architecture."""
+    """Architecture-specific rules for splitting a model, in addition to the general ones in `cuts.py`."""
 
     step: int = 1
-    """Layers may be cut at multiples of it: the library has a pattern of so many, which no metadata changes."""
+    """Split points must be multiples of this: the period of a layer pattern that llama.cpp hard-codes."""
     least: int = 1
-    """Layers that a span must have."""
+    """Minimum number of layers in a span."""
     entry: str = ""
-    """Where hidden states go in: the tensor they are written over, or "" where they go in as embeddings."""
+    """Name of the graph tensor that incoming hidden states overwrite; "" if they are passed as input embeddings."""
     exit: str = "l_out-{last}"
-    """Where they come out: the last layer's output, whose name may have the layer's number in it."""
+    """Name of the graph tensor that holds the outgoing hidden states. `{last}` is the index of the span's last layer."""
     period: int = 0
-    """One layer in so many sees all positions, where a file does not say which ones do. 0: a file says it, or none slides."""
+    """One layer in `period` has global attention, unless the file specifies a pattern. 0 means that there is no default."""
     is_first_global: bool = False
-    """Whether that layer is the first of each period, and not the last."""
+    """Whether the global-attention layer is the first of each period instead of the last."""
     can_be_global: str = ""
-    """How the library is told of a span without sliding layers, which otherwise ends its process: "no window", or "long
-    window" for one as long as the context. "": such a span is refused."""
+    """How to configure a span without sliding-window layers, on which llama.cpp would otherwise abort: "no window", or "long
+    window" for one as long as the context. With "", such a span is rejected.
+    """
     scales_embeddings: bool = False
-    """Whether what comes in as embeddings is multiplied by `embedding_scale`, hidden states too."""
+    """Whether llama.cpp multiplies input embeddings by `embedding_scale`, which would also scale incoming hidden states."""
     never: Callable[[Hyperparameters], bool] = lambda _: False
-    """Whether a model of this architecture can be served whole, but not be cut."""
+    """Predicate for models of this architecture that can be served whole but never split."""
 
 
 PLAIN = Family()
@@ -73,11 +74,11 @@ FAMILIES: Mapping[str, Family] = {
 }  # fmt: skip
 
 RECURRENT = ("ssm.", "shortconv.", "wkv.")
-"""Keys of architectures whose state cannot be taken back when a draft is rejected."""
+"""Metadata key prefixes of recurrent architectures, whose state cannot be rolled back when a draft is rejected."""
 
 
 def family_of(model: Hyperparameters) -> Family:
-    """Raises UnsupportedModel for an architecture that is not known to give the whole model's scores in spans."""
+    """Return the splitting rules for a model. Raises UnsupportedModel unless its spans are known to reproduce its logits."""
     if any(key.startswith(RECURRENT) for key in model.values):
         raise UnsupportedModel(
             f"{model.architecture} keeps a recurrent state, from which rejected drafts cannot be taken back; "

@@ -1,4 +1,4 @@
-"""The GGUF format: what a file says of a model, checked before it is believed, and how such a file is written.
+"""Parse, validate and write the GGUF file format.
 
     magic, version, counts | metadata: key, kind, value ... | tensors: name, shape, type, offset ... | padding | weights
 
@@ -21,18 +21,17 @@ from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel
 
 MAGIC = b"GGUF"
 VERSIONS = (2, 3)
-"""Versions of the format that are read. llama.cpp has given up 1."""
+"""Supported GGUF versions. llama.cpp has dropped version 1."""
 ALIGNMENT = 32
-"""The alignment of weights, in bytes, where a file names no other."""
+"""Default alignment of tensor data, in bytes."""
 FIRST_BYTES = 1 << 20
-"""Bytes of a file that are read at first: the whole header of most models without their vocabulary, and a part of it with
-one."""
+"""Size in bytes of the first header read. It covers the header of most models, except for the vocabulary."""
 MAX_HEADER_BYTES = 1 << 28
-"""The most bytes of a header. A vocabulary of 260,000 words and its merges take 16 MB."""
+"""Maximum header size in bytes. A vocabulary of 260,000 tokens and its merges take 16 MB."""
 MAX_DIMENSIONS = 4
-"""The most dimensions of a tensor, as in ggml."""
+"""Maximum number of dimensions of a tensor, as in ggml."""
 LONG_STRING = 1 << 16
-"""The most bytes of a key, or of a tensor's name. None is longer."""
+"""Maximum length in bytes of a metadata key or tensor name."""
 
 STRING, ARRAY = 8, 9
 """GGUF's numbers for the two types of values without a fixed size."""
@@ -40,15 +39,15 @@ NUMBERS: Mapping[int, np.dtype[Any]] = {
     0: np.dtype("<u1"), 1: np.dtype("<i1"), 2: np.dtype("<u2"), 3: np.dtype("<i2"), 4: np.dtype("<u4"), 5: np.dtype("<i4"),
     6: np.dtype("<f4"), 7: np.dtype("?"), 10: np.dtype("<u8"), 11: np.dtype("<i8"), 12: np.dtype("<f8"),
 }  # fmt: skip
-"""Kinds of values that are numbers, or are stored like one."""
+"""NumPy dtypes of the numeric and boolean GGUF value types, by type id."""
 KINDS: Mapping[np.dtype[Any], int] = {dtype: kind for kind, dtype in NUMBERS.items()}
 
 Value: TypeAlias = bool | int | float | str | list[str] | NDArray[Any]
-"""Of the metadata. Arrays of numbers keep their dtype, and with it the kind that they were stored in."""
+"""A decoded metadata value. Numeric arrays keep their dtype, and therefore their GGUF value type."""
 
 
 class Blocks(NamedTuple):
-    """How a type of tensors stores its elements."""
+    """The block layout of a GGUF tensor type: its name, and the elements and bytes per block."""
 
     name: str
     elements: int
@@ -66,7 +65,7 @@ TENSOR_TYPES = {
     30: Blocks("BF16", 1, 2), 34: Blocks("TQ1_0", 256, 54), 35: Blocks("TQ2_0", 256, 66), 39: Blocks("MXFP4", 32, 17),
     40: Blocks("NVFP4", 64, 36), 41: Blocks("Q1_0", 128, 18), 42: Blocks("Q2_0", 64, 18),
 }  # fmt: skip
-"""GGUF's types of tensors, by number. The format has given up those that are missing."""
+"""GGUF tensor types by id. The missing ids have been removed from the format."""
 
 OTHER_FORMATS = {
     b"GGML": "is in a format older than GGUF; download a newer conversion",
@@ -76,47 +75,47 @@ OTHER_FORMATS = {
     b"FUGG": "is a big-endian GGUF file; download the little-endian one",
     b"PK\x03\x04": "is a ZIP archive, as pickled weights are; they are never opened, name a GGUF file",
 }
-"""What a file is instead, by its first bytes."""
+"""Error messages for files in other formats, keyed by their magic bytes."""
 
 _COUNT, _KIND = struct.Struct("<Q"), struct.Struct("<I")
 
 
 class StoredFile(Protocol):
-    """A file that can be read in parts, wherever it lies. `str` of it is what to call it in a message."""
+    """A local, remote or virtual file that supports range reads. `str(file)` names it in error messages."""
 
     @property
     def size(self) -> int:
-        """Bytes in all."""
+        """The size of the file in bytes."""
 
     @property
     def is_here(self) -> bool:
-        """Whether all of it can be read without a network."""
+        """Whether the whole file can be read without network access."""
 
     @property
     def identity(self) -> str:
         """A string that no file with other content has. Cached spans are keyed by it."""
 
     def beginning(self, count: int) -> bytes:
-        """Its first bytes."""
+        """Return the first `count` bytes of the file."""
 
     def sample(self, start: int, count: int) -> bytes:
         """Read a short range that identifies the model. Thread-safe."""
 
     def read(self, start: int, count: int) -> bytes:
-        """Exactly so many bytes. Raises InvalidWeights where the file has fewer."""
+        """Read exactly `count` bytes at offset `start`. Raises InvalidWeights if the file is too short."""
 
     def close(self) -> None:
-        """Nothing more is read for now."""
+        """Release any open connection. The file can still be read afterwards."""
 
 
 @dataclass(frozen=True, slots=True)
 class TensorShape:
-    """What a tensor is, without its bytes."""
+    """The type and shape of a GGUF tensor, without its data."""
 
     type: int
-    """A key of TENSOR_TYPES."""
+    """The GGUF tensor type id, a key of TENSOR_TYPES."""
     shape: tuple[int, ...]
-    """The length of a row first, then how many there are: the other way round than numpy has it."""
+    """Dimensions in ggml order, with the row length first: the reverse of NumPy's order."""
 
     @property
     def row_bytes(self) -> int:
@@ -131,17 +130,17 @@ class TensorShape:
 @dataclass(frozen=True, slots=True)
 class StoredTensor(TensorShape):
     start: int
-    """Where its bytes begin in the file."""
+    """Byte offset of the tensor's data from the start of the file."""
 
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """All that a file says before its weights."""
+    """The parsed header of a GGUF file: its metadata and its tensor index."""
 
     metadata: Mapping[str, bytes]
-    """Values as they are stored, kinds included (`decode`); without the arrays of the tokenizer."""
+    """Encoded metadata values with their type tags (see `decode`), excluding the tokenizer's arrays."""
     places: Mapping[str, range]
-    """Where each value lies in the file, those of the tokenizer too."""
+    """Byte range of every metadata value in the file, including the tokenizer's arrays."""
     tensors: Mapping[str, StoredTensor]
 
     def value(self, key: str) -> Value | None:
@@ -149,7 +148,7 @@ class Header:
 
 
 def read_header(file: StoredFile) -> Header:
-    """Read as much of a file as its header takes. Raises InvalidWeights or UnsupportedModel."""
+    """Parse and validate a GGUF header without reading the whole file. Raises InvalidWeights or UnsupportedModel."""
     cursor = _Cursor(file)
     _check_version(cursor)
     num_tensors, num_values = cursor.count(at_least=24), cursor.count(at_least=13)
@@ -227,7 +226,7 @@ def _shape(cursor: "_Cursor", name: str) -> TensorShape:
 
 
 class _Cursor:
-    """A way through the beginning of a file, of which as much is read as it takes."""
+    """A sequential reader of a GGUF header that fetches more of the file on demand."""
 
     def __init__(self, file: StoredFile) -> None:
         self.file = file
@@ -236,7 +235,7 @@ class _Cursor:
         self.beginning = file.beginning(min(FIRST_BYTES, file.size))
 
     def require(self, end: int) -> None:
-        """See to it that the file's first bytes up to `end` are there."""
+        """Ensure that the first `end` bytes of the file are buffered."""
         if end > self.file.size:
             raise damaged(self.name, "it ends inside its header")
         if end > MAX_HEADER_BYTES:
@@ -254,7 +253,7 @@ class _Cursor:
         return int(_KIND.unpack(self.take(4))[0])
 
     def count(self, at_least: int = 0) -> int:
-        """A long number: how many things there are, each of which takes so many bytes or more."""
+        """Read a 64-bit count, and check that so many entries of `at_least` bytes each fit in the file."""
         count = int(_COUNT.unpack(self.take(8))[0])
         if count * at_least > self.file.size:
             raise damaged(self.name, f"it claims to hold {count} entries, and has no room for them")
@@ -292,7 +291,10 @@ class _Cursor:
         self.require(self.at)
 
     def skip_strings_at_hand(self, count: int) -> int:
-        """Go past as many strings as are there. The only slow part of a header: a string's length alone says where it ends."""
+        """Skip up to `count` buffered strings and return how many were skipped.
+
+        This is the only slow part of header parsing, because every length prefix must be read in turn.
+        """
         at, beginning, length_at = self.at, self.beginning, _COUNT.unpack_from
         passed = 0
         with suppress(struct.error, OverflowError):  # the next length is after what is there
@@ -306,7 +308,7 @@ class _Cursor:
         return self.beginning[place.start : place.stop]
 
     def is_vocabulary(self, key: str, place: range) -> bool:
-        """Whether a value is one of the tokenizer's arrays, which only the vocabulary's reader needs."""
+        """Return whether a metadata value is a tokenizer array, which is needed only to load the vocabulary."""
         return key.startswith("tokenizer.") and self.beginning[place.start] == ARRAY
 
     def number_bytes(self, kind: int) -> int:
@@ -323,7 +325,7 @@ def damaged(name: str, why: str) -> DsdError:
 
 
 def decode(stored: bytes) -> Value:
-    """A value from the bytes that it takes in a file, its kind first."""
+    """Decode a GGUF metadata value from its stored bytes, which start with the type tag."""
     kind, content = _KIND.unpack_from(stored)[0], stored[4:]
     if kind == STRING:
         return content[8:].decode(errors="replace")
@@ -334,7 +336,7 @@ def decode(stored: bytes) -> Value:
 
 
 def encode(value: Value) -> bytes:
-    """The bytes that a value takes in a file. Numbers get the kind in which models have them."""
+    """Encode a GGUF metadata value with its type tag. Integers become uint32 and floats float32, as is usual in models."""
     if isinstance(value, str):
         return _KIND.pack(STRING) + _string(value)
     if isinstance(value, list):
@@ -364,16 +366,16 @@ def _string(value: str) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """A file that is to be written."""
+    """The layout of a GGUF file to be written: its encoded header, tensor offsets and total size."""
 
     header: bytes
     tensors: Mapping[str, StoredTensor]
     nbytes: int
-    """Of the whole file."""
+    """Size of the whole file in bytes."""
 
 
 def lay_out(metadata: Mapping[str, bytes], tensors: Mapping[str, TensorShape]) -> Layout:
-    """The header of a file, and where its weights go. The metadata names no alignment."""
+    """Encode a GGUF header and assign the tensor offsets. `metadata` must not set `general.alignment`."""
     offsets, end = {}, 0
     for name, tensor in tensors.items():
         offsets[name] = end

@@ -16,11 +16,12 @@ class HubFiles(Listing):
 
     @property
     def repository(self) -> HubRepository:
-        """The same commit, for small files that are downloaded whole."""
+        """The repository at the listed commit, for small files that are downloaded whole."""
         return HubRepository.of(self)
 
     def open(self, name: str) -> StoredFile:
-        """The file where the cache has it whole, else on the hub. Raises InvalidWeights for a part that neither has."""
+        """Open a file from the download cache if it is there, otherwise on the hub. Raises InvalidWeights if it is not listed.
+        """
         if name not in self.sizes:
             what_to_do = "go online to fetch it" if constants.HF_HUB_OFFLINE else "choose another quantisation or revision"
             raise InvalidWeights(f"{self.repository_id} lacks {name}, a part of the model; {what_to_do}")

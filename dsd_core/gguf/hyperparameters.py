@@ -1,4 +1,4 @@
-"""What a file's metadata says of its architecture, under names without the architecture's prefix."""
+"""Typed access to the architecture's hyperparameters in GGUF metadata, by key without the architecture prefix."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from dsd_core.errors import InvalidWeights, UnsupportedModel
 from dsd_core.gguf.format import Header, Value, damaged, decode
 
 UNPREFIXED = ("xielu.",)
-"""Keys of an activation function, which stand in the metadata without the architecture's name."""
+"""Prefixes of activation function keys, which GGUF stores without the architecture prefix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,13 +18,16 @@ class Hyperparameters:
     architecture: str
     values: Mapping[str, Value]
     stored: Mapping[str, bytes]
-    """The same as they are in the file, under their names there."""
+    """The encoded hyperparameters, under their full GGUF keys."""
     file: str
-    """What to call the file in a message."""
+    """The file's name for error messages."""
 
     @classmethod
     def of(cls, header: Header, file: str) -> "Hyperparameters":
-        """Raises InvalidWeights where a file is no model, and UnsupportedModel where it is only a part beside one."""
+        """Extract the hyperparameters from a GGUF header.
+
+        Raises InvalidWeights if it names no architecture, and UnsupportedModel for a projector, adapter or importance matrix.
+        """
         architecture = header.value("general.architecture")
         if not isinstance(architecture, str):
             raise InvalidWeights(f"{file} does not say of which architecture it is; name the file of a whole model")
@@ -35,12 +38,12 @@ class Hyperparameters:
         return cls(architecture, values, stored, file)
 
     def key(self, name: str) -> str:
-        """Its name in the file."""
+        """Return the full GGUF metadata key of a hyperparameter."""
         return name if name.startswith(UNPREFIXED) else f"{self.architecture}.{name}"
 
     @property
     def num_layers(self) -> int:
-        """Without draft layers, which a file counts among them."""
+        """The number of decoder layers, excluding the multi-token prediction layers that `block_count` includes."""
         return self.stored_layers - self.number("nextn_predict_layers", 0)
 
     @property
@@ -48,7 +51,8 @@ class Hyperparameters:
         return self.number("block_count")
 
     def number(self, name: str, default: int | None = None) -> int:
-        """A natural number. Raises InvalidWeights where it is missing and there is no default, or is something else."""
+        """Return a non-negative integer hyperparameter. Raises InvalidWeights if it is invalid, or missing without a default.
+        """
         value = self.values.get(name, default)
         if type(value) is not int or value < 0:
             raise damaged(self.file, f"its {self.key(name)} is {'missing' if value is None else 'no natural number'}")
@@ -61,7 +65,7 @@ class Hyperparameters:
         raise damaged(self.file, f"its {self.key(name)} is no number")
 
     def by_layer(self, name: str, default: int | None = None) -> NDArray[np.int64]:
-        """[stored_layers] one number for each: a file has one for all of them, or an array."""
+        """Return a hyperparameter as an array [stored_layers], broadcasting it if the file stores a scalar."""
         value = self.values.get(name)
         if not isinstance(value, np.ndarray):
             return np.full(self.stored_layers, self.number(name, default))

@@ -1,4 +1,4 @@
-"""A lock file: held alone, or together with others. The system frees it when its holder ends, however that ends."""
+"""Exclusive and shared file locks. The operating system releases them when their process exits, even after a crash."""
 
 import logging
 import os
@@ -11,7 +11,7 @@ if sys.platform == "win32":
     import msvcrt
 
     def _lock(file: IO[bytes], *, alone: bool, wait: bool) -> None:
-        """Windows has no lock to share; there a file that is in use cannot be removed anyway."""
+        """Lock a file. Shared locks are skipped: msvcrt has none, and Windows cannot delete a file in use anyway."""
         if alone:
             msvcrt.locking(file.fileno(), msvcrt.LK_LOCK if wait else msvcrt.LK_NBLCK, 1)
 
@@ -26,16 +26,16 @@ log = logging.getLogger(__name__)
 
 
 class Lease:
-    """Held from the moment that it is taken until it is closed."""
+    """An exclusive or shared lock on a lock file, held from `take` until `close`."""
 
     def __init__(self, path: Path) -> None:
-        """Use `take`."""
+        """Open the lock file without locking it. Callers acquire a lease with `take`."""
         self.path = path
         self._file = path.open("ab")
 
     @classmethod
     def take(cls, path: Path, *, alone: bool) -> "Lease":
-        """Waits for whoever is in the way."""
+        """Acquire the lock, exclusively if `alone`, blocking until conflicting holders release it."""
         while True:
             path.parent.mkdir(parents=True, exist_ok=True)
             with suppress(FileNotFoundError):  # the directory was removed just now, since nothing was left in it
@@ -47,7 +47,7 @@ class Lease:
 
     @classmethod
     def take_free(cls, path: Path) -> "Lease | None":
-        """Alone, or None where somebody holds it."""
+        """Acquire the lock exclusively without blocking, or return None if it is already held."""
         lease = cls(path)
         with suppress(OSError):
             _lock(lease._file, alone=True, wait=False)
@@ -57,7 +57,7 @@ class Lease:
         return None
 
     def close(self) -> None:
-        """Closing twice is harmless. The file's time says afterwards since when nobody has held it."""
+        """Release the lock and record the time of release as the file's modification time. Idempotent."""
         if not self._file.closed:
             if os.utime in os.supports_fd:  # by name it could be another's by now
                 os.utime(self._file.fileno())
@@ -71,7 +71,7 @@ class Lease:
             _lock(self._file, alone=alone, wait=True)
 
     def _is_current(self) -> bool:
-        """Whether the file still has its name: who removes what it guards removes it too."""
+        """Return whether the path still refers to the open lock file, which is deleted along with the data that it guards."""
         try:
             return os.path.samestat(os.fstat(self._file.fileno()), self.path.stat())
         except OSError:

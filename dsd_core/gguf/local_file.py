@@ -1,4 +1,4 @@
-"""A GGUF file on this machine, read in parts."""
+"""Range reads and integrity checks for a weight file on the local disk."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,11 +14,11 @@ class LocalFile:
     path: Path
     size: int
     stamp: str = ""
-    """The `file_stamp` that it had when it was opened."""
+    """The file's `file_stamp` at the time it was opened."""
 
     @classmethod
     def open(cls, path: Path) -> "LocalFile":
-        """Raises InvalidWeights where there is nothing to be read."""
+        """Record a local file's size and stamp. Raises InvalidWeights if it is missing or inaccessible."""
         try:
             return cls(path, path.stat().st_size, file_stamp(path))
         except OSError as error:
@@ -33,13 +33,13 @@ class LocalFile:
 
     @property
     def checksum(self) -> str | None:
-        """The SHA-256 that it must have, by its name in a cache or by the list beside it; None where nobody says."""
+        """The file's expected SHA-256, from its blob name in the Ollama or hub cache or from SHA256SUMS; None if unknown."""
         of_ollama = self.path.name.removeprefix("sha256-")
         return of_blob(self.path.with_name(of_ollama)) or of_blob(self.path) or listed(self.path.parent, self.path.name)
 
     @property
     def identity(self) -> str:
-        """It includes the expected checksum, so that a new one is verified although a span is cached."""
+        """A cache key of path, stamp and expected checksum, so that a new checksum is verified even if a span is cached."""
         return f"{self.path.resolve()} {self.stamp or file_stamp(self.path)} {self.checksum}"
 
     def require_intact(self) -> None:
@@ -69,11 +69,11 @@ class LocalFile:
         return content
 
     def close(self) -> None:
-        """It is open only while it is read."""
+        """Do nothing, since each read opens and closes the file itself."""
 
 
 def is_gguf(path: Path) -> bool:
-    """Whether a file begins like one: Ollama's have no ending."""
+    """Return whether a file starts with the GGUF magic bytes. Ollama's blobs have no extension to go by."""
     try:
         with path.open("rb") as file:
             return file.read(len(MAGIC)) == MAGIC

@@ -1,4 +1,4 @@
-"""A GGUF model that was found: what it is, and how it is computed."""
+"""A resolved GGUF model: its shape, hashes, tokenizer and llama.cpp runtime."""
 
 import hashlib
 import os
@@ -21,15 +21,15 @@ from dsd_core.model.interface import Tokenizer
 from dsd_core.model.shape import ModelShape
 
 SAMPLE_BYTES = 1 << 14
-"""Bytes of the last layer's queries that the manifest hash covers."""
+"""Bytes of the last layer's query weights that the manifest hash covers."""
 
 
 @dataclass(frozen=True, slots=True)
 class GgufModel:
-    """A model that was found, and that we can serve."""
+    """A GGUF model of a supported architecture. Implements `Model` for the llama.cpp backend."""
 
     name: str
-    """What the user called it."""
+    """The model name as the user gave it."""
     shape: ModelShape
     weights: Weights = field(repr=False)
     cutter: Cutter = field(repr=False)
@@ -37,7 +37,7 @@ class GgufModel:
 
     @classmethod
     def of(cls, name: str, weights: Weights, revision: str = "") -> "GgufModel":
-        """Raises InvalidWeights, or UnsupportedModel where its architecture is not served."""
+        """Validate GGUF weights and derive the model's shape and hashes. Raises InvalidWeights or UnsupportedModel."""
         model = Hyperparameters.of(weights.header, str(weights.file))
         weights.require_layers(model.stored_layers)
         cutter = Cutter(model, weights.tensors)
@@ -58,7 +58,7 @@ class GgufModel:
         return GgufRuntime.on(device, self.shape, self.weights, self.cutter)
 
     def vocabulary_file(self) -> Path:
-        """A file on this machine that has the model's metadata, tokenizer included, and perhaps nothing else."""
+        """Return a local GGUF file with the model's metadata and tokenizer. It may contain no tensors."""
         file = self.weights.file
         return file.path if isinstance(file, LocalFile) else write_vocabulary(self.weights)
 
@@ -76,7 +76,7 @@ class GgufModel:
 
 
 def _manifest_hash(model: Hyperparameters, weights: Weights) -> str:
-    """Over what is computed with: equal for a file on any machine, and for copies that differ in titles or tokenizer alone."""
+    """Hash the hyperparameters, tensor shapes and a weight sample. Location, titles and tokenizer do not affect the hash."""
     manifest = hashlib.sha256(model.architecture.encode())
     for key, stored in sorted(model.stored.items()):
         manifest.update(f"\n{key} {stored.hex()}".encode())
@@ -87,7 +87,7 @@ def _manifest_hash(model: Hyperparameters, weights: Weights) -> str:
 
 
 def _sample(model: Hyperparameters, weights: Weights) -> bytes:
-    """LoRA changes queries, and whoever freezes layers trains the last."""
+    """Sample the last layer's query weights: LoRA changes them, and partial fine-tuning usually trains the last layer."""
     last = f"blk.{model.num_layers - 1}."
     queries = (f"{last}{name}.weight" for name in ("attn_q", "attn_qkv", "attn_q_b"))
     found = [name for name in queries if name in weights.places] or [
@@ -100,7 +100,7 @@ OF_WEIGHTS = ("split.", "general.alignment")
 
 
 def write_vocabulary(weights: Weights) -> Path:
-    """The file, written if it is not there yet. Its name is the checksum of what is in it. Raises StorageFull."""
+    """Cache a metadata-only GGUF file, named by its SHA-256, and return its path. Raises StorageFull if writing fails."""
     places = {key: place for key, place in weights.header.places.items() if not key.startswith(OF_WEIGHTS)}
     beginning = weights.file.beginning(max(place.stop for place in places.values()))
     content = lay_out({key: beginning[place.start : place.stop] for key, place in places.items()}, {}).header

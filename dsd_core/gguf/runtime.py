@@ -1,4 +1,4 @@
-"""How this machine would compute a GGUF model: on llama.cpp's engine, from span files."""
+"""The llama.cpp runtime of a GGUF model: device selection, memory estimates and loading of span files."""
 
 import weakref
 from collections import Counter
@@ -25,26 +25,26 @@ DTYPES = ("auto", "fp32", "float32")
 
 
 def require_dtype(dtype: str) -> None:
-    """The file decides how weights are stored, and the engine computes in 32 bits."""
+    """Reject any dtype but auto or float32: the GGUF file fixes the weight types, and activations are float32."""
     if dtype not in DTYPES:
         raise UsageError(f"a GGUF file has number formats of its own, so {dtype[:100]!r} cannot be had; leave --dtype out")
 
 
 @dataclass(frozen=True, slots=True)
 class GgufRuntime:
-    """Implements `Runtime`."""
+    """A GGUF model bound to a device. Implements `Runtime` for the llama.cpp backend."""
 
     chosen: Device
     shape: ModelShape
     weights: Weights = field(repr=False)
     cutter: Cutter = field(repr=False)
     other_devices: Sequence[str] = ()
-    """That could have been chosen too."""
+    """Names of the available devices that were not selected."""
     is_deterministic: bool = False
 
     @classmethod
     def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
-        """On a device of those that the installed llama.cpp can use. Raises UsageError, also where it is not installed."""
+        """Create a runtime on the device `wanted`. Raises UsageError if llama.cpp is not installed or lacks that device."""
         with closing(WorkerProcess.start()) as worker:
             devices = devices_in(worker.ask("devices"))
         chosen = choose(devices, wanted)
@@ -65,7 +65,7 @@ class GgufRuntime:
         return replace(self, is_deterministic=True)
 
     def size(self, positions: int) -> ModelSize:
-        """Weights as they are stored, keys and values as the engine keeps them."""
+        """Return the bytes needed by each part of the model, including a KV cache of `positions` tokens for each layer."""
         weights = self._weight_bytes()
         layers = range(self.shape.num_layers)
         return ModelSize(
@@ -79,7 +79,7 @@ class GgufRuntime:
         )
 
     def _weight_bytes(self) -> Counter[str]:
-        """Of each layer, of the embedding and the head; and under "" the little that every span has."""
+        """Return the weight bytes of each layer, the embedding and the LM head. The key "" sums the tensors in every span."""
         nbytes: Counter[str] = Counter()
         for name, tensor in self.weights.tensors.items():
             part = ".".join(name.split(".")[:2]) if name.startswith("blk.") else name.split(".")[0]
@@ -105,9 +105,9 @@ class GgufRuntime:
         return span
 
     def span_file(self, layers: range, progress: Progress | None = None) -> tuple[SpanFile, Lease | None]:
-        """The layers as a file that the engine can load, and the lease that keeps it there until it is closed.
+        """Return a file of `layers` that llama.cpp can load, and a lease that prevents its eviction until closed.
 
-        A local model that is served whole needs neither.
+        A local model that is served whole is normally loaded from its original file, and the lease is None.
         """
         cut, lease = self.cutter.cut(layers), None
         path = self.weights.local_path if self.cutter.is_whole_as_it_is and len(layers) == self.shape.num_layers else None

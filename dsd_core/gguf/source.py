@@ -1,4 +1,4 @@
-"""GGUF models by name: a file, a directory, a repository of the hub."""
+"""Resolve a model name to GGUF weights in a file, a directory or a hub repository."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,7 +18,7 @@ __all__ = ["GgufModel", "find"]
 
 
 def find(name: str) -> GgufModel | None:
-    """A model by the name that a user gives it, or None where that is no name of a GGUF model:
+    """Resolve a user-supplied name to a GGUF model, or return None if it does not refer to one. The accepted forms are:
 
         model.gguf, sha256-0123...              a file, whatever its name; of a split one any part
         models/tiny                             a directory with one GGUF model in it
@@ -60,7 +60,10 @@ def _files(name: str) -> tuple[Sequence[StoredFile], str]:
 
 
 def _in_directory(directory: Path, wanted: str) -> Sequence[StoredFile]:
-    """Returns no files if no quantisation is wanted and the directory has safetensors, or no GGUF model."""
+    """Open the `wanted` quantisation in a directory, converting safetensors if necessary.
+
+    Returns no files if `wanted` is empty and the directory has safetensors, or no GGUF model.
+    """
     files = [each.name for each in directory.iterdir()]
     if not matching(files, wanted):
         folders = [name for name in files if names_quantisation(name)]
@@ -82,7 +85,7 @@ def _on_the_hub(name: HubName) -> tuple[Sequence[StoredFile], str]:
 
 
 def _path(name: str) -> Path | None:
-    """What the name is a path of, if there is something."""
+    """Return `name` as a path with `~` expanded, or None if no such path exists."""
     try:
         path = Path(name).expanduser()
         return path if path.exists() else None
@@ -91,7 +94,7 @@ def _path(name: str) -> Path | None:
 
 
 def _parts(path: Path) -> list[StoredFile]:
-    """The file, or all parts of the split one that it belongs to."""
+    """Open a GGUF file, or all parts of the split file that it belongs to. Raises InvalidWeights if a part is missing."""
     parts = [path.with_name(name) for name in part_names(path.name)]
     for part in parts:
         if not part.exists():

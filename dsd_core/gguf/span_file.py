@@ -6,20 +6,20 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class SpanFile:
-    """Where it lies, and how hidden states go in and out."""
+    """A GGUF file holding a span of layers: its path, its sizes, and where hidden states enter and leave the graph."""
 
     path: Path
     layers: range
     num_layers: int
-    """Of the whole model."""
+    """Number of layers in the full model."""
     hidden_size: int
     vocab_size: int
-    """Of the whole model: a span in the middle holds one row of it."""
+    """Vocabulary size of the full model. The file of a middle span has only one embedding row."""
     max_positions: int
     position_bytes: int
-    """Of keys and values that one position takes in these layers."""
+    """KV cache bytes per token, summed over the span's layers."""
     weight_bytes: int
     entry: str
-    """The tensor that hidden states are written over as it is made; "" where they go in as embeddings, and at the start."""
+    """Name of the graph tensor that incoming hidden states overwrite; "" in the first span or if they enter as embeddings."""
     exit: str
-    """The tensor that they are read from, after the last layer; "" where the span ends the model."""
+    """Name of the graph tensor that holds the outgoing hidden states; "" in the last span."""

@@ -1,4 +1,4 @@
-"""Span files on this machine's disk: made once, checked at each start, shared by its nodes, and removed when they are stale.
+"""The disk cache of span files, shared by local nodes: built once, verified at each start, and evicted when stale.
 
     HF_HOME/dsd/spans/MANIFEST-SOURCE/10-20.gguf              layers 10:20, as llama.cpp loads them
                                       10-20.gguf.incomplete   the same while it is made; after a break it is gone on with
@@ -30,10 +30,9 @@ from dsd_core.gguf.lease import Lease
 from dsd_core.gguf.weights import Weights
 
 IDLE_SECONDS = 24 * 3600.0
-"""Seconds that a span is kept while nobody serves it: whoever starts again soon wants it again, and may have fetched it from
-afar."""
+"""Seconds for which an unused span file stays cached, so that a restarted node need not download it again."""
 CHECKED_BYTES = 1 << 20
-"""Bytes that are read at once to be checked, so that they are still in the processor's cache."""
+"""Bytes read at a time during verification, few enough to stay in the CPU cache while they are hashed."""
 _SUM = re.compile(r"([0-9a-f]{64})  (.+)")
 
 
@@ -44,9 +43,9 @@ def root() -> Path:
 def provide(
     directory: Path, span: range, cut: Cut, weights: Weights, progress: Callable[[int, int], None]
 ) -> tuple[Path, Lease]:
-    """The file of a span, made or checked, and the lease that keeps it there until it is closed.
+    """Build or verify a span file. Return its path, and a lease that prevents its eviction until closed.
 
-    The hash of the source is appended to the name of `directory`. Raises StorageFull, and what reading the model raises.
+    The source hash is appended to the name of `directory`. Raises StorageFull, and propagates errors from reading the model.
     """
     path = directory.with_name(f"{directory.name}-{weights.source_hash[:32]}") / f"{span.start}-{span.stop}.gguf"
     try:
@@ -63,7 +62,7 @@ def provide(
 
 
 def remove_stale(idle_seconds: float) -> None:
-    """Remove the spans that nobody has made or served for so long."""
+    """Delete the span files that no process has built or served for `idle_seconds`."""
     for lock in root().glob("*/*.lock"):
         with suppress(OSError):  # somebody else removes it too, or uses it where files in use cannot be removed
             _remove_if_stale(lock, idle_seconds)
@@ -100,7 +99,7 @@ def _storage_full(path: Path, why: str) -> DsdError:
 
 
 class _Making:
-    """A span file on its way from whatever is there to what it should be."""
+    """Builds, resumes or repairs one span file, reusing the tensors on disk whose checksums match."""
 
     def __init__(self, path: Path, cut: Cut, weights: Weights, progress: Callable[[int, int], None]) -> None:
         self._path, self._incomplete, self._sums = _paths_of(path)
@@ -131,7 +130,7 @@ class _Making:
         os.replace(self._incomplete, self._path)
 
     def _sound_tensors(self) -> dict[str, str]:
-        """Checksums of the tensors that are there already, byte for byte."""
+        """Verify the tensors already on disk, and return the checksums of the intact ones by name."""
         path = self._path if self._path.exists() else self._incomplete
         if not path.exists() or not self._sums.exists():
             return {}
@@ -160,7 +159,7 @@ class _Making:
             raise _storage_full(self._path, f"{nbytes} bytes are needed and {free} are free")
 
     def _write(self, sound: Mapping[str, str]) -> None:
-        """Write what is missing. What is whole is noted at once, and survives a break."""
+        """Write the missing tensors. Each checksum is recorded at once, so that an interrupted build can resume."""
         if not sound:
             self._incomplete.unlink(missing_ok=True)  # not emptied: somebody may still have it in memory
         with self._incomplete.open("r+b" if sound else "w+b") as file, self._sums.open("w", encoding="utf-8") as sums:

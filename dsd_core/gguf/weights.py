@@ -1,4 +1,4 @@
-"""A model's weights: the tensors of one file, or of the parts that a large one was split into."""
+"""Access to the tensors of a GGUF model, stored in one file or split across several."""
 
 import hashlib
 import os
@@ -14,7 +14,7 @@ from dsd_core.gguf.local_file import LocalFile
 from dsd_core.model.fingerprint import fingerprint, sample_range
 
 PIECE_BYTES = 8 << 20
-"""Bytes that are read at once. After each piece progress is told of."""
+"""Bytes of a tensor read at a time. Progress is reported after each chunk."""
 _PART = re.compile(r"(.*)-(\d{5})-of-(\d{5})\.gguf")
 _LAYER = re.compile(r"blk\.(\d{1,6})\..+")
 
@@ -27,15 +27,15 @@ class Place(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Weights:
     file: StoredFile
-    """The first part, which has the metadata."""
+    """The first or only file of the model, which holds the metadata."""
     header: Header
-    """Of the first part."""
+    """The parsed header of the model's first file."""
     places: Mapping[str, Place]
-    """Every tensor of every part."""
+    """The file and location of every tensor, by tensor name."""
 
     @classmethod
     def of(cls, files: Sequence[StoredFile]) -> "Weights":
-        """All parts in order, or the one file. Raises InvalidWeights where they do not make up a whole."""
+        """Index the tensors of a model's files, given in order. Raises InvalidWeights if parts are missing or inconsistent."""
         headers = []
         for file in files:
             headers.append(read_header(file))
@@ -55,13 +55,13 @@ class Weights:
         return {name: place.tensor for name, place in self.places.items()}
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """A tensor's bytes, one piece after another."""
+        """Yield a tensor's data in chunks of at most PIECE_BYTES."""
         file, tensor = self.places[name]
         for start in range(0, tensor.nbytes, PIECE_BYTES):
             yield file.read(tensor.start + start, min(PIECE_BYTES, tensor.nbytes - start))
 
     def sample(self, name: str, count: int) -> bytes:
-        """A tensor's first bytes."""
+        """Return up to `count` leading bytes of a tensor."""
         file, tensor = self.places[name]
         sample = file.sample(tensor.start, min(count, tensor.nbytes))
         file.close()
@@ -84,7 +84,7 @@ class Weights:
 
     @property
     def are_here(self) -> bool:
-        """Whether all of them can be read without a network."""
+        """Whether all weights can be read without network access."""
         return all(file.is_here for file in {place.file for place in self.places.values()})
 
     @property
@@ -103,12 +103,12 @@ class Weights:
                 file.require_intact()
 
     def close(self) -> None:
-        """Nothing more is read for now."""
+        """Release the open connections of all weight files. They can still be read afterwards."""
         for file in {place.file for place in self.places.values()}:
             file.close()
 
     def require_layers(self, count: int) -> None:
-        """Raises InvalidWeights unless there is something of each layer, and an embedding."""
+        """Raise InvalidWeights unless there is a token embedding, and a tensor for each of `count` layers."""
         names = [name for name in self.places if name.startswith("blk.")]
         found = {int(match[1]) for name in names if (match := _LAYER.fullmatch(name))}
         if not all(map(_LAYER.fullmatch, names)):
@@ -121,7 +121,7 @@ class Weights:
 
 
 def part_names(name: str) -> list[str]:
-    """All parts of a split file by the name of one of them; else the file alone."""
+    """Return the names of all parts of a split GGUF file, given any one of them, or `[name]` if it is not split."""
     match = _PART.fullmatch(name)
     if match is None or not 0 < int(match[3]) <= 10_000:
         return [name]

@@ -1,8 +1,7 @@
-"""Attention over a tree of tokens: each node sees the slots of its ancestors, and of them what a layer's window leaves.
+"""Tree attention: each tree token attends to itself and its ancestors, within the layer's sliding window.
 
-transformers lets an attention function be registered by name, and builds no mask of its own for a name that it does not
-know. So masks have one source, this file, and no family's rules about masks matter: a layer passes its window
-(`sliding_window`), and gets the mask for it.
+transformers accepts attention functions registered by name, and builds no mask for a name that it does not know. All masks
+therefore come from this module, whatever the model family: a layer passes its `sliding_window` and gets the matching mask.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -17,12 +16,13 @@ if TYPE_CHECKING:
 NAME = "dsd_tree"
 
 FOLDED_ROWS = 512
-"""The most rows of a group's heads for which the mask is repeated for each head. Up to here that costs less than reading the
-keys once for each of them."""
+"""Maximum rows (tokens times heads per KV head) for folding a GQA group into one query matrix. Up to this size, repeating the
+mask for each head costs less than reading the keys once per head.
+"""
 
 
 class TreeMask:
-    """The additive masks of one forward, one for each window, made when first asked for."""
+    """The additive attention masks of one forward pass, built lazily for each sliding-window size."""
 
     def __init__(
         self,
@@ -41,7 +41,8 @@ class TreeMask:
         self._masks: dict[tuple[int | None, int], torch.Tensor | None] = {}
 
     def within(self, window: int | None, repeats: int = 1) -> torch.Tensor | None:
-        """The mask [repeats * nodes, used] of layers that look back less than `window`; None if all is visible."""
+        """Return the additive mask [repeats * rows, used slots] for a window of `window` tokens, or None if nothing is masked.
+        """
         if window is not None and self._deepest < window:
             window = None
         if (window, repeats) not in self._masks:
@@ -73,9 +74,9 @@ def tree_attention(
     sliding_window: int | None = None,
     **_: Any,
 ) -> tuple[torch.Tensor, None]:
-    """Attend from [1, heads, nodes, dim] to [1, key heads, used, dim]; returns [1, nodes, heads, dim].
+    """Attend from queries [1, heads, rows, dim] to keys and values [1, KV heads, used slots, dim].
 
-    Heads that share keys (grouped-query attention) never get copies of them, unlike in transformers' own function.
+    The output is [1, rows, heads, dim]. Unlike in transformers, grouped-query attention never copies the shared KV heads.
     """
     heads, nodes = query.shape[1:3]
     key_heads = key.shape[1]
@@ -92,7 +93,7 @@ def tree_attention(
 
 
 def register() -> None:
-    """Make `tree_attention` known to transformers under NAME. Registering twice is harmless."""
+    """Register `tree_attention` as an attention implementation of transformers. Idempotent."""
     from transformers import AttentionInterface
 
     AttentionInterface.register(NAME, tree_attention)

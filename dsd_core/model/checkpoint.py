@@ -1,7 +1,7 @@
-"""A model's checkpoint: which of its tensors fill which parameters of a span.
+"""Map the parameters of a span to the tensors of a safetensors checkpoint, and load them.
 
-It starts from the parameters and asks where each comes from, so a missing tensor has a name and nothing else is read.
-Checkpoints keep the experts of a mixture one by one, in either of two spellings; the module wants them in one tensor.
+The lookup starts from the parameters, so a missing tensor is reported by name and no unneeded tensor is read. Checkpoints store
+MoE experts separately, under either of two naming schemes, while the module expects one fused tensor.
 """
 
 from collections import defaultdict
@@ -18,10 +18,10 @@ from dsd_core.model.stored_model import StoredModel
 from dsd_core.model.weight_file import WeightFile
 
 Progress = Callable[[int, int], None]
-"""Told the bytes loaded so far, and the bytes to load in all."""
+"""A progress callback, called with the bytes loaded so far and the total bytes to load."""
 
 PREFIXES = ("model.", "", "gpt_neox.", "language_model.model.", "model.language_model.")
-"""What checkpoints put before the base model's names. A text decoder beside a vision tower has the long ones."""
+"""Prefixes of the base model's tensor names in checkpoints. The long ones belong to multimodal models."""
 
 EXPERTS = {
     "mlp.experts.gate_up_proj": (
@@ -33,7 +33,7 @@ EXPERTS = {
         ("block_sparse_moe.experts.{}.w2.weight",),
     ),
 }
-"""The checkpoint's tensors of one expert, stacked by rows in the module's fused one."""
+"""For each fused MoE parameter, the alternative names of the per-expert tensors that are stacked into it by rows."""
 
 OTHER_SPELLINGS = {"mlp.gate.weight": "block_sparse_moe.gate.weight"}
 
@@ -47,7 +47,7 @@ class Piece:
 
 
 class Checkpoint:
-    """The names in a model's checkpoint."""
+    """Resolves parameter names to the tensors of a safetensors checkpoint, and reads those tensors."""
 
     def __init__(self, source: StoredModel, embedding: str) -> None:
         self._source = source
@@ -57,17 +57,17 @@ class Checkpoint:
         return name in self._source.tensors
 
     def base_name(self, name: str) -> str:
-        """The checkpoint's name for one of the base model."""
+        """Return the checkpoint's name for a parameter of the base model."""
         return self._prefix + name
 
     def head_name(self, spellings: Iterable[str]) -> str | None:
-        """The head's tensor, or None if the checkpoint has none of its own."""
+        """Return the name of the LM head's tensor, or None if the checkpoint has no separate one."""
         outer = self._prefix.removesuffix("model.")
         names = (prefix + name for name in spellings for prefix in ("", outer, self._prefix))
         return next((name for name in names if name in self), None)
 
     def pieces(self, name: str, parameter: torch.Tensor) -> list[Piece]:
-        """What fills the base model's parameter of that name (layers numbered as in the checkpoint)."""
+        """Return the checkpoint tensors that fill a parameter. `name` numbers layers as the full model does."""
         whole = self.base_name(name)
         owner, fused = _split_fused(whole)
         if whole not in self and fused is not None:
@@ -85,7 +85,7 @@ class Checkpoint:
                 yield Piece(owner + name.format(number), rows)
 
     def read(self, pieces: list[Piece], progress: Progress | None = None) -> None:
-        """Check all pieces, then read them file by file. Raises InvalidWeights."""
+        """Validate the names and shapes of `pieces`, then load them file by file. Raises InvalidWeights."""
         for piece in pieces:
             self._check(piece)
         total = sum(piece.into.nbytes for piece in pieces)
@@ -124,7 +124,7 @@ class Checkpoint:
 
 
 def _read_file(path: Path, pieces: list[Piece]) -> Iterator[Piece]:
-    """Read pieces of one file; yields each when it is done."""
+    """Load tensors from one safetensors file, yielding each piece once it has been read."""
     with WeightFile(path) as weights:
         for piece in pieces:
             weights.read(piece.name, piece.into)
@@ -132,7 +132,7 @@ def _read_file(path: Path, pieces: list[Piece]) -> Iterator[Piece]:
 
 
 def _find_prefix(names: Mapping[str, object], embedding: str) -> str:
-    """What stands before the base model's names, found by the one tensor that every checkpoint has."""
+    """Detect the prefix of the base model's tensor names from the embedding, which every checkpoint has."""
     for prefix in PREFIXES:
         if f"{prefix}{embedding}.weight" in names:
             return prefix
@@ -140,7 +140,7 @@ def _find_prefix(names: Mapping[str, object], embedding: str) -> str:
 
 
 def _split_fused(name: str) -> tuple[str, str | None]:
-    """The owner of a fused expert tensor and its key in EXPERTS, or the name and None."""
+    """Split a fused expert tensor's name into its layer prefix and its key in EXPERTS. Other names give (name, None)."""
     for fused in EXPERTS:
         if name.endswith(fused):
             return name.removesuffix(fused), fused

@@ -1,4 +1,4 @@
-"""Whether a weight file is, byte for byte, what its publisher made. A flipped bit otherwise is just another weight."""
+"""Verify weight files against their published SHA-256, since a flipped bit would otherwise go unnoticed."""
 
 import hashlib
 import os
@@ -14,15 +14,16 @@ _LINE = re.compile(r"[ \t]*(?P<escaped>\\?)(?P<sum>[0-9a-fA-F]{64})[ \t][ *]?(?P
 _TAGGED_LINE = re.compile(
     r"[ \t]*(?P<escaped>\\?)SHA256 ?\((?P<name>.+)\)[ \t]*=[ \t]*(?P<sum>[0-9a-fA-F]{64})[ \t]*", re.DOTALL
 )
-"""The forms that `sha256sum --check` takes; the second is that of --tag, of BSD and of openssl."""
+"""The tagged checksum line of `sha256sum --tag`, BSD and OpenSSL. `sha256sum --check` accepts it like the plain form."""
 _ESCAPES = {r"\\": "\\", r"\n": "\n", r"\r": "\r"}
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 
 
 def listed(directory: Path, file: str) -> str | None:
-    """The SHA-256 of a file by the directory's own list, which is whatever `sha256sum --check` takes there; None without.
+    """Return a file's SHA-256 from the directory's SHA256SUMS (in `sha256sum --check` format), or None if there is no list.
 
-    Raises InvalidWeights for a list that leaves the file out: then one of the two is not as it was made.
+    Raises InvalidWeights if the list is unreadable, contradicts itself, or omits the file, which means that one of them
+    changed.
     """
     sums = directory / CHECKSUMS
     try:
@@ -41,7 +42,7 @@ def listed(directory: Path, file: str) -> str | None:
 
 
 def _lines(content: bytes) -> Iterator[tuple[str, str]]:
-    """Each name, which may be a path, and its sum."""
+    """Yield (file name or path, hex SHA-256) for each entry of a SHA256SUMS file."""
     encoding = encoding_of(content)
     text = content.decode(encoding, "surrogateescape" if encoding == "utf-8-sig" else "replace")  # file names may be any bytes
     for line in text.split("\n"):
@@ -55,22 +56,22 @@ def _lines(content: bytes) -> Iterator[tuple[str, str]]:
 
 
 def write_checksums(directory: Path) -> None:
-    """List the weight files of a directory."""
+    """Write a SHA256SUMS file for the safetensors files in a directory."""
     sums = [f"{_sha256(path)}  {path.name}\n" for path in sorted(directory.glob("*.safetensors"))]
     (directory / CHECKSUMS).write_text("".join(sums), "utf-8")
 
 
 def of_blob(path: Path) -> str | None:
-    """The SHA-256 that the hub gave for a file in its cache: the blob behind it bears it as its name, if it is large.
+    """Return the SHA-256 of a file in the hub cache from its blob's name, or None. Only large files are named that way.
 
-    The first one does. It may itself be a link, to a blob that repositories share and that is named by another kind of hash.
+    Only the first symlink is followed: the blob may itself link to a shared blob that is named by another kind of hash.
     """
     blob = path.parent / path.readlink() if path.is_symlink() else path
     return blob.name if _SHA256.fullmatch(blob.name) else None
 
 
 def require_intact(path: Path, expected: str) -> None:
-    """Raises InvalidWeights, naming the file and both sums."""
+    """Raise InvalidWeights, naming the file and both hashes, unless its SHA-256 is `expected`."""
     try:
         found = _sha256(path)
     except OSError as error:

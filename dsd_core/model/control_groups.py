@@ -1,6 +1,6 @@
-"""What Linux's control groups leave us of the machine's memory: containers, and units of systemd with a MemoryMax=.
+"""Read the memory left under Linux cgroup limits, as set by containers and systemd's MemoryMax=.
 
-A group is a directory, in either of two forms. Its limit holds for all groups in it, so each from ours up to the root counts.
+Both cgroup v1 and v2 are supported. A limit also applies to nested groups, so every ancestor up to the root is checked.
 """
 
 from collections.abc import Iterator
@@ -8,14 +8,16 @@ from pathlib import Path, PurePosixPath
 
 
 def bytes_left(root: Path, own_groups: Path) -> int | None:
-    """In the narrowest group that we are in, or None where none has a limit. `root` is where groups are mounted, `own_groups`
-    the list of ours, as in /proc/self/cgroup."""
+    """Return the bytes left under this process's tightest cgroup memory limit, or None if there is no limit.
+
+    `root` is the cgroup mount point, and `own_groups` is a file in the format of /proc/self/cgroup.
+    """
     left = [form(group) for group in _groups(root, own_groups) for form in (_left, _left_in_old_form)]
     return min((each for each in left if each is not None), default=None)
 
 
 def _groups(root: Path, own_groups: Path) -> Iterator[Path]:
-    """The directories of our groups and of those around them. A container may see its own as the root, under another name."""
+    """Yield the directories of this process's cgroups and their ancestors. A container may see its own group as the root."""
     try:
         lines = own_groups.read_text().splitlines()
     except OSError:
@@ -30,7 +32,7 @@ def _groups(root: Path, own_groups: Path) -> Iterator[Path]:
 
 
 def _left(group: Path) -> int | None:
-    """The page cache counts as used, but is given up on demand."""
+    """Return the bytes left in a v2 cgroup, or None if it is unlimited. Page cache is reclaimable, so it counts as free."""
     limits = [limit for name in ("memory.max", "memory.high") if (limit := _number(group / name)) is not None]
     used = _number(group / "memory.current")
     return min(limits) - used + _statistic(group, "file") if limits and used is not None else None
@@ -44,7 +46,7 @@ def _left_in_old_form(group: Path) -> int | None:
 
 
 def _number(path: Path) -> int | None:
-    """None for "max", which is no limit, and for a file that is not there."""
+    """Read an integer from a cgroup file. Returns None if the file is missing or says "max" (unlimited)."""
     try:
         return int(path.read_text())
     except (OSError, ValueError):

@@ -1,7 +1,7 @@
-"""A Hugging Face decoder that has some of its layers only, and memory for those only.
+"""Load a Hugging Face decoder with only a range of its layers.
 
-It is built without memory (torch's meta device), loses the parts that its span does not need, and then gets each
-parameter's memory and content once.
+The model is built on PyTorch's meta device and stripped of the modules that the span does not need. Each remaining parameter is
+then allocated and loaded once.
 """
 
 import re
@@ -27,22 +27,22 @@ from dsd_core.model.stored_model import StoredModel
 @dataclass(frozen=True, slots=True)
 class Decoder:
     base: Any
-    """transformers' base model."""
+    """The transformers base model, reduced to the span's layers."""
     forward: Callable[..., Any]
-    """Calls it: token ids or hidden states to hidden states."""
+    """The base model's forward pass, from token ids or hidden states to hidden states."""
     cache_name: str
-    """The argument of `forward` that holds keys and values."""
+    """Name of the `forward` argument that takes the KV cache."""
     head: Layout | None
-    """Hidden states to scores, where the span ends the model."""
+    """The LM head, which maps hidden states to logits; None except in the last span."""
     last_mlp: AskedRows | None
-    """The last layer's, where the span ends the model: it is told which rows are asked for."""
+    """The final layer's MLP, which can skip rows that need no logits; None except in the last span."""
     weight_bytes: int
 
 
 def load_decoder(
     source: StoredModel, layers: range, dtype: torch.dtype, device: torch.device, progress: Progress | None
 ) -> Decoder:
-    """Read the tensors of `layers` alone. Raises InvalidWeights, or OutOfCapacity before anything is read."""
+    """Build a decoder and load only the weights of `layers`. Raises InvalidWeights, or OutOfCapacity before reading any."""
     family = family_of(source.config)
     base = _build(source.config, family, layers, dtype)
     _materialize_buffers(base, device)
@@ -66,9 +66,9 @@ def load_decoder(
 
 
 def cache_name(forward: Callable[..., Any]) -> str:
-    """The argument by which a forward takes its keys and values.
+    """Return the name of the argument through which `forward` takes its KV cache.
 
-    It was renamed in transformers 5.24. A forward ignores a name that it does not know, so the old one is no fallback.
+    transformers 5.24 renamed it. Unknown arguments are silently ignored, so the old name cannot serve as a fallback.
     """
     return "cache" if "cache" in signature(forward).parameters else "past_key_values"
 
@@ -82,7 +82,7 @@ def _lay_out_head(base: Any, head: torch.Tensor, layouts: Layouts) -> Layout:
     embedding = base.get_input_embeddings()
     if isinstance(embedding, nn.Identity) or embedding.weight.data_ptr() != head.data_ptr():
         return layouts.of(head)
-    # One tensor stays one: rows can be looked up in it whichever way it lies, as long as it lies plainly.
+    # Keep tied weights in one tensor. Embedding lookup works in row-major or column-major order, but not when packed.
     laid_out = layouts.of(head, kinds=PLAIN)
     embedding.weight = nn.Parameter(laid_out.weight, requires_grad=False)
     return laid_out
@@ -94,7 +94,7 @@ def _replace_last_mlp(base: Any) -> AskedRows:
 
 
 def _build(config: Any, family: Family, layers: range, dtype: torch.dtype) -> Any:
-    """The base model on the meta device. Parts that other spans have are replaced by the identity."""
+    """Build the base model on the meta device, replacing the modules that belong to other spans with the identity."""
     from transformers import AutoModel
 
     attention.register()
@@ -113,7 +113,7 @@ def _build(config: Any, family: Family, layers: range, dtype: torch.dtype) -> An
 
 
 def _materialize_buffers(base: Any, device: torch.device) -> None:
-    """Compute what is derived from the config and in no checkpoint, such as rotary frequencies.
+    """Compute the buffers that derive from the config and are not in checkpoints, such as RoPE frequencies.
 
     transformers does the same after loading: a module's own initialisation fills its buffers. The parameters are still
     on the meta device here, where initialising them costs nothing.
@@ -129,7 +129,7 @@ def _materialize_buffers(base: Any, device: torch.device) -> None:
 
 
 def _require_filled(module: nn.Module) -> None:
-    """Can this happen? Only with a version of transformers that fills buffers elsewhere; it would be served wrong."""
+    """Reject uninitialised buffers. A transformers version that fills them elsewhere would otherwise give wrong output."""
     for name, buffer in module.named_buffers(recurse=False):
         if buffer.isnan().any():
             raise UnsupportedModel(
@@ -149,7 +149,7 @@ def _require_memory(base: Any, head_elements: int, dtype: torch.dtype, device: t
 def _materialize_parameters(
     base: Any, checkpoint: Checkpoint, layers: range, dtype: torch.dtype, device: torch.device
 ) -> list[Piece]:
-    """Give each parameter its memory; returns what has to be read into it."""
+    """Allocate every parameter, and return the checkpoint tensors to load into them."""
     pieces: list[Piece] = []
     for name, parameter in list(base.named_parameters()):
         weight = torch.empty(parameter.shape, dtype=dtype, device=device)
@@ -160,12 +160,12 @@ def _materialize_parameters(
 
 
 def _name_in_model(name: str, first_layer: int) -> str:
-    """A span counts its layers from 0, the checkpoint from the model's first."""
+    """Translate the layer index in a parameter name from the span's numbering to the full model's."""
     return re.sub(r"^layers\.(\d+)\.", lambda match: f"layers.{int(match[1]) + first_layer}.", name)
 
 
 def _head_name(source: StoredModel, family: Family, checkpoint: Checkpoint) -> str:
-    """The head's own tensor comes first: a checkpoint may have one that differs, whatever its config says of tying."""
+    """Return the name of the tensor to use as the LM head. A stored head wins even if the config says tied: it may differ."""
     own = checkpoint.head_name(family.head)
     if own is None and not source.config.tie_word_embeddings:
         raise InvalidWeights(f"{source.repository} lacks the tensor {family.head[0]}; download it again")
@@ -175,7 +175,7 @@ def _head_name(source: StoredModel, family: Family, checkpoint: Checkpoint) -> s
 def _materialize_head(
     source: StoredModel, pieces: list[Piece], name: str, dtype: torch.dtype, device: torch.device
 ) -> torch.Tensor:
-    """The head's memory, which is the embedding's where one tensor fills both; adds what has to be read."""
+    """Return the LM head's weight: the span's embedding if tied, otherwise a new tensor that is appended to `pieces`."""
     for piece in pieces:
         if piece.name == name:
             return piece.into

@@ -1,4 +1,4 @@
-"""Files of the Hugging Face hub, fetched into its cache: by Xet where that works, else over plain HTTP."""
+"""Download files into the Hugging Face cache, over Xet with a fallback to plain HTTP."""
 
 import logging
 import os
@@ -12,18 +12,17 @@ from dsd_core.model.repository import one_line
 log = logging.getLogger(__name__)
 
 NetworkError: type[Exception] = errors.HTTPError  # type: ignore[attr-defined]
-"""Of the HTTP library that this version of huggingface_hub uses."""
+"""The base exception of the HTTP library that the installed huggingface_hub uses."""
 
 XET_LIMITS = {"HF_XET_CLIENT_READ_TIMEOUT": "30s", "HF_XET_CLIENT_RETRY_MAX_ATTEMPTS": "3"}
-"""How long, and how often, a storage of the hub is waited for. Else one that has fallen silent holds a download up for a
-quarter of an hour."""
+"""Default read timeout and retry limit for Xet. Without them, an unresponsive server stalls a download for 15 minutes."""
 
 
 def download(repository_id: str, file: str, revision: str | None) -> Path:
-    """The file's place in the cache. Raises what huggingface_hub raises.
+    """Download a file and return its path in the cache. Errors of huggingface_hub propagate.
 
-    What fails by Xet is tried again without it, and so is all that comes after: its errors are of no class of their own, and
-    the hub has every file over HTTP too.
+    After a possible Xet failure, this and all later downloads use plain HTTP, which serves every file too. Xet errors have no
+    class of their own, so any unrecognised error counts as one.
     """
     for name, limit in XET_LIMITS.items():
         os.environ.setdefault(name, limit)
@@ -38,7 +37,7 @@ def download(repository_id: str, file: str, revision: str | None) -> Path:
 
 
 def _is_known(error: Exception) -> bool:
-    """Whether it has nothing to do with Xet: the hub has answered so, or nobody has, or the disk is full."""
+    """Return whether an error is unrelated to Xet: a hub or network error, or a full disk."""
     if isinstance(error, OSError) and error.errno in StorageFull.NUMBERS:
         return True
     return isinstance(error, (NetworkError, errors.HFValidationError, errors.EntryNotFoundError, errors.OfflineModeIsEnabled))

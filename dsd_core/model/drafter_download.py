@@ -31,7 +31,7 @@ def download_drafter(name: HubName) -> str:
 
 
 def _checkpoint_files(listing: Listing) -> list[str]:
-    """The weights come last, so that an interrupted download does not look complete."""
+    """List the checkpoint files to download. Weights come last, so that an interrupted download does not look complete."""
     weights = [file for file in listing.sizes if file.startswith("model") and file.endswith(".safetensors") and "/" not in file]
     if not weights:
         raise ModelNotFound(f"{listing.repository_id} has no safetensors weights; choose another drafter")
@@ -39,7 +39,7 @@ def _checkpoint_files(listing: Listing) -> list[str]:
 
 
 def _file_size(listing: Listing, file: str) -> int:
-    """Some mirrors list files without their sizes."""
+    """Return a file's size in bytes from the cache or the hub, for mirrors that list files without sizes."""
     if (listing.snapshot / file).is_file():
         return (listing.snapshot / file).stat().st_size
     with hub_errors(listing.repository_id, file):

@@ -1,9 +1,8 @@
-"""The model families we serve, and how a family's config shrinks to a span of its layers.
+"""The model families of the PyTorch backend, and how to reduce a config to a span of layers.
 
-The list is closed on purpose. A span cuts a model where no code of its own expects a cut, and a token tree needs
-attention that an explicit mask controls completely, so each family here has passed the tests that compare spans and
-trees with the whole model. Recurrent and hybrid families keep a state that no mask reaches: they are refused by name,
-never served wrong.
+This is deliberately an allowlist. Model code does not expect to be split, and tree attention must be fully controlled by an
+explicit mask, so every family is tested by comparing spans and trees with the full model. Recurrent and hybrid families have
+state that a mask cannot control, and are rejected by name.
 """
 
 import copy
@@ -20,13 +19,13 @@ class Family:
     embedding: str = "embed_tokens"
     norm: str = "norm"
     head: tuple[str, ...] = ("lm_head.weight",)
-    """What checkpoints call the head's tensor, beside a prefix."""
+    """Possible names of the LM head's tensor in a checkpoint, without prefix."""
     key_heads: str = "num_key_value_heads"
-    """The setting that says how many heads keys and values have."""
+    """Name of the config setting that holds the number of KV heads."""
     states_scaled_length: bool = False
-    """Whether max_position_embeddings is the length that a rope's factor has led to, whatever kind of rope it is."""
+    """Whether `max_position_embeddings` already includes the RoPE scaling factor, for every RoPE type."""
     neutral: dict[str, float] = field(default_factory=dict)
-    """Settings that the base model applies to its input, and their values where the input is already a hidden state."""
+    """Config overrides that disable input scaling in spans whose input is already a hidden state."""
 
 
 FAMILIES: dict[str, Family] = {
@@ -51,10 +50,10 @@ FAMILIES: dict[str, Family] = {
 }
 
 BY_LAYER = ("layer_types", "no_rope_layers")
-"""Settings with an entry for each layer."""
+"""Config settings that are lists with one entry per layer."""
 
 TEXT_DECODERS = {"gemma3": "gemma3_text"}
-"""Models of several modalities whose text decoder is one of the families."""
+"""Maps multimodal model types to the supported family of their text decoder."""
 
 LENGTH_DEPENDENT_ROPES = ("dynamic", "longrope")
 SCALED_LENGTH_ROPES = ("llama3",)
@@ -62,12 +61,12 @@ SCALED_LENGTH_ROPES = ("llama3",)
 
 
 def family_of(config: Any) -> Family:
-    """The family of a text decoder's config. Raises UnsupportedModel, naming the architecture."""
+    """Return the family of a text decoder's config. Raises UnsupportedModel for an unsupported architecture."""
     return FAMILIES[require_supported(config.model_type)]
 
 
 def require_supported(model_type: object) -> str:
-    """The text decoder's model type. Raises UnsupportedModel unless we serve it."""
+    """Return the model type of a model's text decoder. Raises UnsupportedModel if it is not supported."""
     name = TEXT_DECODERS.get(str(model_type), str(model_type))
     if name not in FAMILIES:
         raise UnsupportedModel(f"the architecture {name!r} is not supported; choose one of {', '.join(FAMILIES)}")
@@ -75,7 +74,7 @@ def require_supported(model_type: object) -> str:
 
 
 def require_servable(config: Any) -> None:
-    """Refuse, by name, the settings of a supported family that would be served wrong."""
+    """Raise UnsupportedModel, naming the setting, if a config uses a feature that would be computed incorrectly."""
     if getattr(config, "quantization_config", None):
         raise UnsupportedModel("quantized weights are not supported; choose a checkpoint in bf16, fp16 or fp32")
     if getattr(config, "use_bidirectional_attention", False) or not getattr(config, "is_causal", True):
@@ -85,7 +84,7 @@ def require_servable(config: Any) -> None:
 
 
 def span_config(config: Any, layers: range) -> Any:
-    """The config of a model that consists of `layers` of the model of `config`, in order, and of nothing else."""
+    """Return a copy of `config` that describes a model made of only the given `layers`."""
     shrunk = copy.deepcopy(config)
     shrunk.num_hidden_layers = len(layers)
     for name in BY_LAYER:
@@ -101,27 +100,27 @@ def span_config(config: Any, layers: range) -> Any:
 
 
 def _is_dense(config: Any, layer: int) -> bool:
-    """Whether a layer of a mixture of experts has one plain MLP instead (the rule of transformers' decoder layers)."""
+    """Return whether a layer of an MoE model has a dense MLP, by the same rule as transformers."""
     return layer in config.mlp_only_layers or (layer + 1) % config.decoder_sparse_step != 0
 
 
 def fixed_positions(config: Any) -> int | None:
-    """How many positions keep their rotary frequencies, or None where the frequencies never change.
+    """Return the context length up to which RoPE frequencies stay constant, or None if they never change.
 
-    Beyond that length these models recompute the frequencies of all keys, also of those in the cache, so a token's
-    scores would depend on how the context was cut into frames. Until then they are exact.
+    Beyond that length, dynamic RoPE and LongRoPE change the frequencies for all positions, including cached ones, so logits
+    would depend on how the context was split into frames. Up to it, results are exact.
     """
     lengths = [_original_length(config, rope) for rope in _ropes(config) if _is_length_dependent(rope)]
     return min(lengths, default=None)
 
 
 def max_positions(config: Any) -> int:
-    """The longest context that the model is made for."""
+    """Return the model's maximum context length in tokens."""
     return _longest(config, [rope for rope in _ropes(config) if not _states_scaled_length(config, rope)])
 
 
 def formerly_stated_positions(config: Any) -> int:
-    """What releases before this one take for it: by them a factor always makes the stated length longer."""
+    """Return the context length as earlier releases compute it: they apply a RoPE factor even if it is already included."""
     return _longest(config, _ropes(config))
 
 
@@ -147,7 +146,7 @@ def _original_length(config: Any, rope: dict[str, Any]) -> int:
 
 
 def _ropes(config: Any) -> list[dict[str, Any]]:
-    """The rotary settings: one for all layers, or one per layer type."""
+    """Return a config's RoPE settings: one entry for all layers, or one per layer type."""
     parameters = config.rope_parameters or {}
     nested = [rope for rope in parameters.values() if isinstance(rope, dict)]
     return nested or [parameters]

@@ -1,4 +1,4 @@
-"""A model by whatever name people call it by: the one place where it is decided which engine serves it."""
+"""Resolve any model name to a `Model`. This is the only place that chooses between llama.cpp and PyTorch."""
 
 import logging
 import os
@@ -18,7 +18,7 @@ from dsd_core.model.names import HubName, expand_short_name, is_commit, is_hub_n
 log = logging.getLogger(__name__)
 
 TRIED_NAMES = 3
-"""The most names that are tried of those by which strangers call a model. Each may cost a question to the hub."""
+"""Maximum number of peer-announced names or commits to try for a model. Each may cost a hub request."""
 
 
 def find_model(name: str, commit: str = "") -> Model:
@@ -78,7 +78,10 @@ def _announced_commits(hub: HubName, served: Sequence[WantedModel]) -> Iterator[
 
 
 def _find_at(name: str, commit: str, *, has_fallback: bool = False) -> Model | None:
-    """Return None if the commit is gone or unusable. An outage raises instead, so that it does not move a pin."""
+    """Find a model at `commit`, or return None if that commit is gone or unusable.
+
+    Unless `has_fallback`, a hub outage raises instead, so that it does not change the pinned revision.
+    """
     try:
         return find_model(name, commit)
     except (ModelNotFound, UnsupportedModel, InvalidWeights) as error:
@@ -93,10 +96,10 @@ def _hub_name(name: str) -> HubName | None:
 
 
 def find_wanted(wanted: WantedModel | None) -> Model:
-    """The model that a swarm serves; where it serves none, the embedded one.
+    """Find the model that a swarm serves, or the embedded model if `wanted` is None.
 
-    It is known by its hashes: peers may call one model by many names, and a name from a stranger proves nothing.
-    Raises ModelNotFound where it is not to be had here.
+    Candidates are matched by hash, since peers may use different names for one model and their names are untrusted. Raises
+    ModelNotFound if no matching copy is available.
     """
     if wanted is None:
         return find_model(embedded.TARGET_NAME)
@@ -120,5 +123,6 @@ def find_wanted(wanted: WantedModel | None) -> Model:
 
 
 def _may_be_tried(name: str) -> bool:
-    """A stranger's name leads nowhere but to the hub, or to where the model lies on machines that are set up alike."""
+    """Return whether a peer-supplied name may be resolved: a hub name, or an absolute path as on identically set up machines.
+    """
     return ".." not in name and (is_hub_name(name) or Path(name).is_absolute())

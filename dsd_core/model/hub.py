@@ -1,4 +1,4 @@
-"""A repository of the Hugging Face hub as a place of files."""
+"""Access the files of a Hugging Face hub repository through the `Repository` interface."""
 
 import logging
 from collections.abc import Mapping
@@ -21,9 +21,9 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class HubRepository:
-    """A repository at one commit, so that all files fit together even if its owner changes it meanwhile.
+    """A hub repository pinned to one commit, so that its files stay consistent if the owner updates it.
 
-    The environment decides, as everywhere with huggingface_hub: HF_HOME, HF_TOKEN, HF_HUB_OFFLINE.
+    The usual huggingface_hub variables apply: HF_HOME, HF_TOKEN and HF_HUB_OFFLINE.
     """
 
     repository_id: str
@@ -35,7 +35,7 @@ class HubRepository:
 
     @classmethod
     def find(cls, model: str) -> "HubRepository":
-        """`model` is ID or ID@REVISION. Raises ModelNotFound."""
+        """Resolve ID or ID@REVISION to a repository at a fixed commit. Raises ModelNotFound if that fails."""
         repository_id, _, revision = model.partition("@")
         return cls.of(Listing.find(repository_id, revision or "main"))
 

@@ -18,7 +18,7 @@ def recall(commit: str, name: str) -> Any:
 
 
 def remember(commit: str, name: str, content: Any) -> None:
-    """Store `content` as JSON."""
+    """Store `content` as JSON in the metadata cache of a commit."""
     store(cache_path(commit, f"{name}.json"), json.dumps(content).encode())
 
 

@@ -58,7 +58,7 @@ class HubFile:
         store(self._beginning, b"")
 
     def sample(self, start: int, count: int) -> bytes:
-        """Return a short range, which is cached too."""
+        """Return a short byte range of the file, caching it on disk."""
         record = f"{self.name} {start}-{count}"
         with contextlib.suppress(TypeError, ValueError):  # not cached, or damaged
             return bytes.fromhex(recall(self._files.commit, record))

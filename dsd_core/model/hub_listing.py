@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 FALLBACK_SECONDS = 10.0
 """Timeout of a lookup that the cache can answer instead. It ignores the HF_HUB_* timeouts, which may be very long."""
 MIN_LOOKUP_SECONDS = 30.0
-"""Timeout of any other lookup, unless HF_HUB_DOWNLOAD_TIMEOUT allows more: a mirror can be slow to start."""
+"""Timeout of a lookup without a cached fallback, unless HF_HUB_DOWNLOAD_TIMEOUT is longer: a mirror can be slow to start."""
 MAX_HISTORY_PAGES = 20
 """Pages of a branch's history that are searched for a commit."""
 
@@ -67,7 +67,7 @@ class Listing:
 
     @classmethod
     def _request_with_retries(cls, repository_id: str, revision: str) -> Self:
-        """Wait for a busy hub, but fail at once if it is unreachable."""
+        """Request the file list, retrying while the hub is busy but failing at once if it is unreachable."""
         failures = 0
         while True:
             try:
@@ -94,7 +94,7 @@ class Listing:
 
     @classmethod
     def _remembered(cls, repository_id: str, revision: str) -> Self | None:
-        """Return the result of the last lookup."""
+        """Return the cached listing from the last lookup of a revision, or None."""
         match recall(_key(repository_id, revision), "files"):
             case [str(commit), dict(sizes), dict(checksums)]:
                 if recall(_key(repository_id, commit), "files") is None:  # earlier releases stored it by branch only

@@ -22,15 +22,15 @@ from dsd_core.model.shape import ModelShape
 from dsd_core.wire.hidden import DType, HiddenStates
 
 Progress = Callable[[int, int], None]
-"""Told the bytes loaded so far, and the bytes to load in all."""
+"""A progress callback, called with the bytes loaded so far and the total bytes to load."""
 
 
 class SessionMemory(Protocol):
-    """The keys and values of one session's tree on one span: promised when the session opens, returned when it closes."""
+    """The KV cache of one session's token tree on one span, reserved when the session opens and freed by `close`."""
 
     @property
     def capacity(self) -> int:
-        """Nodes that it has room for."""
+        """The number of tree tokens that the KV cache can hold."""
 
     @property
     def nbytes(self) -> int: ...
@@ -39,34 +39,34 @@ class SessionMemory(Protocol):
     def closed(self) -> bool: ...
 
     def close(self) -> None:
-        """Give the memory back. Closing twice is harmless. Called by whoever calls `compute`, never beside it."""
+        """Free the KV cache. Idempotent. Call it from the thread that runs `compute`, never concurrently with that."""
 
 
 @dataclass(frozen=True, slots=True)
 class TreeRows:
-    """New nodes of one session's tree, a row for each. Parents come before their children."""
+    """One session's input to a forward pass: one row per new tree token, with parents before their children."""
 
     memory: SessionMemory
     nodes: NDArray[np.int64]
-    """[nodes] ids, which only grow. 0 is the root, the empty prefix, and never among them."""
+    """Increasing ids of the new tree tokens, shape [rows]. Id 0 is the root (the empty prefix) and never appears here."""
     parents: NDArray[np.int64]
-    """[nodes] ids: of the root, of earlier rows, or of nodes that were computed before."""
+    """Parent id of each row, shape [rows]: the root, an earlier row, or a tree token already in the KV cache."""
     positions: NDArray[np.int64]
-    """[nodes] depth in the tree; the first token's is 0."""
+    """Depth of each row in the token tree, shape [rows]. The first token has position 0."""
     freed: Sequence[int]
-    """Nodes that were computed before, and that no later node will hang off. Their room is free before the rows take theirs."""
+    """Ids of cached tree tokens that will get no more descendants. They are freed before the new rows are stored."""
     tokens: NDArray[np.int64]
-    """[nodes]"""
+    """Vocabulary id of each row's token, shape [rows]."""
     hidden: HiddenStates | None
-    """[nodes, hidden_size], what the layers before made of them; None where the span starts the model."""
+    """Hidden states from the previous span, shape [rows, hidden_size]; None for the first span."""
     asked: Sequence[int]
-    """Rows whose scores are wanted, where the span ends the model."""
+    """Indices of the rows for which the last span returns logits."""
 
     @classmethod
     def placed(
         cls, memory: SessionMemory, frame: Frame, placement: Placement, hidden: HiddenStates | None = None
     ) -> "TreeRows":
-        """A frame whose nodes are all alive, as its tree has placed them. Asked are those that want a verdict."""
+        """Build the rows of a placed frame whose tree tokens are all live. Rows that want a verdict request logits."""
         tokens = np.array([node.token for node in frame.nodes], dtype=np.int64)
         asked = [row for row, node in enumerate(frame.nodes) if node.wants_verdict]
         places = placement.nodes, placement.parents, placement.positions, placement.freed
@@ -75,27 +75,27 @@ class TreeRows:
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """What came of a session's rows. One of the two is there."""
+    """The result of a forward pass for one session: either hidden states or logits."""
 
     hidden: HiddenStates | None
-    """[nodes, hidden_size] after the span's last layer."""
+    """Hidden states after the span's last layer, shape [rows, hidden_size]; None for the last span."""
     scores: NDArray[np.float32] | None
-    """[asked, vocab_size], where the span ends the model."""
+    """Logits of the requested rows, shape [len(asked), vocab_size]; None except for the last span."""
 
 
 class Span(Protocol):
-    """Layers in memory. All but `kv_bytes` and `room` is called by one thread at a time."""
+    """A contiguous range of model layers, loaded for inference. Only `kv_bytes` and `room` are thread-safe."""
 
     @property
     def layers(self) -> range: ...
 
     @property
     def starts(self) -> bool:
-        """Whether it takes tokens, and no hidden states."""
+        """Whether this is the model's first span, which takes token ids instead of hidden states."""
 
     @property
     def ends(self) -> bool:
-        """Whether it gives scores, and no hidden states."""
+        """Whether this is the model's last span, which returns logits instead of hidden states."""
 
     @property
     def hidden_size(self) -> int: ...
@@ -108,50 +108,57 @@ class Span(Protocol):
 
     @property
     def states(self) -> DType:
-        """The number format of the hidden states that it takes and gives. Equal along a lane."""
+        """The dtype of the span's input and output hidden states. All stages of a lane use the same one."""
 
     def kv_bytes(self, nodes: int) -> int:
-        """What `reserve(nodes)` takes."""
+        """Return the size in bytes of a KV cache for `nodes` tree tokens."""
 
     def room(self) -> int | None:
-        """Bytes that are left for sessions, or None where the system does not say."""
+        """Return the bytes of memory available for KV caches, or None if unknown."""
 
     def reserve(self, nodes: int) -> SessionMemory:
-        """Memory for so many nodes of one session. Raises OutOfCapacity."""
+        """Allocate one session's KV cache for `nodes` tree tokens. Raises OutOfCapacity if it does not fit."""
 
     def grow(self, memory: SessionMemory, nodes: int) -> None:
-        """Give a session room for so many nodes in all, more than it has. Raises OutOfCapacity; nothing has changed then."""
+        """Grow a KV cache to a total of `nodes` tree tokens. On OutOfCapacity, the cache is unchanged."""
 
     def keep(self, memory: SessionMemory, line: Sequence[int]) -> None:
-        """A session has ended, and of its tree only a line of nodes stays, from the root's child down. They are 1, 2, ... from
-        now on. Nobody computes with this memory before `resume`: the engine may put it where it is in nobody's way. It may also
-        give it back, at once or later: the memory is closed then, and its capacity 0."""
+        """Turn a finished session's KV cache into a cached prefix that holds only `line`, renumbered 1, 2, ...
+
+        `line` is a path of tree tokens that starts at a child of the root. The cache is not computed on until `resume`, so the
+        backend may move it. The backend may also evict it at any time, which leaves it closed with capacity 0.
+        """
 
     def resume(self, memory: SessionMemory, kept: int, nodes: int) -> None:
-        """Kept memory becomes that of another session, with room for so many nodes. Its tree begins with the first `kept` nodes
-        of the line; the others are gone. Raises OutOfCapacity, and nothing has changed then."""
+        """Reuse a cached prefix for a new session: retain its first `kept` tokens, with capacity for `nodes` tree tokens.
+
+        On OutOfCapacity, the cache is unchanged.
+        """
 
     def copy(self, memory: SessionMemory, line: Sequence[int], nodes: int) -> SessionMemory:
-        """Memory for one more session, with room for so many nodes. Its tree begins with a copy of a line of nodes, from the
-        root's child down, as 1, 2, ... Where they come from may be kept, or compute on. Raises OutOfCapacity."""
+        """Allocate a KV cache for `nodes` tree tokens that starts with a copy of `line`, renumbered 1, 2, ...
+
+        `line` is a path that starts at a child of the root. `memory` may be a cached prefix or belong to a running session.
+        Raises OutOfCapacity if the copy cannot be made.
+        """
 
     def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | Exception]]:
-        """Rows of several sessions, each with memory of its own. Yields what is done together, in order, a result for each
-        session: an engine that computes all in one pass yields once.
+        """Run the forward pass for a batch of sessions, each with its own KV cache.
 
-        What is wrong with one session's rows is its result, and nothing of them is kept; the others do not notice.
-        Raises what ended the engine, and with it every session.
+        Yields one result per session, in order, in groups that finished together: a backend that batches everything yields
+        once. An error in one session's rows becomes that session's result and discards those rows, without affecting other
+        sessions. A failure of the backend itself is raised, and ends every session.
         """
 
     def use_few_cores(self) -> None:
-        """Beside other work of this machine: the calling thread takes no more cores than so few weights keep busy."""
+        """Limit the calling thread's computation to as many CPU cores as the span's weights can keep busy."""
 
     def close(self) -> None:
-        """Give everything back. Closing twice is harmless."""
+        """Release all resources of the span. Idempotent."""
 
 
 def compute_alone(span: Span, rows: TreeRows) -> Output:
-    """One session's rows. Raises what is wrong with them."""
+    """Run the forward pass for a single session, raising its error instead of returning it."""
     [[output]] = span.compute([rows])
     if isinstance(output, Exception):
         raise output
@@ -159,44 +166,44 @@ def compute_alone(span: Span, rows: TreeRows) -> Output:
 
 
 class Runtime(Protocol):
-    """How this machine would compute a model: on which device, in which number format."""
+    """A model bound to a local device and dtype. It estimates memory needs and loads spans."""
 
     @property
     def device(self) -> str: ...
 
     @property
     def other_devices(self) -> Sequence[str]:
-        """That could have been chosen too, where the engine lists them."""
+        """Names of the available devices that were not selected, if the backend lists them."""
 
     @property
     def dtype(self) -> DType:
-        """Of the hidden states that its spans pass on."""
+        """The dtype of the hidden states that this runtime's spans output."""
 
     def deterministic(self) -> "Runtime":
-        """The same with batch-invariant output. Raises UsageError where the engine or the device cannot give that."""
+        """Return a runtime with batch-invariant output. Raises UsageError if the backend or device does not support it."""
 
     def size(self, positions: int) -> ModelSize:
-        """What parts of the model take, with the keys and values of so many positions. Read from headers alone."""
+        """Return the bytes needed by each part of the model with a KV cache of `positions` tokens. Only headers are read."""
 
     def usable_bytes(self) -> int | None:
-        """What a node may plan with, or None where the system does not say."""
+        """Return the bytes of device memory that a node may budget for weights and KV cache, or None if unknown."""
 
     def is_at_hand(self, layers: range) -> bool:
-        """Whether the weights that `layers` need are on this machine."""
+        """Return whether the weights of `layers` can be loaded without a download."""
 
     def load(self, layers: range, progress: Progress | None = None) -> Span:
-        """Download and read what `layers` need, and nothing else.
+        """Download and load only the weights that `layers` need.
 
         Raises InvalidSpan, InvalidWeights, UnsupportedModel, StorageFull, or OutOfCapacity before it reads.
         """
 
 
 class Tokenizer(Protocol):
-    """What is used of a tokenizer. Hugging Face's are such ones as they are."""
+    """The subset of the Hugging Face tokenizer interface that DSD uses. Hugging Face tokenizers satisfy it unchanged."""
 
     @property
     def chat_template(self) -> Any:
-        """None where the model has none."""
+        """The model's chat template, or None if it has none."""
 
     @property
     def all_special_ids(self) -> Sequence[int]: ...
@@ -215,32 +222,32 @@ class Tokenizer(Protocol):
     def get_vocab(self) -> Mapping[str, int]: ...
 
     def apply_chat_template(self, conversation: Any, **options: Any) -> Any:
-        """The text to be continued, with `tokenize=False` and `add_generation_prompt=True`."""
+        """Render a conversation as prompt text, when called with `tokenize=False` and `add_generation_prompt=True`."""
 
 
 class Model(Protocol):
-    """A model that was found, and that we can serve."""
+    """A resolved model of a supported architecture, whose weights have not been loaded yet."""
 
     @property
     def name(self) -> str:
-        """What the user called it."""
+        """The model name as the user gave it."""
 
     @property
     def shape(self) -> ModelShape: ...
 
     @property
     def revision(self) -> str:
-        """The hub commit that its files belong to; "" for local files."""
+        """The hub commit of the model's files; "" for local files."""
 
     @property
     def arithmetic(self) -> str:
-        """How its products are rounded, where that does not follow from `Runtime.dtype`: "quantised"; else ""."""
+        """The rounding of matrix products: "quantised", or "" if it follows from `Runtime.dtype`."""
 
     def runtime(self, device: str = "auto", dtype: str = "auto") -> Runtime:
-        """Raises UsageError for a device or dtype that is not to be had."""
+        """Bind the model to a device and dtype. Raises UsageError if either is unavailable."""
 
     def tokenizer(self) -> Tokenizer:
-        """Loaded anew at each call. Raises ModelNotFound if the model comes without a usable one."""
+        """Load a new instance of the model's tokenizer. Raises ModelNotFound if the model has no usable one."""
 
     def generation_settings(self) -> Mapping[str, Any]:
-        """What the model's makers advise, by the names of generation_config.json; `eos_token_id` is a number or several."""
+        """Return the model's generation defaults, keyed as in generation_config.json. `eos_token_id` is an id or a list."""

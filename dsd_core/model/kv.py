@@ -1,7 +1,7 @@
-"""The keys and values of one session on one span: promised when the session opens, returned when it closes.
+"""The PyTorch backend's KV cache for one session on one span, reserved up front and freed on close.
 
-Layout: [layers, 2 (keys, values), heads, slots, head_dim]. Attention reads the slots in use as views of it, and rollback never
-copies. A store grows layer by layer, and the old one's memory goes back as it does, so there need not be room for two of them.
+The layout is [layers, 2 (keys, values), heads, slots, head_dim]. Attention reads the used slots as views, and rollback never
+copies. The cache grows layer by layer and frees old memory as it goes, so two full copies never coexist.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,7 +20,7 @@ from dsd_core.model.slots import TreeSlots
 
 @dataclass(frozen=True, slots=True)
 class KvLayout:
-    """What one slot consists of."""
+    """The dimensions and dtype of one KV cache slot, which holds one token's keys and values."""
 
     layers: int
     heads: int
@@ -32,14 +32,14 @@ class KvLayout:
 
 
 Layer = tuple[torch.Tensor, torch.Tensor]
-"""Its keys and its values, [1, heads, slots, head_dim]."""
+"""One layer's cached keys and values, each of shape [1, heads, slots, head_dim]."""
 
 
 class KvStore:
-    """Preallocated keys and values, and which node of the session's tree has which slot of them."""
+    """A preallocated KV cache for one session, with the mapping from tree tokens to slots."""
 
     def __init__(self, layout: KvLayout, slots: int, device: torch.device) -> None:
-        """Raises OutOfCapacity if the memory is not there."""
+        """Allocate and zero a KV cache of `slots` tokens. Raises OutOfCapacity if it does not fit."""
         self.capacity = slots
         self._layout = layout
         self._device = device
@@ -56,11 +56,11 @@ class KvStore:
         return not self._layers
 
     def close(self) -> None:
-        """Give the memory back, at once unless a forward is reading it. Closing twice is harmless."""
+        """Free the KV cache, immediately unless a forward pass is still reading it. Idempotent."""
         self._layers = []
 
     def grow(self, slots: int) -> None:
-        """Have room for so many slots in all. Raises OutOfCapacity, and nothing has changed then."""
+        """Grow the KV cache to a total of `slots` tokens. On OutOfCapacity, its contents and capacity are unchanged."""
         self._require_open()
         more = self._layout.nbytes(slots) - self.nbytes
         _require(more + self.nbytes // len(self._layers), slots, self._device)  # a layer is there twice while it moves
@@ -74,8 +74,10 @@ class KvStore:
         self.tree.grow(slots)
 
     def copy_from(self, other: "KvStore", line: Sequence[int]) -> None:
-        """Begin the tree of an empty store with a line of another one's nodes, which are 1, 2, ... here. Raises OutOfCapacity
-        if some of them were freed."""
+        """Fill this empty cache with a path of tree tokens from `other`, renumbered 1, 2, ...
+
+        Raises OutOfCapacity if any of them has been freed.
+        """
         other._require_open()
         if not other.tree.has(line):
             raise OutOfCapacity("some of what was to be copied was freed; read it again")
@@ -90,14 +92,14 @@ class KvStore:
         self.tree.begin(len(line))
 
     def _move(self, slots: int) -> None:
-        """Give each layer memory for so many slots, up to the first that has it."""
+        """Reallocate each layer with `slots` slots, stopping at the first layer that already has that size."""
         for number, block in enumerate(_allocate(self._layout, slots, self._device)):
             if self._layers[number][0].shape[2] == slots:
                 return
             self._replace(number, block)
 
     def _replace(self, number: int, block: torch.Tensor) -> None:
-        """Copy what is in use to where a layer lies from now on, before the next one's memory comes."""
+        """Copy a layer's used slots into `block`, and free its old memory before the next layer is moved."""
         old, used = self._layers[number], self.tree.used
         for new, source in zip(block, old, strict=True):
             new[:, :, :used].copy_(source[:, :, :used])
@@ -111,12 +113,15 @@ class KvStore:
             raise ValueError("the session's keys and values were given back: open a new session")
 
     def writer(self, slots: NDArray[np.int64], used: int) -> "SlotWriter":
-        """For one forward: stores its nodes in `slots`, reads the first `used` ones. Raises ValueError once closed."""
+        """Return the cache object for one forward pass, which writes to `slots` and reads the first `used` slots.
+
+        Raises ValueError if the KV cache is closed.
+        """
         self._require_open()
         return SlotWriter(self._layers, slots, used)
 
     def erase(self, slots: NDArray[np.int64]) -> None:
-        """Zero some slots: values that are not finite spoil other rows even with an attention weight of 0."""
+        """Zero the given KV slots. A NaN or infinity would corrupt other rows even with an attention weight of 0."""
         for keys, values in self._layers:
             index = torch.tensor(slots, device=keys.device)
             keys.index_fill_(2, index, 0)
@@ -134,9 +139,11 @@ def _refusal(nbytes: int, slots: int) -> str:
 
 
 def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[torch.Tensor]:
-    """Memory for one layer after the other, [2, 1, heads, slots, head_dim], to be zeroed where nothing else is written: that
-    makes the promise real (an operating system hands out pages when they are touched), and leaves no old bytes that could read
-    as NaN in a slot that was never written. Raises OutOfCapacity."""
+    """Yield an uninitialised block [2, 1, heads, slots, head_dim] for each layer. Raises OutOfCapacity on failure.
+
+    The caller must zero whatever it does not write. That commits the pages, which the operating system allocates lazily, and
+    removes stale bytes that could read as NaN.
+    """
     shape = (2, 1, layout.heads, slots, layout.head_dim)
     try:
         if device.type == "cpu":  # side by side: large pages would not fit them singly
@@ -153,7 +160,7 @@ def _halves(block: torch.Tensor) -> Layer:
 
 
 class SlotWriter:
-    """What a model takes for its cache during one forward: stores new keys and values, returns those in use.
+    """The cache object passed to the model for one forward pass. It stores new keys and values and returns all used slots.
 
     It has the one method of transformers' Cache that an attention layer calls.
     """
@@ -167,9 +174,9 @@ class SlotWriter:
         self._index = None if is_run else torch.tensor(slots, device=layers[0][0].device)
 
     def update(self, keys: torch.Tensor, values: torch.Tensor, layer: int, **_: Any) -> tuple[torch.Tensor, torch.Tensor]:
-        """Store [1, heads, nodes, head_dim] of a layer; returns views of [1, heads, used, head_dim].
+        """Store a layer's new keys and values [1, heads, rows, head_dim], and return views [1, heads, used, head_dim].
 
-        From transformers 5.24 on layers also say what they tell attention, for caches of another kind.
+        transformers 5.24 and later also pass attention arguments meant for other cache types, which are ignored.
         """
         stored_keys, stored_values = self._layers[layer]
         self._store(stored_keys, keys)

@@ -1,9 +1,8 @@
-"""How a matrix is multiplied fastest on this machine, for a frame of one node and of several.
+"""Autotune the weight layout of linear layers on the CPU, for frames of one or a few tokens.
 
-Which library and which order of its numbers suits a weight best depends on processor and shape, and by a lot: on one
-processor here a frame of four nodes took 3.3 times as long as need be in large matrices, one node 4 times in small ones.
-So each shape is measured once, when its weights are loaded. Results differ in the last bits, as they do between
-processors.
+The fastest library and memory order depend strongly on processor and shape: on one processor, the wrong choice was 3.3 times
+slower for four tokens in large matrices, and 4 times slower for one token in small ones. Each shape is therefore timed once at
+load time. Results differ in the last bits between layouts, as they do between processors.
 """
 
 import math
@@ -14,20 +13,21 @@ import torch
 from torch import nn
 
 Rows = torch.Tensor
-"""[..., inputs] of a layer, in any dtype that its weight has."""
+"""The input of a linear layer, shape [..., inputs], in the dtype of its weight."""
 SMALLEST = 100_000
-"""The fewest numbers of a matrix that is measured. Smaller ones take no time worth it."""
+"""Minimum number of elements for a matrix to be autotuned. Smaller ones take negligible time."""
 FRAME_NODES = (1, 1, 4)
-"""Nodes of the frames that are timed. Plain decoding counts twice, since it is what everything is compared with. oneDNN for all
-weights would read prompts 3 to 5 % faster, and decode a fifth slower."""
+"""Token counts of the frames that are timed. Single-token decoding counts twice, since it is the baseline. Using oneDNN for all
+weights would make prefill 3 to 5 % faster, but decoding 20 % slower.
+"""
 REPEATS = 5
-"""Times that each of them is timed. The least counts."""
+"""Timing runs for each layout and frame size. The fastest run counts."""
 CACHE_BYTES = 4 << 20
-"""Bytes that are touched in between: in use, other weights pass through the caches between two uses of one."""
+"""Bytes touched between timing runs to displace the CPU caches, as other weights do during inference."""
 
 
 class Layout(nn.Module):
-    """One way to hold a weight [outputs, inputs] and multiply by it, in place of torch's linear layer."""
+    """A replacement for `nn.Linear` with a row-major weight [outputs, inputs]. Subclasses store the weight differently."""
 
     def __init__(self, weight: torch.Tensor, bias: torch.Tensor | None) -> None:
         super().__init__()
@@ -39,14 +39,14 @@ class Layout(nn.Module):
 
 
 class ByColumns(Layout):
-    """The numbers of an input lie side by side, not those of an output."""
+    """A linear layer whose weight is stored in column-major order."""
 
     def __init__(self, weight: torch.Tensor, bias: torch.Tensor | None) -> None:
         super().__init__(weight.t().contiguous().t(), bias)
 
 
 class Packed(Layout):
-    """oneDNN in place of the library that torch was built with; it holds weights in blocks, as it likes them for few rows."""
+    """A linear layer that uses oneDNN instead of PyTorch's BLAS, with its weight prepacked in blocks for small batches."""
 
     def __init__(self, weight: torch.Tensor, bias: torch.Tensor | None) -> None:
         super().__init__(torch.ops.mkldnn._reorder_linear_weight(weight, max(FRAME_NODES)), bias)
@@ -63,21 +63,21 @@ PLAIN: Kinds = (Layout, ByColumns)
 
 
 class Layouts:
-    """Chooses for each shape once. On a GPU, and for small matrices, all weights stay as they are."""
+    """Selects the fastest layout once per weight shape. GPU weights and small matrices keep their layout."""
 
     def __init__(self) -> None:
         self._kinds = (*PLAIN, Packed) if _has_one_dnn() else PLAIN
         self._chosen: dict[tuple[object, ...], type[Layout]] = {}
 
     def replace_in(self, base: nn.Module) -> None:
-        """Give every linear layer of a model its layout. Its weight is freed before the next one is copied."""
+        """Convert a model's linear layers to their fastest layouts, freeing each old weight before the next is copied."""
         for name in [name for name, module in base.named_modules() if type(module) is nn.Linear and _matters(module.weight)]:
             linear: Any = base.get_submodule(name)
             owner, _, attribute = name.rpartition(".")
             setattr(base.get_submodule(owner), attribute, self.of(linear.weight, linear.bias))
 
     def of(self, weight: torch.Tensor, bias: torch.Tensor | None = None, kinds: Kinds | None = None) -> Layout:
-        """The fastest layout of a weight, for weights of its shape. One of `kinds` where they are given."""
+        """Return a linear layer with `weight` in the fastest layout for its shape, chosen from `kinds` if given."""
         if not _matters(weight):
             return Layout(weight, bias)
         kinds = kinds or self._kinds
@@ -103,7 +103,7 @@ def _seconds(kind: type[Layout], weight: torch.Tensor, bias: torch.Tensor | None
 
 
 def _seconds_for(layout: Layout, rows: Rows) -> float:
-    """The least of a few looks: whatever else the machine does only adds to it."""
+    """Return the fastest of several timings of one multiplication, in seconds. Background load only adds time."""
     layout(rows)
     others = torch.empty(CACHE_BYTES, dtype=torch.uint8)
     looks = []
@@ -116,7 +116,7 @@ def _seconds_for(layout: Layout, rows: Rows) -> float:
 
 
 def _has_one_dnn() -> bool:
-    """These operations are torch's own, for its compiler; a build or a release may lack them."""
+    """Return whether PyTorch's private oneDNN operators exist. They serve its compiler, and a build may lack them."""
     return torch.backends.mkldnn.is_available() and hasattr(  # type: ignore[no-untyped-call]
         torch.ops.mkldnn, "_linear_pointwise"
     )

@@ -1,4 +1,4 @@
-"""A bar on the terminal while layers are fetched and loaded, which may take minutes."""
+"""Show a terminal progress bar while layers are downloaded and loaded, which may take minutes."""
 
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn
@@ -7,7 +7,7 @@ from dsd_core.model.interface import Runtime, Span
 
 
 def load_with_bar(runtime: Runtime, layers: range, what: str) -> Span:
-    """The layers. Programs and files that read our output get no bar."""
+    """Load `layers` and return the span, showing a progress bar if stderr is a terminal."""
     console = Console(stderr=True)
     columns = (TextColumn(f"loading {what}"), BarColumn(), DownloadColumn())
     with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:

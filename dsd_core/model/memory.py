@@ -1,4 +1,4 @@
-"""How much memory is left to promise, and giving back what is not needed."""
+"""Measure available host and GPU memory, and release unused memory to the operating system."""
 
 import contextlib
 import ctypes
@@ -20,17 +20,17 @@ OWN_GROUPS = Path("/proc/self/cgroup")
 
 
 HEADROOM = 0.15
-"""The share of free memory that is left to activations, and to whatever else the machine does."""
+"""The fraction of free memory set aside for activations and other processes."""
 
 
 def usable_bytes(device: "torch.device | None" = None) -> int | None:
-    """What a node may plan with, or None where the system does not say."""
+    """Return the available bytes on a device minus HEADROOM, as a node's memory budget, or None if unknown."""
     available = available_bytes(device)
     return None if available is None else int(available * (1 - HEADROOM))
 
 
 def available_bytes(device: "torch.device | None" = None) -> int | None:
-    """What can still be allocated on a device, the processor's if none is named, or None where the system does not say."""
+    """Return the bytes that can still be allocated on `device` (host memory by default), or None if unknown."""
     if device is not None and device.type == "cuda":
         return _available_on_cuda(device)
     limits = _available_in_machine(), bytes_left(CGROUP, OWN_GROUPS)  # a container's limit is not in MemAvailable
@@ -54,7 +54,7 @@ def _available_in_machine() -> int | None:
 
 
 def _available_elsewhere() -> int | None:
-    """On systems without /proc, such as macOS."""
+    """Return the available host memory in bytes on systems without /proc, such as macOS, or None without psutil."""
     try:
         return int(import_module("psutil").virtual_memory().available)
     except ImportError:
@@ -62,10 +62,10 @@ def _available_elsewhere() -> int | None:
 
 
 def private_block(nbytes: int) -> mmap.mmap:
-    """Memory of its own from the operating system, which gets it back whole: the C library would keep some for later.
+    """Map anonymous private memory that returns to the operating system in full when freed, unlike memory from malloc.
 
-    Ours alone: shared memory counts as a container's page cache, which looks as if it could be taken back. Large pages,
-    where there are any, are touched in a fifth of the time, and a session waits for that.
+    A shared mapping would count as a container's page cache and so look reclaimable. Huge pages are requested because they
+    fault in five times faster, which shortens session setup.
     """
     if sys.platform == "win32":
         return mmap.mmap(-1, nbytes)
@@ -77,8 +77,10 @@ def private_block(nbytes: int) -> mmap.mmap:
 
 
 def give_back_pages(address: int, nbytes: int) -> None:
-    """Let the operating system have a part of a private block at once. What it held is gone. Other systems than Linux get the
-    whole when nobody has it any more."""
+    """Release the pages of part of a private mapping immediately, discarding their contents.
+
+    This works only on Linux. Other systems reclaim the whole mapping when its last reference is dropped.
+    """
     if sys.platform == "linux":
         start, stop = -(-address // mmap.PAGESIZE), (address + nbytes) // mmap.PAGESIZE
         if start < stop:
@@ -87,7 +89,9 @@ def give_back_pages(address: int, nbytes: int) -> None:
 
 
 def give_back() -> None:
-    """Let the operating system have what has been freed: the C library keeps it, for uses that may never come. After a first
-    session that is some 11 MiB, and takes a millisecond."""
+    """Return freed heap memory to the operating system with glibc's `malloc_trim`.
+
+    After a first session this releases about 11 MiB and takes a millisecond.
+    """
     with contextlib.suppress(OSError, AttributeError, TypeError):  # only glibc has this
         ctypes.CDLL(None).malloc_trim(0)

@@ -1,24 +1,24 @@
-"""How models of the hub are called."""
+"""Parse and validate the names of hub models."""
 
 import re
 from dataclasses import dataclass
 
 SHORT_NAMES = {"smollm2": "HuggingFaceTB/SmolLM2-135M-Instruct:Q8_0"}
-"""Models that documents and benchmarks take."""
+"""Aliases for the models used in the documentation and benchmarks."""
 _WORD = "[A-Za-z0-9_][A-Za-z0-9_.-]{0,95}"
 _REVISION = f"{_WORD}(/{_WORD})*"
 HUB_NAME = re.compile(
     f"(?P<id>({_WORD}/)?{_WORD})(@(?P<revision>{_REVISION}))?"
     f"(:(?P<quantisation>{_WORD}(/{_WORD})*))?(@(?P<late_revision>{_REVISION}))?"
 )
-"""ID, ID@REVISION, and of GGUF files ID:QUANTISATION. It becomes part of paths in the cache, so nothing else gets that far."""
+"""Matches a hub ID with optional @REVISION and :QUANTISATION. It is strict because names become part of cache paths."""
 
 _ADDRESS = re.compile(r"(https?://)?(www\.)?(huggingface\.co|hf\.co)/(?P<model>[^/].*?)/*")
 
 
 @dataclass(frozen=True, slots=True)
 class HubName:
-    """The parts of ID@REVISION:QUANTISATION. Those that are left out are ""."""
+    """The parts of a hub model name, ID@REVISION:QUANTISATION. Omitted parts are empty strings."""
 
     repository_id: str
     revision: str = ""
@@ -26,7 +26,7 @@ class HubName:
 
     @classmethod
     def parse(cls, model: str) -> "HubName | None":
-        """Return None unless `model` is spelt like a hub model."""
+        """Split a hub model name into its parts, or return None if it is not valid."""
         match = HUB_NAME.fullmatch(model)
         if match is None or ".." in model:
             return None
@@ -50,16 +50,16 @@ def is_commit(revision: str) -> bool:
 
 
 def without_address(model: str) -> str:
-    """OWNER/NAME of a model whose page was copied from a browser, or that is named as for Ollama: hf.co/OWNER/NAME."""
+    """Strip the host from a model page's URL or from an Ollama-style hf.co/OWNER/NAME. Other names are unchanged."""
     match = _ADDRESS.fullmatch(model)
     return match["model"] if match else model
 
 
 def is_hub_name(model: str) -> bool:
-    """Whether a name is spelt like a model of the hub, of either kind of files."""
+    """Return whether `model` has the syntax of a hub model name, with or without a quantisation."""
     return HubName.parse(model) is not None
 
 
 def is_hub_id(model: str) -> bool:
-    """Whether a name is spelt like a repository of the hub: NAME, OWNER/NAME, and perhaps @REVISION."""
+    """Return whether `model` has the syntax of a hub repository id: NAME or OWNER/NAME, with an optional @REVISION."""
     return is_hub_name(model) and ":" not in model and model.count("@") < 2

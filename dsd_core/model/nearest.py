@@ -1,4 +1,4 @@
-"""What was probably meant by the name of a model that is not there."""
+"""Suggest similar names when a model is not found."""
 
 from collections.abc import Iterable
 from difflib import get_close_matches
@@ -8,18 +8,18 @@ from dsd_core import embedded
 from dsd_core.model.names import SHORT_NAMES
 
 CLOSE = 0.6
-"""How much alike two names must be for one to be suggested, from 0 to 1: difflib's usual value."""
+"""Minimum similarity, from 0 to 1, for a name to be suggested. This is difflib's default."""
 
 
 def advice(name: str, known: Iterable[str], otherwise: str) -> str:
-    """The nearest of the known names, if one is near; else what to do in any case."""
+    """Return "did you mean ...?" with the closest known name, or `otherwise` if none is similar enough."""
     by_lower = {each.lower(): each for each in known if each != name}
     near = get_close_matches(name.lower(), by_lower, n=1, cutoff=CLOSE)
     return f"did you mean {by_lower[near[0]]}?" if near else otherwise
 
 
 def directories_beside(path: Path) -> list[str]:
-    """Models in the directory where another was looked for."""
+    """Return the model directories in the parent directory of `path`."""
     try:
         return [str(each.parent) for each in path.parent.glob("*/config.json")]
     except OSError:
@@ -27,12 +27,12 @@ def directories_beside(path: Path) -> list[str]:
 
 
 def known_models(name: str) -> list[str]:
-    """What may have been meant by a name that is no path: our own names, models that were fetched before, directories."""
+    """Return the candidates for a misspelt model name: aliases, embedded and cached models, and sibling directories."""
     return [*SHORT_NAMES, *embedded.DIRECTORIES, *cached_models(), *directories_beside(Path(name))]
 
 
 def cached_models() -> list[str]:
-    """Ids of models that were fetched from the hub before."""
+    """Return the ids of the models in the hub's download cache."""
     from huggingface_hub import constants
 
     try:

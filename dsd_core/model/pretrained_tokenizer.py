@@ -20,7 +20,7 @@ TOKENIZER_FILES = (
     "chat_template.jinja",
     "generation_config.json",
 )
-"""All that a tokenizer can need, and the sampling defaults. A repository has some of them."""
+"""All files that a tokenizer may need, plus the sampling defaults. A repository usually has only some of them."""
 
 
 def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
@@ -40,8 +40,8 @@ def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
         raise ModelNotFound(
             f"{source.repository} has no usable tokenizer ({one_line(error)}); choose a model that comes with one"
         ) from error
-    # Answers come token by token, so nothing may take spaces out of them later. Some configs ask for that, as SmolLM3's does.
+    # Output is streamed, so spaces must not be removed afterwards. Some configs, such as SmolLM3's, ask for that.
     tokenizer.clean_up_tokenization_spaces = False
-    # A text that is too long is refused in our own words, so transformers need not warn of it: this says that it has.
+    # DSD reports overlong prompts itself, so mark the warning of transformers as already shown.
     tokenizer.deprecation_warnings["sequence-length-is-longer-than-the-specified-maximum"] = True
     return tokenizer

@@ -1,4 +1,4 @@
-"""A model's files, wherever they are: what a place of files must offer, and the simplest one, a directory."""
+"""The `Repository` interface to a model's files, and its implementation for a local directory."""
 
 import json
 from collections.abc import Mapping
@@ -16,25 +16,25 @@ INDEX = "model.safetensors.index.json"
 
 
 class Repository(Protocol):
-    """Files by name. `str` of it is what to call it in a message."""
+    """A model's files in a directory or on the hub. `str(repository)` names it in error messages."""
 
     @property
     def directory(self) -> Path:
-        """The local directory where fetched files lie."""
+        """The local directory that holds the downloaded files."""
 
     @property
     def files(self) -> frozenset[str]:
-        """The files it holds, fetched or not."""
+        """Names of all files in the repository, downloaded or not."""
 
     @property
     def commit(self) -> str:
         """The hub commit that the files belong to; "" for a local directory."""
 
     def fetch(self, file: str) -> Path | None:
-        """The local path of a file, downloaded first where need be, or None if the repository has no such file."""
+        """Return a file's local path, downloading it if necessary, or None if the repository has no such file."""
 
     def header(self, file: str) -> Mapping[str, TensorShape]:
-        """The tensors of a safetensors file, without fetching the rest of it."""
+        """Return the dtype and shape of each tensor in a safetensors file, without downloading its data."""
 
     def layout(self, file: str) -> Mapping[str, StoredTensor]:
         """Return the tensors of a safetensors file with their byte offsets, without fetching the rest of it."""
@@ -43,10 +43,11 @@ class Repository(Protocol):
         """Read `count` bytes at offset `start`, without fetching the rest of the file. Thread-safe."""
 
     def beginning(self, file: str, tensor: str) -> bytes:
-        """The first bytes of a tensor, without fetching the rest of its file."""
+        """Return the first bytes of a tensor, without downloading the rest of its file."""
 
     def checksum(self, file: str) -> str | None:
-        """The SHA-256 that a fetched file must have, in hex, or None where nobody says. Raises InvalidWeights."""
+        """Return a downloaded file's expected hex SHA-256, or None if unknown. Raises InvalidWeights for a bad checksum list.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,12 +88,12 @@ def files_in(directory: Path) -> frozenset[str]:
 
 
 def one_line(error: BaseException) -> str:
-    """The first line of an error's message; the hub's run over many."""
+    """Return the first line of an error's message, since hub errors span many lines."""
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
 def read_json(repository: Repository, file: str) -> dict[str, Any] | None:
-    """A JSON object of the repository, or None if it has no such file."""
+    """Read a JSON object from a repository, or return None if the file is missing. Raises InvalidWeights if it is malformed."""
     path = repository.fetch(file)
     if path is None:
         return None
@@ -120,5 +121,5 @@ def weight_files(repository: Repository) -> list[str]:
 
 
 def _is_plain_name(file: object) -> bool:
-    """An index comes from a stranger: it may name files beside itself and no others."""
+    """Return whether an entry of the untrusted shard index names a safetensors file in the same directory."""
     return isinstance(file, str) and file.endswith(".safetensors") and "/" not in file and "\\" not in file

@@ -1,4 +1,4 @@
-"""How this machine would compute a safetensors model, with torch."""
+"""The PyTorch runtime of a safetensors model: device and dtype selection, memory estimates and span loading."""
 
 import math
 from collections.abc import Callable
@@ -29,7 +29,7 @@ class TorchRuntime:
 
     @classmethod
     def choose(cls, source: StoredModel, device: str, dtype: str) -> "TorchRuntime":
-        """Raises UsageError for a device or dtype that is not to be had."""
+        """Create a runtime with the named device and dtype. Raises UsageError if either is unavailable."""
         chosen = choose_device(device)
         return cls(source, chosen, choose_dtype(dtype, chosen, source))
 
@@ -62,9 +62,9 @@ class TorchRuntime:
 
 
 def model_size(source: StoredModel, dtype: torch.dtype, kv_slots: int) -> ModelSize:
-    """Bytes of the weights in `dtype` and, for each layer, of the keys and values of `kv_slots` positions.
+    """Return the bytes needed by each part of the model in `dtype`, with a KV cache of `kv_slots` tokens for each layer.
 
-    Raises InvalidWeights where the checkpoint has no model in it.
+    Raises InvalidWeights if the checkpoint has no token embedding.
     """
     family = family_of(source.config)
     checkpoint = Checkpoint(source, family.embedding)

@@ -1,6 +1,6 @@
-"""The same numbers with less interpreting: for one token, half of a small model's time goes into calling, not computing.
+"""Fast paths that cut Python overhead in transformers, which is half of a small model's time for one token.
 
-Nothing here knows a family. A part is replaced only where the replacement gives the same, and left alone elsewhere.
+They are independent of the model family. A module is replaced only if the replacement gives the same results.
 """
 
 import math
@@ -20,12 +20,13 @@ WRAPPERS = {
     "GradientCheckpointingLayer.__init_subclass__.<locals>.forward_with_checkpointing",
     "deprecate_kwarg.<locals>.wrapper.<locals>.wrapped_func",
 }
-"""What transformers puts around a forward to read defaults, record outputs, train, and take arguments by names that they had:
-a span asks for none of it."""
+"""Decorators that transformers puts on `forward` for config defaults, output capture, gradient checkpointing and deprecated
+arguments. A span needs none of them.
+"""
 
 
 def take(base: Any) -> Callable[..., Any]:
-    """Replace what can be replaced in a base model whose weights have been read. Returns what to call it by."""
+    """Apply the fast paths to a loaded base model in place, and return its unwrapped forward function."""
     if isinstance(getattr(base, "layers", None), nn.ModuleList):
         base.layers = WholeLayers(base.layers)
     for module in list(base.modules()):
@@ -34,7 +35,7 @@ def take(base: Any) -> Callable[..., Any]:
     for module in base.modules():
         if module is not base:
             module.__class__ = _called_directly(type(module))  # type: ignore[arg-type]  # classes are hashable
-        # torch finds the parts of a module only after a search has failed.
+        # Bypass `nn.Module.__getattr__`, which finds submodules only after normal lookup has failed.
         vars(module).update(module.named_children())
     _look_up_plainly(getattr(base, "config", None))
     return MethodType(_unwrapped(type(base).forward), base)
@@ -49,7 +50,7 @@ def _replaced(module: nn.Module) -> nn.Module:
 
 @cache
 def _called_directly(kind: type[nn.Module]) -> type[nn.Module]:
-    """The same module, without a search for hooks, which nobody sets, at each call."""
+    """Return a subclass of a module class whose `__call__` runs `forward` directly, skipping the unused hooks."""
     return type(kind.__name__, (kind,), {"__call__": _unwrapped(kind.forward), "__module__": kind.__module__})
 
 
@@ -60,7 +61,7 @@ def _unwrapped(forward: Any) -> Any:
 
 
 def _look_up_plainly(config: Any) -> None:
-    """A config searches for other names and for settings of single layers at each look; ours has neither, or is left alone."""
+    """Skip a config's search for aliases and per-layer settings on each attribute access, if it has neither."""
     if config is not None and not config.attribute_map and not config.is_heterogeneous:
         config.__class__ = _plain(type(config))  # type: ignore[arg-type]
 
@@ -71,7 +72,7 @@ def _plain(kind: type[Any]) -> type[Any]:
 
 
 class WholeLayers(nn.ModuleList):
-    """transformers slices its layers in every forward; a slice of all of them need not be a new module."""
+    """A `ModuleList` that returns itself for a full slice, which transformers takes in every forward pass."""
 
     def __getitem__(self, index: Any) -> Any:
         if isinstance(index, slice) and index.indices(len(self)) == (0, len(self), 1):
@@ -80,11 +81,11 @@ class WholeLayers(nn.ModuleList):
 
 
 CLOSE = 2e-6
-"""The most by which two ways of rounding may be apart, relative to a number."""
+"""Maximum relative difference allowed between the fast RMSNorm and the original."""
 
 
 class FastNorm(nn.Module):
-    """A root-mean-square norm in four operations instead of eight, where they say the same:
+    """RMSNorm in four operations instead of eight, using this identity:
 
         x / sqrt(mean(x^2) + eps) * w  =  x / hypot(|x|, sqrt(n eps)) * (sqrt(n) w)
 
@@ -104,7 +105,7 @@ class FastNorm(nn.Module):
 
 
 def fast_norm(norm: nn.Module) -> nn.Module:
-    """What to call in place of a norm: itself, unless ours says the same of rows large, small and zero."""
+    """Return a `FastNorm` if it matches `norm` on large, small and zero test rows, otherwise `norm` itself."""
     weight, epsilon = getattr(norm, "weight", None), _epsilon(norm)
     if not isinstance(weight, torch.Tensor) or weight.dtype != torch.float32 or epsilon is None:
         return norm
@@ -124,14 +125,14 @@ def _epsilon(norm: nn.Module) -> float | None:
 
 
 ROWS = 1024
-"""Positions by which a table grows, far enough for the deepest that was asked for."""
+"""The RoPE table grows in multiples of this many positions, to cover the highest position requested."""
 
 Table = tuple[torch.Tensor, torch.Tensor]
-"""Cosines and sines, [positions, dim] each."""
+"""RoPE cosines and sines, each of shape [positions, dim]."""
 
 
 class RotaryTable(nn.Module):
-    """In place of a rotary embedding: what it says of position i, from a table that it has filled itself.
+    """A replacement for a rotary embedding module that caches the module's outputs in a table.
 
     Angles depend on the position alone, so they are looked up instead of computed.
     """
@@ -143,13 +144,16 @@ class RotaryTable(nn.Module):
 
     @staticmethod
     def suits(rotary: nn.Module) -> bool:
-        """Not where angles change with the length, nor on a GPU, where to learn the deepest position is to wait for it."""
+        """Return whether a table can replace `rotary`.
+
+        It cannot if angles depend on the sequence length, or on a GPU, where reading the highest position forces a sync.
+        """
         config = getattr(rotary, "config", None)
         on_cpu = all(buffer.device.type == "cpu" for buffer in rotary.buffers())
         return config is not None and on_cpu and fixed_positions(config) is None
 
     def forward(self, rows: torch.Tensor, position_ids: torch.Tensor, *kind: Any) -> Table:
-        """Two of [1, nodes, dim] for [1, nodes] positions; `kind` tells kinds of layers apart in some families."""
+        """Return cosines and sines [1, rows, dim] for `position_ids` [1, rows]. Some families pass a layer type as `kind`."""
         table = self._tables.get(kind)
         deepest = int(position_ids.max())
         if table is None or deepest >= len(table[0]):
@@ -163,15 +167,14 @@ class RotaryTable(nn.Module):
 
 
 FEW = 0.5
-"""The share of a frame's rows above which it is not worth it to take them out and put them back."""
+"""Maximum fraction of a frame's rows for which gathering and scattering them beats computing all rows."""
 
 
 class AskedRows(nn.Module):
-    """A last layer's MLP, for the rows that somebody asks for.
+    """A wrapper that runs the final layer's MLP only on the rows that need logits.
 
-    Most rows of a prompt are read for their keys and values alone. In the last layer nothing that comes after those serves
-    another row, and most of it is the MLP: three quarters of the layer's products in the embedded target, and about as much
-    in others.
+    During prefill, most rows only fill the KV cache, and their final MLP output is never used. The MLP accounts for three
+    quarters of the layer's multiplications in the embedded target, and about as much in other models.
     """
 
     def __init__(self, mlp: nn.Module) -> None:
@@ -180,11 +183,11 @@ class AskedRows(nn.Module):
         self._rows: list[int] | None = None
 
     def ask(self, rows: Sequence[int] | None, *, of: int) -> None:
-        """For these rows of the next forward, which has `of`; None, for all."""
+        """Select the rows to compute in the next forward pass, which has `of` rows in total. None selects all."""
         self._rows = list(rows) if rows is not None and len(rows) <= of * FEW else None
 
     def forward(self, hidden: torch.Tensor) -> torch.Tensor:
-        """[1, nodes, hidden_size] to the same; zeros for rows that nobody asks for, or what they would have been."""
+        """Apply the MLP to `hidden` [1, rows, hidden_size]. Unselected rows come out as zeros or as their true values."""
         if self._rows is None:
             return self.mlp(hidden)  # type: ignore[no-any-return]
         output = torch.zeros_like(hidden)

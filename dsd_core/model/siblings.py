@@ -25,7 +25,7 @@ class Sibling:
     safetensors: str
     gguf: str
     keyword: str = ""
-    """Must occur in the target's name, where two families share a vocabulary."""
+    """A word that must occur in the target's name, to tell apart families that share a vocabulary."""
 
 
 SIBLINGS = (
@@ -44,7 +44,7 @@ SIBLINGS = (
     Sibling(("<start_of_turn>", 105), 18, 640, "unsloth/gemma-3-270m-it", "unsloth/gemma-3-270m-it-GGUF:Q8_0"),
     Sibling(("<start_of_turn>", 106), 26, 2304, "unsloth/gemma-2-2b-it", "bartowski/gemma-2-2b-it-GGUF:Q4_K_M"),
 )  # fmt: skip
-"""The first match counts: Qwen3 has the marker of Qwen2.5 too."""
+"""The known draft models. The first match wins, because Qwen3 also has the marker token of Qwen2.5."""
 
 
 def find_sibling(target: Model, vocabulary: Mapping[str, int]) -> str:

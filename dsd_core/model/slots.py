@@ -1,6 +1,6 @@
-"""Which node of a session's tree sits in which slot of its keys and values, and who attends to whom.
+"""Assign tree tokens to KV cache slots, and track the slots that each token attends to.
 
-The lowest free slot is taken first, so a session that does not branch keeps its keys and values contiguous.
+The lowest free slot is allocated first, so the KV cache of a session without branches stays contiguous.
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,31 +14,31 @@ from dsd_core.decoding.ids import ROOT
 
 @dataclass(frozen=True, slots=True)
 class SlotsTaken:
-    """Where new nodes go, and what they attend to. `used` slots are in use."""
+    """The KV slots allocated to new tree tokens, and their attention mask. In shapes, `used` is the highest used slot + 1."""
 
     slots: NDArray[np.int64]
-    """[nodes] distinct."""
+    """The distinct KV slot of each new tree token, shape [rows]."""
     visible: NDArray[np.bool_]
-    """[nodes, used]"""
+    """Mask of the KV slots that each new tree token attends to, shape [rows, used]."""
     slot_positions: NDArray[np.int64]
-    """[used] depth of the node in each slot; of free slots, anything."""
+    """Position of the token in each KV slot, shape [used]. Entries of free slots are arbitrary."""
 
 
 class TreeSlots:
-    """The slots of one session on one span."""
+    """The KV slot allocator of one session on one span."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
         self._slots: dict[int, int] = {}
-        """Of each node that has one."""
+        """The KV slot of each cached tree token, by id."""
         self._visible: dict[int, int] = {ROOT: 0}
-        """Bit set of the slots that a node attends to, its own included."""
+        """For each tree token, a bit set of the KV slots that it attends to, including its own."""
         self._in_use = 0
         self._positions = np.zeros(capacity, dtype=np.int64)
 
     @property
     def used(self) -> int:
-        """Highest slot in use, plus one."""
+        """The index of the highest KV slot in use, plus one."""
         return self._in_use.bit_length()
 
     def free(self, nodes: Iterable[int]) -> None:
@@ -51,7 +51,7 @@ class TreeSlots:
         self.capacity = capacity
 
     def begin(self, length: int) -> None:
-        """A line of nodes, 1, 2, ..., has the first slots of an empty store."""
+        """Initialise an empty cache with a path of tree tokens 1 to `length` in its first slots."""
         slots = range(length)
         self._slots = {slot + 1: slot for slot in slots}
         self._visible = {ROOT: 0} | {slot + 1: (2 << slot) - 1 for slot in slots}
@@ -59,20 +59,20 @@ class TreeSlots:
         self._positions[:length] = slots
 
     def keep(self, line: Sequence[int]) -> None:
-        """Free all but a line of nodes, from the root's child down, which are 1, 2, ... from now on."""
+        """Free all tree tokens except `line`, a path that starts at a child of the root, and renumber those 1, 2, ..."""
         self._slots = {number: self._slots[node] for number, node in enumerate(line, 1)}
         self._visible = {ROOT: 0} | {number: self._visible[node] for number, node in enumerate(line, 1)}
         self._in_use = self._visible[len(line)]
 
     def has(self, nodes: Iterable[int]) -> bool:
-        """All of them."""
+        """Return whether all the given tree tokens have a KV slot."""
         return all(node in self._slots for node in nodes)
 
     def slots_of(self, nodes: Iterable[int]) -> list[int]:
         return [self._slots[node] for node in nodes]
 
     def take(self, nodes: NDArray[np.int64], parents: NDArray[np.int64], positions: NDArray[np.int64]) -> SlotsTaken:
-        """For new nodes, parents before children, at these depths. There must be room: whoever owns the tree counts."""
+        """Allocate KV slots for new tree tokens, given parents first. The caller must ensure that enough slots are free."""
         slots = [self._take_one(node, parent) for node, parent in zip(nodes.tolist(), parents.tolist(), strict=True)]
         taken, used = np.array(slots, dtype=np.int64), self.used
         self._positions[taken] = positions
@@ -89,7 +89,7 @@ class TreeSlots:
 
 
 def _unpack(bit_sets: list[int], width: int) -> NDArray[np.bool_]:
-    """Bit sets as rows of booleans, [sets, width]."""
+    """Expand integer bit sets into a boolean array of shape [len(bit_sets), width]."""
     size = (width + 7) // 8
     packed = np.frombuffer(b"".join(bits.to_bytes(size, "little") for bits in bit_sets), dtype=np.uint8)
     return np.unpackbits(packed.reshape(len(bit_sets), size), axis=1, count=width, bitorder="little").view(np.bool_)

@@ -1,7 +1,7 @@
-"""Where a model comes from: a local directory, or a repository of the Hugging Face hub at a fixed commit.
+"""Resolve a safetensors model in a local directory, or in a Hugging Face hub repository at a fixed commit.
 
-Resolving a model reads its config, the headers of its safetensors files, and a few weights to know it by. Code that comes
-with a model is never run, and pickled weights are never opened.
+Resolving reads the config, the safetensors headers, and a few weight samples that identify the model. Remote code is never run,
+and pickled weights are never opened.
 """
 
 import hashlib
@@ -35,36 +35,36 @@ VOLATILE_SETTINGS = frozenset({"transformers_version", "_name_or_path", "dtype",
 """Settings that differ between copies of the same model, or that do not change what it computes."""
 
 _QUERIES = re.compile(r"[\w.]*layers\.(\d{1,4})\.\w+\.(q_proj|qkv_proj|query_key_value)\.weight")
-"""The form of the name of a layer's query weights. The name becomes part of a path in the cache too."""
+"""Matches the name of a layer's query weights. It is strict because the name becomes part of a cache path."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelSource(StoredModel):
-    """Implements `Model` for the torch backend."""
+    """A resolved safetensors model. Implements `Model` for the PyTorch backend."""
 
     arithmetic = ""
 
     def runtime(self, device: str = "auto", dtype: str = "auto") -> "TorchRuntime":
-        """How this machine would compute it. Raises UsageError for a device or dtype that is not to be had."""
+        """Bind the model to a PyTorch device and dtype. Raises UsageError if either is unavailable."""
         from dsd_core.model.runtime import TorchRuntime
 
         return TorchRuntime.choose(self, device, dtype)
 
     def tokenizer(self) -> "PreTrainedTokenizerBase":
-        """Raises ModelNotFound if the model comes without a usable one."""
+        """Load the model's tokenizer with transformers. Raises ModelNotFound if it has no usable one."""
         return load_tokenizer(self)
 
     def generation_settings(self) -> Mapping[str, Any]:
-        """Those of generation_config.json; tokens that end an answer also from the config, where that alone names them."""
+        """Return the settings of generation_config.json, taking `eos_token_id` from the model config if it is absent."""
         settings = read_json(self.repository, "generation_config.json") or {}
         named = settings.get("eos_token_id")
         return settings | {"eos_token_id": self.config.eos_token_id if named is None else named}
 
 
 def resolve(model: str) -> ModelSource:
-    """Find a model by directory, hub id or ID@REVISION, or one of the embedded pair by its name.
+    """Find a safetensors model by directory, hub id, ID@REVISION, or the name of an embedded model.
 
-    Raises ModelNotFound, UnsupportedModel, or InvalidWeights where it has no sound safetensors files.
+    Raises ModelNotFound, UnsupportedModel, or InvalidWeights if its safetensors files are missing or malformed.
     """
     name = embedded.name_of(model)
     repository = Directory(embedded.DIRECTORIES[name]) if name in embedded.DIRECTORIES else _repository(model)
@@ -107,7 +107,7 @@ def _repository(model: str) -> Repository:
 
 
 def _text_config(settings: dict[str, Any], repository: Repository) -> "PretrainedConfig":
-    """The text decoder's config. The architecture is checked first, so that no other code of transformers sees it."""
+    """Build the text decoder's config. The architecture is checked first, so that unsupported ones never reach transformers."""
     text_settings = settings.get("text_config", settings)
     family = families.require_supported(settings.get("model_type"))
     if settings.get("quantization_config"):
@@ -144,13 +144,19 @@ def _fingerprint(repository: Repository, files: Mapping[str, str]) -> str:
 
 
 def _last_queries(tensors: Mapping[str, TensorShape]) -> str | None:
-    """What tells fine-tunes of one model apart: LoRA changes queries, and whoever freezes layers trains the last."""
+    """Return the name of the last layer's query weights, or None if there are none.
+
+    They distinguish most fine-tunes: LoRA changes query weights, and partial fine-tuning usually trains the last layer.
+    """
     queries = [(int(match[1]), name) for name in tensors if (match := _QUERIES.fullmatch(name))]
     return max(queries)[1] if queries else None
 
 
 def _manifest_hash(settings: dict[str, Any], tensors: Mapping[str, TensorShape], sample: bytes) -> str:
-    """Over the config file rather than the config object, whose defaults depend on the version of transformers."""
+    """Hash config.json, the tensor shapes and a weight sample.
+
+    The raw file is used because a config object's defaults depend on the transformers version.
+    """
     shapes = {name: [tensor.dtype, *tensor.shape] for name, tensor in tensors.items()}
     manifest = json.dumps([_stable(settings), shapes, sample.hex()], sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(manifest.encode()).hexdigest()

@@ -1,8 +1,8 @@
-"""A contiguous span of a model's layers: loaded once, then run for the frames of many sessions.
+"""A contiguous span of model layers on PyTorch, loaded once and shared by many sessions.
 
-A span is the Hugging Face model itself with fewer layers (see decoder.py); what goes in and out is what the whole model
-has between the same layers. A token's row depends on its ancestors alone, so a tree may be fed in any frames, and any
-chain of spans gives the whole model's scores.
+A span is the Hugging Face model with fewer layers (see decoder.py), so its inputs and outputs equal the full model's hidden
+states at the same layers. A token's row depends only on its ancestors. A tree can therefore be split into frames in any way,
+and any pipeline of spans gives the full model's logits.
 """
 
 from collections.abc import Iterator, Sequence
@@ -37,33 +37,34 @@ DTYPE_NAMES = {
 }
 
 BYTES_A_CORE = 8 << 20
-"""Bytes of weights for each core that is used. With fewer to read and multiply, cores spend longer waiting for each other than
-they save: on some kernels a second thread that has slept makes a frame take 13.5 ms instead of 3."""
+"""Minimum bytes of weights per CPU thread. With less, synchronisation costs more than it saves: on some kernels, waking a
+second thread makes a frame take 13.5 ms instead of 3 ms.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class SpanInput:
-    """What one session feeds a span, one row per tree node. Ancestors come with their node or before it."""
+    """One session's input to a span, with one row per tree token. Ancestors must be in the same input or an earlier one."""
 
     kv: KvStore
     slots: NDArray[np.int64]
-    """[nodes] where each node's key and value go. Distinct; fastest as an ascending run."""
+    """The distinct KV slot of each row, shape [rows]. Consecutive ascending slots are fastest."""
     positions: NDArray[np.int64]
-    """[nodes] depth in the tree, which is the rotary position."""
+    """Depth of each row in the token tree, which is its RoPE position; shape [rows]."""
     visible: NDArray[np.bool_]
-    """[nodes, used] the slots each node attends to, itself included. `used` is the highest slot in use + 1."""
+    """Mask [rows, used] of the KV slots that each row attends to, including its own. `used` is the highest used slot + 1."""
     slot_positions: NDArray[np.int64]
-    """[used] depth of the node in each slot; of free slots, anything."""
+    """Position of the token in each KV slot, shape [used]. Entries of free slots are arbitrary."""
     tokens: NDArray[np.int64] | None
-    """[nodes] where the span starts the model."""
+    """Input token ids, shape [rows]; None except for the first span."""
     hidden: torch.Tensor | None
-    """[nodes, hidden_size] elsewhere, of any dtype and on any device."""
+    """Input hidden states [rows, hidden_size], in any dtype and on any device; None for the first span."""
     asked: Sequence[int] | None = None
-    """Rows that `logits` will be asked for, where the span ends the model; None, any. What others come out as means nothing."""
+    """Indices of the rows that need logits, or None for all. In the last span, the output of other rows is undefined."""
 
     @classmethod
     def of(cls, rows: TreeRows) -> "SpanInput":
-        """New nodes of a tree, in slots that are free once those of freed nodes are."""
+        """Build a span's input: release the KV slots of freed tree tokens, then allocate slots for the new rows."""
         kv = _store(rows.memory)
         kv.tree.free(rows.freed)
         taken = kv.tree.take(rows.nodes, rows.parents, rows.positions)
@@ -72,10 +73,10 @@ class SpanInput:
 
 
 class Span:
-    """Layers in memory. Not thread-safe: one thread calls `forward` and `logits`."""
+    """A range of model layers loaded in PyTorch. Not thread-safe: one thread calls `forward` and `logits`."""
 
     def __init__(self, source: StoredModel, layers: range, decoder: Decoder, dtype: torch.dtype, device: torch.device) -> None:
-        """Use `load`."""
+        """Wrap a loaded decoder. Callers create spans with `load`."""
         self.layers = layers
         self.starts = layers.start == 0
         self.ends = layers.stop == source.num_layers
@@ -99,10 +100,10 @@ class Span:
         dtype: str = "auto",
         progress: Progress | None = None,
     ) -> "Span":
-        """Download and read what `layers` need, and nothing else. `progress` is told bytes done and bytes in all.
+        """Download and load only the weights that `layers` need. `progress` receives the loaded and total bytes.
 
-        Raises InvalidSpan, InvalidWeights, UnsupportedModel, OutOfCapacity (before it reads), or UsageError for a device
-        or dtype that is not to be had.
+        Raises InvalidSpan, InvalidWeights, UnsupportedModel, OutOfCapacity (before reading), or UsageError for an unavailable
+        device or dtype.
         """
         _require_layers(source, layers)
         chosen_device = choose_device(device)
@@ -111,37 +112,36 @@ class Span:
         return cls(source, layers, decoder, chosen_dtype, chosen_device)
 
     def use_few_cores(self) -> None:
-        """Let the calling thread share its products among no more cores than so few weights keep busy: others would spin,
-        and the machine may have better use for them."""
+        """Limit PyTorch's thread count to what the span's weights can keep busy. Extra threads would only spin."""
         torch.set_num_threads(max(1, min(torch.get_num_threads(), self.weight_bytes // BYTES_A_CORE)))
 
     @property
     def states(self) -> DType:
-        """What its hidden states are passed on as."""
+        """The wire dtype of the span's hidden states."""
         return tensors.wire_dtype(self.dtype)
 
     def kv_bytes(self, slots: int) -> int:
-        """What `reserve(slots)` takes."""
+        """Return the size in bytes of a KV cache for `slots` tree tokens."""
         return self._kv_layout.nbytes(slots)
 
     def room(self) -> int | None:
-        """Bytes that are left on the span's device, or None where the system does not say."""
+        """Return the bytes of memory available on the span's device, or None if unknown."""
         return available_bytes(self.device)
 
     def reserve(self, slots: int) -> KvStore:
-        """Memory for the keys and values of `slots` nodes of one session. Raises OutOfCapacity."""
+        """Allocate one session's KV cache for `slots` tree tokens. Raises OutOfCapacity if it does not fit."""
         return KvStore(self._kv_layout, slots, self.device)
 
     def grow(self, memory: SessionMemory, nodes: int) -> None:
-        """See `interface.Span`, as for the next three."""
+        """Grow a KV cache to a total of `nodes` tree tokens. Raises OutOfCapacity if it does not fit."""
         _store(memory).grow(nodes)
 
     def keep(self, memory: SessionMemory, line: Sequence[int]) -> None:
-        """It stays where it is, with all its room: it is in nobody's way there."""
+        """Reduce a KV cache to the prefix `line`. It stays in place at full capacity, as it slows no other session."""
         _store(memory).tree.keep(line)
 
     def resume(self, memory: SessionMemory, kept: int, nodes: int) -> None:
-        """Copies nothing, unless it has to grow."""
+        """Reuse the first `kept` tokens of a cached prefix. Nothing is copied unless the cache must grow to `nodes` tokens."""
         store = _store(memory)
         if nodes > store.capacity:
             store.grow(nodes)
@@ -153,7 +153,7 @@ class Span:
         return store
 
     def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | Exception]]:
-        """One session after the other: each hears of its rows as soon as they are done."""
+        """Compute the sessions of a batch sequentially, yielding each result as soon as it is ready."""
         for rows in batch:
             try:
                 yield [self._compute_one(rows)]
@@ -167,26 +167,25 @@ class Span:
         if not rows.asked:
             return Output(None, np.empty((0, self.vocab_size), dtype=np.float32))
         asked = list(rows.asked)
-        # A view of one row takes less than to pick it.
+        # For a single row, a view is cheaper than a gather.
         return Output(None, self.logits(hidden[asked] if len(asked) > 1 else hidden[asked[0], None]).numpy())
 
     def close(self) -> None:
-        """Its memory is given back with the object."""
+        """Do nothing, since the weights are freed when the span is garbage-collected."""
 
     @torch.inference_mode()
     def forward(self, batch: Sequence[SpanInput]) -> list[torch.Tensor]:
-        """Per session, the hidden states [nodes, hidden_size] after the span's last layer, on the span's device.
+        """Return each session's hidden states [rows, hidden_size] after the span's last layer, on the span's device.
 
-        Where the span ends the model its final norm is applied. Raises ProtocolError for input that no honest peer sends,
-        PromptTooLong past the positions that the model's frequencies cover, UnsupportedModel if values leave the range
-        of the dtype; nothing of the input is kept then.
+        The last span also applies the final norm. Raises ProtocolError for malformed input, PromptTooLong beyond the positions
+        that RoPE covers, and UnsupportedModel if activations overflow the dtype. The failing input is not cached.
         """
-        # One after the other. Batching across sessions would read the weights once for all; the interface allows it.
+        # Sessions run sequentially. Batching them would read the weights only once, and the interface allows it.
         return [self._forward_one(rows) for rows in batch]
 
     @torch.inference_mode()
     def logits(self, hidden: torch.Tensor) -> torch.Tensor:
-        """Scores [rows, vocab_size] in float32 on the CPU for rows of `forward`. Only where the span ends the model."""
+        """Return float32 logits [rows, vocab_size] on the CPU for hidden states from `forward`. Requires the last span."""
         if self._decoder.head is None:
             raise ValueError(f"layers {self.layers.start}:{self.layers.stop} do not end the model: they have no head")
         scores = self._decoder.head(hidden.to(self.device, self.dtype)).float()
@@ -216,7 +215,7 @@ class Span:
         return {"inputs_embeds": rows.hidden[None].to(self.device, self.dtype)}
 
     def _check(self, rows: SpanInput) -> None:
-        """Refuse what would break more than its own session: an id outside the embedding aborts a CUDA context."""
+        """Reject input that could harm other sessions. For example, an out-of-range token id aborts the CUDA context."""
         if self.starts and not _are_tokens(rows.tokens, self.vocab_size):
             raise ProtocolError(f"the first stage takes token ids below {self.vocab_size}")
         if not self.starts and not _are_hidden_states(rows.hidden, (len(rows.slots), self.hidden_size)):
@@ -233,7 +232,7 @@ def _store(memory: SessionMemory) -> KvStore:
 
 
 def choose_device(device: str) -> torch.device:
-    """`auto` is CUDA where there is one. Raises UsageError for a device that torch does not have here."""
+    """Resolve a device name; "auto" is CUDA if available, otherwise the CPU. Raises UsageError if it is unavailable."""
     if device == "auto":
         return torch.device("cuda" if torch.cuda.is_available() else "cpu")
     try:
@@ -245,7 +244,7 @@ def choose_device(device: str) -> torch.device:
 
 
 def choose_dtype(dtype: str, device: torch.device, source: StoredModel) -> torch.dtype:
-    """`auto` is fp32 on a CPU, elsewhere that of the checkpoint's embedding. Raises UsageError for an unknown name."""
+    """Resolve a dtype name; "auto" is fp32 on a CPU, otherwise the stored embedding's dtype. Raises UsageError if unknown."""
     if dtype in DTYPE_NAMES:
         return DTYPE_NAMES[dtype]
     if dtype != "auto":
@@ -265,7 +264,7 @@ def _require_layers(source: StoredModel, layers: range) -> None:
 
 
 def kv_layout(source: StoredModel, layers: range, dtype: torch.dtype) -> KvLayout:
-    """What a slot of these layers consists of."""
+    """Return the dimensions and dtype of a KV cache slot for `layers`."""
     config = source.config
     heads = getattr(config, family_of(config).key_heads) or config.num_attention_heads
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
@@ -273,7 +272,7 @@ def kv_layout(source: StoredModel, layers: range, dtype: torch.dtype) -> KvLayou
 
 
 def _scaled(scores: torch.Tensor, config: object) -> torch.Tensor:
-    """What some families do to their head's output."""
+    """Apply the logit scaling and soft-capping that some model families configure."""
     divisor = getattr(config, "logits_scaling", None)
     cap = getattr(config, "final_logit_softcapping", None)
     if divisor is not None:
@@ -290,5 +289,5 @@ def _are_hidden_states(hidden: torch.Tensor | None, shape: tuple[int, int]) -> b
 
 
 def _is_finite(values: torch.Tensor) -> bool:
-    """One NaN or infinity makes the sum one; one operation instead of two over all values."""
+    """Return whether all values are finite. Any NaN or infinity shows in the sum, which takes one pass instead of two."""
     return bool(values.sum(dtype=torch.float32).isfinite())

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class StoredModel:
-    """What is known of a model before its weights are loaded."""
+    """The config, tensor index and hashes of a safetensors model, available before its weights are loaded."""
 
     name: str
-    """What the user called it."""
+    """The model name as the user gave it."""
     config: "PretrainedConfig"
-    """Of the text decoder."""
+    """The transformers config of the model's text decoder."""
     tensors: Mapping[str, TensorShape] = field(repr=False)
     files: Mapping[str, str] = field(repr=False)
     """The file that holds each tensor."""
@@ -56,5 +56,5 @@ class StoredModel:
 
     @property
     def max_positions(self) -> int:
-        """The longest context that the model is made for."""
+        """The model's maximum context length in tokens."""
         return families.max_positions(self.config)

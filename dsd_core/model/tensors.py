@@ -1,4 +1,4 @@
-"""Between torch tensors and hidden states on the wire."""
+"""Convert hidden states between PyTorch tensors and their wire format."""
 
 import torch
 
@@ -9,18 +9,18 @@ _WIRE = {dtype: name for name, dtype in _TORCH.items()}
 
 
 def wire_dtype(dtype: torch.dtype) -> DType:
-    """The wire's name for a dtype that stages compute in."""
+    """Return the wire dtype that corresponds to a PyTorch dtype."""
     return _WIRE[dtype]
 
 
 def pack(hidden: torch.Tensor) -> HiddenStates:
-    """[rows, width], of a wire dtype, to bytes."""
+    """Serialise hidden states [rows, width] in float32, bfloat16 or float16."""
     rows, width = hidden.shape
     data = hidden.detach().cpu().contiguous().view(torch.uint8).numpy().tobytes()
     return HiddenStates(_WIRE[hidden.dtype], rows, width, data)
 
 
 def unpack(hidden: HiddenStates) -> torch.Tensor:
-    """Bytes to [rows, width]. The codec has checked that they are as many as they should be."""
+    """Deserialise hidden states to a tensor [rows, width]. The codec has already validated their length."""
     raw = torch.frombuffer(bytearray(hidden.data), dtype=_TORCH[hidden.dtype])
     return raw.view(hidden.rows, hidden.width)

@@ -6,7 +6,7 @@ from dsd_core.model.interface import Tokenizer
 
 
 def vocabulary_hash(tokenizer: Tokenizer) -> str:
-    """Hex SHA-256 that tokenizers share which number their tokens alike."""
+    """Return a hex SHA-256 of the vocabulary, equal for tokenizers that assign the same ids to the same tokens."""
     digest = hashlib.sha256()
     for token, number in sorted(tokenizer.get_vocab().items()):
         digest.update(f"{number} {len(token)} {token}\n".encode("utf-8", "surrogatepass"))

@@ -1,4 +1,4 @@
-"""The tensors of one safetensors file, read straight to where they belong.
+"""Read the tensors of a safetensors file directly into preallocated parameters.
 
 The format is read here rather than mapped by a library for three reasons: only the bytes of the wanted tensors are touched,
 nothing is held twice (a mapped file counts as resident beside its copy), and a file that shrinks while it is read is an error
@@ -17,13 +17,13 @@ from dsd_core.model.weight_header import StoredTensor as StoredTensor
 __all__ = ["MAX_HEADER_BYTES", "SAMPLE_BYTES", "TensorShape", "WeightFile", "read_beginning", "read_header"]
 
 STAGING_BYTES = 8 << 20
-"""Bytes of the buffer that tensors of another dtype or device pass through, so that memory never holds one twice."""
+"""Size in bytes of the staging buffer for dtype and device conversion, which avoids holding a whole tensor twice."""
 
 DTYPES = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
 class WeightFile:
-    """An open file. Use it as a context manager."""
+    """An open safetensors file, for use as a context manager."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -63,7 +63,7 @@ class WeightFile:
 
 
 def float_dtype(name: str, stored: str) -> torch.dtype:
-    """The torch dtype of a stored weight. Raises UnsupportedModel for integers and 8-bit floats: quantized weights."""
+    """Return the PyTorch dtype of a stored weight. Raises UnsupportedModel for quantised types (integers and 8-bit floats)."""
     if stored not in DTYPES:
         raise UnsupportedModel(f"{name} is stored as {stored}, which we do not serve; choose a checkpoint in BF16 or F32")
     return DTYPES[stored]

@@ -1,4 +1,4 @@
-"""The header of a safetensors file, checked before it is believed: 8 bytes with its length, then JSON; the data follows."""
+"""Parse and validate a safetensors header: an 8-byte length, then JSON that describes the tensor data after it."""
 
 import json
 import math
@@ -12,11 +12,10 @@ from typing import Any, BinaryIO
 from dsd_core.errors import InvalidWeights
 
 MAX_HEADER_BYTES = 100_000_000
-"""The most bytes of a header, as the safetensors library has it. A mixture of 128 experts in 48 layers takes 2 MB."""
+"""Maximum header size in bytes, as in the safetensors library. An MoE model with 128 experts in 48 layers needs 2 MB."""
 
 SAMPLE_BYTES = 1 << 14
-"""Bytes of a tensor that tell it from others of its shape. However little a model is trained further, some of so many
-change."""
+"""Bytes sampled to identify a tensor. Even light fine-tuning of the tensor changes some of them."""
 
 DTYPE_BYTES = {
     "BOOL": 1, "U8": 1, "I8": 1, "U16": 2, "I16": 2, "U32": 4, "I32": 4, "U64": 8, "I64": 8, "F64": 8, "F32": 4, "F16": 2,
@@ -26,7 +25,7 @@ DTYPE_BYTES = {
 
 @dataclass(frozen=True, slots=True)
 class TensorShape:
-    """What a header says of a tensor, wherever its bytes lie. `dtype` is the format's name, such as BF16."""
+    """The dtype and shape of a safetensors tensor. `dtype` uses the format's own names, such as BF16."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -35,12 +34,12 @@ class TensorShape:
 @dataclass(frozen=True, slots=True)
 class StoredTensor(TensorShape):
     start: int
-    """Where its bytes begin in the file."""
+    """Byte offset of the tensor's data from the start of the file."""
     nbytes: int
 
 
 def read_header(path: Path) -> dict[str, StoredTensor]:
-    """The tensors of a file by name. Raises InvalidWeights where the file is not sound safetensors."""
+    """Return the tensor index of a safetensors file. Raises InvalidWeights if the file is unreadable or malformed."""
     try:
         with path.open("rb") as file:
             return parse_header(file, path.stat().st_size, path)
@@ -49,7 +48,7 @@ def read_header(path: Path) -> dict[str, StoredTensor]:
 
 
 def read_beginning(path: Path, name: str) -> bytes:
-    """The first bytes of a tensor. Raises InvalidWeights."""
+    """Return up to SAMPLE_BYTES leading bytes of a tensor. Raises InvalidWeights if the file is unreadable or malformed."""
     stored = read_header(path)[name]
     return read_range(path, stored.start, min(stored.nbytes, SAMPLE_BYTES))
 

@@ -1,1 +1,1 @@
-"""Checkpoints of safetensors as GGUF files, for llama.cpp's engine: what their makers publish, quantised here."""
+"""Convert safetensors checkpoints to GGUF and quantise them locally, for the llama.cpp backend."""

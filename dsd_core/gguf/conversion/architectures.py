@@ -1,4 +1,4 @@
-"""The architectures that are converted: what a config.json says, and what tensors are called, in the words of GGUF."""
+"""Map config.json settings and tensor names to their GGUF equivalents, for each convertible architecture."""
 
 import re
 from collections.abc import Mapping
@@ -31,24 +31,25 @@ INNER = {
 DERIVED = ".rotary_emb.inv_freq"
 """The ending of tensors that old checkpoints store although they follow from the config."""
 HUGE = 1e30
-"""The bound of all settings. None is as large."""
+"""Sanity limit for the floating-point settings of a config.json."""
 MOST_TOKENS, LONGEST_HEAD = 1 << 21, 1 << 16
-"""The most tokens of a vocabulary, and the most numbers of a head: eight times what models have. What a config claims takes
-memory before there is a weight to hold it to."""
+"""Limits on vocabulary size and head dimension, far above those of real models. Memory is allocated from these settings before
+they can be checked against the weights.
+"""
 _LAYER = re.compile(r"model\.layers\.(\d{1,6})\.(.+)")
 
 
 @dataclass(frozen=True, slots=True)
 class Architecture:
-    """What one has besides INNER."""
+    """Conversion rules of one architecture: its RoPE conventions, and its layer tensors beyond the common ones."""
 
     tensors: Mapping[str, str]
     pairs_neighbours: bool = False
-    """Whether llama.cpp turns a head's numbers 0 and 1 together, 2 and 3, and so on. Checkpoints have 0 and the middle one."""
+    """Whether llama.cpp's RoPE rotates adjacent dimensions (0, 1), (2, 3), ... Checkpoints pair i with i + head_dim / 2."""
     ropeless: int = 0
-    """One layer in so many, the last of them, has no rope. llama.cpp knows that by the architecture's name. 0: all have one."""
+    """Every n-th layer has no RoPE; 0 if all layers have it. llama.cpp hard-codes this for each architecture."""
     rope_base: float = 10_000.0
-    """Where a config names none."""
+    """The RoPE base frequency used when the config has no `rope_theta`."""
 
 
 ARCHITECTURES = {
@@ -61,10 +62,10 @@ ARCHITECTURES = {
 
 
 class Config:
-    """A config.json. `place` is what to call the model in a message."""
+    """A validated config.json of a checkpoint to convert. `place` names the model in error messages."""
 
     def __init__(self, settings: Mapping[str, Any], place: str) -> None:
-        """Raises UnsupportedModel where the architecture is not converted, or a setting of it."""
+        """Validate the settings. Raises UnsupportedModel if the architecture or one of its options cannot be converted."""
         self._settings = settings
         self._place = place
         self._rope = settings.get("rope_parameters") or settings.get("rope_scaling") or {}
@@ -79,7 +80,7 @@ class Config:
         self.head_size = self._number("head_dim", self._number("hidden_size") // self.heads, most=LONGEST_HEAD)
 
     def hyperparameters(self) -> dict[str, Value]:
-        """Under their names in a file."""
+        """Return the model's hyperparameters, keyed by their GGUF metadata names."""
         values: dict[str, Value] = {
             "vocab_size": self.vocab_size,
             "context_length": self._number("max_position_embeddings"),
@@ -97,10 +98,7 @@ class Config:
         return {f"{self.name}.{key}": value for key, value in values.items()}
 
     def name_of(self, tensor: str) -> str | None:
-        """What a tensor of the checkpoint is called in the file; None where it is left out.
-
-        Raises UnsupportedModel for one that has no place there.
-        """
+        """Return the GGUF name of a checkpoint tensor, or None if it is omitted. Raises UnsupportedModel if it is unknown."""
         if tensor.endswith(DERIVED) or (tensor == "lm_head.weight" and self._settings.get("tie_word_embeddings")):
             return None
         if tensor in OUTER:
@@ -112,9 +110,9 @@ class Config:
         return f"blk.{int(match[1])}.{name}"
 
     def rows_of_a_head(self, name: str, shape: tuple[int, ...]) -> int:
-        """Rows that are put in another order, among themselves; 1 where none are. `name` is the file's.
+        """Return the rows per attention head if the GGUF tensor `name` must be permuted for RoPE, otherwise 1.
 
-        Raises InvalidWeights where a tensor does not have the rows that it should.
+        Raises InvalidWeights if the tensor's row count contradicts the config.
         """
         heads = {"attn_q.weight": self.heads, "attn_k.weight": self.key_heads}.get(name.split(".", 2)[-1])
         if heads is None or not self._architecture.pairs_neighbours:
@@ -124,7 +122,7 @@ class Config:
         return self.head_size
 
     def rope_factors(self) -> NDArray[np.float32] | None:
-        """[head_size / 2] what each frequency is divided by, in models that were made for longer texts as Llama 3.1 was."""
+        """Return the frequency divisors [head_size / 2] of Llama 3.1 RoPE scaling, or None if RoPE is unscaled."""
         if self._rope_kind() == "default":
             return None
         factor, low, high = (self._fraction(self._rope, key) for key in ("factor", "low_freq_factor", "high_freq_factor"))
@@ -136,7 +134,7 @@ class Config:
         return (1 / ((1 - share) / factor + share)).astype(np.float32)
 
     def _require_plain(self) -> None:
-        """Refuse the settings of an architecture that a file could not say, or that are not tried."""
+        """Raise UnsupportedModel for settings that GGUF cannot express, or whose conversion is untested."""
         settings = self._settings
         if settings.get("quantization_config"):
             raise self._refused("a model whose weights are quantised already")

@@ -1,7 +1,7 @@
-"""A checkpoint of safetensors, read as if it were the GGUF file that it becomes: each part is converted when it is asked for.
+"""A virtual GGUF file backed by a safetensors checkpoint. Byte ranges are converted on demand.
 
-So a node that serves a span fetches and converts the weights of that span alone, a client a few of them, and whatever is made
-of a GGUF file is made of this one: the manifest, the vocabulary, the span files with their checksums.
+A node therefore downloads and converts only the weights of its span, and a client only a few samples. The manifest, the
+vocabulary and the checksummed span files are derived from it as from any other GGUF file.
 """
 
 import hashlib
@@ -24,17 +24,17 @@ from dsd_core.model.repository import CONFIG, Repository, read_json, weight_file
 
 ROPE_FACTORS = "rope_freqs.weight"
 CONVERTED_ELEMENTS = 1 << 20
-"""Numbers of a tensor that are converted at once: four megabytes as floats."""
+"""Tensor elements converted at a time: 4 MiB in float32."""
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The checkpoint's tensor that one of the file is made of."""
+    """The checkpoint tensor from which a GGUF tensor is converted."""
 
     file: StoredFile
     stored: weight_header.StoredTensor
     head_rows: int
-    """Rows that are put in another order, among themselves; 1 where none are."""
+    """Rows per attention head if the rows are permuted for RoPE, otherwise 1."""
 
     @property
     def width(self) -> int:
@@ -45,7 +45,7 @@ class Source:
         return prod(self.stored.shape[:-1])
 
     def convert(self, rows: range, kind: int, read: Callable[[int, int], bytes]) -> bytes:
-        """Some rows, whole heads of them, as the file has them."""
+        """Read `rows`, which must cover whole attention heads, and encode them in the GGUF tensor type `kind`."""
         row_bytes = self.stored.nbytes // self.rows
         stored = read(self.stored.start + rows.start * row_bytes, len(rows) * row_bytes)
         weights = to_floats(stored, self.stored.dtype).reshape(len(rows), self.width)
@@ -53,12 +53,12 @@ class Source:
 
 
 class ConvertedFile:
-    """Implements `StoredFile`."""
+    """A `StoredFile` in GGUF format whose tensors are converted from a safetensors checkpoint as they are read."""
 
     def __init__(
         self, name: str, metadata: Mapping[str, bytes], shapes: Mapping[str, TensorShape], sources: Mapping[str, Source | bytes]
     ) -> None:
-        """Use `convert`."""
+        """Lay out the virtual file. Callers create instances with `convert`."""
         self._name = name
         self._layout = lay_out(metadata, shapes)
         self._sources = sources
@@ -80,18 +80,18 @@ class ConvertedFile:
 
     @property
     def identity(self) -> str:
-        """The checkpoint's files, and a hash of what its config and the quantisation decide."""
+        """A cache key made of the checkpoint files' identities and a hash of the generated header and RoPE factors."""
         computed = [source for source in self._sources.values() if isinstance(source, bytes)]
         files = {source.file for source in self._sources.values() if isinstance(source, Source)}
         settings = hashlib.sha256(b"".join([self._layout.header, *computed])).hexdigest()
         return "\n".join([settings, *sorted(file.identity for file in files)])
 
     def beginning(self, count: int) -> bytes:
-        """Of the header alone, which is all that anybody reads without asking for a tensor."""
+        """Return up to `count` leading bytes of the GGUF header. Tensor data is read with `read`."""
         return self._layout.header[:count]
 
     def sample(self, start: int, count: int) -> bytes:
-        """Reads no more of the checkpoint than it takes, and nothing of it twice from afar."""
+        """Convert a short byte range, reading only the checkpoint rows that it needs. Remote reads are cached."""
         name, offset = self._find(start)
         source, tensor = self._sources[name], self._layout.tensors[name]
         if isinstance(source, bytes):
@@ -104,7 +104,7 @@ class ConvertedFile:
             return source.convert(rows, tensor.type, source.file.sample)[skipped : skipped + count]
 
     def read(self, start: int, count: int) -> bytes:
-        """A part of one tensor. Raises InvalidWeights where the checkpoint is damaged."""
+        """Convert and return a byte range within one tensor. Raises InvalidWeights if the checkpoint is corrupt."""
         name, offset = self._find(start)
         source, tensor = self._sources[name], self._layout.tensors[name]
         if isinstance(source, bytes):
@@ -122,12 +122,12 @@ class ConvertedFile:
                 source.file.close()
 
     def _find(self, position: int) -> tuple[str, int]:
-        """The tensor that begins last before a position, and how far into it that is."""
+        """Return the name of the tensor at a file position, and the byte offset within that tensor."""
         place = bisect_right(self._starts, position) - 1
         return self._names[place], position - self._starts[place]
 
     def _rows(self, name: str, source: Source, rows: range) -> bytes:
-        """Who reads on asks again for those that the last answer ended in."""
+        """Convert a chunk of rows. The last chunk is cached, because a sequential read usually resumes inside it."""
         key, converted = self._latest
         if key != (name, rows.start):
             self._require_intact(source.file)
@@ -136,7 +136,7 @@ class ConvertedFile:
         return converted
 
     def _require_intact(self, file: StoredFile) -> None:
-        """Once, before anything of a local file is served."""
+        """Verify a local checkpoint file once, before any of its weights are served."""
         if file in self._intact:
             return
         if isinstance(file, LocalFile):
@@ -145,9 +145,10 @@ class ConvertedFile:
 
 
 def convert(repository: Repository, open_file: Callable[[str], StoredFile], quantisation: str) -> ConvertedFile:
-    """What a repository's checkpoint becomes. `open_file` gives its weight files, and `quantisation` is one of QUANTISATIONS.
+    """Return a repository's checkpoint as a virtual GGUF file in `quantisation`, a key of QUANTISATIONS.
 
-    Raises UnsupportedModel where its architecture or tokenizer is not converted, InvalidWeights where its files are not sound.
+    `open_file` opens a weight file by name. Raises UnsupportedModel if the architecture or tokenizer cannot be converted, and
+    InvalidWeights if the files are malformed.
     """
     place = str(repository)
     settings = read_json(repository, CONFIG)
@@ -168,7 +169,7 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
 
 
 def _sources(config: Config, files: Mapping[str, StoredFile]) -> dict[str, Source]:
-    """By the names that the file has for them, in the order in which they are stored: who reads many of them reads on."""
+    """Map GGUF tensor names to checkpoint tensors, in storage order so that reads are sequential."""
     sources: dict[str, Source] = {}
     for file in files.values():
         for stored_name, stored in sorted(_header(file).items(), key=lambda entry: entry[1].start):
@@ -209,7 +210,7 @@ def _tokenizer(repository: Repository, rows: int) -> dict[str, bytes]:
 
 
 def _neighboured(weights: NDArray[np.float32], head_rows: int) -> NDArray[np.float32]:
-    """[rows, width] with each head's rows 0 and head_rows / 2 beside each other, then 1 and the one after that, and so on."""
+    """Interleave the two halves of each head in `weights` [rows, width]: row 0, head_rows / 2, 1, head_rows / 2 + 1, ..."""
     if head_rows == 1:
         return weights
     halves = weights.reshape(-1, 2, head_rows // 2, weights.shape[-1])

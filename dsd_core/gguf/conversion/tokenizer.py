@@ -1,7 +1,7 @@
-"""A tokenizer.json in the words of GGUF, where it is a byte-level BPE that llama.cpp computes alike.
+"""Convert a byte-level BPE tokenizer.json to GGUF metadata.
 
-What a tokenizer does to a text before its merges is code in llama.cpp, chosen by a name. So the name is looked up by what the
-tokenizer.json says it does, and one that does something else is refused: its tokens would be others here and there.
+llama.cpp hard-codes its pre-tokenizers and selects one by name. The name is looked up from the steps in tokenizer.json. Unknown
+steps are rejected, because llama.cpp would produce different tokens.
 """
 
 import re
@@ -17,12 +17,13 @@ from dsd_core.gguf.format import Value, encode
 NORMAL, CONTROL, USER_DEFINED, UNUSED = 1, 3, 4, 5
 """llama.cpp's numbers for kinds of tokens (llama_token_type)."""
 CONTROL_FORM = re.compile(r"<\|.+\|>")
-"""The form of tokens that files call control tokens whatever the tokenizer says: else llama.cpp would find them in plain
-text."""
+"""Added tokens that match this pattern become control tokens even if they are not marked special. Otherwise llama.cpp would
+match them in plain text.
+"""
 
 BY_BYTE = "bytes"
 BY_WORD = "words, bytes"
-"""The steps by which GPT-2 cuts a text."""
+"""The pre-tokenization steps of GPT-2."""
 BY_DIGIT = "digits, words, bytes"
 _WORDS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|%s| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+, bytes"
 PRE_TOKENIZERS: Mapping[tuple[str, bool, str], str] = {
@@ -31,7 +32,7 @@ PRE_TOKENIZERS: Mapping[tuple[str, bool, str], str] = {
     ("", True, _WORDS % r"\p{N}{1,3}"): "llama-bpe",
     ("NFC", False, _WORDS % r"\p{N}"): "qwen2",
 }
-"""llama.cpp's names for ways to cut a text: by the normalizer, whether a word that is a token is left whole, and the steps."""
+"""llama.cpp's pre-tokenizer names, keyed by (normalizer, `ignore_merges`, pre-tokenization steps)."""
 
 NAMED = {"bos_token": "bos", "eos_token": "eos", "unk_token": "unknown", "sep_token": "seperator", "pad_token": "padding"}
 """GGUF's names for special tokens, in its own spelling, by their names in tokenizer_config.json."""
@@ -39,7 +40,7 @@ SAMPLING = {"temperature": "temp", "top_k": "top_k", "top_p": "top_p", "min_p": 
 
 
 class TokenizerFiles:
-    """What a repository says of its tokenizer. `place` is what to call it in a message."""
+    """The parsed tokenizer files of a repository. `place` names the model in error messages."""
 
     def __init__(
         self,
@@ -49,7 +50,7 @@ class TokenizerFiles:
         generation: Mapping[str, Any],
         place: str,
     ) -> None:
-        """The content of tokenizer.json, tokenizer_config.json, chat_template.jinja and generation_config.json."""
+        """Store the contents of tokenizer.json, tokenizer_config.json, chat_template.jinja and generation_config.json."""
         self._tokenizer = tokenizer
         self._config = config
         self._template = template
@@ -57,9 +58,9 @@ class TokenizerFiles:
         self._place = place
 
     def metadata(self, rows: int) -> dict[str, bytes]:
-        """As a file has it, of a model whose embedding has so many rows.
+        """Return the encoded GGUF tokenizer metadata, with the vocabulary padded to the embedding's `rows`.
 
-        Raises UnsupportedModel for a tokenizer that llama.cpp does not compute alike, InvalidWeights for unsound files.
+        Raises UnsupportedModel if llama.cpp would tokenize differently, and InvalidWeights if the files are malformed.
         """
         try:
             values = {**self._vocabulary(rows), **self._named_tokens(), **self._templates(), **self._advice()}
@@ -95,7 +96,7 @@ class TokenizerFiles:
         return added
 
     def _pre_tokenizer(self) -> str:
-        """The name of what is done to a text before its merges."""
+        """Return the name of the equivalent llama.cpp pre-tokenizer. Raises UnsupportedModel if none is known."""
         normalizer = "+".join(step["type"] for step in _steps(self._tokenizer.get("normalizer"), "normalizers"))
         steps = ", ".join(map(_described, _steps(self._tokenizer.get("pre_tokenizer"), "pretokenizers")))
         key = normalizer, bool(self._tokenizer["model"].get("ignore_merges")), steps
@@ -104,7 +105,7 @@ class TokenizerFiles:
         return PRE_TOKENIZERS[key]
 
     def _named_tokens(self) -> dict[str, Value]:
-        """Tokens with a role. A text begins with one where the tokenizer puts it there."""
+        """Return the GGUF metadata for special token ids, and for whether BOS is prepended."""
         numbers = dict(self._tokenizer["model"]["vocab"])
         numbers |= {token["content"]: number for number, token in self._added_tokens().items()}
         found = {name: numbers.get(_content(self._config.get(name))) for name in NAMED}
@@ -136,7 +137,7 @@ class TokenizerFiles:
         return {key: str(templates[name]) for name, key in names.items() if templates.get(name)}
 
     def _advice(self) -> dict[str, Value]:
-        """How its makers would sample."""
+        """Return the sampling defaults of generation_config.json as GGUF metadata."""
         names = {"repetition_penalty": "penalty_repeat"} | (SAMPLING if self._generation.get("do_sample") else {})
         given = {name: key for name, key in names.items() if self._generation.get(name)}
         return {f"general.sampling.{key}": float(self._generation[name]) for name, key in given.items()}
@@ -155,12 +156,12 @@ def _kind(added: Mapping[str, Any] | None) -> int:
 
 
 def _content(token: Any) -> Any:
-    """tokenizer_config.json has a named token as a text, or as an object."""
+    """Return the text of a special token, which tokenizer_config.json stores as a string or an object."""
     return token["content"] if isinstance(token, Mapping) else token
 
 
 def _steps(step: Mapping[str, Any] | None, members: str) -> Iterator[Mapping[str, Any]]:
-    """The steps of a sequence, of sequences in it too."""
+    """Yield the steps of a tokenizer component, flattening nested sequences."""
     if step is None:
         return
     if step["type"] != "Sequence":
@@ -172,7 +173,7 @@ def _steps(step: Mapping[str, Any] | None, members: str) -> Iterator[Mapping[str
 
 
 def _described(step: Mapping[str, Any]) -> str:
-    """A step that cuts a text, in the words of PRE_TOKENIZERS; anything else as it is."""
+    """Describe a pre-tokenization step in the notation of PRE_TOKENIZERS. Unknown steps are converted with `str`."""
     if step["type"] == "Digits" and step["individual_digits"]:
         return "digits"
     if step["type"] == "ByteLevel" and not step["add_prefix_space"]:

@@ -1,4 +1,4 @@
-"""The command line of a client. Nothing heavy is imported before there is something to do."""
+"""The `dsd-client` command line. Heavy modules are imported only when a command runs."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -25,14 +25,14 @@ PROGRAM = "dsd-client"
 @click.group(cls=Program, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
 @click.version_option(package_name="dsd", prog_name=PROGRAM)
 def cli() -> None:
-    """Ask a swarm of nodes that together hold a model.
+    """Run LLM inference on a swarm of nodes that each serve some of the model's layers.
 
     \b
     Examples:
-      dsd-client demo                                       three nodes, an answer, a comparison; no network needed
+      dsd-client demo                                       try a local swarm of three nodes
       dsd-client generate --join 127.0.0.1:4100 "Once upon a time"
       dsd-client chat --join 127.0.0.1:4100 --join 127.0.0.1:4101
-      dsd-client serve --join 127.0.0.1:4100                OpenAI's API and a page, on 127.0.0.1:4180
+      dsd-client serve --join 127.0.0.1:4100                OpenAI-compatible API and web UI on 127.0.0.1:4180
 
     \b
     Exit codes: 0 done, 1 failure, 2 usage, 3 no peers, 4 refused, 5 model not found, 6 timeout, 7 unsupported model,
@@ -44,30 +44,39 @@ def cli() -> None:
 
 @cli.command(cls=PromptCommand)
 @with_answer_options
-@click.option("--logprobs", type=int, default=0, metavar="N", help="Report the target's N best tokens with each, up to 20.")
-@click.option("--schema", type=UserPath(), metavar="FILE", help="A JSON schema: the answer is JSON of it.")
-@click.option("--json", "form", flag_value="json", help="Print one object when done.")
-@click.option("--json-lines", "form", flag_value="json-lines", help="Print an object for each chunk, then that one.")
+@click.option(
+    "--logprobs",
+    type=int,
+    default=0,
+    metavar="N",
+    help="Report the log-probabilities of the top N tokens at each position, up to 20.",
+)
+@click.option("--schema", type=UserPath(), metavar="FILE", help="Constrain the output to the JSON schema in FILE.")
+@click.option("--json", "form", flag_value="json", help="Print the result as one JSON object.")
+@click.option("--json-lines", "form", flag_value="json-lines", help="Print one JSON object per chunk, then the result.")
 @click.argument("prompt", required=False)
 def generate(prompt: str | None, logprobs: int, schema: Path | None, form: str | None, **given: Any) -> None:
-    """Complete PROMPT, raw text without a chat template. Text that is piped in goes before it, or, without one, is all."""
+    """Complete PROMPT as raw text, without a chat template.
+
+    Text piped to stdin is prepended to PROMPT, or is the whole prompt if PROMPT is omitted.
+    """
     options = AnswerOptions.parse(given)
-    asked = prompt_text(prompt)
-    if not asked:
-        raise click.UsageError("there is no prompt; write one behind the options, or send one by way of stdin")
+    text = prompt_text(prompt)
+    if not text:
+        raise click.UsageError("there is no prompt; pass one as an argument, or pipe it to stdin")
     from dsd_client.commands.generate import generate
     from dsd_core import command
 
-    command.run(generate(options, asked, logprobs, form, schema))
+    command.run(generate(options, text, logprobs, form, schema))
 
 
 @cli.command()
 @with_answer_options
-@click.option("--system", type=WholeText(), metavar="TEXT", help="What the model is told before the first turn.")
-@click.option("--resume", is_flag=True, help="Go on with your latest talk; /talks lists others.")
-@click.option("--no-history", is_flag=True, help="Write nothing of this talk to disk. [default: your latest 20 are kept]")
+@click.option("--system", type=WholeText(), metavar="TEXT", help="System prompt of the conversation.")
+@click.option("--resume", is_flag=True, help="Resume the latest saved conversation; /history lists the others.")
+@click.option("--no-history", is_flag=True, help="Do not save this conversation to disk. [default: the latest 20 are saved]")
 def chat(system: str | None, resume: bool, no_history: bool, **given: Any) -> None:
-    """Talk with the model. /help lists what you can type besides."""
+    """Chat with the model in the terminal. /help lists the chat commands."""
     options = AnswerOptions.parse(given)
     from dsd_client.commands.chat import chat
 
@@ -77,20 +86,39 @@ def chat(system: str | None, resume: bool, no_history: bool, **given: Any) -> No
 
 @cli.command()
 @with_bench_options
-@click.option("--prompts", type=UserPath(), metavar="FILE", help="JSON lines: GSM8K, HumanEval, or strings.")
-@click.option("--limit", type=click.IntRange(1), default=8, show_default=True, metavar="N", help="How many of the prompts.")
+@click.option(
+    "--prompts",
+    type=UserPath(),
+    metavar="FILE",
+    help="JSON Lines file of prompts: GSM8K records, HumanEval records or strings.",
+)
+@click.option(
+    "--limit", type=click.IntRange(1), default=8, show_default=True, metavar="N", help="Maximum number of prompts to use."
+)
 @click.option(
     "--repeats",
     type=click.IntRange(1),
     default=3,
     show_default=True,
     metavar="N",
-    help="How often each prompt is asked; the table has medians.",
+    help="Number of runs per prompt; the table shows medians.",
 )
-@click.option("--out", type=UserPath(), metavar="DIR", help="Also write the figures and a plot there.")
-@click.option("--tolerances", type=Tolerances(), default="1,3,5", show_default=True, metavar="NATS,...", help="Of `adaptive`.")
-@click.option("--latency-factor", type=float, metavar="F", help="Of `adaptive`, 0 to 1. [default: as the latency says]")
-@click.option("--json", "as_json", is_flag=True, help="Print one object instead of a table.")
+@click.option("--out", type=UserPath(), metavar="DIR", help="Also write the results and a plot to this directory.")
+@click.option(
+    "--tolerances",
+    type=Tolerances(),
+    default="1,3,5",
+    show_default=True,
+    metavar="NATS,...",
+    help="Tolerances that `bench adaptive` compares, separated by commas.",
+)
+@click.option(
+    "--latency-factor",
+    type=float,
+    metavar="F",
+    help="Fraction of the tolerance that `bench adaptive` applies, 0 to 1. [default: derived from the measured latency]",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of a table.")
 @click.argument("what", type=click.Choice(["modes", "adaptive"]), default="modes", metavar="[modes|adaptive]")
 def bench(
     what: str,
@@ -103,42 +131,73 @@ def bench(
     as_json: bool,
     **given: Any,
 ) -> None:
-    """Time every mode of speculation on your swarm, in turns, on the same prompts; or what adaptive acceptance gains and loses.
+    """Benchmark speculation or acceptance modes on your swarm, in interleaved runs on the same prompts.
 
     \b
-    modes      off, blocking, linear, which is streaming without branches, and streaming. Without --lookahead, blocking gets
-               its best K: a sweep finds it on half of the prompts, the other half is compared.
-    adaptive   exact and adaptive streaming, for each of the tolerances, beside the late rule and a fixed tolerance: speed,
-               nats given away, and, on GSM8K's questions or made-up ones (the default with the embedded target), how many
-               answers are right.
+    modes      Compare off, blocking, linear (streaming without branches) and streaming. Without --lookahead,
+               the best K for blocking is tuned on half of the prompts, and the other half is measured.
+    adaptive   Compare exact, adaptive, late and fixed acceptance at each tolerance. Reports speed, drift in
+               nats, and accuracy on GSM8K or on synthetic problems (the default with the embedded target).
     """
     options = AnswerOptions.parse(given)
     from dsd_client.commands.bench import Bench, bench, bench_adaptive
     from dsd_core import command
 
-    asked = Bench(prompts, limit, repeats, out, as_json)
-    command.run(bench(options, asked) if what == "modes" else bench_adaptive(options, asked, tolerances, latency_factor))
+    setup = Bench(prompts, limit, repeats, out, as_json)
+    command.run(bench(options, setup) if what == "modes" else bench_adaptive(options, setup, tolerances, latency_factor))
 
 
 @cli.command()
 @with_answer_options
-@click.option("--host", default="localhost", show_default=True, metavar="H", help="Where to listen; elsewhere with a key.")
-@click.option("--port", type=click.IntRange(0, 65535), default=4180, show_default=True, metavar="P", help="0: any free one.")
-@click.option("--api-key", envvar="DSD_API_KEY", metavar="KEY", help="What callers must show. [default: $DSD_API_KEY]")
 @click.option(
-    "--api-keys", type=UserPath(), metavar="FILE", help="Further keys, one a line: each of a caller who shares no memory."
+    "--host",
+    default="localhost",
+    show_default=True,
+    metavar="H",
+    help="Address to listen on. Any address other than loopback requires an API key.",
 )
-@click.option("--alias", "aliases", multiple=True, metavar="NAME", help="Also call the model so; repeatable.")
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=4180,
+    show_default=True,
+    metavar="P",
+    help="Port to listen on; 0 picks a free one.",
+)
+@click.option(
+    "--api-key",
+    envvar="DSD_API_KEY",
+    metavar="KEY",
+    help="API key that requests must send as a bearer token. [default: $DSD_API_KEY]",
+)
+@click.option(
+    "--api-keys", type=UserPath(), metavar="FILE", help="File of additional API keys, one per line. Keys share no caches."
+)
+@click.option("--alias", "aliases", multiple=True, metavar="NAME", help="Additional name to serve the model under; repeatable.")
 @click.option(
     "--cors-origin",
     "cors_origins",
     multiple=True,
     metavar="ORIGIN",
-    help="A web page elsewhere that may ask, as https://chat.example.org; * for all. Repeatable.",
+    help="Origin allowed to make cross-origin requests, such as https://chat.example.org, or * for all; repeatable.",
 )
-@click.option("--concurrency", type=click.IntRange(1), default=32, show_default=True, metavar="N", help="Answers at a time.")
-@click.option("--queue", type=click.IntRange(0), default=64, show_default=True, metavar="N", help="Answers that may wait.")
-@click.option("--json", "as_json", is_flag=True, help="Print one object when ready.")
+@click.option(
+    "--concurrency",
+    type=click.IntRange(1),
+    default=32,
+    show_default=True,
+    metavar="N",
+    help="Maximum number of completions generated concurrently.",
+)
+@click.option(
+    "--queue",
+    type=click.IntRange(0),
+    default=64,
+    show_default=True,
+    metavar="N",
+    help="Maximum number of queued completions; further requests get HTTP 429.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object with the URL and model when ready.")
 def serve(
     host: str,
     port: int,
@@ -151,9 +210,9 @@ def serve(
     as_json: bool,
     **given: Any,
 ) -> None:
-    """Answer OpenAI's API over HTTP, with a page for the browser.
+    """Serve an OpenAI-compatible HTTP API and a web UI.
 
-    The options of `generate` are what a request gets that does not say otherwise.
+    The options shared with `generate` set the defaults for requests.
     """
     options = AnswerOptions.parse(given)
     from asyncio import CancelledError
@@ -162,33 +221,40 @@ def serve(
     from dsd_client.gateway.admission import AdmissionConfig
     from dsd_core import command
 
-    with suppress(CancelledError):  # SIGTERM: to be told to stop is how a gateway ends
+    with suppress(CancelledError):  # SIGTERM is the normal way to stop a gateway.
         admission = AdmissionConfig(concurrency, queue)
         command.run(serve(options, host, port, api_key, admission, as_json, api_keys, aliases, cors_origins))
 
 
 @cli.command()
 @with_swarm_options
-@click.option("--json", "as_json", is_flag=True, help="Print one object instead of a table.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of a table.")
 def status(
     join: tuple[str, ...], model: str | None, data_dir: Path | None, insecure_loopback: bool, as_json: bool
 ) -> None:
-    """Say who holds the model, how far and how busy they are. Leaves with 0 if all of its layers are there."""
+    """List the nodes that serve the model, with their latency and load. Exits with 0 if all layers are covered."""
     from dsd_client.commands.status import status
     from dsd_core import command, data_dirs
 
-    kept_in = data_dir or data_dirs.default("client")
-    command.run(status(join, model, kept_in, insecure_loopback=insecure_loopback, as_json=as_json))
+    directory = data_dir or data_dirs.default("client")
+    command.run(status(join, model, directory, insecure_loopback=insecure_loopback, as_json=as_json))
 
 
 @cli.command()
 @with_swarm_options
-@click.option("--out", type=UserPath(), required=True, metavar="FILE", help="Where to write what it thought.")
-@click.option("--minutes", type=click.FloatRange(0, min_open=True), default=10.0, show_default=True, metavar="M")
+@click.option("--out", type=UserPath(), required=True, metavar="FILE", help="Draft cache file to write.")
+@click.option(
+    "--minutes",
+    type=click.FloatRange(0, min_open=True),
+    default=10.0,
+    show_default=True,
+    metavar="M",
+    help="Number of minutes to generate text for.",
+)
 def remember(
     join: tuple[str, ...], model: str | None, data_dir: Path | None, insecure_loopback: bool, out: Path, minutes: float
 ) -> None:
-    """Let a model ask and answer itself, and keep what it thought: drafts begin with that, with --drafter recall:FILE."""
+    """Build a draft cache for --drafter recall:FILE by letting the model answer its own prompts."""
     from dsd_client.commands.remember import remember
     from dsd_core import command, data_dirs
 
@@ -208,12 +274,12 @@ def remember(
     default=20.0,
     show_default=True,
     metavar="MS",
-    help="How far apart the nodes are that are compared, one way; it is emulated.",
+    help="Emulated one-way latency between the nodes, in milliseconds.",
 )
-@click.option("--chat/--no-chat", default=True, help="Show a chat model too, or the embedded one alone.")
+@click.option("--chat/--no-chat", default=True, help="Run a downloaded chat model as well as the embedded toy model.")
 @with_log_options
 def demo(delay: float, chat: bool) -> None:
-    """Start three nodes, chat with a real model, and compare what drafts do for an answer over links."""
+    """Start three local nodes, prompt a real model, and compare the speculation modes over emulated links."""
     from dsd_client.commands.demo import demo
     from dsd_core import command
 
@@ -224,7 +290,7 @@ cli.add_command(config)
 
 
 def main() -> None:
-    """The `dsd-client` command."""
+    """Run the `dsd-client` command."""
     from dsd_core import command
 
     command.main(cli, PROGRAM)

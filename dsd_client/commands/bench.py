@@ -1,4 +1,4 @@
-"""`dsd-client bench`: what each mode makes of your swarm, your models and your prompts."""
+"""`dsd-client bench`: compare decoding modes on the user's own swarm, model and prompts."""
 
 import json
 import sys
@@ -22,15 +22,15 @@ from dsd_core.errors import UsageError
 
 RIVALS = [mode for mode in MODES_OF_ACCEPTANCE if mode not in ("exact", "adaptive")]
 NARROWEST = 120
-"""The least width of a table, in characters, however narrow the terminal. A table that is cut to fit says nothing."""
+"""Minimum width of a result table, in characters. Truncating it to a narrow terminal would make it unreadable."""
 
 Report = Callable[[str, Comparison], ComparisonReport]
-"""Made of what was measured, in words, and the figures."""
+"""A function that builds a report from a description of the run and its measurements."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bench:
-    """What is measured how often, and where it goes: a table, or one object of JSON, on stdout; files in `out`."""
+    """The inputs and outputs of a benchmark run. Results go to stdout as a table or JSON, and to files in `out`."""
 
     prompts: Path | None
     limit: int
@@ -45,15 +45,17 @@ class Bench:
     async def measure(
         self, options: AnswerOptions, prompts: Sequence[str], modes: Sequence[Mode], report: Report | None = None
     ) -> tuple[str, Comparison]:
-        """The target's name, and what the modes made of the prompts. A `report` of what is complete is published even if
-        something ends the rest. Progress goes to stderr."""
+        """Run every mode on the prompts, and return the target model's name and the measurements.
+
+        If `report` is given, completed measurements are published even when the run is interrupted. Progress goes to stderr.
+        """
         comparison = Comparison()
-        async with Client(**{**options.client, "keep": False}) as client:  # every mode is to read its prompts
+        async with Client(**{**options.client, "keep": False}) as client:  # No prefix cache: every mode must prefill.
             fits = fitting(client.target, prompts, options.max_new_tokens)
             if len(fits) < len(prompts):
                 print(f"{len(prompts) - len(fits)} of {len(prompts)} prompts are too long, and left out", file=sys.stderr)
             shared = cast(ConversationOptions, dict(options.conversation))
-            lookahead = shared.pop("lookahead")  # of blocking alone
+            lookahead = shared.pop("lookahead")  # It applies only to blocking speculation.
             plan = Plan(
                 prompts=fits,
                 modes=[replace(mode, options={**shared, **mode.options}) for mode in modes],
@@ -80,7 +82,7 @@ class Bench:
 
 
 async def bench(options: AnswerOptions, bench: Bench) -> None:
-    """Every mode of speculation."""
+    """Benchmark every speculation mode and publish the report."""
     prompts = read_prompts(bench.prompts, bench.limit) if bench.prompts else PROMPTS[: bench.limit]
     await bench.measure(options, prompts, MODES, lambda about, found: ComparisonReport("bench", about, {"": found}))
 
@@ -88,8 +90,7 @@ async def bench(options: AnswerOptions, bench: Bench) -> None:
 async def bench_adaptive(
     options: AnswerOptions, bench: Bench, tolerances: Sequence[float], latency_factor: float | None
 ) -> None:
-    """Adaptive acceptance against the exact modes that it relaxes, and against its rivals: the late rule, and one tolerance for
-    all tokens. For each of the tolerances."""
+    """Benchmark adaptive acceptance against exact, late and fixed acceptance, at each of `tolerances` (nats)."""
     if bench.prompts is None and not options.client["model"]:
         options = replace(options, client={**options.client, "model": embedded.TARGET_NAME})
     questions = _questions(options, bench)
@@ -108,4 +109,4 @@ def _questions(options: AnswerOptions, bench: Bench) -> Questions:
         return read_questions(bench.prompts, bench.limit)
     if embedded.name_of(options.client["model"]) == embedded.TARGET_NAME:
         return made_up(bench.limit)
-    raise UsageError("made-up problems are for the embedded target alone; name a file of your own with --prompts")
+    raise UsageError("synthetic problems suit only the embedded target; pass your own file with --prompts")

@@ -26,35 +26,39 @@ from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, OutOfCapacity, PromptTooLong, UsageError
 
 POSITIONS = 4096
-"""Positions of a talk's session, to begin with, where answers have a limit. A talk that outgrows it goes on in a larger one:
-what a node has promised to one it cannot promise to others."""
+"""Initial context length of a chat session, in tokens, when completions have a token limit.
+
+A conversation that outgrows it moves to a larger session. It starts small because KV capacity reserved for one session is
+unavailable to others.
+"""
 LONG_ANSWER = 2048
-"""Positions that a session must have left to be used for another answer without a limit. Few answers are longer."""
+"""Free tokens that a session needs to be reused for a completion without a limit. Few completions are longer."""
 TITLE = 60
-"""Characters of how a talk began that a list of talks shows."""
+"""Maximum length of a conversation's title in the `/history` list, in characters."""
 COMMANDS = {
-    "/help": "this",
-    "/clear": "begin another talk",
-    "/system TEXT": "begin another talk, and what the model is told before it",
-    "/talks [N]": "your latest talks; with a number, go on with that one",
-    "/model [NAME]": "which model answers; with a name, go on with that one",
-    "/stats": "figures of the last answer",
-    "/colors": "show where tokens came from, or Markdown again",
-    "/save FILE": "write down what was said, as Markdown, or as JSON where FILE ends in .json",
-    "/exit": "leave, as Ctrl-D does",
+    "/help": "show this list",
+    "/clear": "start a new conversation",
+    "/system TEXT": "start a new conversation with this system prompt",
+    "/history [N]": "list the saved conversations, or resume number N",
+    "/talks [N]": "same as /history",
+    "/model [NAME]": "show the current model, or switch to NAME",
+    "/stats": "show statistics of the last completion",
+    "/colors": "switch between colouring tokens by origin and rendering Markdown",
+    "/save FILE": "export the conversation as Markdown, or as JSON if FILE ends in .json",
+    "/exit": "quit (or press Ctrl-D)",
 }
 HELP = "\n".join(f"{name:<16}{what}" for name, what in COMMANDS.items())
-KEYS = "Alt-Enter begins another line; Ctrl-C stops an answer."
-WHO_CAN_READ = "Whoever runs the peers that answer can read what you write."
+KEYS = "Alt-Enter inserts a line break; Ctrl-C stops generation."
+WHO_CAN_READ = "The operators of the nodes can read what you write."
 
 
 def chat(
     options: AnswerOptions, system: str | None, *, resume: bool = False, keeps: bool = True, any_model: bool = False
 ) -> None:
-    """Read turns from stdin until it ends. In a terminal answers are Markdown; else they are plain, and notes go to stderr.
+    """Run an interactive chat until stdin ends.
 
-    The talk is written to the data directory if it `keeps` talks. To `resume` is to go on with the latest one there, with the
-    model of that talk if `any_model` will do.
+    A terminal gets rendered Markdown; otherwise output is plain text and notices go to stderr. `keeps` saves the conversation
+    in the data directory. `resume` continues the latest saved one, and also switches to its model if `any_model` is set.
     """
     screen, keyboard = _terminal(options, keeps)
     talks = Talks(options.client["data_dir"], writes=keeps)
@@ -72,34 +76,34 @@ def chat(
                 if resumed:
                     history.go_on_with(resumed)
                     resumed = None
-                talk = _Chat(client, options, history, screen, talks)
+                repl = _Chat(client, options, history, screen, talks)
                 if sys.stdin.isatty():
                     screen.note(client.target.name)
                     screen.note(f"{WHO_CAN_READ} /help for help.")
-                talk.go_on(keyboard)
+                repl.run(keyboard)
         except (DsdError, KeyboardInterrupt) as error:
             if options is before:
                 raise
             screen.note(f"{error}." if isinstance(error, DsdError) else "[stopped]")
-            screen.note(f"{before.client['model']} goes on.")
+            screen.note(f"Continuing with {before.client['model']}.")
             options = before
         else:
-            if talk.wanted_model is None:
+            if repl.wanted_model is None:
                 return
-            system, resumed = talk.history.system, talk.wanted_talk
-            before = replace(options, client={**options.client, "model": talk.model})
-            options = _with_model(before, talk.wanted_model)
+            system, resumed = repl.history.system, repl.wanted_chat
+            before = replace(options, client={**options.client, "model": repl.model})
+            options = _with_model(before, repl.wanted_model)
 
 
 def _with_model(options: AnswerOptions, model: str) -> AnswerOptions:
-    """The drafter that was named shares the other model's vocabulary, and perhaps not this one's."""
-    before = _lasting_name(options.client["model"] or embedded.TARGET_NAME)
+    """Return the options for `model`. A change of model resets the drafter, whose vocabulary may no longer match."""
+    before = _absolute_name(options.client["model"] or embedded.TARGET_NAME)
     drafter = options.client["drafter"] if model == before else None
     return replace(options, client={**options.client, "model": model, "drafter": drafter})
 
 
-def _lasting_name(model: str) -> str:
-    """What leads to a model from any directory."""
+def _absolute_name(model: str) -> str:
+    """Return a model name that resolves from any working directory."""
     name = embedded.name_of(model)
     return str(Path(name).resolve()) if Path(name).exists() else name
 
@@ -107,23 +111,23 @@ def _lasting_name(model: str) -> str:
 def _latest(talks: Talks, screen: Screen) -> Talk | None:
     found = talks.latest(screen.note)
     if found is None:
-        screen.note("There is no talk to go on with. This is the first.")
+        screen.note("There is no saved conversation to resume; starting a new one.")
         return None
-    path, talk = found
+    path, saved = found
     talks.begin(path)
-    _recall(talk, screen)
-    return talk
+    _show_last_turn(saved, screen)
+    return saved
 
 
-def _recall(talk: Talk, screen: Screen) -> None:
-    """Show where a talk stood."""
-    for message in talk.messages[-2:]:
-        said = message["content"].strip()
-        screen.note(f"> {said}" if message["role"] == "user" else f"{said}\n")
+def _show_last_turn(saved: Talk, screen: Screen) -> None:
+    """Show the last two messages of a saved conversation."""
+    for message in saved.messages[-2:]:
+        text = message["content"].strip()
+        screen.note(f"> {text}" if message["role"] == "user" else f"{text}\n")
 
 
 def _terminal(options: AnswerOptions, keeps: bool) -> tuple[Screen, Keyboard]:
-    """Plain, unless there is somebody at both ends."""
+    """Return the interactive screen and line editor if stdin and stdout are terminals, and plain ones otherwise."""
     console = Console()
     if not (sys.stdin.isatty() and console.is_terminal) or console.is_dumb_terminal:
         plain = PlainScreen()
@@ -134,7 +138,7 @@ def _terminal(options: AnswerOptions, keeps: bool) -> tuple[Screen, Keyboard]:
 
 
 class _Chat:
-    """The chat's state: what was said, and the session, which stays open between turns."""
+    """The state of a chat: its message history, and a session that stays open between turns."""
 
     def __init__(
         self, client: SyncClient, options: AnswerOptions, history: ChatHistory, screen: Screen, talks: Talks
@@ -143,27 +147,27 @@ class _Chat:
         self._options = options
         self.history = history
         self._screen = screen
-        self._talks = talks
-        self.model = _lasting_name(client.target.name)
+        self._saved_chats = talks
+        self.model = _absolute_name(client.target.name)
         self._session = ExitStack()
         self._answers: SyncAnswers | None = None
         self._positions = 0
-        """That the open session has room for."""
+        """Context length of the open session, in tokens."""
         self.wanted_model: str | None = None
-        """To go on with, when this ends ..."""
-        self.wanted_talk: Talk | None = None
-        """... and the talk that was held with it, if another."""
+        """The model to switch to when this chat ends, or None to exit."""
+        self.wanted_chat: Talk | None = None
+        """The saved conversation to resume after the model switch, or None to continue the current one."""
 
-    def go_on(self, keyboard: Keyboard) -> None:
-        """Until whoever talks leaves, or wants another model."""
+    def run(self, keyboard: Keyboard) -> None:
+        """Handle input lines until the user exits or switches to another model."""
         try:
-            while (line := keyboard.read()) is not None and self._take(line.strip()):
+            while (line := keyboard.read()) is not None and self._handle_line(line.strip()):
                 pass
         finally:
             self._close()
 
-    def _take(self, line: str) -> bool:
-        """A turn, or a command. False to leave."""
+    def _handle_line(self, line: str) -> bool:
+        """Handle one user message or slash command. Return False if this chat should end."""
         name, _, rest = line.partition(" ")
         match name:
             case "":
@@ -173,47 +177,47 @@ class _Chat:
             case "/help":
                 self._note(f"{HELP}\n{KEYS}")
             case "/clear":
-                self._begin_anew()
+                self._new_conversation()
             case "/system":
-                self._begin_anew()
+                self._new_conversation()
                 self.history.system = rest.strip() or None
-                self._note("The conversation begins anew.")
+                self._note("Started a new conversation.")
             case "/stats":
-                self._note(summary(self._answers.result.stats) if self._answers else "There is no answer yet.")
+                self._note(summary(self._answers.result.stats) if self._answers else "There is no completion yet.")
             case "/colors":
                 self._screen.colors = not self._screen.colors
                 self._note(f"Colours that show where tokens came from are {'on' if self._screen.colors else 'off'}.")
             case "/save":
                 self._save(rest.strip())
-            case "/talks" if rest.strip():
-                return self._go_on_with(rest.strip())
-            case "/talks":
-                self._list_talks()
+            case "/history" | "/talks" if rest.strip():
+                return self._resume(rest.strip())
+            case "/history" | "/talks":
+                self._list_saved()
             case "/model" if rest.strip():
                 self.wanted_model = rest.strip()
                 return False
             case "/model":
                 self._note(self._client.target.name)
             case _ if name.startswith("/"):
-                self._note(f"There is no {name}; /help lists what there is.")
+                self._note(f"There is no {name}; /help lists the commands.")
             case _:
                 self._turn(line)
         return True
 
     def _close(self) -> None:
-        """Close the session; the next turn opens another, and sends it all that was said."""
+        """Close the session. The next turn opens a new one and sends the whole conversation."""
         self._answers = None
         self._session.close()
 
-    def _turn(self, said: str) -> None:
+    def _turn(self, text: str) -> None:
         try:
-            prompt = self.history.prompt(said)
+            prompt = self.history.prompt(text)
             answers = self._open(prompt)
         except (DsdError, KeyboardInterrupt) as error:
             self.history.forget_last_turn()
             if isinstance(error, KeyboardInterrupt):
                 return self._note("[stopped]")
-            return self._note(str(error) if isinstance(error, UsageError) else f"{error}. Say it again to try again.")
+            return self._note(str(error) if isinstance(error, UsageError) else f"{error}. Resend the message to try again.")
         try:
             self._answer(answers, prompt)
         except UsageError as error:
@@ -222,12 +226,12 @@ class _Chat:
         except PromptTooLong as error:
             self.history.forget_last_turn()
             is_full = bool(self.history.messages)
-            self._note("The conversation is full: /clear what was said, or write less." if is_full else str(error))
+            self._note("The conversation is full: use /clear, or send a shorter message." if is_full else str(error))
         except DsdError as error:
             self.history.answered(error.text, list(error.token_ids))
-            self._keep()
+            self._autosave()
             self._close()
-            self._note(f"\n{error}. Say something to try again; what was said is kept.")
+            self._note(f"\n{error}. Send a message to try again; the conversation is kept.")
 
     def _answer(self, answers: SyncAnswers, prompt: Sequence[int]) -> None:
         stop = (*self._options.stop, *self.history.stop)
@@ -236,7 +240,7 @@ class _Chat:
         peers: tuple[str, ...] = ()
         try:
             with self._screen.answering() as show:
-                limit = self._most_tokens(prompt)
+                limit = self._max_tokens(prompt)
                 for chunk in answers.ask(prompt, max_new_tokens=limit, stop=stop, marks=marks, structure=OutputStructure(form)):
                     show(chunk, reader.push(chunk.text))
                     peers = chunk.route
@@ -245,91 +249,93 @@ class _Chat:
             self._note("[stopped]")
         self._screen.answered(answers.result.stats, len(peers))
         self.history.answered(answers.result.text, answers.result.token_ids)
-        said = self.history.messages[-1]
-        if answers.result.finish_reason is FinishReason.LENGTH and "reasoning_content" in said and not said["content"]:
-            self._note("[These were thoughts alone: --max-new-tokens N lets it think longer, and answer.]")
-        self._keep()
-        if self._is_of_one_answer:
+        reply = self.history.messages[-1]
+        if answers.result.finish_reason is FinishReason.LENGTH and "reasoning_content" in reply and not reply["content"]:
+            self._note("[The token limit was reached during reasoning; raise --max-new-tokens to get an answer.]")
+        self._autosave()
+        if self._needs_session_per_turn:
             self._session.close()
             self._answers = None
 
-    def _keep(self) -> None:
+    def _autosave(self) -> None:
         try:
-            self._talks.write(self.history.as_talk(self.model))
+            self._saved_chats.write(self.history.as_talk(self.model))
         except DsdError as error:
-            self._note(f"{error}. This talk is not kept.")
+            self._note(f"{error}. This conversation is not saved.")
 
-    def _begin_anew(self) -> None:
+    def _new_conversation(self) -> None:
         self.history.forget()
-        self._talks.begin()
+        self._saved_chats.begin()
 
-    def _list_talks(self) -> None:
+    def _list_saved(self) -> None:
         lines: list[str] = []
-        for number, path in enumerate(self._talks.files(), start=1):
+        for number, path in enumerate(self._saved_chats.files(), start=1):
             try:
-                talk, said_at = self._talks.read(path), time.localtime(path.stat().st_mtime)
+                saved, saved_at = self._saved_chats.read(path), time.localtime(path.stat().st_mtime)
             except (OSError, UsageError) as error:
                 lines.append(f"{number:>2}  {error}")
                 continue
-            title = f"{talk.title[:TITLE]}  ({Path(talk.model).name})"
-            lines.append(f"{number:>2}  {time.strftime('%Y-%m-%d %H:%M', said_at)}  {title}")
-        self._note("\n".join(lines) or "There are none yet.")
+            title = f"{saved.title[:TITLE]}  ({Path(saved.model).name})"
+            lines.append(f"{number:>2}  {time.strftime('%Y-%m-%d %H:%M', saved_at)}  {title}")
+        self._note("\n".join(lines) or "There are no saved conversations yet.")
 
-    def _go_on_with(self, number: str) -> bool:
-        """False to leave, where the talk was held with another model."""
-        files = self._talks.files()
+    def _resume(self, number: str) -> bool:
+        """Resume the saved conversation with this list number. Return False if that requires switching to another model."""
+        files = self._saved_chats.files()
         if not (number.isdecimal() and 0 < int(number) <= len(files)):
-            self._note("There is no such talk; /talks lists them.")
+            self._note("There is no such conversation; /history lists them.")
             return True
         path = files[int(number) - 1]
         try:
-            talk = self._talks.read(path)
+            saved = self._saved_chats.read(path)
         except UsageError as error:
             self._note(f"{error}.")
             return True
-        self._talks.begin(path)
-        _recall(talk, self._screen)
-        if talk.model != self.model:
-            self.wanted_model, self.wanted_talk = talk.model, talk
+        self._saved_chats.begin(path)
+        _show_last_turn(saved, self._screen)
+        if saved.model != self.model:
+            self.wanted_model, self.wanted_chat = saved.model, saved
             return False
         self._close()
-        self.history.go_on_with(talk)
+        self.history.go_on_with(saved)
         return True
 
     def _save(self, name: str) -> None:
-        """Never over a file that is there."""
+        """Export the conversation to a new file. An existing file is never overwritten."""
         if not name:
-            return self._note("Write where to: /save FILE")
+            return self._note("Name a file: /save FILE")
         try:
             path = Path(name).expanduser()
             with path.open("x", encoding="utf-8") as file:
                 file.write(self.history.as_json() if path.suffix == ".json" else self.history.as_markdown())
-        except (OSError, RuntimeError) as error:  # there may be no such user's home
+        except (OSError, RuntimeError) as error:  # expanduser() raises RuntimeError for an unknown user.
             why = error.strerror if isinstance(error, OSError) else error
             return self._note(f"cannot write {name}: {why}; write /save FILE, with another name")
-        self._note(f"What was said is in {path}.")
+        self._note(f"Saved the conversation to {path}.")
 
     def _note(self, text: str) -> None:
         self._screen.note(text)
 
     def _open(self, prompt: Sequence[int]) -> SyncAnswers:
-        """The session that is open, if the next answer fits; else a larger one, as far as the model and the stages have room.
-        Those know the text."""
-        most = self._client.target.shape.max_positions
-        enough = min(len(prompt) + self._options.max_new_tokens, most)
+        """Return the open session if the next completion fits in it, or else open a larger one.
+
+        Its size is bounded by the model's context length and the stages' KV capacity. Earlier turns come from the prefix cache.
+        """
+        max_context = self._client.target.shape.max_positions
+        enough = min(len(prompt) + self._options.max_new_tokens, max_context)
         has_limit = self._options.limit is not None
-        needed = enough if has_limit else min(len(prompt) + LONG_ANSWER, most)
+        needed = enough if has_limit else min(len(prompt) + LONG_ANSWER, max_context)
         if self._answers is not None and needed <= self._positions:
             return self._answers
         self._close()
         wanted = max(POSITIONS, 2 * enough) if has_limit else len(prompt) + self._client.answer_room(len(prompt))
-        self._positions = min(max(enough, wanted), most)
+        self._positions = min(max(enough, wanted), max_context)
         while True:
             try:
                 self._answers = self._session.enter_context(
                     self._client.conversation(
                         positions=self._positions,
-                        answer_at=len(prompt) if self._is_of_one_answer else None,
+                        answer_at=len(prompt) if self._needs_session_per_turn else None,
                         beginning=prompt,
                         on_prefill=self._screen.prefilling,
                         sampling=self._sampling,
@@ -340,8 +346,8 @@ class _Chat:
             except OutOfCapacity as full:
                 self._positions = less_room(full, self._positions, enough)
 
-    def _most_tokens(self, prompt: Sequence[int]) -> int:
-        """An answer without a limit takes what the session has room for."""
+    def _max_tokens(self, prompt: Sequence[int]) -> int:
+        """Return the token limit of the next completion: the user's, or else the session's remaining context."""
         usual = self._options.max_new_tokens
         return max(usual, self._positions - len(prompt)) if self._options.limit is None else usual
 
@@ -350,6 +356,6 @@ class _Chat:
         return replace(self._client.target.sampling, **self._options.sampling)
 
     @property
-    def _is_of_one_answer(self) -> bool:
-        """Whether a session has to know where its answer begins: penalties count that alone."""
+    def _needs_session_per_turn(self) -> bool:
+        """Whether each completion needs a new session, because frequency and presence penalties count only its tokens."""
         return bool(self._sampling.frequency_penalty or self._sampling.presence_penalty)

@@ -1,4 +1,4 @@
-"""`dsd-client demo`: the whole thing on one machine. A real chat model answers, and then drafts show what they are for."""
+"""`dsd-client demo`: run a swarm on one machine, prompt a real chat model, and compare the speculation modes."""
 
 import asyncio
 import random
@@ -25,9 +25,9 @@ from dsd_core.model.find import find_model
 from dsd_core.model.hub import download_checkpoint
 
 NODES = 3
-"""Nodes of the demo: the fewest with a first, a middle and a last stage."""
+"""Number of nodes in the demo: the minimum that has a first, a middle and a last pipeline stage."""
 DELAY_MS = 20.0
-"""Milliseconds one way between two nodes: what lies between homes of one country."""
+"""Emulated one-way latency between nodes, in milliseconds. It is typical of home connections within one country."""
 MODES = ("off", "blocking", "streaming")
 CHAT_MODEL = "smollm2"
 CHAT_QUESTIONS = (
@@ -41,33 +41,36 @@ PROMPTS = (
     "Question: A baker bakes 6 trays with 8 rolls each. He sells 30 rolls. How many rolls are left?\nAnswer:",
 )
 SHOWN_TOKENS, COMPARED_TOKENS = 96, 24
-"""Tokens of the answer that is shown, and of those that are compared: a token takes a tenth of a second without drafts."""
+"""Token limits of the displayed completion and of the timed ones. Without speculation a token takes about 0.1 s."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """A model, and what it is asked."""
+    """One part of the demo: a model and the prompts that it receives."""
 
     model: str
     name: str
     prompts: Sequence[str]
     is_chat: bool = False
 
-    def asked(self, client: Client) -> Sequence[str | Sequence[int]]:
+    def inputs(self, client: Client) -> Sequence[str | Sequence[int]]:
         return [ChatHistory(client.target).prompt(each) for each in self.prompts] if self.is_chat else self.prompts
 
     def opening(self) -> str:
-        """What stands before the answer that is shown."""
+        """Return the text printed before the displayed completion."""
         return f"You: {self.prompts[0]}\nSmolLM2: " if self.is_chat else self.prompts[0]
 
 
-CHAT = _Part(CHAT_MODEL, "SmolLM2-135M-Instruct, which drafts from memory", CHAT_QUESTIONS, is_chat=True)
-EMBEDDED = _Part(embedded.TARGET_NAME, "the embedded model, which has a small one to draft for it", PROMPTS)
+CHAT = _Part(CHAT_MODEL, "SmolLM2-135M-Instruct, which drafts from a draft cache", CHAT_QUESTIONS, is_chat=True)
+EMBEDDED = _Part(embedded.TARGET_NAME, "the embedded model, which has a small draft model", PROMPTS)
 
 
 async def demo(delay_ms: float = DELAY_MS, *, chat: bool = True) -> None:
-    """Three node processes, an answer in colour, a comparison, for a chat model and the embedded one. Everything started is
-    ended, on Ctrl-C too."""
+    """Run the demo for the chat model and for the embedded model.
+
+    Each gets three node processes, a completion coloured by token origin, and a comparison of the speculation modes. All
+    processes are stopped on exit, including on Ctrl-C.
+    """
     console = Console()
     if chat:
         await _chat(console, delay_ms)
@@ -96,7 +99,7 @@ async def _chat(console: Console, delay_ms: float) -> None:
 
 
 async def _show(console: Console, part: _Part, delay_ms: float) -> None:
-    """The modes take turns on the same prompts, so that all meet the same weather."""
+    """Start a local swarm for one model, stream a completion, and print the comparison of speculation modes."""
     console.print(f"Starting {NODES} nodes, {delay_ms:g} ms apart (emulated), each with a third of {part.name} ...")
     layers = (await asyncio.to_thread(find_model, part.model)).shape.num_layers
     async with (
@@ -106,23 +109,27 @@ async def _show(console: Console, part: _Part, delay_ms: float) -> None:
     ):
         for node in swarm.nodes:
             console.print(f"  layers {node.layers.start}:{node.layers.stop}  {node.address}  pid {node.pid}")
-        prompts = part.asked(client)
+        prompts = part.inputs(client)
         console.print(f"\n{part.opening()}", end="", highlight=False, markup=False)
         async for chunk in client.stream(prompts[0], max_new_tokens=SHOWN_TOKENS):
             painting.show(console, chunk.tokens)
         console.print("\n\n", painting.legend(console), "\n", sep="")
-        console.print(await _compared(client, prompts))
+        console.print(await _compare_modes(client, prompts))
 
 
-async def _compared(client: Client, prompts: Sequence[str | Sequence[int]]) -> Table:
-    """Each mode is a caller of its own: what one was answered would draft for the next."""
+async def _compare_modes(client: Client, prompts: Sequence[str | Sequence[int]]) -> Table:
+    """Time each speculation mode on the prompts, and return the result table.
+
+    Modes are interleaved so that they see the same machine load. Each uses its own caller id; otherwise one mode's output would
+    fill the draft cache for the next.
+    """
     results: dict[str, list[Result]] = {mode: [] for mode in MODES}
     for prompt in prompts:
         for mode in MODES:
-            asked = client.generate(prompt, max_new_tokens=COMPARED_TOKENS, speculation=mode, caller=mode)
-            results[mode].append(await asked)
-    figures = ("tokens/s", "acceptance", "frames", "sent", "received", "same text")
-    table = Table("speculation", *figures, box=None, header_style="bold", pad_edge=False)
+            request = client.generate(prompt, max_new_tokens=COMPARED_TOKENS, speculation=mode, caller=mode)
+            results[mode].append(await request)
+    columns = ("tokens/s", "acceptance", "frames", "sent", "received", "same text")
+    table = Table("speculation", *columns, box=None, header_style="bold", pad_edge=False)
     plain = [result.text for result in results["off"]]
     for mode in MODES:
         table.add_row(mode, *_row(results[mode]), "yes" if [result.text for result in results[mode]] == plain else "no")
@@ -131,7 +138,7 @@ async def _compared(client: Client, prompts: Sequence[str | Sequence[int]]) -> T
 
 @asynccontextmanager
 async def _links(count: int, delay: float) -> AsyncIterator[list[list[str]]]:
-    """For each of so many nodes, the options that put it behind a link of its own, `delay` seconds away."""
+    """Start `count` emulated links with `delay` seconds of latency, and yield the options that put a node behind each."""
     async with AsyncExitStack() as links:
         options = []
         for port in islice(_free_ports(), count):
@@ -142,7 +149,7 @@ async def _links(count: int, delay: float) -> AsyncIterator[list[list[str]]]:
 
 
 def _free_ports() -> Iterator[int]:
-    """Different ones that nobody listens on, of those that the system gives to no outgoing connection meanwhile."""
+    """Yield distinct free ports below the ephemeral range, so that no outgoing connection takes one in the meantime."""
     for port in random.sample(range(20_000, 32_000), 1000):
         with suppress(OSError):
             socket.create_server(("127.0.0.1", port)).close()

@@ -1,4 +1,4 @@
-"""`dsd-client generate`: one prompt, one answer."""
+"""`dsd-client generate`: complete a single prompt."""
 
 import json
 import sys
@@ -19,7 +19,7 @@ from dsd_core.errors import DsdError, UsageError
 async def generate(
     options: AnswerOptions, prompt: str, logprobs: int, form: str | None, schema: Path | None = None
 ) -> None:
-    """The answer on stdout, as it commits; the figures on stderr."""
+    """Stream a completion to stdout as its tokens are committed, and print statistics to stderr."""
     wanted = read_schema(schema) if schema else None
     progress = PrefillLine()
     async with Client(**options.client) as client, client.question(
@@ -45,24 +45,24 @@ async def generate(
 
 
 def read_schema(file: Path) -> Mapping[str, Any]:
-    """Raises UsageError for a file that has none."""
+    """Read a JSON schema from a file. Raises UsageError if it is unreadable or not a JSON object."""
     try:
         schema = json.loads(file.read_bytes())
     except (OSError, ValueError, RecursionError) as error:
-        raise UsageError(f"the schema {file} cannot be read ({_why(error)}); check the path and the file") from None
+        raise UsageError(f"the schema {file} cannot be read ({_describe(error)}); check the path and the file") from None
     if not isinstance(schema, Mapping):
-        raise UsageError(f"{file} holds no JSON schema; that is an object")
+        raise UsageError(f"{file} holds no JSON schema; a schema must be a JSON object")
     return schema
 
 
-def _why(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     match error:
         case OSError():
             return error.strerror or str(error)
         case json.JSONDecodeError():
-            return f"it is no JSON from line {error.lineno}, column {error.colno} on"
+            return f"invalid JSON at line {error.lineno}, column {error.colno}"
         case _:
-            return "it is no JSON"
+            return "invalid JSON"
 
 
 def _show_chunk(chunk: Chunk, form: str | None) -> None:
@@ -81,7 +81,7 @@ def _show_result(answers: AnswerStream, form: str | None) -> None:
 
 
 def _show_interrupted(answers: AnswerStream, error: DsdError, form: str | None) -> None:
-    """What there was when an error cut the answer short: text is not lost with the peer that made it."""
+    """Finish printing a completion that an error interrupted, so that the partial output is not lost."""
     if not error.token_ids:
         return
     if form is None:
@@ -91,14 +91,14 @@ def _show_interrupted(answers: AnswerStream, error: DsdError, form: str | None) 
 
 
 def summary(stats: Stats) -> str:
-    """An answer's figures, on one line."""
+    """Format a completion's statistics as one line."""
     drafts = f", {stats.accepted} of {stats.drafted} drafts accepted" if stats.drafted else ""
     if stats.acceptance_mode != "exact":
         drafts += f", {stats.relaxed} relaxed for {stats.drift_nats:.2f} nats"
     if stats.acceptance_note:
         drafts += f", {stats.acceptance_mode} acceptance: {stats.acceptance_note}"
-    known = f", {stats.cached_tokens} of {stats.prompt_tokens} prompt tokens not read again" if stats.cached_tokens else ""
+    cached = f", {stats.cached_tokens} of {stats.prompt_tokens} prompt tokens cached" if stats.cached_tokens else ""
     return (
         f"[{stats.new_tokens} tokens in {stats.seconds:.2f} s, {stats.tokens_per_second:.1f} tokens/s, "
-        f"{stats.frames} frames{drafts}{known}, seed {stats.seed}]"
+        f"{stats.frames} frames{drafts}{cached}, seed {stats.seed}]"
     )

@@ -1,4 +1,4 @@
-"""Options that several commands share, and what they say together."""
+"""Command-line options shared by several `dsd-client` commands, and their parsed form."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ _SAMPLING = (
 
 
 class AuditShare(click.ParamType[float | None]):
-    """A share of blocks; `off` is None."""
+    """The value of `--audit`: the fraction of token blocks to audit, or None for `off`."""
 
     name = "share"
 
@@ -32,7 +32,7 @@ class AuditShare(click.ParamType[float | None]):
 
 
 class LaneCount(click.ParamType[int | None]):
-    """A number of lanes; `auto`, which is None, leaves it to the client."""
+    """The value of `--lanes`: a number of lanes, or None for `auto`, which lets the client choose."""
 
     name = "lanes"
 
@@ -41,7 +41,7 @@ class LaneCount(click.ParamType[int | None]):
 
 
 class Tolerances(click.ParamType[tuple[float, ...]]):
-    """Numbers between commas."""
+    """The value of `--tolerances`: non-negative numbers of nats, separated by commas."""
 
     name = "tolerances"
 
@@ -50,7 +50,7 @@ class Tolerances(click.ParamType[tuple[float, ...]]):
 
 
 class TokenBias(click.ParamType[tuple[int, float]]):
-    """A token's number, and what is added to its logit."""
+    """The value of `--logit-bias`: a token id and the bias added to its logit."""
 
     name = "bias"
 
@@ -59,16 +59,16 @@ class TokenBias(click.ParamType[tuple[int, float]]):
             return value
         token, separator, bias = value.partition(":")
         if not (separator and token.isdecimal()):
-            self.fail(f"{value!r} is no TOKEN:BIAS, such as 1234:-5", param, ctx)
+            self.fail(f"{value!r} is not TOKEN:BIAS, such as 1234:-5", param, ctx)
         return int(token), click.FLOAT.convert(bias, param, ctx)
 
 
 _DRAFTER = click.option(
     "--drafter",
     metavar=f"auto|{MODEL_NAME}|recall[:FILE]|ngram|swarm|none",
-    help="What proposes tokens. auto: download the swarm's recommended draft model, or the target's small sibling. "
-    "recall: the target's earlier predictions and your earlier texts, starting from a FILE of `remember`. "
-    "[default: auto if that model is cached, else recall]",
+    help="Source of draft tokens. auto: download the swarm's recommended draft model, or the target's small sibling. "
+    "recall: a draft cache of earlier predictions and texts, optionally preloaded from a FILE written by `remember`. "
+    "ngram: prompt lookup. swarm: a draft model served by a peer. [default: auto if that model is cached, else recall]",
 )
 _TIMEOUT = click.option(
     "--timeout",
@@ -76,16 +76,24 @@ _TIMEOUT = click.option(
     default=TIMEOUT_SECONDS,
     show_default=True,
     metavar="SECONDS",
-    help="Longest round, and longest search for other stages when some are lost.",
+    help="Time limit for one pipeline round trip, and for finding replacements for lost stages.",
 )
 _SWARM_OPTIONS = [
-    click.option("--join", multiple=True, metavar="ADDRESS|TOKEN", help="A node; it knows the others. [default: as last time]"),
-    click.option("--model", metavar=MODEL_NAME, help=f"The target. {MODEL_NAMES} [default: the swarm's]"),
+    click.option(
+        "--join",
+        multiple=True,
+        metavar="ADDRESS|TOKEN",
+        help="Address or join token of any node in the swarm; repeatable. [default: the last swarm joined]",
+    ),
+    click.option("--model", metavar=MODEL_NAME, help=f"Target model. {MODEL_NAMES} [default: the swarm's]"),
     _DRAFTER,
     click.option(
-        "--data-dir", type=UserPath(), metavar="DIR", help="Where your key is kept, and whom you met. [default: the user's own]"
+        "--data-dir",
+        type=UserPath(),
+        metavar="DIR",
+        help="Directory for the client's identity key, known peers and saved chats. [default: the user's data directory]",
     ),
-    click.option("--insecure-loopback", is_flag=True, help="No TLS; for nodes of this machine that were started so."),
+    click.option("--insecure-loopback", is_flag=True, help="Connect without TLS, to local nodes started with the same flag."),
     _TIMEOUT,
 ]
 
@@ -95,7 +103,8 @@ _MODE_OPTIONS = [
         type=click.Choice(SPECULATIONS),
         default=OPTIONS["speculation"].default,
         show_default=True,
-        help="off: a token a traversal; blocking: draft, verify, repeat; streaming: draft on while the stages verify.",
+        help="Speculative decoding mode. off: one token per pipeline pass; blocking: alternate drafting and verification; "
+        "streaming: keep drafting while the stages verify.",
     ),
     click.option(
         "--candidates",
@@ -103,15 +112,16 @@ _MODE_OPTIONS = [
         default=OPTIONS["candidates"].default,
         show_default=True,
         metavar="N",
-        help="Candidates that streaming drafts for each position, 1 to 8; 1 makes no branches.",
+        help="Draft candidates per position in streaming mode, 1 to 8; 1 disables branching.",
     ),
     click.option(
         "--acceptance",
         type=click.Choice(MODES),
         default=OPTIONS["acceptance"].default,
         show_default=True,
-        help="adaptive: a draft that the target did not choose may stand where it matters little and latency is to be hidden; "
-        "late: only if the drafts after it match; fixed: whatever it is, for comparison.",
+        help="Acceptance rule for draft tokens. exact: only the target's own choice; adaptive: also near misses, where they "
+        "matter little and there is latency to hide; late: near misses only if the following drafts match; "
+        "fixed: any draft within the tolerance, as a baseline.",
     ),
     click.option(
         "--tolerance",
@@ -119,7 +129,7 @@ _MODE_OPTIONS = [
         default=OPTIONS["tolerance"].default,
         show_default=True,
         metavar="NATS",
-        help="What such a draft may give away at most.",
+        help="Maximum score gap between an accepted draft token and the target's choice. Unused with exact acceptance.",
     ),
 ]
 
@@ -128,7 +138,7 @@ _ANSWER_OPTIONS = [
         "--lookahead",
         type=int,
         metavar="K",
-        help="Blocking: drafts of a frame; streaming: its most tokens. [default: as many as pay]",
+        help="Draft tokens per frame (blocking), or maximum tokens per frame (streaming). [default: tuned automatically]",
     ),
     click.option(
         "--lanes",
@@ -136,7 +146,7 @@ _ANSWER_OPTIONS = [
         default="auto",
         show_default=True,
         metavar="N|auto",
-        help="Chains of stages that may serve at once.",
+        help="Maximum number of pipelines that serve one request concurrently.",
     ),
     click.option(
         "--standby",
@@ -144,50 +154,91 @@ _ANSWER_OPTIONS = [
         default=OPTIONS["standby"].default,
         show_default=True,
         metavar="N",
-        help="1 keeps a second chain warm, to go on at once when a stage is lost.",
+        help="Number of standby pipelines kept warm for immediate failover when a stage is lost.",
     ),
-    click.option("--drift-budget", type=float, metavar="NATS", help="What an answer may give away in all. [default: no limit]"),
+    click.option(
+        "--drift-budget",
+        type=float,
+        metavar="NATS",
+        help="Maximum total score gap that relaxed acceptance may accumulate in one completion. [default: no limit]",
+    ),
     click.option(
         "--audit",
         type=AuditShare(),
         default="0.05",
         show_default=True,
         metavar="off|RATE",
-        help="Share of an answer that other stages check, where there are some; of a new peer's, all of the first 40 tokens.",
+        help="Fraction of a completion that other stages verify, if any are available. "
+        "A new peer's first 40 tokens are all verified.",
     ),
     click.option(
         "--memory-of-answers",
         type=click.Choice(["on", "off"]),
         default="on",
         show_default=True,
-        help="Whether --drafter recall drafts from your earlier conversations too. They stay in this process.",
+        help="Whether --drafter recall also drafts from your earlier conversations. They stay in this process.",
     ),
-    click.option("--no-keep", is_flag=True, help="Nodes forget your text once it is answered, and read all of the next turn."),
+    click.option(
+        "--no-keep",
+        "--no-prefix-cache",
+        is_flag=True,
+        help="Disable prefix caching: nodes discard your KV cache when the session ends, and prefill the next prompt in full.",
+    ),
     click.option(
         "--max-new-tokens",
         type=int,
         metavar="N",
-        help=f"Of an answer. [default: {MAX_NEW_TOKENS}; in a chat no limit]",
-    ),
-    click.option("--temperature", type=float, metavar="T", help="0 is greedy. [default: the model's own settings, else 0]"),
-    click.option("--top-p", type=float, metavar="P"),
-    click.option("--top-k", type=int, metavar="K"),
-    click.option("--min-p", type=float, metavar="P", help="Only tokens at least P times as likely as the best."),
-    click.option("--repetition-penalty", type=float, metavar="R"),
-    click.option("--frequency-penalty", type=float, metavar="F", help="For each time that the answer has the token."),
-    click.option("--presence-penalty", type=float, metavar="F", help="Once, if the answer has the token."),
-    click.option(
-        "--logit-bias", type=TokenBias(), multiple=True, metavar="TOKEN:BIAS", help="More or less of a token; repeatable."
+        help=f"Maximum number of tokens to generate. [default: {MAX_NEW_TOKENS}; no limit in a chat]",
     ),
     click.option(
-        "--stop", type=WholeText(), multiple=True, metavar="TEXT", help="Ends the answer where it appears; repeatable."
+        "--temperature", type=float, metavar="T", help="Sampling temperature; 0 is greedy. [default: the model's, else 0]"
     ),
-    click.option("--seed", type=int, metavar="S", help="The same seed gives the same text. [default: a fresh one, reported]"),
+    click.option(
+        "--top-p",
+        type=float,
+        metavar="P",
+        help="Sample from the most likely tokens whose probabilities add up to P; 1 disables it. [default: the model's, else 1]",
+    ),
+    click.option(
+        "--top-k",
+        type=int,
+        metavar="K",
+        help="Sample from the K most likely tokens; 0 disables it. [default: the model's, else 0]",
+    ),
+    click.option("--min-p", type=float, metavar="P", help="Sample only tokens at least P times as likely as the top token."),
+    click.option(
+        "--repetition-penalty",
+        type=float,
+        metavar="R",
+        help="Penalty factor for tokens already in the prompt or completion; 1 disables it. [default: the model's, else 1]",
+    ),
+    click.option(
+        "--frequency-penalty",
+        type=float,
+        metavar="F",
+        help="Subtract F from a token's logit for each time it occurs in the completion.",
+    ),
+    click.option(
+        "--presence-penalty", type=float, metavar="F", help="Subtract F from a token's logit if it occurs in the completion."
+    ),
+    click.option(
+        "--logit-bias",
+        type=TokenBias(),
+        multiple=True,
+        metavar="TOKEN:BIAS",
+        help="Add BIAS to the logit of the token with id TOKEN; repeatable.",
+    ),
+    click.option(
+        "--stop", type=WholeText(), multiple=True, metavar="TEXT", help="Stop generating when TEXT appears; repeatable."
+    ),
+    click.option(
+        "--seed", type=int, metavar="S", help="Sampling seed; the same seed gives the same text. [default: random, reported]"
+    ),
 ]
 
 
 def with_swarm_options(command: Command) -> Command:
-    """Those that say where the swarm is, and what it is asked for."""
+    """Add the options that select the swarm and the model."""
     return _with(command, [option for option in _SWARM_OPTIONS if option not in (_DRAFTER, _TIMEOUT)])
 
 
@@ -197,7 +248,7 @@ def with_answer_options(command: Command) -> Command:
 
 
 def with_bench_options(command: Command) -> Command:
-    """Those of `generate` but for the mode: `bench` runs all of them."""
+    """Add the options of `generate` except those that select a mode, because `bench` runs every mode."""
     return _with(command, _SWARM_OPTIONS + _ANSWER_OPTIONS)
 
 
@@ -210,16 +261,16 @@ def _with(command: Command, options: Sequence[Callable[[Command], Command]]) -> 
 
 @dataclass(frozen=True, slots=True)
 class AnswerOptions:
-    """What the shared options say."""
+    """The parsed options shared by `generate`, `chat`, `serve` and `bench`."""
 
     client: Mapping[str, Any]
-    """What a client is made with."""
+    """Keyword arguments for `Client`."""
     conversation: Mapping[str, Any]
-    """What a conversation is opened with, but for the sampling parameters ..."""
+    """Keyword arguments for opening a conversation, except the sampling parameters."""
     sampling: Mapping[str, Any]
-    """... of which these were given; the others are the model's own."""
+    """The sampling parameters that the user set. The others default to the model's generation settings."""
     limit: int | None
-    """The most tokens of an answer, where somebody says it."""
+    """The value of `--max-new-tokens`, or None if it was not given."""
     stop: tuple[str, ...]
 
     @property

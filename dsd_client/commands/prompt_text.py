@@ -1,4 +1,4 @@
-"""Where the prompt of `generate` comes from: its argument, what is piped into it, or both."""
+"""Assembles the prompt of `generate` from its argument, stdin, or both."""
 
 import os
 import re
@@ -13,13 +13,15 @@ from dsd_core.errors import UsageError
 from dsd_core.written_text import encoding_of
 
 PIPE_SECONDS, SOCKET_SECONDS = 60.0, 2.0
-"""Seconds that a pipe, or a socket, is waited for beside an argument. A shell's pipe brings something, or ends; what remote
-shells and other programs leave open may do neither."""
+"""Seconds to wait for stdin, if it is a pipe or a socket, when a prompt argument is also given.
+
+A shell pipeline eventually delivers data or closes. A descriptor left open by a remote shell or another program may do neither.
+"""
 _OPTION = re.compile(r"--?[A-Za-z][\w-]*(=.*)?", re.DOTALL)
 
 
 class PromptCommand(click.Command):
-    """A command whose argument is text: what begins with a dash, and is not spelt like an option, is no option."""
+    """A command with a free-text argument, which may start with a dash unless it is spelt like an option."""
 
     def make_parser(self, ctx: click.Context) -> Any:
         parser: Any = super().make_parser(ctx)
@@ -36,38 +38,37 @@ class PromptCommand(click.Command):
 
 
 def prompt_text(argument: str | None) -> str:
-    """What is to be asked: the piped text first, then the argument. Empty where there is neither.
-
-    A text is the same with the line breaks of Windows.
-    """
+    """Return the piped text followed by the argument, with CRLF converted to LF, or "" if there is neither."""
     if argument in (None, "-"):
         parts = ["" if sys.stdin.isatty() else _piped_text()]
     else:
-        parts = [_piped_text() if _brings_text() else "", argument or ""]
+        parts = [_piped_text() if _has_piped_input() else "", argument or ""]
     return "\n".join(part for part in parts if part).replace("\r\n", "\n")
 
 
 def _piped_text() -> str:
-    """Without its last line break, which is the shell's. Raises UsageError."""
+    """Read stdin and strip the final line break, which the shell adds. Raises UsageError if it cannot be decoded."""
     content = sys.stdin.buffer.read()
     encoding = encoding_of(content)
     try:
         text = content.decode(sys.stdin.encoding if encoding == "utf-8-sig" else encoding, "surrogateescape")
     except UnicodeDecodeError:
-        raise UsageError("what is piped in is no text; send UTF-8") from None
+        raise UsageError("stdin is not valid text; send UTF-8") from None
     return text.removeprefix("\ufeff").removesuffix("\n").removesuffix("\r")
 
 
-def _brings_text() -> bool:
-    """Whether text is piped into us, or read from the beginning of a file. A file that was read in part is somebody else's: the
-    list that a shell's loop goes through."""
+def _has_piped_input() -> bool:
+    """Return whether stdin is a readable pipe or socket, or a file positioned at its start.
+
+    A partly read file belongs to another reader, such as a shell loop that iterates over its lines.
+    """
     try:
-        number = sys.stdin.fileno()
-        mode = os.fstat(number).st_mode
+        descriptor = sys.stdin.fileno()
+        mode = os.fstat(descriptor).st_mode
         if stat.S_ISREG(mode):
-            return os.lseek(number, 0, os.SEEK_CUR) == 0
+            return os.lseek(descriptor, 0, os.SEEK_CUR) == 0
         if not (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)):
             return False
-        return bool(select.select([number], [], [], PIPE_SECONDS if stat.S_ISFIFO(mode) else SOCKET_SECONDS)[0])
-    except (OSError, ValueError):  # a stream that has no number; Windows, where pipes cannot be waited for
+        return bool(select.select([descriptor], [], [], PIPE_SECONDS if stat.S_ISFIFO(mode) else SOCKET_SECONDS)[0])
+    except (OSError, ValueError):  # The stream has no descriptor, or this is Windows, where select() rejects pipes.
         return False

@@ -1,4 +1,4 @@
-"""`dsd-client remember`: let a model ask and answer itself, and keep what it thought."""
+"""`dsd-client remember`: build a draft cache file by letting a model answer its own prompts."""
 
 import asyncio
 import time
@@ -21,27 +21,27 @@ from dsd_core.errors import UsageError
 from dsd_core.model.tokenizer import vocabulary_hash
 
 CONTEXTS = 40_000
-"""The most contexts of a memory that is written. They take less than a megabyte."""
+"""Maximum number of contexts in the draft cache file. This many take less than a megabyte."""
 AT_ONCE = 4
-"""Talks that are held at once."""
+"""Number of conversations generated concurrently."""
 QUESTION_TOKENS, ANSWER_TOKENS = 64, 160
-"""The most tokens of a question, and of its answer."""
+"""Token limits of a generated prompt and of its completion."""
 MARK = "4d61726b"
-"""A placeholder for the question while a template is taken apart."""
+"""Placeholder for the user message, at which the rendered chat template is split."""
 OPENINGS = ("Question:", "def ", "The ")
-"""Beginnings that a model without a chat template is given to go on from."""
+"""Prompt prefixes for a model that has no chat template."""
 
 
 @dataclass(frozen=True, slots=True)
 class Opening:
-    """What stands before a question that the model makes up, and what between it and the answer."""
+    """The template text before a generated user message, and between that message and the completion."""
 
     before: str
     after: str
 
 
 async def remember(client_options: Mapping[str, Any], out: Path, minutes: float) -> None:
-    """Ask over the swarm for so long, then write `out`. What was learnt until Ctrl-C is kept too."""
+    """Generate text on the swarm for `minutes`, then write the draft cache to `out`. It is also written on Ctrl-C."""
     if not out.parent.is_dir():
         raise UsageError(f"there is no directory {out.parent}; name a file in one that exists with --out")
     memory = Memory(Successors(most=CONTEXTS))
@@ -49,30 +49,33 @@ async def remember(client_options: Mapping[str, Any], out: Path, minutes: float)
     async with Client(**{**client_options, "drafter": source}) as client:
         target = client.target
         console = Console(stderr=True)
-        console.print(f"{target.name} asks and answers itself for {minutes:g} minutes ...", highlight=False)
+        console.print(f"{target.name} answers its own prompts for {minutes:g} minutes ...", highlight=False)
         try:
-            said = await asyncio.gather(*(_talk(client, openings(target), until, seed) for seed in range(AT_ONCE)))
+            counts = await asyncio.gather(*(_self_chat(client, openings(target), until, seed) for seed in range(AT_ONCE)))
         finally:
             _write(out, memory, target)
-    console.print(f"{sum(said)} tokens taught {len(memory.successors)} contexts; use them with --drafter recall:{out}")
+    console.print(f"{sum(counts)} tokens yielded {len(memory.successors)} contexts; use them with --drafter recall:{out}")
 
 
-async def _talk(client: Client, openings: Sequence[Opening], until: float, seed: int) -> int:
-    """Questions are drawn, so that they differ; answers are greedy, as most are asked for."""
+async def _self_chat(client: Client, openings: Sequence[Opening], until: float, seed: int) -> int:
+    """Generate prompts and completions until the monotonic time `until`, and return the number of tokens.
+
+    Prompts are sampled for variety. Completions are greedy, like most real requests.
+    """
     tokens = 0
     while time.monotonic() < until:
         opening = openings[seed % len(openings)]
-        curious = SamplingParams(temperature=1.0, seed=seed)
-        question = await _said(client, opening.before, QUESTION_TOKENS, curious, until)
-        answer = await _said(client, opening.before + question + opening.after, ANSWER_TOKENS, SamplingParams(), until)
+        sampled = SamplingParams(temperature=1.0, seed=seed)
+        question = await _complete(client, opening.before, QUESTION_TOKENS, sampled, until)
+        answer = await _complete(client, opening.before + question + opening.after, ANSWER_TOKENS, SamplingParams(), until)
         tokens += len(client.target.encode(question + answer, add_special_tokens=False)) if question + answer else 0
         seed += AT_ONCE
     return tokens
 
 
-async def _said(client: Client, prompt: str, most: int, sampling: SamplingParams, until: float) -> str:
+async def _complete(client: Client, prompt: str, max_tokens: int, sampling: SamplingParams, until: float) -> str:
     text = ""
-    async with aclosing(client.stream(prompt, max_new_tokens=most, sampling=sampling)) as chunks:
+    async with aclosing(client.stream(prompt, max_new_tokens=max_tokens, sampling=sampling)) as chunks:
         async for chunk in chunks:
             text += chunk.text
             if time.monotonic() > until:
@@ -81,11 +84,11 @@ async def _said(client: Client, prompt: str, most: int, sampling: SamplingParams
 
 
 def openings(target: TargetModel) -> Sequence[Opening]:
-    """By the model's chat template, where it has one."""
+    """Return the text around a user message in the model's chat template, or plain prefixes if it has no template."""
     if not getattr(target.tokenizer, "chat_template", None):
         return [Opening(text, "") for text in OPENINGS]
-    asked = [{"role": "user", "content": MARK}]
-    text = str(target.tokenizer.apply_chat_template(asked, tokenize=False, add_generation_prompt=True))
+    messages = [{"role": "user", "content": MARK}]
+    text = str(target.tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True))
     before, _, after = text.partition(MARK)
     return [Opening(before, after)]
 

@@ -1,4 +1,4 @@
-"""`dsd-client serve`: the swarm behind OpenAI's API."""
+"""`dsd-client serve`: expose the swarm through an OpenAI-compatible HTTP API."""
 
 import asyncio
 import json
@@ -30,7 +30,7 @@ async def serve(
     aliases: Sequence[str] = (),
     cors_origins: Sequence[str] = (),
 ) -> None:
-    """Until cancelled. Raises DsdError for whatever keeps the gateway from starting."""
+    """Run the gateway until cancelled. Raises DsdError if it cannot start."""
     keys = read_keys(api_keys) if api_keys else []
     require_key_beyond_loopback(host, api_key, keys)
     require_origins(cors_origins)
@@ -48,14 +48,14 @@ async def serve(
                 admission=admission,
             )
             gateway = Gateway(client, config)
-            _say_ready(gateway, _url(host, listeners[0].getsockname()[1]), as_json)
+            _print_ready(gateway, _url(host, listeners[0].getsockname()[1]), as_json)
             with _when_interrupted_again(gateway.stop):
                 await serve_gateway(gateway, *listeners)
 
 
 @contextmanager
 def _when_interrupted_again(stop: Callable[[], None]) -> Iterator[None]:
-    """The first Ctrl-C ends the program as it always does. One more would break into whatever runs: here it calls `stop`."""
+    """Make a second Ctrl-C call `stop` instead of raising inside the shutdown code. The first is handled as usual."""
     loop = asyncio.get_running_loop()
     first: Any = signal.getsignal(signal.SIGINT)
 
@@ -63,7 +63,7 @@ def _when_interrupted_again(stop: Callable[[], None]) -> Iterator[None]:
         signal.signal(signal.SIGINT, lambda *_: loop.call_soon_threadsafe(stop))
         first(*received)
 
-    if not callable(first):  # a shell that starts it in the background keeps Ctrl-C from it
+    if not callable(first):  # A shell starts background jobs with SIGINT ignored.
         yield
         return
     signal.signal(signal.SIGINT, on_interrupt)
@@ -74,12 +74,12 @@ def _when_interrupted_again(stop: Callable[[], None]) -> Iterator[None]:
 
 
 def _url(host: str, port: int) -> str:
-    """Of `localhost` the one address that every caller means by it."""
+    """Return the gateway's URL. `localhost` becomes 127.0.0.1, because clients differ in how they resolve it."""
     name = "127.0.0.1" if host == "localhost" else f"[{host}]" if ":" in host else host
     return f"http://{name}:{port}"
 
 
-def _say_ready(gateway: Gateway, url: str, as_json: bool) -> None:
+def _print_ready(gateway: Gateway, url: str, as_json: bool) -> None:
     if as_json:
         print(json.dumps({"event": "ready", "url": url, "model": gateway.model}), flush=True)
     else:

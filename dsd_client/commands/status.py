@@ -1,4 +1,4 @@
-"""`dsd-client status`: whether the model is there, and who holds it."""
+"""`dsd-client status`: show which nodes serve a model, and whether all of its layers are covered."""
 
 import asyncio
 import json
@@ -19,11 +19,11 @@ from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.network.transport import transport
 
 WIDEST = 400
-"""The greatest width of the table, in characters."""
+"""Maximum width of the status table, in characters."""
 
 
 async def status(join: Sequence[str], model: str | None, data_dir: Path, *, insecure_loopback: bool, as_json: bool) -> None:
-    """A table or an object on stdout. Raises what keeps a session from being opened now, NotCovered above all."""
+    """Print the swarm's status as a table or JSON, then raise any error that prevents a session, such as NotCovered."""
     last = LastSwarm(data_dir)
     seeds = last.seeds(join)
     swarm = Swarm(seeds, transport(data_dir, insecure_loopback=insecure_loopback, secret=seeds.secret), last)
@@ -56,11 +56,11 @@ def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> di
 def _show(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> None:
     console = Console()
     table = Table(box=None, header_style="bold", pad_edge=False)
-    for name in ("layers", "address", "state", "round trip", "frame", "room", "weights", "peer"):
+    for name in ("layers", "address", "state", "round trip", "frame", "free KV tokens", "weights", "peer"):
         table.add_column(name, no_wrap=True)
     for peer in found.peers:
         table.add_row(*_row(peer), style=None if peer.state == "serving" else "dim")
-    # Whole, however narrow the terminal: an id that is cut is of no use.
+    # Never truncate to the terminal's width: a partial peer id is useless.
     console.width = max(console.width, console.measure(table, options=console.options.update(max_width=WIDEST)).maximum)
     console.print(table)
     for each in drafters:
@@ -72,9 +72,9 @@ def _show(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> None:
 
 def _row(peer: PeerView) -> tuple[str, ...]:
     layers = f"{peer.layers[0]}:{peer.layers[1]}" if peer.layers else "?"
-    room = f"{peer.free_positions} of {peer.total_positions}" if peer.total_positions else ""
+    capacity = f"{peer.free_positions} of {peer.total_positions}" if peer.total_positions else ""
     times = (_milliseconds(peer.round_trip_seconds), _milliseconds(peer.frame_seconds))
-    return (layers, peer.address, peer.state, *times, room, peer.weights or "", peer.peer_id or "")
+    return (layers, peer.address, peer.state, *times, capacity, peer.weights or "", peer.peer_id or "")
 
 
 def _milliseconds(seconds: float | None) -> str:

@@ -1,1 +1,1 @@
-"""The swarm behind OpenAI's interface: any client that speaks it can ask, and a page shows it in a browser."""
+"""An OpenAI-compatible HTTP API and a web UI in front of the swarm."""

@@ -1,4 +1,4 @@
-"""How many answers run at once, and how many may wait: more than that is refused at once, with a time to come back."""
+"""Admission control: bounds the running and queued completions, and rejects the excess at once with a retry delay."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -8,27 +8,27 @@ from dataclasses import dataclass
 from dsd_core.errors import OutOfCapacity, UsageError
 
 LONGEST_RETRY_SECONDS = 60.0
-"""The most seconds after which a refused caller is told to ask again."""
+"""Maximum retry delay suggested to a rejected client, in seconds."""
 FIRST_GUESS_SECONDS = 2.0
-"""Seconds that an answer is taken to need before any was timed."""
+"""Assumed duration of a completion before any has been measured, in seconds."""
 WEIGHT_OF_NEWS = 0.2
-"""The weight of the latest answer in their average."""
+"""Weight of the latest completion in the exponential moving average of their durations."""
 
 
 @dataclass(frozen=True, slots=True)
 class AdmissionConfig:
-    """How many answers run at once, and how many more may wait for their turn."""
+    """The maximum numbers of running and of queued completions."""
 
     running: int = 32
     waiting: int = 64
 
 
 class Admission:
-    """Admit a request with all the answers that it asks for, then let each of them wait for its turn."""
+    """Admits all completions of a request together, then queues each for a concurrency slot."""
 
     def __init__(self, config: AdmissionConfig) -> None:
         self._config = config
-        self._turns = asyncio.Semaphore(config.running)
+        self._slots = asyncio.Semaphore(config.running)
         self._admitted = 0
         self.running = 0
         self._seconds = FIRST_GUESS_SECONDS
@@ -39,12 +39,15 @@ class Admission:
 
     @contextmanager
     def admitted(self, answers: int) -> Iterator[None]:
-        """Raises OutOfCapacity while there is no room for all of them, UsageError where there never is."""
+        """Reserve queue capacity for `answers` completions for the duration of the context.
+
+        Raises OutOfCapacity if they do not fit now, and UsageError if they exceed the total capacity.
+        """
         if answers > self._config.running + self._config.waiting:
-            raise UsageError(f"{answers} answers to one request are more than this gateway takes on; ask for fewer")
+            raise UsageError(f"{answers} completions in one request exceed this gateway's capacity; ask for fewer")
         if self._admitted + answers > self._config.running + self._config.waiting:
             raise OutOfCapacity(
-                f"{self.running} answers are running and {self.waiting} are waiting, which is all this gateway takes on; "
+                f"{self.running} completions are running and {self.waiting} are waiting, which is this gateway's limit; "
                 "try again later",
                 retry_after=self.retry_seconds,
             )
@@ -56,9 +59,9 @@ class Admission:
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
-        """Of an admitted answer."""
+        """Wait for a concurrency slot, and hold it while an admitted completion runs."""
         now = asyncio.get_running_loop().time
-        async with self._turns:
+        async with self._slots:
             self.running += 1
             started = now()
             try:
@@ -69,5 +72,5 @@ class Admission:
 
     @property
     def retry_seconds(self) -> float:
-        """About when those that wait now will have had their turn."""
+        """Estimated time until the current queue has drained, in seconds."""
         return min(LONGEST_RETRY_SECONDS, self._seconds * (1 + self.waiting / self._config.running))

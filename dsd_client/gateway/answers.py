@@ -1,4 +1,4 @@
-"""The answers to one request: a session of the swarm for each choice, and what they say in the order in which it comes."""
+"""Runs the completions of one request, one swarm session per choice, and merges their events in order of arrival."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
@@ -12,9 +12,9 @@ from dsd_client.results import Chunk, Result
 from dsd_core.errors import DsdError, OutOfCapacity
 
 EVENTS = 64
-"""The most events that wait for the reader. A slow one slows the sessions down."""
+"""Capacity of a request's event queue. A slow reader applies backpressure to the sessions."""
 QUIET_SECONDS = 10.0
-"""Seconds without an event after which the reader is sent a sign of life."""
+"""Seconds without an event after which a keep-alive is sent."""
 PROGRESS_SECONDS = 1.0
 """The shortest interval between two reports of prefill progress."""
 MIN_SHARED_PREFILL = 16
@@ -23,18 +23,18 @@ MIN_SHARED_PREFILL = 16
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """What every choice of a request has in common. `options.sampling` has its seed."""
+    """A tokenised request: the prompts and the settings that all choices share. The seed is in `options["sampling"]`."""
 
     prompts: Sequence[Sequence[int]]
     choices: int
-    """Answers to each prompt."""
+    """Number of completions per prompt."""
     max_new_tokens: int
     stop: Sequence[str]
     options: ConversationOptions
     enough_tokens: int | None = None
-    """What an answer is cut down to where the stages have no room for longer ones; None: it is not."""
+    """The lowest value to which `max_new_tokens` may be reduced if the stages lack KV capacity. None forbids reducing it."""
     marks: frozenset[int] = frozenset()
-    """Special tokens that are part of the answer's text."""
+    """Ids of the special tokens that are kept in the output text."""
     structure: OutputStructure | None = None
 
     @property
@@ -44,7 +44,7 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """A part of the answer with this index."""
+    """A new chunk of the completion with this index."""
 
     index: int
     chunk: Chunk
@@ -52,7 +52,7 @@ class Said:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """An answer is complete."""
+    """The final result of the completion with this index, and the stages that served it."""
 
     index: int
     result: Result
@@ -61,7 +61,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class Quiet:
-    """Nothing was said for a while: the reader may want to tell whoever listens that it is still there."""
+    """No event arrived for `QUIET_SECONDS`, so a stream should send a keep-alive."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,28 +81,28 @@ AnswerEvent = Said | Finished | Quiet | Started | Prefilling
 
 
 class Answers:
-    """All answers to a question, side by side. Use `async with`: leaving it ends those that still run, at every stage."""
+    """The concurrent completions of one request. Leaving its `async with` block cancels unfinished ones on every stage."""
 
     def __init__(self, client: Client, admission: Admission, question: Question) -> None:
         self._client = client
         self._admission = admission
         self._question = question
         self._events: asyncio.Queue[AnswerEvent | Exception] = asyncio.Queue(EVENTS)
-        self._answering: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
         self._is_cancelled = False
         self._prefilled = [asyncio.Event() for _ in question.prompts]
         self._reported_at: float | None = None
 
     async def __aenter__(self) -> "Answers":
-        self._answering = [asyncio.create_task(self._answer(index)) for index in range(self._question.answers)]
+        self._tasks = [asyncio.create_task(self._run_choice(index)) for index in range(self._question.answers)]
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self._cancel()
-        await asyncio.wait(self._answering)
+        await asyncio.wait(self._tasks)
 
     async def events(self) -> AsyncGenerator[AnswerEvent, None]:
-        """Until the last answer has finished. Raises the DsdError that ended one of them."""
+        """Yield events until all completions have finished. Raises the error of the first one that fails."""
         unfinished = self._question.answers
         while unfinished:
             event = await self._next_event()
@@ -112,18 +112,21 @@ class Answers:
             yield event
 
     def interrupt(self, error: DsdError) -> None:
-        """End all of them here, with this error."""
+        """Cancel all completions, discard pending events, and make `events` raise `error`."""
         self._cancel()
         while not self._events.empty():
             self._events.get_nowait()
         self._events.put_nowait(error)
 
     def _cancel(self) -> None:
-        """Once: a session that is being closed must not be kept from it. Whether a task was cancelled is no sign of that: a
-        timeout that has just expired in it has done so too, and then it goes on."""
+        """Cancel the tasks at most once, because a second cancellation would interrupt the closing of their sessions.
+
+        A task's own cancellation state cannot replace the flag: a timeout that has just expired inside the task also sets it,
+        and the task then continues.
+        """
         if not self._is_cancelled:
             self._is_cancelled = True
-            for task in self._answering:
+            for task in self._tasks:
                 task.cancel()
 
     async def _next_event(self) -> AnswerEvent | Exception:
@@ -139,29 +142,30 @@ class Answers:
             self._reported_at = now
             self._events.put_nowait(Started() if before is None else Prefilling(done, total))
 
-    async def _answer(self, index: int) -> None:
+    async def _run_choice(self, index: int) -> None:
         prompt, choice = divmod(index, self._question.choices)
         if choice > 0 and len(self._question.prompts[prompt]) >= MIN_SHARED_PREFILL:
             await self._prefilled[prompt].wait()  # If the first choice fails instead, the whole request ends.
         try:
             async with self._admission.turn():
-                await self._ask(index)
-        except Exception as error:  # a bug too must reach whoever waits for the answer
+                await self._generate(index)
+        except Exception as error:  # Unexpected errors must reach the reader too, or it would wait forever.
             await self._events.put(error)
 
-    async def _ask(self, index: int) -> None:
-        """The limit is an upper bound: where no stage would ever have the room for it, less is asked for."""
-        most, enough = self._question.max_new_tokens, self._question.enough_tokens or self._question.max_new_tokens
+    async def _generate(self, index: int) -> None:
+        """Generate one completion, lowering its token limit if the stages could never provide enough KV capacity."""
+        limit = self._question.max_new_tokens
+        enough = self._question.enough_tokens or limit
         prompt_tokens = max(map(len, self._question.prompts))
-        if most > enough and prompt_tokens + most >= self._client.target.shape.max_positions:  # as good as no limit
-            most = max(enough, await self._client.answer_room(prompt_tokens))
+        if limit > enough and prompt_tokens + limit >= self._client.target.shape.max_positions:  # effectively unlimited
+            limit = max(enough, await self._client.answer_room(prompt_tokens))
         while True:
             try:
-                return await self._ask_for(index, most)
+                return await self._generate_up_to(index, limit)
             except OutOfCapacity as full:
-                most = less_room(full, most, enough)
+                limit = less_room(full, limit, enough)
 
-    async def _ask_for(self, index: int, max_new_tokens: int) -> None:
+    async def _generate_up_to(self, index: int, max_new_tokens: int) -> None:
         question = self._question
         prompt = question.prompts[index // question.choices]
         options: ConversationOptions = {**question.options, "choice_index": index % question.choices}

@@ -1,4 +1,4 @@
-"""The gateway's routes."""
+"""The gateway's FastAPI application: routes, authentication and error handlers."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -29,24 +29,24 @@ from dsd_client.gateway.swarm_view import SwarmView, swarm_view
 from dsd_core.errors import DsdError
 
 CLIENT_CLOSED_REQUEST = 499
-"""nginx's status for a caller that hung up. Only our own metrics show it."""
+"""nginx's status code for a client that disconnected. It appears only in the gateway's metrics."""
 PROMETHEUS = "text/plain; version=0.0.4; charset=utf-8"
 ERRORS: dict[int | str, dict[str, Any]] = {
-    "4XX": {"model": ErrorBody, "description": "The request cannot be obeyed, or not now."},
-    "5XX": {"model": ErrorBody, "description": "The swarm cannot answer."},
+    "4XX": {"model": ErrorBody, "description": "The request is invalid, unauthorised or over capacity."},
+    "5XX": {"model": ErrorBody, "description": "The swarm cannot serve the request."},
 }
 EVENT = {"type": "object", "properties": {"data": {"type": "string"}}, "required": ["data"]}
 STREAM: dict[int | str, dict[str, Any]] = {200: {"content": {"text/event-stream": {"itemSchema": EVENT}}}}
 
 
 def create_app(gateway: Gateway) -> FastAPI:
-    """An ASGI application. The gateway's client must be open while it serves, on the same event loop."""
+    """Create the ASGI application. The gateway's client must stay open, on the same event loop, while it serves."""
     app = FastAPI(title="DSD gateway", docs_url=None, redoc_url=None, responses=ERRORS)
     readiness = Readiness(gateway.client, gateway.metrics)
     app.include_router(_open_routes(readiness))
     app.include_router(page.routes())
     keys = gateway.config.keys
-    app.include_router(_kept_routes(gateway), dependencies=_key_required(keys))
+    app.include_router(_protected_routes(gateway), dependencies=_key_required(keys))
     if gateway.config.cors_origins:
         app.add_middleware(
             CORSMiddleware,
@@ -56,7 +56,7 @@ def create_app(gateway: Gateway) -> FastAPI:
             expose_headers=["X-Request-Id", "Retry-After"],
         )
     app.add_middleware(Edge, metrics=gateway.metrics, only_loopback_names=not keys)
-    _tell_errors(app)
+    _add_error_handlers(app)
     return app
 
 
@@ -64,25 +64,25 @@ def create_app(gateway: Gateway) -> FastAPI:
 
 
 def _open_routes(readiness: Readiness) -> APIRouter:
-    """For whoever watches over the gateway: they say nothing of anybody."""
+    """Return the liveness and readiness routes, which need no API key and expose no user data."""
     routes = APIRouter()
 
     @routes.get("/health")
     async def health() -> dict[str, str]:
-        """The gateway is alive."""
+        """Report that the gateway process is alive."""
         return {"status": "ok"}
 
     @routes.get("/ready")
     async def ready() -> dict[str, str]:
-        """The swarm can answer: it did a moment ago, or does so now."""
+        """Report whether the swarm can generate tokens, judged by recent traffic or a one-token probe."""
         await readiness.check()
         return {"status": "ready"}
 
     return routes
 
 
-def _kept_routes(gateway: Gateway) -> APIRouter:
-    """For those who have the key, if there is one."""
+def _protected_routes(gateway: Gateway) -> APIRouter:
+    """Return the routes that require an API key if any is configured."""
     routes = APIRouter()
     positions = gateway.client.target.shape.max_positions
     known = {
@@ -99,16 +99,16 @@ def _kept_routes(gateway: Gateway) -> APIRouter:
         return known[name]
 
     @routes.post("/v1/chat/completions", response_model=ChatCompletion, responses=STREAM)
-    async def chat_completions(asked: ChatRequest, request: Request) -> Any:
-        return await _answer(gateway, request, *await gateway.chat(asked, _caller(request)), is_stream=asked.stream)
+    async def chat_completions(body: ChatRequest, request: Request) -> Any:
+        return await _complete(gateway, request, *await gateway.chat(body, _caller(request)), is_stream=body.stream)
 
     @routes.post("/v1/completions", response_model=Completion, responses=STREAM)
-    async def completions(asked: CompletionRequest, request: Request) -> Any:
-        return await _answer(gateway, request, *await gateway.completion(asked, _caller(request)), is_stream=asked.stream)
+    async def completions(body: CompletionRequest, request: Request) -> Any:
+        return await _complete(gateway, request, *await gateway.completion(body, _caller(request)), is_stream=body.stream)
 
     @routes.post("/v1/responses", response_model=ResponseBody, responses=STREAM)
-    async def responses(asked: ResponseRequest, request: Request) -> Any:
-        return await _answer(gateway, request, *await gateway.response(asked, _caller(request)), is_stream=asked.stream)
+    async def responses(body: ResponseRequest, request: Request) -> Any:
+        return await _complete(gateway, request, *await gateway.response(body, _caller(request)), is_stream=body.stream)
 
     @routes.get("/v1/responses/{response_id}", response_model=ResponseBody)
     async def one_response(response_id: str, request: Request) -> Any:
@@ -121,19 +121,22 @@ def _kept_routes(gateway: Gateway) -> APIRouter:
 
     @routes.get("/v1/dsd/swarm")
     async def swarm() -> SwarmView:
-        """The peers and what they hold; null is what is not known."""
+        """List the peers and the layers that they serve. Unknown values are null."""
         return await swarm_view(gateway)
 
     @routes.get("/metrics", response_class=Response, responses={200: {"content": {"text/plain": {}}}})
     async def metrics() -> Response:
-        """For Prometheus."""
+        """Return the gateway's metrics in the Prometheus text format."""
         return Response(gateway.metrics.exposition(), media_type=PROMETHEUS)
 
     return routes
 
 
-async def _answer(gateway: Gateway, request: Request, question: Question, form: Form, *, is_stream: bool | None) -> Any:
-    """Whole, or as a stream that has begun: until then an error still has a status of its own."""
+async def _complete(gateway: Gateway, request: Request, question: Question, form: Form, *, is_stream: bool | None) -> Any:
+    """Return a JSON response or an event stream.
+
+    A stream's first event is awaited here, so that an early error still gets its own HTTP status.
+    """
     now = asyncio.get_running_loop().time()
     if not is_stream:
         return JSONResponse(await while_connected(request.receive, gateway.whole(question, form, now)))
@@ -147,7 +150,7 @@ async def _answer(gateway: Gateway, request: Request, question: Question, form: 
 
 
 class EventStream(Response):
-    """Server-sent events. However it ends, so do the answers behind it, at once."""
+    """A response of server-sent events. Its completions are cancelled as soon as it ends for any reason."""
 
     media_type = "text/event-stream"
 
@@ -170,11 +173,11 @@ class EventStream(Response):
             await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
-# -- who may ask -----------------------------------------------------------------------------------------------------------
+# -- authentication --------------------------------------------------------------------------------------------------------
 
 
 def _caller(request: Request) -> str:
-    """Without keys all are one."""
+    """Return the caller id of the request's API key. Without keys, all requests share the id ""."""
     return getattr(request.state, "caller", "")
 
 
@@ -184,9 +187,9 @@ def _key_required(keys: Keys) -> list[Any]:
     bearer = HTTPBearer(auto_error=False)
 
     async def require_key(
-        request: Request, shown: Annotated[HTTPAuthorizationCredentials | None, Depends(bearer)]
+        request: Request, credentials: Annotated[HTTPAuthorizationCredentials | None, Depends(bearer)]
     ) -> None:
-        caller = keys.caller(shown.credentials) if shown is not None else None
+        caller = keys.caller(credentials.credentials) if credentials is not None else None
         if caller is None:
             raise Unauthorised("the API key is missing or wrong; send `Authorization: Bearer KEY` with this gateway's key")
         request.state.caller = caller
@@ -197,26 +200,26 @@ def _key_required(keys: Keys) -> list[Any]:
 # -- errors ----------------------------------------------------------------------------------------------------------------
 
 
-def _tell_errors(app: FastAPI) -> None:
-    """Every error in OpenAI's shape."""
+def _add_error_handlers(app: FastAPI) -> None:
+    """Register exception handlers that return every error in OpenAI's format."""
 
     @app.exception_handler(DsdError)
-    async def of_ours(_: Request, error: DsdError) -> Response:
+    async def on_dsd_error(_: Request, error: DsdError) -> Response:
         return respond(failure_of(error))
 
     @app.exception_handler(RequestValidationError)
-    async def of_body(_: Request, error: RequestValidationError) -> Response:
+    async def on_invalid_body(_: Request, error: RequestValidationError) -> Response:
         return respond(invalid_body(list(error.errors())))
 
     @app.exception_handler(HTTPException)
-    async def of_http(_: Request, error: HTTPException) -> Response:
-        said = "there is nothing at this path; a base URL ends in /v1" if error.status_code == 404 else str(error.detail)
-        return respond(failure(error.status_code, said, headers=error.headers))
+    async def on_http_error(_: Request, error: HTTPException) -> Response:
+        message = "there is nothing at this path; a base URL ends in /v1" if error.status_code == 404 else str(error.detail)
+        return respond(failure(error.status_code, message, headers=error.headers))
 
     @app.exception_handler(ClientDisconnect)
-    async def of_nobody(_: Request, error: ClientDisconnect) -> Response:
+    async def on_disconnect(_: Request, error: ClientDisconnect) -> Response:
         return Response(status_code=CLIENT_CLOSED_REQUEST)
 
     @app.exception_handler(Exception)
-    async def of_bugs(_: Request, error: Exception) -> Response:
+    async def on_unexpected_error(_: Request, error: Exception) -> Response:
         return respond(failure(500, "the gateway failed; its log says why"))

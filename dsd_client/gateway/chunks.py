@@ -1,4 +1,4 @@
-"""Server-sent events, and those of chats and completions: chunks, each with what an answer adds."""
+"""Server-sent event encoding, and the streamed chunks of the chat and text completion routes."""
 
 import json
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ KEEP_ALIVE = b": keep-alive\n\n"
 
 
 class Form(Protocol):
-    """How one request's answers go out: whole, or in events."""
+    """Serialises the completions of one request, as a single body or as server-sent events."""
 
     def whole(self, answers: Sequence[Finished]) -> Any: ...
 
@@ -24,12 +24,12 @@ class Form(Protocol):
     def end(self) -> bytes: ...
 
     def fail(self, failure: Failure) -> bytes:
-        """In the middle of a stream, which it ends."""
+        """Encode the error event that ends a stream which has already started."""
         ...
 
 
 class Chunks:
-    """The form of chats and completions."""
+    """Serialises the responses of /v1/chat/completions and /v1/completions."""
 
     def __init__(self, question: Question, form: ChoiceForm, request: Asked) -> None:
         self._question = question
@@ -69,11 +69,11 @@ class Chunks:
         return usage(answers, self._question.choices, self._form.thinking_tokens)
 
     def _chunk(self, choice: dict[str, Any], dsd: dict[str, Any] | None) -> bytes:
-        # Every chunk but the last names the usage, OpenAI says, if any does.
+        # With include_usage, OpenAI specifies a null usage in every chunk but the last.
         usage = {"usage": None} if self._request.include_usage else {}
         return event_of({**self._form.envelope(), "choices": [choice], **usage, **({"dsd": dsd} if dsd else {})})
 
 
 def event_of(content: Any) -> bytes:
-    """In ASCII: there are clients that take U+2028 for the end of a line."""
+    """Encode `content` as a server-sent event. The JSON is ASCII, because some clients treat U+2028 as a line break."""
     return b"data: " + json.dumps(content, separators=(",", ":")).encode() + b"\n\n"

@@ -1,4 +1,4 @@
-"""What holds for every request, before anything of it is understood: who is called, how much may be sent, what is counted."""
+"""Middleware applied to every request before parsing: host check, body size limit, response headers and metrics."""
 
 import asyncio
 import ipaddress
@@ -22,10 +22,12 @@ from dsd_client.gateway.metrics import Metrics
 log = logging.getLogger(__name__)
 
 MAX_BODY_BYTES = 4 << 20
-"""The most bytes of a request."""
+"""Maximum size of a request body, in bytes."""
 DROPPED_BYTES, DROPPING_SECONDS = 64 << 20, 10.0
-"""The most bytes, and the most seconds, of a refused request that are still read: many callers listen only when they have sent
-all."""
+"""Limits on draining a rejected request's body, in bytes and seconds.
+
+Many clients read the response only after they have sent the whole body.
+"""
 TOO_LONG = f"the request is longer than {MAX_BODY_BYTES} bytes; send less"
 SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
@@ -37,8 +39,10 @@ Value = TypeVar("Value")
 
 
 class Edge:
-    """ASGI middleware. `only_loopback_names` refuses requests for other hosts: a web page elsewhere whose name was made to
-    point to this machine (DNS rebinding) cannot use a gateway that asks for no key."""
+    """ASGI middleware that normalises paths, limits body sizes and counts responses.
+
+    `only_loopback_names` rejects other Host headers, which protects a gateway without an API key from DNS rebinding.
+    """
 
     def __init__(self, app: ASGIApp, metrics: Metrics, only_loopback_names: bool) -> None:
         self._app = app
@@ -49,7 +53,7 @@ class Edge:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        scope, headers = _as_meant(scope), Headers(scope=scope)
+        scope, headers = _normalised(scope), Headers(scope=scope)
         body = _Body(receive, is_coming=headers.get("expect", "").lower() != "100-continue")
         sender = _Sender(scope, send, self._metrics, body)
         refusal = self._refusal(headers)
@@ -68,11 +72,11 @@ class Edge:
 
 
 API = re.compile(r"/(chat/completions|completions|responses|models)(/|$)")
-"""Paths that are also answered without /v1, which some base URLs lack."""
+"""API paths that are also served without the /v1 prefix, which some base URLs lack."""
 
 
-def _as_meant(scope: Scope) -> Scope:
-    """A base URL that ends in a slash doubles it in every path; and who asks for the headers alone means those of GET."""
+def _normalised(scope: Scope) -> Scope:
+    """Return the scope with duplicate and trailing slashes removed, a missing /v1 added, and HEAD mapped to GET."""
     path = re.sub("/+", "/", scope["path"])
     path = f"/v1{path}" if API.match(path) else path
     method = "GET" if scope["method"] == "HEAD" else scope["method"]
@@ -80,7 +84,7 @@ def _as_meant(scope: Scope) -> Scope:
 
 
 class _Body:
-    """What a caller sends, up to a limit. `is_coming`: whether it is sent unasked."""
+    """An ASGI `receive` wrapper that limits the body size. `is_coming` is false if the client waits for 100 Continue."""
 
     def __init__(self, receive: Receive, is_coming: bool) -> None:
         self._receive = receive
@@ -96,7 +100,7 @@ class _Body:
         return message
 
     async def drop_rest(self) -> None:
-        """Many callers listen only when they have sent all, and a connection that is closed before is reset."""
+        """Discard the unread body. Closing earlier would reset the connection before many clients read the response."""
         with suppress(TimeoutError):
             async with asyncio.timeout(DROPPING_SECONDS):
                 while self._is_coming and self._received < DROPPED_BYTES:
@@ -106,7 +110,7 @@ class _Body:
 
 
 class _Sender:
-    """Adds the headers of every response, and counts it once its status is known."""
+    """An ASGI `send` wrapper that adds the common headers and counts each response by status."""
 
     def __init__(self, scope: Scope, send: Send, metrics: Metrics, body: _Body) -> None:
         self._scope = scope
@@ -126,12 +130,12 @@ class _Sender:
 
 
 def _path(scope: MutableMapping[str, Any]) -> str:
-    """The route's, not the caller's: a metric has few labels."""
+    """Return the matched route's path template, which keeps the cardinality of metric labels low."""
     return getattr(scope.get("route"), "path", "other")
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a name or an address can be of this machine alone."""
+    """Return whether `host` is `localhost` or a loopback address."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
@@ -144,7 +148,7 @@ def _host(header: str) -> str:
 
 
 class Refusal(JSONResponse):
-    """Tells the caller what is wrong, and the log that somebody was refused; of what was asked neither says anything."""
+    """An error response that also logs the rejection, without any of the request body."""
 
     def __init__(self, failure: Failure) -> None:
         super().__init__(failure.body, failure.status, dict(failure.headers))
@@ -162,8 +166,11 @@ def respond(refusal: Failure) -> JSONResponse:
 
 
 async def while_connected(receive: Receive, work: Coroutine[Any, Any, Value]) -> Value:
-    """Work that is cancelled when the caller hangs up; then ClientDisconnect is raised. It is cancelled once, and has the
-    time that it takes to close its sessions: anyio's scopes, which Starlette would use here, cancel that too."""
+    """Await `work`, or cancel it and raise ClientDisconnect if the client disconnects first.
+
+    The work is cancelled only once, so it can finish closing its sessions. Starlette's anyio cancel scopes would cancel that
+    cleanup too.
+    """
     working, leaving = asyncio.create_task(work), asyncio.create_task(_disconnect(receive))
     try:
         await asyncio.wait({working, leaving}, return_when=asyncio.FIRST_COMPLETED)

@@ -1,4 +1,4 @@
-"""Our errors in OpenAI's shape: a status, a type, and the field that is at fault where there is one."""
+"""Maps DSD errors to OpenAI's error format: an HTTP status, a type, and the offending field if there is one."""
 
 import re
 from collections.abc import Mapping
@@ -11,22 +11,22 @@ from dsd_client.gateway.responses import ErrorBody
 from dsd_core.errors import DsdError, Fault, ModelNotFound, OutOfCapacity, PromptTooLong, Refused, TimedOut, UsageError
 
 RETRY_SECONDS = 2
-"""Seconds after which a swarm may be whole again."""
+"""The Retry-After value of a 503 response, in seconds: the swarm may have recovered by then."""
 
 
 class Unauthorised(Refused):
-    """The caller did not show the gateway's key."""
+    """The request has no valid API key."""
 
     fault = Fault.USER
 
 
 class NotRemembered(InvalidRequest):
-    """It never was, has been forgotten, or is another caller's: nobody is told which."""
+    """A stored response or item is unknown, expired, or another caller's. The error does not reveal which."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """What is said of an error, whether as a response or as an event of a stream."""
+    """An error in OpenAI's format, ready to be sent as a response or as a stream event."""
 
     status: int
     body: ErrorBody
@@ -34,13 +34,13 @@ class Failure:
 
     @property
     def reason(self) -> str:
-        """For the log: never what was asked."""
+        """The status, error code and field name, for logging. It contains no prompt text."""
         error = self.body["error"]
         return ", ".join(str(part) for part in (self.status, error["code"] or error["type"], error["param"]) if part)
 
 
 def failure_of(error: DsdError) -> Failure:
-    """The message is the error's own: it says whose fault it was and what to do."""
+    """Convert a DsdError to an HTTP error. Its message, which gives the cause and the remedy, is kept."""
     status = _status(error)
     return failure(status, str(error), param=_param(error), code=_code(error), headers=_headers(error, status))
 
@@ -122,10 +122,10 @@ def _headers(error: DsdError, status: int) -> dict[str, str]:
 
 
 def invalid_body(errors: list[Any]) -> Failure:
-    """The first thing that is wrong with a request, which pydantic found; its value is not repeated."""
-    first = min(errors, key=_as_meant_first)
+    """Convert the most relevant pydantic validation error to a 400 error, without echoing the invalid value."""
+    first = min(errors, key=_relevance)
     if first["type"] == "json_invalid" or (first["type"], len(first["loc"])) == ("model_attributes_type", 1):
-        return failure(400, "the request is no JSON object; send one, with Content-Type: application/json", code="invalid_json")
+        return failure(400, "the body is not a JSON object; send one, with Content-Type: application/json", code="invalid_json")
     place = [str(part) for part in first["loc"][1:] if not _is_a_type(part)]
     context = first.get("ctx", {})
     param = context.get("name") or ".".join(place) or None
@@ -134,11 +134,11 @@ def invalid_body(errors: list[Any]) -> Failure:
     return failure(400, message, param=param, code=code)
 
 
-def _as_meant_first(error: Any) -> tuple[bool, int]:
-    """Of a union's complaints, one that is not of the type, or else the one that got furthest: that type was meant."""
+def _relevance(error: Any) -> tuple[bool, int]:
+    """Rank a union's errors so that the intended member comes first: type mismatches last, and deeper paths first."""
     return error["type"].endswith("_type"), -len(error["loc"])
 
 
 def _is_a_type(part: object) -> bool:
-    """pydantic puts the members of a union into the path."""
+    """Return whether a part of a pydantic error path names a union member rather than a field."""
     return (isinstance(part, str) and not re.fullmatch(r"[a-z_0-9]+", part)) or part in ("str", "TextPart")

@@ -1,4 +1,4 @@
-"""Answers in OpenAI's forms: the chat's and the older one of completions, whole and in chunks."""
+"""Formats output as OpenAI chat completions or legacy text completions, either complete or as streamed chunks."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -29,7 +29,7 @@ Json = dict[str, Any]
 
 
 class ChoiceForm(Protocol):
-    """How one request's answers are written down, each as a choice."""
+    """Formats each completion of a request as an entry of OpenAI's `choices`."""
 
     @property
     def thinking_tokens(self) -> int: ...
@@ -45,7 +45,7 @@ class ChoiceForm(Protocol):
 
 @dataclass(slots=True)
 class Envelope:
-    """What every chunk of an answer repeats."""
+    """The fields repeated in every chunk of a response: its id, model and creation time."""
 
     id: str
     model: str
@@ -57,8 +57,11 @@ class Envelope:
 
 @dataclass(slots=True)
 class ChatForm:
-    """`logprobs` is how many of the target's best tokens to tell with each; None for no log-probabilities at all. `reader`
-    makes one for an answer that is more than text."""
+    """Formats the choices of /v1/chat/completions.
+
+    `logprobs` is the number of top tokens to report per position; None disables log-probabilities. `reader` creates a parser
+    for output that may contain reasoning or tool calls.
+    """
 
     about: Envelope
     tokenizer: Any
@@ -115,14 +118,17 @@ class ChatForm:
 
 @dataclass(slots=True)
 class CompletionForm:
-    """`logprobs` as in `ChatForm`. `echoed` has what each answer begins with, if anything."""
+    """Formats the choices of /v1/completions.
+
+    `logprobs` is as in `ChatForm`. `echoed` holds the prompt text to prepend to each choice, and is empty without `echo`.
+    """
 
     about: Envelope
     tokenizer: Any
     logprobs: int | None
     echoed: Sequence[str] = ()
     _offsets: dict[int, int] = field(default_factory=dict)
-    """Characters of each answer that were written so far."""
+    """Number of characters emitted so far, by choice index."""
     _begun: set[int] = field(default_factory=set)
 
     thinking_tokens = 0
@@ -173,7 +179,7 @@ class CompletionForm:
 
 
 def usage(answers: Sequence[Finished], choices: int, thinking_tokens: int = 0) -> Usage:
-    """Each prompt counts once, however many answers it got."""
+    """Return the token usage of a request. Each prompt counts once, regardless of the number of choices."""
     prompt = sum(finished.result.stats.prompt_tokens for finished in answers if finished.index % choices == 0)
     new = sum(finished.result.stats.new_tokens for finished in answers)
     cached = sum(finished.result.stats.cached_tokens for finished in answers if finished.index % choices == 0)
@@ -187,40 +193,43 @@ def usage(answers: Sequence[Finished], choices: int, thinking_tokens: int = 0) -
 
 
 def telemetry(answers: Sequence[Finished]) -> Json:
-    """Our figures: those of the SDK's `Stats`, and who served. Of several answers counts add up, and times are the longest."""
+    """Return a response's `dsd` object: the SDK's `Stats` and the addresses of the stages that served it.
+
+    Across several completions, counts are summed and durations take the maximum.
+    """
     stats = [finished.result.stats for finished in answers]
-    together = {name: _together(name, [getattr(one, name) for one in stats]) for name in asdict(stats[0])}
-    seconds = together["seconds"]
-    judged = together["accepted"] + together["rejections"]
+    totals = {name: _aggregate(name, [getattr(one, name) for one in stats]) for name in asdict(stats[0])}
+    seconds = totals["seconds"]
+    judged = totals["accepted"] + totals["rejections"]
     return {
-        **together,
-        "tokens_per_second": together["new_tokens"] / seconds if seconds > 0 else 0.0,
-        "acceptance": together["accepted"] / judged if judged else None,
+        **totals,
+        "tokens_per_second": totals["new_tokens"] / seconds if seconds > 0 else 0.0,
+        "acceptance": totals["accepted"] / judged if judged else None,
         "route": list(dict.fromkeys(address for finished in answers for address in finished.route)),
     }
 
 
 def origins(tokens: Sequence[Token]) -> Json:
-    """Where each token of a chunk came from."""
+    """Return the id, text and origin of each token, for a response's `dsd` object."""
     return {"tokens": [{"id": token.id, "text": token.text, "origin": token.origin.value} for token in tokens]}
 
 
-_THE_SAME = {"seed", "lanes"}
-"""Figures that are not added up over the answers to one request."""
+_NOT_SUMMED = {"seed", "lanes"}
+"""Statistics that are taken from a request's first completion instead of being summed."""
 _SUMS = {"drift_nats"}
-"""Figures that are added up although they are no counts."""
+"""Floating-point statistics that are summed over a request's completions instead of taking the maximum."""
 
 
-def _together(name: str, values: Sequence[Any]) -> Any:
-    if name in _THE_SAME or not all(type(value) in (int, float) for value in values):
-        return _sayable(values[0])
-    return sum(values) if name in _SUMS or all(isinstance(value, int) for value in values) else _sayable(max(values))
+def _aggregate(name: str, values: Sequence[Any]) -> Any:
+    if name in _NOT_SUMMED or not all(type(value) in (int, float) for value in values):
+        return _json_safe(values[0])
+    return sum(values) if name in _SUMS or all(isinstance(value, int) for value in values) else _json_safe(max(values))
 
 
-def _sayable(value: Any) -> Any:
-    """JSON has no infinity, which some figures are while nothing was measured."""
+def _json_safe(value: Any) -> Any:
+    """Replace non-finite floats, which JSON cannot represent, with None. Some statistics are infinite until measured."""
     if isinstance(value, Mapping):
-        return {name: _sayable(each) for name, each in value.items()}
+        return {name: _json_safe(each) for name, each in value.items()}
     return None if isinstance(value, float) and not isfinite(value) else value
 
 
@@ -231,8 +240,8 @@ def _reason(finished: Finished, *, has_called: bool = False) -> FinishReason:
 
 
 def _delta(parts: Sequence[AnswerPart]) -> Json:
-    """What a chunk adds: thoughts, text, and for each call what it has of it."""
-    text, thoughts = text_in(parts), thoughts_in(parts)
+    """Merge parsed output into the `delta` of one chunk: reasoning, content and tool call fragments."""
+    text, reasoning = text_in(parts), thoughts_in(parts)
     calls = dict[int, Json]()
     for part in parts:
         if isinstance(part, CallPart):
@@ -241,13 +250,13 @@ def _delta(parts: Sequence[AnswerPart]) -> Json:
             call["function"] |= {"name": part.name} if part.name else {}
             call["function"]["arguments"] += part.arguments
             calls[part.index] = call
-    delta: Json = {"reasoning_content": thoughts} if thoughts else {}
-    delta |= {"content": text} if text or not (calls or thoughts) else {}
+    delta: Json = {"reasoning_content": reasoning} if reasoning else {}
+    delta |= {"content": text} if text or not (calls or reasoning) else {}
     return delta | ({"tool_calls": list(calls.values())} if calls else {})
 
 
 def _read(tokens: Sequence[Token], reader: AnswerReader) -> Any:
-    """The message of a whole answer."""
+    """Parse a finished completion into the fields of an assistant message."""
     said = _delta([*reader.read(tokens), *reader.flush()])
     if not reader.calls:
         return {"content": "", **said}

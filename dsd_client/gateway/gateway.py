@@ -1,4 +1,4 @@
-"""The gateway itself: requests become questions to the SDK, and what it answers goes out whole or in chunks."""
+"""The gateway's core: translates API requests into SDK calls, and returns the output complete or streamed."""
 
 import asyncio
 import logging
@@ -34,38 +34,38 @@ from dsd_core.grammar.schema import Schema
 log = logging.getLogger(__name__)
 
 TRUNCATION_DIVISOR = 8
-"""Truncation frees at most one part in this many of the context for the answer."""
+"""Prompt truncation reserves at most the context length divided by this number for the completion."""
 
 
 @dataclass(frozen=True, slots=True)
 class GatewayConfig:
-    """How a gateway answers, where a request does not say otherwise."""
+    """A gateway's access settings, capacity limits and request defaults."""
 
     api_key: str | None = None
-    """Without one, whoever can connect may ask."""
+    """The API key that requests must send. If no key is set here or in `api_keys`, there is no authentication."""
     api_keys: Sequence[str] = ()
-    """More of them, each of a caller of its own: what is remembered of one drafts for no other."""
+    """Additional API keys. Each is a separate caller, whose draft cache is not shared with the others."""
     aliases: Sequence[str] = ()
-    """Further names of the model: some programs know but one."""
+    """Additional names for the served model, for clients that hard-code a model name."""
     cors_origins: Sequence[str] = ()
-    """Of web pages elsewhere that may ask, such as https://chat.example.org; "*" stands for all."""
+    """Origins allowed to make cross-origin requests, such as https://chat.example.org; "*" allows all."""
     max_new_tokens: int | None = None
-    """None: no limit in a chat, else MAX_NEW_TOKENS."""
+    """Default token limit of a completion. None means no limit for chats, and MAX_NEW_TOKENS for text completions."""
     stop: Sequence[str] = ()
     sampling: Mapping[str, Any] = field(default_factory=dict)
-    """Sampling parameters that replace the model's own."""
+    """Default sampling parameters, which override the model's generation settings."""
     options: ConversationOptions = field(default_factory=lambda: ConversationOptions())
-    """Of every conversation."""
+    """Conversation options applied to every request."""
     admission: AdmissionConfig = field(default_factory=AdmissionConfig)
 
     @property
     def keys(self) -> Keys:
-        """All of them; none where everybody may ask."""
+        """All configured API keys; empty if authentication is off."""
         return Keys([*self.api_keys, *([] if self.api_key is None else [self.api_key])])
 
 
 class Gateway:
-    """Questions to an open client. It is `ready` when the swarm has answered a moment ago."""
+    """Serves OpenAI-style requests through an open `Client`, with admission control and metrics."""
 
     def __init__(self, client: Client, config: GatewayConfig) -> None:
         self.client = client
@@ -77,16 +77,16 @@ class Gateway:
         self.remembered = RememberedResponses()
         self._open: set[Answers] = set()
 
-    # -- questions ---------------------------------------------------------------------------------------------------
+    # -- requests ----------------------------------------------------------------------------------------------------
 
     async def chat(self, request: ChatRequest, caller: str = "") -> tuple[Question, Form]:
-        """What a chat request asks. Raises DsdError where it cannot be obeyed."""
-        question, asked = await self._chat_question(request, caller)
-        reader = None if asked.form.is_plain else asked.reader
+        """Validate and tokenise a chat request, and return it with its serialiser. Raises DsdError if it is invalid."""
+        question, rendered = await self._prepare_chat(request, caller)
+        reader = None if rendered.form.is_plain else rendered.reader
         form = ChatForm(self._envelope("chatcmpl"), self.client.target.tokenizer, request.best_tokens, reader)
         return question, Chunks(question, form, request)
 
-    async def _chat_question(self, request: ChatRequest, caller: str) -> tuple[Question, ChatQuestion]:
+    async def _prepare_chat(self, request: ChatRequest, caller: str) -> tuple[Question, ChatQuestion]:
         self.require_model(request.model)
         if request.top_logprobs and not request.logprobs:
             raise InvalidRequest("top_logprobs needs logprobs to be true", "top_logprobs")
@@ -94,7 +94,7 @@ class Gateway:
         context = self.client.target.shape.max_positions
         reserved = min(limit if limit > 0 else context, context // TRUNCATION_DIVISOR)
         try:
-            asked = await chat_question(
+            rendered = await chat_question(
                 self.client,
                 request.messages,
                 request.chosen_tools,
@@ -106,18 +106,21 @@ class Gateway:
         except InvalidRequest as error:
             param = request.schema_field if error.param == "response_format" else error.param
             raise InvalidRequest(str(error), param) from None
-        question = self._question(request, caller, [asked.prompt], limit, request.best_tokens, asked.stop)
-        question.options["grammar"] = asked.grammar
-        return replace(question, marks=asked.marks, structure=asked.structure), asked
+        question = self._prepare(request, caller, [rendered.prompt], limit, request.best_tokens, rendered.stop)
+        question.options["grammar"] = rendered.grammar
+        return replace(question, marks=rendered.marks, structure=rendered.structure), rendered
 
     async def response(self, request: ResponseRequest, caller: str = "") -> tuple[Question, Form]:
-        """What /v1/responses is asked: a chat, with what is remembered of it. Raises DsdError where it cannot be obeyed."""
+        """Tokenise a /v1/responses request with the stored items that it refers to, and return it with its serialiser.
+
+        Raises DsdError if the request is invalid.
+        """
         before: Sequence[Item] = ()
         if request.previous_response_id:
             before = self.remembered.find(caller, request.previous_response_id, "previous_response_id").items
         items = [*before, *self.remembered.resolved(caller, request.items)]
         try:
-            question, asked = await self._chat_question(request.as_chat(items), caller)
+            question, rendered = await self._prepare_chat(request.as_chat(items), caller)
         except InvalidRequest as error:
             raise InvalidRequest(str(error), request.name_of(error.param)) from None
 
@@ -127,17 +130,20 @@ class Gateway:
 
         best = request.best_tokens
         logprobs = None if best is None else LogProbabilities(self.client.target.tokenizer, best)
-        return question, ResponseForm(request, self.model, asked.reader(), remember, logprobs)
+        return question, ResponseForm(request, self.model, rendered.reader(), remember, logprobs)
 
     async def completion(self, request: CompletionRequest, caller: str = "") -> tuple[Question, Form]:
-        """What a completion request asks. Raises DsdError where it cannot be obeyed."""
+        """Validate and tokenise a text completion request, and return it with its serialiser.
+
+        Raises DsdError if it is invalid.
+        """
         self.require_model(request.model)
         if request.echo and request.logprobs is not None:
             raise InvalidRequest("echo has no log-probabilities of the prompt; leave out logprobs", "echo")
         target = self.client.target
         prompts = [await self._tokens(partial(target.tokens, prompt), "prompt") for prompt in request.prompts]
-        question = self._question(request, caller, prompts, request.token_limit, request.logprobs)
-        question.options["schema"] = await self._obeyable_format(request)
+        question = self._prepare(request, caller, prompts, request.token_limit, request.logprobs)
+        question.options["schema"] = await self._validated_schema(request)
         echoed = [self._prompt_text(prompt) for prompt in request.prompts if request.echo for _ in range(question.choices)]
         form = CompletionForm(self._envelope("cmpl"), target.tokenizer, request.logprobs, echoed)
         return question, Chunks(question, form, request)
@@ -145,15 +151,18 @@ class Gateway:
     def _prompt_text(self, prompt: str | Sequence[int]) -> str:
         return prompt if isinstance(prompt, str) else str(self.client.target.tokenizer.decode(prompt))
 
-    async def _obeyable_format(self, request: Asked) -> Schema | None:
-        """Before anybody is asked for room. Raises InvalidRequest."""
+    async def _validated_schema(self, request: Asked) -> Schema | None:
+        """Return the request's schema, validated before any KV capacity is reserved.
+
+        Raises InvalidRequest if it is unsupported.
+        """
         try:
             await self.client.require_obeyable(schema=request.schema_wanted)
         except UsageError as error:
             raise InvalidRequest(str(error), request.schema_field) from None
         return request.schema_wanted
 
-    def _question(
+    def _prepare(
         self,
         request: Asked,
         caller: str,
@@ -164,53 +173,56 @@ class Gateway:
     ) -> Question:
         choices = request.n or 1
         if choices * len(prompts) > MAX_CHOICES:
-            raise InvalidRequest(f"n asks for more than {MAX_CHOICES} answers in all; ask for fewer", "n")
+            raise InvalidRequest(f"n asks for more than {MAX_CHOICES} completions in total; ask for fewer", "n")
         options = ConversationOptions(**self.config.options)
         options["caller"] = caller
         options["sampling"] = self._sampling(request)
-        # The chosen token's own log-probability is that of the best.
+        # Reporting the sampled token's log-probability needs at least one top candidate.
         options["logprobs"] = 0 if logprobs is None else max(1, logprobs)
-        room = self._room(max(map(len, prompts)))
-        usual = min(self.config.max_new_tokens or MAX_NEW_TOKENS, room)
+        remaining = self._remaining_context(max(map(len, prompts)))
+        default_limit = min(self.config.max_new_tokens or MAX_NEW_TOKENS, remaining)
         if limit is None:
-            limit = usual
-        most = min(limit, room) if limit > 0 else room  # -1 is how llama.cpp's callers say that there is no limit
+            limit = default_limit
+        max_tokens = min(limit, remaining) if limit > 0 else remaining  # llama.cpp clients send -1 for no limit.
         return Question(
             prompts=prompts,
             choices=choices,
-            max_new_tokens=most,
-            enough_tokens=min(usual, most),
+            max_new_tokens=max_tokens,
+            enough_tokens=min(default_limit, max_tokens),
             stop=(*self.config.stop, *request.stops, *stop),
             options=options,
         )
 
     def _sampling(self, request: Asked) -> Any:
-        """The request's parameters over the gateway's over the model's. The seed is drawn here: all choices share it."""
+        """Merge the sampling parameters: the request overrides the gateway, which overrides the model.
+
+        A missing seed is drawn here, so that all choices share it.
+        """
         names = ("temperature", "top_p", "top_k", "repetition_penalty", "min_p", "frequency_penalty", "presence_penalty")
-        said = {name: value for name in names if (value := getattr(request, name)) is not None}
+        overrides = {name: value for name in names if (value := getattr(request, name)) is not None}
         if request.repeat_penalty is not None and request.repetition_penalty in (None, 1):
-            said["repetition_penalty"] = request.repeat_penalty
+            overrides["repetition_penalty"] = request.repeat_penalty
         if request.logit_bias:
-            said["logit_bias"] = tuple(sorted((int(token), bias) for token, bias in request.logit_bias.items()))
+            overrides["logit_bias"] = tuple(sorted((int(token), bias) for token, bias in request.logit_bias.items()))
         if request.top_k == -1:
-            said["top_k"] = 0
+            overrides["top_k"] = 0
         if request.top_p == 0:
-            said |= {"top_p": 1.0, "top_k": 1}  # the best token alone
-        params = replace(self.client.target.sampling, **{**self.config.sampling, **said})
+            overrides |= {"top_p": 1.0, "top_k": 1}  # greedy
+        params = replace(self.client.target.sampling, **{**self.config.sampling, **overrides})
         seed = params.seed if request.seed is None else request.seed % 2**64
         return replace(params, seed=secrets.randbits(64) if seed is None or request.seed == -1 else seed)
 
-    def _room(self, prompt: int) -> int:
-        """What the model has positions for, behind the prompt."""
-        room = self.client.target.shape.max_positions - prompt
-        if room < 1:
-            most = self.client.target.shape.max_positions
-            # Programs that cut a prompt down, or fall back on another model, look for the first words.
-            raise PromptTooLong(f"this model's maximum context length is {most} tokens, but the prompt has {prompt}; cut it")
-        return room
+    def _remaining_context(self, prompt: int) -> int:
+        """Return the context length left after `prompt` tokens. Raises PromptTooLong if none is left."""
+        remaining = self.client.target.shape.max_positions - prompt
+        if remaining < 1:
+            limit = self.client.target.shape.max_positions
+            # Clients that truncate the prompt or fall back to another model match on the start of this message.
+            raise PromptTooLong(f"this model's maximum context length is {limit} tokens, but the prompt has {prompt}; cut it")
+        return remaining
 
     async def _tokens(self, tokenise: Callable[[], list[int]], param: str) -> list[int]:
-        """In a thread: a long text takes its time."""
+        """Tokenise in a worker thread, because a long text would block the event loop."""
         try:
             return await asyncio.to_thread(tokenise)
         except UsageError as error:
@@ -218,21 +230,21 @@ class Gateway:
 
     @property
     def models(self) -> Sequence[str]:
-        """The names of the one that is served."""
+        """The served model's name, followed by its aliases."""
         return tuple(dict.fromkeys((self.model, *self.config.aliases)))
 
     def require_model(self, name: str | None) -> None:
-        """None means whatever there is."""
+        """Raise ModelNotFound unless `name` is None or a name of the served model."""
         if name is not None and name not in (*self.models, *self._unlisted_names):
             raise ModelNotFound(f"there is no such model here; there is {' and '.join(map(repr, self.models))}")
 
     def _envelope(self, prefix: str) -> Envelope:
         return Envelope(f"{prefix}-{uuid.uuid4().hex}", self.model)
 
-    # -- answers -----------------------------------------------------------------------------------------------------
+    # -- completions -------------------------------------------------------------------------------------------------
 
     async def whole(self, question: Question, form: Form, asked_at: float) -> Any:
-        """All answers at once. Raises DsdError."""
+        """Run all completions of a request and return the response body. Raises DsdError if one of them fails."""
         finished: list[Finished] = []
         async with self._answers(question) as answers, aclosing(answers.events()) as events:
             meter = self.metrics.request(asked_at)
@@ -244,7 +256,10 @@ class Gateway:
         return form.whole(finished)
 
     async def stream(self, question: Question, form: Form, asked_at: float) -> AsyncGenerator[bytes, None]:
-        """Server-sent events. A DsdError before the first is raised; a later one is an event, and the last."""
+        """Yield a request's server-sent events.
+
+        An error before the first event is raised; a later one becomes the final event.
+        """
         begun = False
         try:
             async with self._answers(question) as answers, aclosing(answers.events()) as events:
@@ -259,12 +274,12 @@ class Gateway:
             if not begun:
                 raise
             failed = failure_of(error)
-            log.warning("an answer was cut short: %s", failed.reason)
+            log.warning("a completion was cut short: %s", failed.reason)
             yield form.fail(failed)
         except Exception:
             if not begun:
                 raise
-            log.exception("an answer was cut short by a bug")
+            log.exception("a completion was cut short by a bug")
             yield form.fail(failure(500, "the gateway failed; its log says why"))
 
     @asynccontextmanager
@@ -279,13 +294,13 @@ class Gateway:
                 self._open.discard(answers)
 
     def stop(self) -> None:
-        """End what still runs, and say so to whoever listens."""
+        """Interrupt all running requests with an error that tells their clients that the gateway is stopping."""
         for answers in self._open:
             answers.interrupt(PeerLost("the gateway was told to stop; ask again when it is back"))
 
 
 def served_name(model: str) -> str:
-    """Return the model's name for callers: of a file, a directory or DIRECTORY:QUANTISATION, the last part of the path."""
+    """Return the model's name in the API. A file, directory or DIRECTORY:QUANTISATION is named by its last path component."""
     path = Path(model).expanduser()
     if path.exists():
         return path.resolve().name if path.is_dir() else path.name  # a file may be a link to a blob that is named by its hash

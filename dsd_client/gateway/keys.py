@@ -1,4 +1,4 @@
-"""Who may ask a gateway: whoever shows one of its keys. Each is a caller of its own."""
+"""API key authentication. Each key identifies a separate caller."""
 
 import hashlib
 import hmac
@@ -10,21 +10,23 @@ from dsd_core.errors import UsageError
 from dsd_core.written_text import encoding_of
 
 MOST_KEY_BYTES = 1 << 20
-"""The most bytes of a file of keys."""
+"""Maximum size of an API key file, in bytes."""
 
 
 class Keys:
-    """Raises UsageError for a key that browsers and programs would encode differently."""
+    """A set of API keys. Raises UsageError for an empty key, or a non-ASCII one, which clients encode inconsistently."""
 
     def __init__(self, keys: Iterable[str]) -> None:
-        self._callers = {key.encode(): hashlib.sha256(key.encode()).hexdigest() for key in map(_sound, keys)}
+        self._callers = {key.encode(): hashlib.sha256(key.encode()).hexdigest() for key in map(_validated, keys)}
 
     def __bool__(self) -> bool:
         return bool(self._callers)
 
     def caller(self, shown: str) -> str | None:
-        """A name for whoever shows this key, which says nothing of it; None if it is none of ours. All are compared, so that
-        the time it takes tells nothing either."""
+        """Return the caller id (a SHA-256 digest) for the key `shown`, or None if the key is unknown.
+
+        Every key is compared in constant time, so that timing reveals nothing about them.
+        """
         given = shown.encode()
         matching = [caller for key, caller in self._callers.items() if hmac.compare_digest(given, key)]
         return matching[0] if matching else None
@@ -56,7 +58,7 @@ def read_keys(file: Path) -> list[str]:
     return keys
 
 
-def _sound(key: str) -> str:
+def _validated(key: str) -> str:
     if not (key and key.isascii()):
-        raise UsageError("an API key must have characters, of ASCII alone; choose another with --api-key, or DSD_API_KEY")
+        raise UsageError("an API key must be non-empty ASCII; choose another with --api-key, or DSD_API_KEY")
     return key

@@ -1,6 +1,6 @@
-"""Log-probabilities of an answer's tokens, in OpenAI's words.
+"""Formats token log-probabilities for the OpenAI API.
 
-They are those of the distribution that was sampled from: after temperature, top-k and top-p.
+They describe the distribution that was sampled from, after temperature, top-k and top-p.
 """
 
 from collections.abc import Sequence
@@ -12,12 +12,12 @@ from dsd_client.results import Token
 from dsd_core.decoding.frames import Candidate
 
 IMPOSSIBLE = -9999.0
-"""OpenAI's stand-in for minus infinity, which JSON cannot say."""
+"""OpenAI's substitute for a log-probability of minus infinity, which JSON cannot represent."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogProbabilities:
-    """`best` is how many of the target's best tokens to tell with each."""
+    """Formats each token's log-probability together with the `best` most likely tokens at its position."""
 
     tokenizer: Any
     best: int
@@ -31,12 +31,12 @@ class LogProbabilities:
 
     def _entry(self, token: int, log_prob: float | None) -> TopLogprob:
         text = text_of(self.tokenizer, token)
-        # Half a character has no text of its own, and its bytes are the tokenizer's secret.
+        # A token with a partial UTF-8 character has no text, and the tokenizer does not expose its bytes.
         return {"token": text, "logprob": finite(log_prob), "bytes": None if "\ufffd" in text else list(text.encode())}
 
 
 def likeliest(candidates: Sequence[Candidate]) -> Sequence[Candidate]:
-    """They come in the order of the perturbed scores that choices are made by."""
+    """Sort candidates by descending log-probability. They arrive ordered by the noise-perturbed scores used for sampling."""
     return sorted(candidates, key=lambda candidate: -candidate.log_prob)
 
 

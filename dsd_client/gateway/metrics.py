@@ -1,4 +1,4 @@
-"""What Prometheus may ask of a gateway: counts and times of answers, never anything of what was said."""
+"""The gateway's Prometheus metrics: counts and latencies, never prompt or completion text."""
 
 import asyncio
 from collections import deque
@@ -14,54 +14,54 @@ from dsd_core.decoding.events import Origin
 SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0)
 """Upper bounds of the histograms' buckets, in seconds."""
 RECENT_SECONDS = 10.0
-"""Seconds that the speed of all answers together is counted over."""
+"""Length of the sliding window over which total throughput is measured, in seconds."""
 
 
 class Metrics:
-    """Of one gateway, in a registry of its own."""
+    """The Prometheus metrics of one gateway, in a separate registry."""
 
     def __init__(self, admission: Admission) -> None:
         self._registry = registry = CollectorRegistry()
         self.requests = Counter("dsd_gateway_requests", "Requests, by path and status.", ["path", "status"], registry=registry)
-        self._answers = Counter("dsd_gateway_answers", "Answers that were completed.", ["reason"], registry=registry)
-        self._prompt = Counter("dsd_gateway_prompt_tokens", "Tokens of prompts.", registry=registry)
-        self._new = Counter("dsd_gateway_new_tokens", "Tokens of answers, by origin.", ["origin"], registry=registry)
+        self._answers = Counter("dsd_gateway_answers", "Finished completions.", ["reason"], registry=registry)
+        self._prompt = Counter("dsd_gateway_prompt_tokens", "Prompt tokens received.", registry=registry)
+        self._new = Counter("dsd_gateway_new_tokens", "Generated tokens, by origin.", ["origin"], registry=registry)
         self._drafted = Counter("dsd_gateway_drafted_tokens", "Tokens that were drafted.", registry=registry)
         self._bytes = Counter("dsd_gateway_swarm_bytes", "Bytes to and from the stages.", ["direction"], registry=registry)
         self._first = Histogram(
-            "dsd_gateway_seconds_to_first_token", "From the request to its first token.", buckets=SECONDS, registry=registry
+            "dsd_gateway_seconds_to_first_token", "Time to first token (TTFT).", buckets=SECONDS, registry=registry
         )
         self._seconds = Histogram("dsd_gateway_answer_seconds", "From first to last token.", buckets=SECONDS, registry=registry)
-        running = Gauge("dsd_gateway_running_answers", "Answers that are being made.", registry=registry)
+        running = Gauge("dsd_gateway_running_answers", "Completions being generated.", registry=registry)
         running.set_function(lambda: admission.running)
-        waiting = Gauge("dsd_gateway_waiting_answers", "Answers that wait for their turn.", registry=registry)
+        waiting = Gauge("dsd_gateway_waiting_answers", "Completions waiting in the queue.", registry=registry)
         waiting.set_function(lambda: admission.waiting)
         for origin in Origin:
             self._new.labels(origin.value)
         self._recent: deque[tuple[float, int]] = deque()
-        """When tokens came, and how many; the last seconds only."""
+        """The arrival time and token count of each chunk within the throughput window."""
 
     def exposition(self) -> bytes:
-        """In Prometheus' text format."""
+        """Return all metrics in the Prometheus text format."""
         return generate_latest(self._registry)
 
     @property
     def last_token_at(self) -> float | None:
-        """By the event loop's clock; None if it was not in the last seconds."""
-        self._forget_the_past()
+        """Event loop time of the latest token, or None if there was none in the last `RECENT_SECONDS`."""
+        self._drop_expired()
         return self._recent[-1][0] if self._recent else None
 
     @property
     def tokens_per_second(self) -> float:
-        """Of all answers together, over the last seconds."""
-        self._forget_the_past()
+        """Total throughput of all completions over the last `RECENT_SECONDS`, in tokens per second."""
+        self._drop_expired()
         return sum(tokens for _, tokens in self._recent) / RECENT_SECONDS
 
     def request(self, asked_at: float) -> "RequestMeter":
         return RequestMeter(self, asked_at)
 
     def said(self, tokens: int) -> None:
-        self._forget_the_past()
+        self._drop_expired()
         self._recent.append((_now(), tokens))
 
     def first_token(self, seconds: float) -> None:
@@ -78,13 +78,13 @@ class Metrics:
         for token in result.tokens:
             self._new.labels(token.origin.value).inc()
 
-    def _forget_the_past(self) -> None:
+    def _drop_expired(self) -> None:
         while self._recent and self._recent[0][0] < _now() - RECENT_SECONDS:
             self._recent.popleft()
 
 
 class RequestMeter:
-    """Sees the events of one request pass by."""
+    """Records the TTFT and token counts of one request from its events."""
 
     def __init__(self, metrics: Metrics, asked_at: float) -> None:
         self._metrics = metrics

@@ -1,4 +1,4 @@
-"""The page at `/`: its files, and what a browser may do with them."""
+"""Serves the web UI's static files with a content security policy."""
 
 from importlib.resources import files
 
@@ -17,13 +17,12 @@ POLICY = "; ".join(
         "frame-ancestors 'none'",
     ]
 )
-"""The page's content security policy. It allows nothing from elsewhere and nothing inline: text that a model wrote cannot
-become code."""
+"""The web UI's content security policy. It forbids external and inline resources, so model output cannot run as code."""
 HEADERS = {"Content-Security-Policy": POLICY, "Cache-Control": "no-cache"}
 
 
 def routes() -> APIRouter:
-    """The page is open to everybody; what it asks for needs the key."""
+    """Return the routes of the web UI's static files. They need no API key, but the UI's API calls do."""
     router = APIRouter(include_in_schema=False)
     directory = files("dsd_client.gateway") / "static"
     for file in directory.iterdir():

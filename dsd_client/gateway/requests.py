@@ -1,6 +1,6 @@
-"""What may be asked: the bodies of requests, as OpenAI names their fields.
+"""Request bodies of the OpenAI-compatible API.
 
-A field that is not known is ignored; one that is known but not obeyed is refused by name, never ignored.
+Unknown fields are ignored. A known but unsupported field is rejected by name, never silently ignored.
 """
 
 import json
@@ -19,11 +19,11 @@ from dsd_core.grammar.schema import ANY_OBJECT, Schema
 from dsd_core.wire.codec import MAX_BIASES
 
 MAX_CHOICES = 16
-"""The most answers to one request, those to all of its prompts together."""
+"""Maximum number of completions per request, over all of its prompts."""
 MAX_TOOLS = 128
-"""The most tools of a request. Open WebUI sends 36."""
+"""Maximum number of tools per request. Open WebUI sends 36."""
 MAX_STOPS = 64
-"""The most stop texts of a request. OpenAI takes 4; editors that complete code send 14."""
+"""Maximum number of stop strings per request. OpenAI allows 4; code completion plugins send 14."""
 
 TokenIds = Annotated[list[Annotated[int, Field(strict=True, ge=0)]], Field(min_length=1)]
 TokenNumber = Annotated[str, Field(pattern=r"^[0-9]{1,9}$")]
@@ -38,10 +38,10 @@ class StreamOptions(Body):
 
 
 class TelemetryOptions(Body):
-    """Ours, not OpenAI's."""
+    """The `dsd` field of a request, an extension to OpenAI's API."""
 
     tokens: StrictBool = False
-    """Say of each token where it came from."""
+    """Whether to report the origin of each token, such as an accepted draft."""
 
 
 WRAPPER_FIELDS = frozenset({"name", "description", "schema", "strict"})
@@ -52,13 +52,13 @@ class JsonSchema(Body):
     name: Text | None = None
     description: Text | None = None
     definition: dict[str, Any] | None = Field(None, alias="schema")
-    strict: StrictBool | None = Field(None, description="Answers always obey the schema.")
+    strict: StrictBool | None = Field(None, description="Has no effect: the schema is always enforced.")
 
 
 class ResponseFormat(Body):
     type: Literal["text", "json_object", "json_schema"]
     json_schema: JsonSchema | None = None
-    definition: dict[str, Any] | None = Field(None, alias="schema", description="Not OpenAI's. The schema itself.")
+    definition: dict[str, Any] | None = Field(None, alias="schema", description="Extension. The schema itself.")
 
     @field_validator("json_schema", mode="before")
     @classmethod
@@ -77,7 +77,7 @@ class ResponseFormat(Body):
 
     @property
     def wanted(self) -> Schema | None:
-        """None for any text."""
+        """The JSON schema that this format requires, or None for unconstrained text."""
         if self.type == "text":
             return None
         if self.json_schema and self.json_schema.definition is not None:
@@ -86,7 +86,7 @@ class ResponseFormat(Body):
 
 
 class StructuredOutputs(Body):
-    """vLLM's constraints, of which those for JSON are obeyed."""
+    """vLLM's `structured_outputs` field. Only its JSON constraints are supported."""
 
     definition: dict[str, Any] | Text | None = Field(None, alias="json")
     json_object: StrictBool | None = None
@@ -100,7 +100,7 @@ class StructuredOutputs(Body):
 
 class Reasoning(Body):
     effort: Effort | None = None
-    enabled: StrictBool | None = Field(default=None, description="Not OpenAI's.")
+    enabled: StrictBool | None = Field(default=None, description="Extension. Switches reasoning on or off.")
 
     @model_validator(mode="before")
     @classmethod
@@ -109,25 +109,25 @@ class Reasoning(Body):
 
 
 class GenerationFields(Body):
-    """The fields that all three routes obey."""
+    """The generation fields shared by /v1/chat/completions, /v1/completions and /v1/responses."""
 
-    model: Text | None = Field(None, description="The one that is served, unless said.")
-    max_tokens: TokenLimit | None = Field(None, description="An upper bound. -1 sets none.")
+    model: Text | None = Field(None, description="Defaults to the served model.")
+    max_tokens: TokenLimit | None = Field(None, description="Maximum number of tokens to generate; -1 for no limit.")
     max_completion_tokens: TokenLimit | None = Field(None, description="Replaces max_tokens.")
     n_predict: TokenLimit | None = Field(None, description="llama.cpp's max_tokens. With both, the lower one holds.")
     temperature: float | None = Field(None, ge=0, le=2)
-    top_p: float | None = Field(None, ge=0, le=1, description="0 takes the best token alone.")
-    top_k: int | None = Field(None, ge=-1, le=2**31 - 1, description="Not OpenAI's. 0 and -1 switch it off.")
-    repetition_penalty: float | None = Field(None, ge=0.01, le=100, description="Not OpenAI's. 1 switches it off.")
+    top_p: float | None = Field(None, ge=0, le=1, description="Nucleus sampling threshold; 0 is greedy.")
+    top_k: int | None = Field(None, ge=-1, le=2**31 - 1, description="Extension. 0 and -1 switch it off.")
+    repetition_penalty: float | None = Field(None, ge=0.01, le=100, description="Extension. 1 switches it off.")
     repeat_penalty: float | None = Field(None, ge=0.01, le=100, description="llama.cpp's repetition_penalty.")
-    min_p: float | None = Field(None, ge=0, le=1, description="Not OpenAI's. 0 switches it off.")
+    min_p: float | None = Field(None, ge=0, le=1, description="Extension. 0 switches it off.")
     frequency_penalty: float | None = Field(None, ge=-2, le=2)
     presence_penalty: float | None = Field(None, ge=-2, le=2)
     logit_bias: Annotated[dict[TokenNumber, Bias], Field(max_length=MAX_BIASES)] | None = None
     seed: int | None = Field(None, ge=-(2**63), le=2**64 - 1, description="-1 draws a random one.")
     stop: Text | Annotated[list[Text], Field(max_length=MAX_STOPS)] | None = None
-    json_schema: dict[str, Any] | Text | None = Field(None, description="llama.cpp's. A schema for the answer.")
-    guided_json: dict[str, Any] | Text | None = Field(None, description="vLLM's. A schema for the answer.")
+    json_schema: dict[str, Any] | Text | None = Field(None, description="llama.cpp extension. JSON schema of the output.")
+    guided_json: dict[str, Any] | Text | None = Field(None, description="vLLM extension. JSON schema of the output.")
     structured_outputs: StructuredOutputs | None = None
 
     unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {"add_special_tokens": (False,)}
@@ -135,7 +135,7 @@ class GenerationFields(Body):
 
     @model_validator(mode="before")
     @classmethod
-    def _refuse_what_is_not_obeyed(cls, body: Any) -> Any:
+    def _refuse_unsupported_fields(cls, body: Any) -> Any:
         return refuse_unsupported(body, cls.model_fields, cls.unsupported)
 
     @model_validator(mode="after")
@@ -149,7 +149,7 @@ class GenerationFields(Body):
 
     @property
     def token_limit(self) -> int | None:
-        """The most tokens of an answer: -1 for no limit, None for the gateway's default."""
+        """Maximum number of tokens to generate: -1 for no limit, None for the gateway's default."""
         limits = [limit for limit in (self.max_completion_tokens or self.max_tokens, self.n_predict) if limit]
         return min((limit for limit in limits if limit > 0), default=-1 if limits else None)
 
@@ -161,11 +161,11 @@ class GenerationFields(Body):
 
     @property
     def schema_wanted(self) -> Schema | None:
-        """None for any text."""
+        """The JSON schema that constrains the output, or None for unconstrained text."""
         return self._schemas().get(self.schema_field)
 
     def _schemas(self) -> dict[str, Schema]:
-        """Return every schema that was sent for the answer, by its field."""
+        """Return every output schema in the request, keyed by field name."""
         given: dict[str, Schema | str | None] = {"json_schema": self.json_schema, "guided_json": self.guided_json}
         if outputs := self.structured_outputs:
             given["structured_outputs.json"] = outputs.definition
@@ -188,10 +188,10 @@ def _bare_schema(name: str, given: Any) -> Schema:
 class TemplateFields(Body):
     """The fields that shape the prompt of a chat or a response."""
 
-    reasoning_effort: Effort | None = Field(None, description="For templates that know it; none switches thoughts off.")
+    reasoning_effort: Effort | None = Field(None, description="Passed to the chat template; none disables reasoning.")
     reasoning: Reasoning | None = None
-    enable_thinking: StrictBool | None = Field(None, description="Not OpenAI's. Switches reasoning on or off.")
-    chat_template_kwargs: dict[str, Any] | None = Field(None, description="Not OpenAI's. Variables of the model's template.")
+    enable_thinking: StrictBool | None = Field(None, description="Extension. Switches reasoning on or off.")
+    chat_template_kwargs: dict[str, Any] | None = Field(None, description="Extension. Variables of the model's template.")
     continue_final_message: StrictBool | None = Field(None, description="vLLM's. Continue the assistant's last message.")
     add_generation_prompt: StrictBool | None = Field(None, description="vLLM's. false opens no turn for the assistant.")
     truncation: Literal["auto", "disabled"] | None = Field(None, description="auto drops old turns that do not fit.")
@@ -224,17 +224,17 @@ class TemplateFields(Body):
 
 
 class Asked(GenerationFields):
-    """What chat and completions have in common."""
+    """The request fields shared by /v1/chat/completions and /v1/completions."""
 
     n: int | None = Field(None, ge=1, le=MAX_CHOICES)
     response_format: ResponseFormat | None = None
     stream: StrictBool | None = None
     stream_options: StreamOptions | None = None
-    dsd: TelemetryOptions = Field(default_factory=TelemetryOptions, description="Not OpenAI's.")
+    dsd: TelemetryOptions = Field(default_factory=TelemetryOptions, description="Extension. Selects extra telemetry.")
 
     @property
     def stops(self) -> tuple[str, ...]:
-        """Without empty ones: forms that were not filled in send them."""
+        """The request's stop strings, without the empty ones that UIs send for blank form fields."""
         return tuple(filter(None, [self.stop] if isinstance(self.stop, str) else self.stop or ()))
 
     def _schemas(self) -> dict[str, Schema]:
@@ -261,7 +261,7 @@ class AllowedTools(Body):
 
 
 class AllowedToolChoice(Body):
-    """Some of the tools: the model is told of all, and may call these."""
+    """A `tool_choice` that restricts calls to a subset of the tools. The prompt still lists all of them."""
 
     type: Literal["allowed_tools"]
     allowed_tools: AllowedTools
@@ -277,7 +277,7 @@ class ChatRequest(Asked, TemplateFields):
 
     @property
     def best_tokens(self) -> int | None:
-        """How many to tell the log-probabilities of, besides the chosen one's; None for none at all."""
+        """Number of top log-probabilities to report per token, or None if log-probabilities were not requested."""
         return (self.top_logprobs or 0) if self.logprobs else None
 
     @property
@@ -297,13 +297,13 @@ class CompletionRequest(Asked):
         list[TokenIds], Field(min_length=1, max_length=MAX_CHOICES)
     ]
     logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
-    echo: StrictBool | None = Field(None, description="Begin each answer with its prompt. Not with logprobs.")
+    echo: StrictBool | None = Field(None, description="Prepend the prompt to each completion. Incompatible with logprobs.")
 
     unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {"add_special_tokens": (True,)}
 
     @property
     def prompts(self) -> list[str | list[int]]:
-        """One or several, each as text or as token ids."""
+        """The request's prompts as a list, each either text or token ids."""
         prompt: Any = self.prompt
         return [prompt] if isinstance(prompt, str) or isinstance(prompt[0], int) else prompt
 

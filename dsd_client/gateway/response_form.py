@@ -1,4 +1,4 @@
-"""Answers as /v1/responses has them: a list of items, and an event for whatever happens to one of them."""
+"""Formats output for /v1/responses: a list of output items, and a stream event for each change to one."""
 
 import time
 import uuid
@@ -24,7 +24,10 @@ TEXTS = {"message": "output_text", "reasoning": "reasoning_text"}
 
 
 class ResponseForm:
-    """Of one response. `on_end` is told its body when it is complete. With `logprobs` its texts have those of their tokens."""
+    """Serialises one /v1/responses result.
+
+    `on_end` is called with the final body. If `logprobs` is given, text parts include their tokens' log-probabilities.
+    """
 
     def __init__(
         self,
@@ -37,12 +40,12 @@ class ResponseForm:
         self._reader = reader
         self._on_end = on_end
         self._logprobs = logprobs
-        self._unsaid: list[Token] = []
-        """Tokens that were read, and whose text is still to come."""
+        self._pending: list[Token] = []
+        """Tokens passed to the parser whose text it has not emitted yet."""
         self._body = _body(request, model)
         self._items: list[Json] = self._body["output"]
         self._open: Json | None = None
-        """The last item, while more of it may come."""
+        """The output item that is still being generated, if any."""
         self._events: list[Json] = []
         self._sent = 0
 
@@ -54,54 +57,57 @@ class ResponseForm:
 
     def write(self, event: AnswerEvent) -> bytes:
         if not self._sent:
-            self._tell("response.created", response=self._snapshot())
-            self._tell("response.in_progress", response=self._snapshot())
+            self._emit("response.created", response=self._snapshot())
+            self._emit("response.in_progress", response=self._snapshot())
         match event:
             case Quiet() | Prefilling() if self._items:
                 return KEEP_ALIVE
             case Quiet():  # Some clients ignore comments, and time out without real events.
-                self._tell("response.in_progress", response=self._snapshot())
+                self._emit("response.in_progress", response=self._snapshot())
             case Prefilling():
                 progress = {"prefilled_tokens": event.done, "prompt_tokens": event.total}
-                self._tell("response.in_progress", response=self._snapshot(), dsd=progress)
+                self._emit("response.in_progress", response=self._snapshot(), dsd=progress)
             case Said():
                 self._read(event.chunk.tokens, event.chunk.rest)
             case Finished():
                 self._finish(event)
-                self._tell(f"response.{self._body['status']}", response=self._body)
-        return self._written()
+                self._emit(f"response.{self._body['status']}", response=self._body)
+        return self._flush_events()
 
     def end(self) -> bytes:
         return b""
 
     def fail(self, failure: Failure) -> bytes:
-        self._tell("error", **failure.body)
-        return self._written()
+        self._emit("error", **failure.body)
+        return self._flush_events()
 
     # -- items ---------------------------------------------------------------------------------------------------------------
 
     def _read(self, tokens: Sequence[Token], rest: str = "") -> None:
-        """One by one where each has to be told of: a part does not say which tokens it is made of."""
+        """Parse tokens into output items.
+
+        With log-probabilities they are fed one at a time, because parsed parts do not record their tokens.
+        """
         if self._logprobs is None:
-            self._take(self._reader.read(tokens, rest))
+            self._add_parts(self._reader.read(tokens, rest))
             return
         for token in tokens:
-            self._unsaid.append(token)
-            self._take(self._reader.read([token]))
-        self._take(self._reader.read([], rest))
+            self._pending.append(token)
+            self._add_parts(self._reader.read([token]))
+        self._add_parts(self._reader.read([], rest))
 
     def _logprobs_of(self, text: str) -> list[TokenLogprob]:
-        """Of the last tokens that were read: those before them were thoughts and tags."""
+        """Return the log-probabilities of the latest tokens, which make up `text`. Earlier ones were reasoning or tags."""
         if self._logprobs is None:
             return []
-        said = list[Token]()
+        emitted = list[Token]()
         # A token that left a character incomplete has no text, and belongs to the next.
-        while self._unsaid and (len("".join(token.text for token in said)) < len(text) or not self._unsaid[-1].text):
-            said.insert(0, self._unsaid.pop())
-        self._unsaid.clear()
-        return self._logprobs.of(said)
+        while self._pending and (len("".join(token.text for token in emitted)) < len(text) or not self._pending[-1].text):
+            emitted.insert(0, self._pending.pop())
+        self._pending.clear()
+        return self._logprobs.of(emitted)
 
-    def _take(self, parts: Sequence[AnswerPart]) -> None:
+    def _add_parts(self, parts: Sequence[AnswerPart]) -> None:
         for part in parts:
             match part:
                 case str():
@@ -113,29 +119,29 @@ class ResponseForm:
 
     def _add_text(self, kind: str, text: str) -> None:
         if self._open is None or self._open["type"] != kind:
-            said = {"role": "assistant", "content": []} if kind == "message" else {"summary": [], "content": []}
-            self._begin(kind, said)
+            fields = {"role": "assistant", "content": []} if kind == "message" else {"summary": [], "content": []}
+            self._begin(kind, fields)
             self._items[-1]["content"].append(_text(kind, ""))
-            self._tell_part("response.content_part.added", part=_text(kind, ""))
+            self._emit_part("response.content_part.added", part=_text(kind, ""))
         [whole] = self._items[-1]["content"]
         whole["text"] += text
         more: Json = {"logprobs": self._logprobs_of(text)} if kind == "message" else {}
         if kind == "message":
             whole["logprobs"] += more["logprobs"]
-        self._tell_part(f"response.{TEXTS[kind]}.delta", delta=text, **more)
+        self._emit_part(f"response.{TEXTS[kind]}.delta", delta=text, **more)
 
     def _add_call(self, part: CallPart) -> None:
         if part.name:
             self._begin("function_call", {"call_id": part.id, "name": part.name, "arguments": ""})
         if part.arguments:
             self._items[-1]["arguments"] += part.arguments
-            self._tell_item("response.function_call_arguments.delta", delta=part.arguments)
+            self._emit_item("response.function_call_arguments.delta", delta=part.arguments)
 
     def _begin(self, kind: str, more: Json) -> None:
         self._close("completed")
         self._open = {"id": f"{PREFIXES[kind]}_{uuid.uuid4().hex}", "type": kind, "status": "in_progress", **more}
         self._items.append(self._open)
-        self._tell("response.output_item.added", output_index=len(self._items) - 1, item=deepcopy(self._open))
+        self._emit("response.output_item.added", output_index=len(self._items) - 1, item=deepcopy(self._open))
 
     def _close(self, status: str) -> None:
         item = self._open
@@ -143,17 +149,17 @@ class ResponseForm:
             return
         item["status"], kind = status, item["type"]
         if kind == "function_call":
-            self._tell_item("response.function_call_arguments.done", name=item["name"], arguments=item["arguments"])
+            self._emit_item("response.function_call_arguments.done", name=item["name"], arguments=item["arguments"])
         else:
             [part] = item["content"]
             more: Json = {"logprobs": part["logprobs"]} if kind == "message" else {}
-            self._tell_part(f"response.{TEXTS[kind]}.done", text=part["text"], **more)
-            self._tell_part("response.content_part.done", part=deepcopy(part))
-        self._tell("response.output_item.done", output_index=len(self._items) - 1, item=deepcopy(item))
+            self._emit_part(f"response.{TEXTS[kind]}.done", text=part["text"], **more)
+            self._emit_part("response.content_part.done", part=deepcopy(part))
+        self._emit("response.output_item.done", output_index=len(self._items) - 1, item=deepcopy(item))
         self._open = None
 
     def _finish(self, finished: Finished) -> None:
-        self._take(self._reader.flush())
+        self._add_parts(self._reader.flush())
         if not any(item["type"] != "reasoning" for item in self._items):
             self._add_text("message", "")
         is_whole = finished.result.finish_reason is FinishReason.STOP
@@ -169,20 +175,23 @@ class ResponseForm:
 
     # -- events --------------------------------------------------------------------------------------------------------------
 
-    def _tell(self, kind: str, **more: Any) -> None:
+    def _emit(self, kind: str, **more: Any) -> None:
         self._events.append({"type": kind, **more})
 
-    def _tell_item(self, kind: str, **more: Any) -> None:
-        self._tell(kind, item_id=self._items[-1]["id"], output_index=len(self._items) - 1, **more)
+    def _emit_item(self, kind: str, **more: Any) -> None:
+        self._emit(kind, item_id=self._items[-1]["id"], output_index=len(self._items) - 1, **more)
 
-    def _tell_part(self, event: str, **more: Any) -> None:
-        self._tell_item(event, content_index=0, **more)
+    def _emit_part(self, event: str, **more: Any) -> None:
+        self._emit_item(event, content_index=0, **more)
 
     def _snapshot(self) -> Json:
         return {**self._body, "output": []}
 
-    def _written(self) -> bytes:
-        """Each names its type twice: some clients read the one, some the other."""
+    def _flush_events(self) -> bytes:
+        """Encode and clear the pending events.
+
+        The type is in both the `event:` line and the JSON, because clients differ in which they read.
+        """
         written = b""
         for event in self._events:
             numbered = {**event, "sequence_number": self._sent}
@@ -197,7 +206,7 @@ def _text(kind: str, text: str) -> Json:
 
 
 def _body(request: ResponseRequest, model: str) -> Json:
-    """What can be said before the answer."""
+    """Return the initial response body, with the fields that are known before generation."""
     form = request.text and request.text.format
     return {
         "id": f"resp_{uuid.uuid4().hex}",

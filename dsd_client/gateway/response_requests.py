@@ -1,4 +1,4 @@
-"""What /v1/responses may be asked: its items are a chat's messages in other words."""
+"""The request body of /v1/responses, and its conversion to a chat request."""
 
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Literal
@@ -72,7 +72,7 @@ class ReasoningItem(Body):
 
 
 class Reference(Body):
-    """An item that was sent or answered a while ago."""
+    """A reference to a stored item from an earlier request or response."""
 
     type: Literal["item_reference"]
     id: Text
@@ -85,12 +85,12 @@ _ITEMS = TypeAdapter(list[Item])
 
 
 def read_items(output: Sequence[dict[str, Any]]) -> Sequence[Item]:
-    """Of a response, as a client would send them back."""
+    """Parse a response's output into input items, as if a client had sent them back."""
     return _ITEMS.validate_python(output)
 
 
 def as_messages(items: Sequence[Item]) -> list[dict[str, Any]]:
-    """What an assistant thought, said and called, one after the other, is one message of a chat."""
+    """Convert items to chat messages, merging an assistant's consecutive reasoning, text and tool calls into one message."""
     messages: list[dict[str, Any]] = []
     for item in items:
         match item:
@@ -109,7 +109,7 @@ def as_messages(items: Sequence[Item]) -> list[dict[str, Any]]:
 
 
 def _assistant(messages: list[dict[str, Any]], *without: str) -> dict[str, Any]:
-    """The last message, if it is an assistant's that has none of these, or else another one."""
+    """Return the last message if it is the assistant's and has none of the fields `without`; otherwise append a new one."""
     if not (messages and messages[-1]["role"] == "assistant") or any(name in messages[-1] for name in without):
         messages.append({"role": "assistant"})
     return messages[-1]
@@ -123,7 +123,7 @@ class FlatTool(Body):
     name: ToolName
     description: Text | None = None
     parameters: dict[str, Any] | None = Field(None, description="A JSON schema.")
-    strict: StrictBool | None = Field(None, description="Refuse a schema that cannot be held to.")
+    strict: StrictBool | None = Field(None, description="Reject a schema that cannot be enforced.")
 
 
 class FlatNamedTool(Body):
@@ -154,15 +154,15 @@ class TextOptions(Body):
 class ResponseRequest(GenerationFields, TemplateFields):
     input: Text | list[Item | Reference] = Field(default_factory=list)
     instructions: Text | None = None
-    previous_response_id: Text | None = Field(None, description="Go on from there: `input` has only what is new.")
-    store: StrictBool | None = Field(None, description="Whether to remember the response for an hour. true unless said.")
+    previous_response_id: Text | None = Field(None, description="Response to continue; `input` holds only the new items.")
+    store: StrictBool | None = Field(None, description="Whether to store the response for an hour. Defaults to true.")
     tools: Annotated[list[FlatTool], Field(max_length=MAX_TOOLS)] | None = None
     tool_choice: Literal["none", "auto", "required"] | FlatNamedTool | FlatAllowedTools | None = None
     parallel_tool_calls: StrictBool | None = None
     text: TextOptions | None = None
-    max_output_tokens: TokenLimit | None = Field(None, description="An upper bound. -1 sets none.")
+    max_output_tokens: TokenLimit | None = Field(None, description="Maximum number of tokens to generate; -1 for no limit.")
     metadata: dict[Text, Text] | None = None
-    include: list[Text] | None = Field(None, description=f"{LOGPROBS} tells them; what we do not have is left out.")
+    include: list[Text] | None = Field(None, description=f"{LOGPROBS} adds log-probabilities; other values are ignored.")
     top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
     stream: StrictBool | None = None
 
@@ -180,7 +180,7 @@ class ResponseRequest(GenerationFields, TemplateFields):
 
     @property
     def best_tokens(self) -> int | None:
-        """How many to tell the log-probabilities of, besides the chosen one's; None for none at all."""
+        """Number of top log-probabilities to report per token, or None if log-probabilities were not requested."""
         return self.top_logprobs or 0 if self.top_logprobs or LOGPROBS in (self.include or ()) else None
 
     @property
@@ -188,17 +188,17 @@ class ResponseRequest(GenerationFields, TemplateFields):
         return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else self.input
 
     def as_chat(self, items: Sequence[Item]) -> ChatRequest:
-        """The same of a chat, with all that was said before in `items`. Raises InvalidRequest if that is nothing."""
+        """Return the equivalent chat request for the whole conversation `items`. Raises InvalidRequest if it is empty."""
         messages = as_messages(items)
         if not messages:
             raise InvalidRequest("there is nothing to answer; send some input", "input")
         if self.instructions:
             # Many templates take a single system message.
-            is_led = messages[0]["role"] in ("system", "developer")
-            led = f"\n\n{messages.pop(0)['content']}" if is_led else ""
-            messages.insert(0, {"role": "developer", "content": f"{self.instructions}{led}"})
+            has_system = messages[0]["role"] in ("system", "developer")
+            system_text = f"\n\n{messages.pop(0)['content']}" if has_system else ""
+            messages.insert(0, {"role": "developer", "content": f"{self.instructions}{system_text}"})
         form = self.text.format if self.text else None
-        asked = {
+        fields = {
             **{name: getattr(self, name) for name in GenerationFields.model_fields | TemplateFields.model_fields},
             "messages": messages,
             "tools": [{"type": "function", "function": tool.model_dump(exclude={"type"})} for tool in self.tools or ()],
@@ -209,7 +209,7 @@ class ResponseRequest(GenerationFields, TemplateFields):
             "logprobs": self.best_tokens is not None,
             "top_logprobs": self.best_tokens,
         }
-        return ChatRequest.model_validate(asked)
+        return ChatRequest.model_validate(fields)
 
     @property
     def _tool_choice(self) -> Any:
@@ -223,6 +223,6 @@ class ResponseRequest(GenerationFields, TemplateFields):
                 return choice
 
     def name_of(self, param: str | None) -> str | None:
-        """What a chat's field is called here."""
+        """Translate the name of a chat request field to its /v1/responses equivalent."""
         field = (param or "").partition(".")[0]
         return {"messages": "input", "response_format": "text.format"}.get(field, param)

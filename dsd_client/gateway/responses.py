@@ -1,4 +1,4 @@
-"""What is answered: the bodies of responses, as OpenAI names their fields, and our telemetry in one object, `dsd`."""
+"""Response bodies of the OpenAI-compatible API. DSD's own telemetry is in the additional `dsd` object."""
 
 from typing import Any, Literal, NotRequired
 
@@ -65,7 +65,7 @@ class ChatChoice(TypedDict):
 
 
 class Answer(TypedDict):
-    """What is the same in all of them."""
+    """The response fields shared by chat completions and text completions."""
 
     id: str
     created: int
@@ -104,7 +104,7 @@ class OutputText(TypedDict):
 
 
 class OutputItem(TypedDict):
-    """A message, a thought or a call of a tool."""
+    """An output item of /v1/responses: a message, reasoning or a tool call."""
 
     id: str
     type: Literal["message", "reasoning", "function_call"]

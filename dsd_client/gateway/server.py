@@ -1,4 +1,4 @@
-"""The gateway behind a socket."""
+"""Runs the gateway's HTTP server, with startup checks and graceful shutdown."""
 
 import asyncio
 import re
@@ -13,26 +13,31 @@ from dsd_core.errors import UsageError
 from dsd_core.network.http_server import HttpServer
 
 GRACE_SECONDS = 5
-"""Seconds that answers under way have when the gateway is told to stop. Those that are left then end with an error, and have as
-long to say so."""
+"""Seconds that running requests get to finish at shutdown.
+
+The rest are then interrupted, and get the same time again to send their error.
+"""
 
 
 def require_key_beyond_loopback(host: str, api_key: str | None, api_keys: Sequence[str] = ()) -> None:
-    """Raises UsageError: whoever reaches an open gateway can use the swarm in your name."""
+    """Raise UsageError if `host` is not loopback and no API key is set: anyone could use the swarm as this client."""
     if not Keys([*api_keys, *([] if api_key is None else [api_key])]) and not is_loopback(host):
         raise UsageError(f"--host {host} can be reached from other machines; set a key with --api-key, or DSD_API_KEY")
 
 
 def require_origins(origins: Sequence[str]) -> None:
-    """Raises UsageError for what browsers would never name."""
+    """Raise UsageError unless every CORS origin is `*` or has the form scheme://host[:port] that browsers send."""
     for origin in origins:
         if not re.fullmatch(r"\*|[a-z][a-z0-9+.-]*://[^/\s]+", origin):
-            raise UsageError(f"--cors-origin {origin} is no origin; write it without a path, as https://chat.example.org")
+            raise UsageError(f"--cors-origin {origin} is not an origin; write it without a path, as https://chat.example.org")
 
 
 async def serve(gateway: Gateway, listener: socket.socket, *others: socket.socket) -> None:
-    """Serve until cancelled. Then nobody new is let in, and answers under way have a moment to end before they are ended
-    with an error that says so; whoever cancels again does not grant it."""
+    """Serve HTTP until cancelled, then shut down gracefully.
+
+    New connections are refused, and running requests get `GRACE_SECONDS` before they end with an error. A second cancellation
+    ends them immediately.
+    """
     server = HttpServer(create_app(gateway), grace_seconds=2 * GRACE_SECONDS)
     serving = asyncio.create_task(server.serve([listener, *others]))
     try:

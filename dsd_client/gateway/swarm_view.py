@@ -1,4 +1,4 @@
-"""The swarm behind the gateway, for the page and for whoever else wants to draw it."""
+"""The swarm status served at /v1/dsd/swarm, for the web UI and other dashboards."""
 
 from dataclasses import asdict
 from typing import Any
@@ -10,7 +10,7 @@ from dsd_client.peers.peer_view import coverage
 
 
 class Load(TypedDict):
-    """Of the gateway itself."""
+    """The gateway's load: running and queued completions, and total throughput."""
 
     running: int
     waiting: int
@@ -18,7 +18,7 @@ class Load(TypedDict):
 
 
 class SwarmView(TypedDict):
-    """`coverage` is how many peers serve each layer; `is_covered`, whether each has one."""
+    """A snapshot of the swarm. `coverage` counts the peers that serve each layer; `is_covered` means that none has zero."""
 
     model: str
     is_covered: bool
@@ -28,7 +28,7 @@ class SwarmView(TypedDict):
 
 
 async def swarm_view(gateway: Gateway) -> SwarmView:
-    """Asks every peer."""
+    """Query every peer, and return the swarm's layer coverage and the gateway's load."""
     peers = await gateway.client.peers()
     layers = coverage(peers)
     return {

@@ -1,4 +1,4 @@
-"""Request fields that OpenAI, vLLM or llama.cpp act on. A route that does not obey one refuses it, unless it is neutral."""
+"""Request fields of OpenAI, vLLM and llama.cpp. A route rejects those that it does not support, unless the value is neutral."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -6,10 +6,10 @@ from typing import Any
 from pydantic_core import PydanticCustomError
 
 LLAMA_CPP_SAMPLERS = ["penalties", "dry", "top_n_sigma", "top_k", "typ_p", "top_p", "min_p", "xtc", "temperature"]
-"""llama.cpp's default, which its front ends send unasked."""
+"""llama.cpp's default sampler order, which its front ends send with every request."""
 
 NEUTRAL_VALUES: Mapping[str, tuple[Any, ...]] = {
-    # Obeyed on some routes
+    # Supported on some routes
     "add_generation_prompt": (True,),
     "chat_template_kwargs": ({},),
     "continue_final_message": (False,),
@@ -84,7 +84,7 @@ NEUTRAL_VALUES: Mapping[str, tuple[Any, ...]] = {
     "typical_p": (1,),
     "xtc_probability": (0,),
 }
-"""For each field, the values besides null that ask for nothing."""
+"""The values of each field, besides null, that have no effect and are therefore accepted."""
 PENALTIES = {"repeat_penalty": 1, "repetition_penalty": 1, "frequency_penalty": 0, "presence_penalty": 0}
 """The penalties that llama.cpp limits to the last `repeat_last_n` tokens, with their neutral values."""
 

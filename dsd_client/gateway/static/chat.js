@@ -1,4 +1,4 @@
-// The chat: what was said, and where each token of it came from.
+// The chat panel: the conversation, with each token coloured by its origin.
 
 import { stream } from "./gateway.js";
 
@@ -9,12 +9,12 @@ const NEAR = 48; // pixels
 const turns = element("turns");
 const messages = [];
 let model = null;
-let positions = Infinity; // tokens that the model can read and write in all
-let asking = null; // the AbortController of the answer that is under way
+let contextLength = Infinity; // the model's context length, in tokens
+let asking = null; // the AbortController of the running request
 
-export function start(servedModel, itsPositions) {
+export function start(servedModel, maxModelLength) {
   model = servedModel;
-  positions = itsPositions;
+  contextLength = maxModelLength;
 }
 
 element("ask").addEventListener("submit", (event) => {
@@ -58,21 +58,21 @@ async function ask(said) {
     asking = null;
     element("send").textContent = "Send";
   }
-  if (messages.at(-1)?.content !== said) return; // forgotten meanwhile
+  if (messages.at(-1)?.content !== said) return; // the chat was cleared in the meantime
   if (answer.text) {
     messages.push({ role: "assistant", content: answer.text });
   } else {
     messages.pop();
     element("said").value ||= said; // to be sent again
   }
-  if (isFull || (answer.tokensInAll >= positions && messages.length > 2)) offerWayOn(said, question);
+  if (isFull || (answer.totalTokens >= contextLength && messages.length > 2)) offerTruncation(said, question);
 }
 
-/** The history leaves no room: for the question, or for all of its answer. */
-function offerWayOn(said, question) {
-  const isRead = isAtEnd();
+/** Offer to shorten or clear a conversation that has filled the context window. */
+function offerTruncation(said, question) {
+  const shouldScroll = isAtEnd();
   const notice = turn("error");
-  notice.textContent = "This conversation is full: the model cannot read more at once.\n";
+  notice.textContent = "This conversation is full: it has reached the model's context length.\n";
   const askAgain = () => {
     if (asking) return;
     if (messages.at(-2)?.content === said) messages.splice(-2); // its answer was cut short
@@ -83,7 +83,7 @@ function offerWayOn(said, question) {
     ask(said);
   };
   notice.append(button("Forget its first half and ask again", askAgain), button("New chat", forget));
-  if (isRead) scrollToEnd();
+  if (shouldScroll) scrollToEnd();
 }
 
 function button(text, onClick) {
@@ -110,13 +110,13 @@ function request() {
 function turn(kind) {
   const item = document.createElement("li");
   item.className = kind;
-  const isRead = kind === "user" || isAtEnd();
+  const shouldScroll = kind === "user" || isAtEnd();
   turns.append(item);
-  if (isRead) scrollToEnd();
+  if (shouldScroll) scrollToEnd();
   return item;
 }
 
-// -- what is in view ---------------------------------------------------------------------------------------------------------
+// -- scrolling ---------------------------------------------------------------------------------------------------------------
 
 let wasAtEnd = true; // before the list became shorter or taller
 
@@ -132,50 +132,50 @@ function scrollToEnd() {
 turns.addEventListener("scroll", () => (wasAtEnd = isAtEnd()));
 new ResizeObserver(() => wasAtEnd && scrollToEnd()).observe(turns);
 
-/** One answer on the page, and its figures while it comes. */
+/** Renders one streamed completion and its live statistics. */
 class Answer {
   constructor(item) {
     this.text = "";
     this.item = item;
     this.prefill = Object.assign(document.createElement("label"), { className: "prefill" });
-    this.thoughts = null; // where they are shown, if there are any
-    this.unshown = []; // tokens whose text has yet to come, if it does: tags have none
+    this.reasoning = null; // the element that shows the reasoning, if any
+    this.unshown = []; // tokens whose text has not arrived yet; that of tags never does
     this.counts = { accepted: 0, relaxed: 0, recovered: 0, bonus: 0 };
     this.askedAt = performance.now();
     this.firstAt = null;
-    this.tokensInAll = 0; // its question and all before it included; known at the end
+    this.totalTokens = 0; // prompt plus completion tokens, known at the end
   }
 
   showPrefill(done, total) {
-    const isRead = isAtEnd();
+    const shouldScroll = isAtEnd();
     const bar = Object.assign(document.createElement("progress"), { max: total, value: done });
     this.prefill.replaceChildren(bar, `Prefill: ${done} of ${total} tokens`);
     this.item.append(this.prefill);
-    if (isRead) scrollToEnd();
+    if (shouldScroll) scrollToEnd();
   }
 
   take(event) {
-    const isRead = isAtEnd();
+    const shouldScroll = isAtEnd();
     this.prefill.remove();
     const delta = event.choices[0]?.delta ?? {};
     for (const token of event.dsd?.tokens ?? []) {
       if (ORIGINS.has(token.origin)) this.counts[token.origin] += 1;
       this.unshown.push({ ...token });
     }
-    if (delta.reasoning_content) this.show(delta.reasoning_content, (this.thoughts ??= this.placeForThoughts()));
+    if (delta.reasoning_content) this.show(delta.reasoning_content, (this.reasoning ??= this.createReasoningBox()));
     if (delta.content) this.show(delta.content, this.item);
     this.text += delta.content ?? "";
     this.measure(event.dsd);
     if (event.dsd?.cached_tokens !== undefined) element("kept").textContent = event.dsd.cached_tokens;
-    if (event.dsd?.prompt_tokens) this.tokensInAll = event.dsd.prompt_tokens + event.dsd.new_tokens;
-    if (isRead) scrollToEnd(); // who has scrolled up stays there
+    if (event.dsd?.prompt_tokens) this.totalTokens = event.dsd.prompt_tokens + event.dsd.new_tokens;
+    if (shouldScroll) scrollToEnd(); // keep the position if the user has scrolled up
   }
 
-  /** Text, in the colours of its tokens. */
+  /** Append text to `place`, coloured by the origin of its tokens. */
   show(text, place) {
     const tags = this.unshown.map((token) => token.text).join("").indexOf(text);
     if (tags < 0) {
-      (place.lastChild ?? place).append(text); // of earlier tokens; it was held back until the answer ended
+      (place.lastChild ?? place).append(text); // text of earlier tokens, held back until the completion ended
       return;
     }
     this.takeText(tags);
@@ -187,7 +187,7 @@ class Answer {
     }
   }
 
-  /** The next tokens with so many characters; one may be cut. */
+  /** Remove and return the pending tokens that cover `length` characters, splitting the last if necessary. */
   takeText(length) {
     const taken = [];
     while (length > 0) {
@@ -200,13 +200,13 @@ class Answer {
     return taken;
   }
 
-  placeForThoughts() {
-    const thoughts = document.createElement("details");
+  createReasoningBox() {
+    const reasoning = document.createElement("details");
     const summary = document.createElement("summary");
-    summary.textContent = "Thoughts";
+    summary.textContent = "Reasoning";
     const said = document.createElement("div");
-    thoughts.append(summary, said);
-    this.item.prepend(thoughts);
+    reasoning.append(summary, said);
+    this.item.prepend(reasoning);
     return said;
   }
 

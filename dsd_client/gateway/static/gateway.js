@@ -9,7 +9,7 @@ function headers() {
   return { "Content-Type": "application/json", ...(key && { Authorization: `Bearer ${key}` }) };
 }
 
-/** With the gateway's `code` for what went wrong. */
+/** Return an Error with the gateway's message and error `code`. */
 function failure(error) {
   return Object.assign(new Error(error.message), { code: error.code });
 }
@@ -19,14 +19,14 @@ async function failureOf(response) {
   return failure(body?.error ?? { message: `the gateway answered ${response.status}` });
 }
 
-/** The JSON at a path. Throws an Error with the gateway's own words. */
+/** Fetch the JSON at `path`. Throws an Error with the gateway's message. */
 export async function get(path) {
   const response = await fetch(path, { headers: headers() });
   if (!response.ok) throw await failureOf(response);
   return response.json();
 }
 
-/** The events of a streamed answer. Throws an Error with the gateway's own words, in the middle of it too. */
+/** Yield the events of a streamed completion. Throws an Error with the gateway's message, even mid-stream. */
 export async function* stream(path, body, signal, onPrefill) {
   const response = await fetch(path, { method: "POST", headers: headers(), body: JSON.stringify(body), signal });
   if (!response.ok) throw await failureOf(response);

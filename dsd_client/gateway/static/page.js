@@ -8,12 +8,12 @@ import "./viewport.js";
 const RETRY_MILLISECONDS = 3000;
 const ready = document.getElementById("ready");
 
-function say(state, text) {
+function showStatus(state, text) {
   ready.className = state;
   ready.textContent = text;
 }
 
-/** Until the gateway tells what it serves: it may still want its key. */
+/** Fetch the served model, retrying on failure: the API key may not have been entered yet. */
 async function connect() {
   try {
     const { data } = await get("/v1/models");
@@ -22,7 +22,7 @@ async function connect() {
     watchReadiness();
     swarm.watch();
   } catch (error) {
-    say("no", error.message);
+    showStatus("no", error.message);
     setTimeout(connect, RETRY_MILLISECONDS);
   }
 }
@@ -35,9 +35,9 @@ async function watchReadiness() {
 async function askReadiness() {
   try {
     await get("/ready");
-    say("yes", "ready");
+    showStatus("yes", "ready");
   } catch (error) {
-    say("no", "not ready");
+    showStatus("no", "not ready");
     ready.title = error.message;
   }
 }

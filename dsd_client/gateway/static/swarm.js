@@ -1,11 +1,11 @@
-// The swarm: who holds which layers, how far they are, and how busy.
+// The swarm panel: each node's layers, latency and load.
 
 import { get } from "./gateway.js";
 
 const element = (id) => document.getElementById(id);
 const POLL_MILLISECONDS = 3000;
 
-/** Draw the swarm now, and again every few seconds while anybody looks. */
+/** Draw the swarm now, and again every few seconds while the page is visible. */
 export async function watch() {
   if (!document.hidden) await look();
   setTimeout(watch, POLL_MILLISECONDS);
@@ -32,8 +32,8 @@ function drawCoverage({ coverage, is_covered }) {
   const text = is_covered
     ? `All ${coverage.length} layers are served, each by ${Math.min(...coverage)} or more.`
     : holes
-      ? `${holes} of ${coverage.length} layers are served by nobody.`
-      : "Nobody serves this model.";
+      ? `${holes} of ${coverage.length} layers are not served.`
+      : "No node serves this model.";
   element("coverage-text").textContent = text;
   element("coverage").setAttribute("aria-label", text);
   element("coverage").replaceChildren(...coverage.map(layerCell));

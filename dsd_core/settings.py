@@ -84,7 +84,8 @@ def settable(command: click.Command) -> dict[str, click.Option]:
 
 
 def key_of(option: click.Option) -> str:
-    return max(option.opts, key=len).removeprefix("--")
+    """Return an option's key in the settings file: its first long flag. Further flags are command-line aliases."""
+    return next(flag for flag in option.opts if flag.startswith("--")).removeprefix("--")
 
 
 def variable(option: click.Option) -> str:

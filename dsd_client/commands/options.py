@@ -197,13 +197,13 @@ _ANSWER_OPTIONS = [
         "--top-p",
         type=float,
         metavar="P",
-        help="Sample from the most likely tokens whose probabilities add up to P; 1 disables it. [default: the model's, else 1]",
+        help="Sample from the most likely tokens with total probability P; 1 disables it. [default: the model's]",
     ),
     click.option(
         "--top-k",
         type=int,
         metavar="K",
-        help="Sample from the K most likely tokens; 0 disables it. [default: the model's, else 0]",
+        help="Sample from the K most likely tokens; 0 disables it. [default: the model's]",
     ),
     click.option("--min-p", type=float, metavar="P", help="Sample only tokens at least P times as likely as the top token."),
     click.option(

@@ -38,7 +38,7 @@ class RememberedResponses:
     def keep(self, caller: str, body: dict[str, Any], items: Sequence[Item]) -> None:
         characters = len(json.dumps(body)) + sum(len(item.model_dump_json()) for item in items)
         self._stored[caller, body["id"]] = Remembered(body, items, self._now() + SECONDS, characters)
-        own = list(self._owned_by(caller))
+        own = list(self._entries(caller))
         while len(own) > MOST_RESPONSES or sum(one.characters for _, one in own) > MOST_CHARACTERS:
             del self._stored[own.pop(0)[0]]
         while sum(one.characters for one in self._stored.values()) > MOST_CHARACTERS_IN_ALL:
@@ -60,7 +60,7 @@ class RememberedResponses:
         """Return `items` with each reference replaced by the stored item. Raises NotRemembered for an unknown id."""
         self._drop_expired()
         wanted = {item.id for item in items if isinstance(item, Reference)}
-        known = {item.id: item for _, one in self._owned_by(caller) for item in one.items if item.id in wanted} if wanted else {}
+        known = {item.id: item for _, one in self._entries(caller) for item in one.items if item.id in wanted} if wanted else {}
         found: list[Item] = []
         for place, item in enumerate(items):
             if not isinstance(item, Reference):
@@ -71,7 +71,7 @@ class RememberedResponses:
                 raise NotRemembered("there is no such item here any more; send the item itself", f"input.{place}.id")
         return found
 
-    def _owned_by(self, caller: str) -> Iterator[tuple[tuple[str, str], Remembered]]:
+    def _entries(self, caller: str) -> Iterator[tuple[tuple[str, str], Remembered]]:
         return ((key, one) for key, one in self._stored.items() if key[0] == caller)
 
     def _drop_expired(self) -> None:

@@ -99,7 +99,7 @@ def test_a_chat(terminal: Terminal) -> None:
     terminal.read_until("/help for help")
     terminal.read_until("> ")
     terminal.type("/stats")
-    assert "no answer yet" in terminal.read_until("\n> ")
+    assert "no completion yet" in terminal.read_until("\n> ")
 
     terminal.type("hello there")
     first = terminal.read_until("\n> ")
@@ -187,7 +187,7 @@ def test_a_chat_in_a_good_terminal(good_terminal: Terminal, tmp_path: Path) -> N
     assert [message["content"] for message in said][::2] == ["hello\nthere", "once more"]
 
     terminal.press("/model /nowhere\r")
-    terminal.read_until("(?s)/nowhere.* goes on")
+    terminal.read_until("(?s)/nowhere.*Continuing with")
     terminal.read_until(READY)
     terminal.press(f"/save {tmp_path / 'said.md'}\r")
     terminal.read_until(READY)
@@ -234,7 +234,7 @@ def test_thoughts_without_an_answer(commands: Commands, join: list[str], target:
         chat = commands.start("dsd-client", "chat", *endless, *options, stdin=subprocess.PIPE)
         out, err = chat.communicate("hello\n/stats\n", timeout=SECONDS)
         assert out == "\n"
-        assert "[These were thoughts alone: --max-new-tokens N" in err
+        assert "[The token limit was reached during reasoning; raise --max-new-tokens" in err
         said = re.search(r"(\d+) tokens in", err)
         assert said
         assert least <= int(said[1]) <= most
@@ -248,14 +248,14 @@ def test_a_talk_goes_on_where_it_ended(commands: Commands, join: list[str]) -> N
         return out, err
 
     together = chat("hello\nand then\n", "--no-history")[0]
-    assert "no talk to go on with" in chat("", "--resume")[1]
+    assert "no saved conversation to resume" in chat("", "--resume")[1]
     yesterday = chat("hello\n")[0]
-    today, about = chat("and then\n/stats\n/talks\n", "--resume")
+    today, about = chat("and then\n/stats\n/talks\n/history\n", "--resume")
     assert yesterday + today == together
     assert "> hello" in about, "where it stood"
-    assert re.search(r"\d\d of \d\d prompt tokens not read again", about), "the nodes still know it"
-    assert re.search(r" 1  \d{4}-\d\d-\d\d \d\d:\d\d  hello  \(", about)
-    assert "not read again" not in chat("and then\n/stats\n", "--resume", "--no-keep")[1]
+    assert re.search(r"\d\d of \d\d prompt tokens cached", about), "the nodes still know it"
+    assert len(re.findall(r" 1  \d{4}-\d\d-\d\d \d\d:\d\d  hello  \(", about)) == 2, "/talks and /history both list it"
+    assert "tokens cached" not in chat("and then\n/stats\n", "--resume", "--no-keep")[1]
 
     [talk] = commands.data_home.glob("dsd/client/talks/*")
     talk.write_text("{")

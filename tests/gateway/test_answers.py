@@ -10,7 +10,7 @@ from openai.types.chat import ChatCompletionChunk
 from dsd_client import Client, SamplingParams
 from dsd_client.chat.history import ChatHistory
 from dsd_client.gateway.admission import AdmissionConfig
-from dsd_client.gateway.forms import _sayable
+from dsd_client.gateway.forms import _json_safe
 from tests.conftest import END, LAYERS, POSITIONS, InProcessSwarm, TinyModel
 from tests.gateway.conftest import ServedGateway, served
 
@@ -323,7 +323,7 @@ async def test_32_streams_at_once_lose_nothing(openai: AsyncOpenAI, client: Clie
 
 
 def test_figures_that_json_cannot_say_are_null() -> None:
-    assert _sayable({"p": float("inf"), "plan": {"q": float("nan")}, "k": 4}) == {"p": None, "plan": {"q": None}, "k": 4}
+    assert _json_safe({"p": float("inf"), "plan": {"q": float("nan")}, "k": 4}) == {"p": None, "plan": {"q": None}, "k": 4}
 
 
 # -- what else shapes an answer ------------------------------------------------------------------------------------------

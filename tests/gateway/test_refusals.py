@@ -199,7 +199,7 @@ async def test_a_page_elsewhere_may_ask_if_it_is_named(client: Client, http: htt
         assert models.headers["Access-Control-Allow-Origin"] == ours["Origin"]
         assert (await asked.options("/v1/chat/completions", headers=theirs | wants)).status_code == 400
     assert "Access-Control-Allow-Origin" not in (await http.get("/v1/models", headers=ours)).headers
-    with pytest.raises(UsageError, match="no origin"):
+    with pytest.raises(UsageError, match="not an origin"):
         server.require_origins(["https://chat.example.org/"])
 
 

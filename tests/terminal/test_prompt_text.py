@@ -57,7 +57,7 @@ def test_the_piped_text_goes_first(pipe: Pipe, piped: bytes, argument: str | Non
 
 def test_what_is_no_text_is_refused(pipe: Pipe) -> None:
     pipe(b"\0aA")
-    with pytest.raises(UsageError, match="is no text"):
+    with pytest.raises(UsageError, match="is not valid text"):
         prompt_text(None)
 
 

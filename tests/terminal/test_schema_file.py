@@ -13,8 +13,8 @@ from dsd_core.errors import UsageError
     [
         ('{"type": "object",\n "required": ["name",]}', "line 2, column"),
         ("", "line 1, column 1"),
-        ("\xff", "no JSON"),
-        ("[]", "that is an object"),
+        ("\xff", "invalid JSON"),
+        ("[]", "must be a JSON object"),
     ],
 )
 def test_a_file_without_a_schema(content: str, why: str, tmp_path: Path) -> None:

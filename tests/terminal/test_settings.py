@@ -206,3 +206,12 @@ def test_secrets_are_not_shown(file: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert "sesame" not in shown
     assert token not in shown
     assert token[:12] in shown
+
+
+def test_an_alias_leaves_the_setting_its_name(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for flag in ("--no-keep", "--no-prefix-cache"):
+        assert client_cli.commands["chat"].make_context("chat", [flag]).params["no_keep"] is True
+    file.write_text("[client]\nno-keep = true\n")
+    assert settings()["no-keep"] == {"value": True, "origin": str(file)}
+    monkeypatch.setenv("DSD_NO_KEEP", "1")
+    assert settings()["no-keep"] == {"value": True, "origin": "$DSD_NO_KEEP"}

@@ -1,6 +1,6 @@
-"""The client of a swarm: an SDK, and the command line made of it.
+"""The Python SDK for a DSD swarm, and the `dsd-client` command built on it.
 
-`Client` and `SyncClient` are imported when they are first used: a command line that only prints its help needs neither.
+`Client` and `SyncClient` are imported lazily to keep `--help` fast.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -1,4 +1,4 @@
-"""Answers of one conversation, as text."""
+"""Turn a conversation's committed tokens into streamed text, results and statistics."""
 
 import asyncio
 from collections import Counter
@@ -27,7 +27,7 @@ from dsd_core.grammar.schema import Schema
 
 
 class AnswerStream:
-    """Ask, and iterate over the chunks of the answer; `result` is complete when the iteration has ended."""
+    """The output stream of a conversation. Iterate over `ask` to generate a completion, then read `result`."""
 
     def __init__(
         self,
@@ -43,31 +43,34 @@ class AnswerStream:
         matcher: Matcher | None = None,
         schema: Schema | None = None,
     ) -> None:
-        """`called_at`, by the loop's clock: from then on the first answer is timed, if it was asked for before its session.
-        `kept` is what stages have of the caller's texts. `matcher` is that of the rule's grammar, and `schema` its source."""
+        """Create the output stream of `conversation`.
+
+        `called_at` is the event loop time at which the first request began, if that was before the session opened. `kept`
+        indexes the caller's cached prefixes. `matcher` checks the rule's grammar, which was compiled from `schema`, if any.
+        """
         self._conversation = conversation
         self._target = target
         self._rule = rule
         self._relaxation = relaxation
         self._logprobs = logprobs
-        self._is_blind = False
-        """A stage that is too old sends no statistics."""
+        self._lacks_statistics = False
+        """True if the last stage is too old to send the statistics that relaxed acceptance needs."""
         self._traced = traced
         self._auditor = auditor
         self._called_at = called_at
         self._kept = kept
         self._matcher = matcher
         self._checked = np.empty(0, np.int64)
-        """The tokens of this answer that the matcher has seen."""
+        """The tokens of the current completion that have been checked against the grammar."""
         self._schema = schema
         self._tokens: list[Token] = []
         self._claims: list[tuple[LaneId | None, int]] = []
-        """For each token, what which lane claimed that the target chooses."""
+        """For each token, the lane that verified it and the target's choice according to that lane."""
         self._result: Result | None = None
 
     @property
     def result(self) -> Result:
-        """The last answer. Raises UsageError while there is none."""
+        """The most recent completion. Reading it before one has finished raises UsageError."""
         if self._result is None:
             raise UsageError("there is no answer yet; iterate over the chunks first")
         return self._result
@@ -81,11 +84,13 @@ class AnswerStream:
         marks: Collection[int] = (),
         structure: OutputStructure | None = None,
     ) -> AsyncGenerator[Chunk, None]:
-        """Chunks of the answer to `prompt`: all tokens from the first, of which only those not yet known are sent. `marks` are
-        special tokens that are part of its text. `structure` tells its free text, where `stop` applies, from the rest.
+        """Generate a completion of `prompt`, and yield its chunks as they are committed.
 
-        Leaving the iteration early ends the answer; `result` then holds what there was, cancelled. Raises DsdError, whose
-        `text` and `token_ids` are what had been committed.
+        `prompt` is the whole context; only tokens that the stages lack are sent. `marks` are special tokens to keep in the
+        text. `structure` separates free text, where `stop` applies, from structured output.
+
+        Closing the iterator early cancels the request and leaves the partial output in `result`. A failure raises a DsdError
+        whose `text` and `token_ids` hold the output so far.
         """
         if self._conversation.session.answering:
             raise UsageError("the last question is still being answered; wait for its end or close it first")
@@ -98,7 +103,7 @@ class AnswerStream:
         if structure is None or self._schema is not None:
             structure = OutputStructure(schema=self._schema)
         text = AnswerText(self._target.tokenizer, prompt, structure.stop_scanner(stop), marks)
-        clock, self._called_at = _Clock(self._conversation, self._called_at), None
+        clock, self._called_at = _RequestMeter(self._conversation, self._called_at), None
         reason = FinishReason.CANCELLED
         failure: Exception | None = None
         trace = self._conversation.trace = begin(self._traced, max_new_tokens)
@@ -147,11 +152,11 @@ class AnswerStream:
             raise ProtocolError(f"token {valid + 1} from the last stage at {stage} breaks the grammar; upgrade that node")
 
     def _relaxed(self) -> dict[str, Any]:
-        """What came of the rule of acceptance."""
+        """Return the fields of `Stats` that describe relaxed acceptance."""
         asked, drifts = self._relaxation, [token.drift for token in self._tokens]
         return {
-            "acceptance_mode": "exact" if self._is_blind else asked.mode,
-            "acceptance_note": "the last stage sends no statistics to judge by" if self._is_blind else asked.note,
+            "acceptance_mode": "exact" if self._lacks_statistics else asked.mode,
+            "acceptance_note": "the last stage sends no statistics to judge by" if self._lacks_statistics else asked.note,
             "relaxed": sum(token.origin is Origin.RELAXED for token in self._tokens),
             "drift_nats": sum(drifts),
             "drift_max_nats": max(drifts, default=0.0),
@@ -165,7 +170,7 @@ class AnswerStream:
         return "".join(token.text for token in self._tokens)
 
     def _chunk(self, committed: Sequence[CommittedToken], text: AnswerText) -> Chunk:
-        """What was committed, up to the token that completes a stop text."""
+        """Detokenize committed tokens into a chunk, up to the token that completes a stop string."""
         tokens: list[Token] = []
         for token in committed:
             if text.stopped:
@@ -176,7 +181,7 @@ class AnswerStream:
         return Chunk(tuple(tokens), self._conversation.route)
 
     def _offer_for_audit(self, prompt: Sequence[int]) -> None:
-        """What each lane has said is a claim of its own, however little it is."""
+        """Submit one claim to the auditor for each lane that returned verdicts, however few."""
         if self._auditor is None:
             return
         ids = tuple(token.id for token in self._tokens)
@@ -185,7 +190,7 @@ class AnswerStream:
             self._auditor.hear(Claim(chain, self._rule, tuple(prompt), ids, choices, self._kept))
 
     def _flush(self, text: AnswerText) -> Chunk | None:
-        """Text that was held back belongs to the last token, which is not told again."""
+        """Append held-back text to the last token and return it as a chunk without tokens, or None if there is none."""
         rest = text.flush()
         if not rest or not self._tokens:
             return None
@@ -194,7 +199,7 @@ class AnswerStream:
 
     def _token(self, committed: CommittedToken, text: str) -> Token:
         top = committed.verdict.top
-        self._is_blind |= self._relaxation.is_lossy and not top
+        self._lacks_statistics |= self._relaxation.is_lossy and not top
         own = next((best.log_prob for best in top if best.token == committed.token), None) if self._logprobs else None
         return Token(committed.token, text, committed.origin, own, top[: self._logprobs], committed.drift)
 
@@ -211,8 +216,8 @@ def _by_kind(counts: Counts) -> dict[str, dict[str, float]]:
     }
 
 
-class _Clock:
-    """Measures one answer of a conversation, whose counters go on over all of them."""
+class _RequestMeter:
+    """Measures one request's timings and its share of the conversation's cumulative counters."""
 
     def __init__(self, conversation: Conversation, started: float | None) -> None:
         self._conversation = conversation
@@ -229,7 +234,7 @@ class _Clock:
         self._first = self._first or self._last
 
     def stats(self, rule: ChoiceRule, tokens: Sequence[Token], relaxed: dict[str, Any]) -> Stats:
-        """Of an answer of these tokens. The session may have committed more, behind a stop text."""
+        """Return the statistics of the completion `tokens`. The session may have committed more, past a stop string."""
         origins = Counter(token.origin for token in tokens)
         counts = self._conversation.session.counts.since(self._counts_before)
         conversation = self._conversation

@@ -1,11 +1,11 @@
-"""Tokens as text while they come: no half characters, and nothing of a stop text."""
+"""Incremental detokenization that never emits a partial character or part of a stop string."""
 
 from collections.abc import Collection, Sequence
 from typing import Protocol
 
 
 class Tokenizer(Protocol):
-    """What is used of a Hugging Face tokenizer here."""
+    """The subset of a Hugging Face tokenizer that detokenization needs."""
 
     @property
     def all_special_ids(self) -> Sequence[int]: ...
@@ -14,11 +14,11 @@ class Tokenizer(Protocol):
 
 
 CONTEXT_TOKENS = 6
-"""Tokens before the new ones that are decoded along with them: some tokenizers drop a space at the start of a text."""
+"""The number of preceding tokens decoded along with new ones, because some tokenizers drop a leading space."""
 LONGEST_CONTEXT = 48
-"""The most of them, where with fewer the text would begin within a character."""
+"""The maximum number of prompt tokens searched backwards for a character boundary."""
 LONGEST_CHARACTER = 4
-"""The most tokens of a character, where each is a byte."""
+"""The maximum number of tokens per character, reached when each UTF-8 byte is a token."""
 _INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 
 
@@ -51,11 +51,10 @@ class StopScanner:
 
 
 class AnswerText:
-    """Push committed tokens, take the text that each makes certain.
+    """An incremental detokenizer: push committed tokens, and receive the text that is safe to emit.
 
-    The last tokens of the prompt are context: some tokenizers drop a leading space at the start of a text. Text that may be
-    the beginning of a stop text is held back until it is known not to be. Once `stopped`, push no more. Of the special tokens
-    `marks` are told as text.
+    The end of the prompt serves as context, because some tokenizers drop a leading space. Text that may start a stop string is
+    held back until that is decided. Push nothing once `stopped` is set. Special tokens are skipped unless in `marks`.
     """
 
     def __init__(
@@ -72,12 +71,12 @@ class AnswerText:
         return self._scanner.stopped
 
     def push(self, token: int) -> str:
-        """The text that is certain now. A stop text, and what follows it, never is."""
+        """Add a token and return the text that is now safe to emit, excluding a stop string and anything after it."""
         self._window.append(token)
         return self._scanner.push(self._new_text())
 
     def flush(self) -> str:
-        """At the end of the answer: what was held back. Nothing the second time."""
+        """Return the text still held back at the end of the completion. A second call returns an empty string."""
         text = self._decode(self._window)
         rest, self._shown = text[len(self._shown) :], text
         return self._scanner.push(rest) + self._scanner.flush()
@@ -91,21 +90,21 @@ class AnswerText:
         return added
 
     def _shorten_window(self) -> None:
-        """Let go of old context, unless the rest reads otherwise without it: it may begin within a character."""
+        """Drop old context tokens, unless that would change the decoded text, for example by splitting a character."""
         window = self._window[-CONTEXT_TOKENS:]
         text = self._decode(window)
         if text and self._shown.endswith(text):
             self._window, self._shown = window, text
 
     def _context(self, prompt: list[int]) -> list[int]:
-        """The end of the prompt, from the beginning of a character on."""
+        """Return the last few tokens of the prompt, starting at a character boundary."""
         for count in range(CONTEXT_TOKENS, LONGEST_CONTEXT):
             if not self._decode(prompt[-count:]).startswith(_INCOMPLETE):
                 return prompt[-count:]
         return prompt[-LONGEST_CONTEXT:]
 
     def _whole_characters(self, tokens: list[int]) -> str:
-        """The text of tokens without a character that they leave half: the answer completes it."""
+        """Decode `tokens`, omitting a trailing partial character that the completion will finish."""
         beginnings = (tokens[: max(0, len(tokens) - cut)] for cut in range(LONGEST_CHARACTER))
         return max((self._decode(beginning).rstrip(_INCOMPLETE) for beginning in beginnings), key=len)
 
@@ -122,6 +121,6 @@ def special_ids(tokenizer: Tokenizer) -> set[int]:
 
 
 def overlap(text: str, stop: str) -> int:
-    """Length of the longest end of `text` that begins `stop`."""
+    """Return the length of the longest suffix of `text` that is a proper prefix of `stop`."""
     longest = min(len(text), len(stop) - 1)
     return next((length for length in range(longest, 0, -1) if text.endswith(stop[:length])), 0)

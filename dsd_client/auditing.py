@@ -1,4 +1,4 @@
-"""Checks some of what one chain said on another, in the background. Decides nothing: decoding/choice/audit.py does."""
+"""Spot-check one pipeline's output on another, in the background. The policy is in decoding/choice/audit.py."""
 
 import asyncio
 import logging
@@ -36,35 +36,38 @@ from dsd_core.wire.codec import USUAL_TOP_COUNT
 log = logging.getLogger(__name__)
 
 WAITING = 8
-"""The most answers that wait for their audit. What finds no place is not audited: nobody waits for us."""
+"""The maximum number of completions queued for audit. Further ones are skipped, so auditing never blocks generation."""
 AUDIT_SECONDS = 60.0
-"""Seconds that an audit may take. Then it comes to nothing, and the next one begins."""
+"""The time limit of one audit, in seconds. An audit that exceeds it is abandoned."""
 GRACE_SECONDS = 2.0
-"""Seconds that closing waits for audits under way: a command is over soon after its answer."""
+"""Seconds that a closing client waits for pending audits. It is short so that commands exit promptly."""
 CHUNK = MAX_ASKED_NODES
-"""Tokens of a frame. All of them may want a verdict."""
+"""The number of tokens per audit frame, small enough that every token may request a verdict."""
 
-_OURS = random.SystemRandom()
-"""The source of chance that picks what is checked. Nobody can foresee it."""
+_RANDOM = random.SystemRandom()
+"""The random source that selects blocks to audit. Peers must not be able to predict it."""
 
 Chain = Sequence[Stage]
 FindChain = Callable[[Chain, ChoiceRule], Awaitable[Chain]]
-"""A chain of other stages than these, as far as there are, that obeys a rule."""
+"""A function that finds a pipeline that supports a sampling rule, avoiding the given stages where possible."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """An answer, and what a chain claimed that the target chooses at some of its positions."""
+    """A completion, with the target's token choices that one pipeline reported for it."""
 
     chain: Chain
     rule: ChoiceRule
     prompt: tuple[int, ...]
     tokens: tuple[int, ...]
     choices: Mapping[int, int]
-    """By offset in the answer: others may have said the rest of it. Not always the tokens: adaptive acceptance forgives, and
-    then the claim still is the choice."""
+    """The reported choices, by offset in the completion.
+
+    Other pipelines may have verified the remaining offsets. With relaxed acceptance, a choice can differ from the committed
+    token.
+    """
     kept: KeptTexts | None = None
-    """Of whoever asked: chains that check keep what they read, as those that answer do. None: they are not to."""
+    """The caller's prefix index, so that auditing pipelines use the prefix cache too. None disables caching."""
 
     @property
     def peers(self) -> tuple[PeerId, ...]:
@@ -75,12 +78,12 @@ class Claim:
 
 
 class Auditor:
-    """Hears claims while `run` runs. A peer that lies is banned, here and in what `banned` keeps."""
+    """Audits submitted claims while `run` is active, and records bans of dishonest peers in `banned`."""
 
     def __init__(
         self, find_chain: FindChain, banned: BannedPeers, struck: StruckPeers, *, floor: float, arithmetic: str = ""
     ) -> None:
-        """`arithmetic` says how the model's stages round, where their dtype does not."""
+        """Create an auditor. `arithmetic` names the stages' numeric precision if their dtype does not determine it."""
         self.book: AuditBook[PeerId] = AuditBook(floor)
         self.blocks_heard = 0
         self.blocks_checked = 0
@@ -92,12 +95,12 @@ class Auditor:
         self._claims: asyncio.Queue[Claim] = asyncio.Queue(WAITING)
 
     def hear(self, claim: Claim) -> None:
-        """Never waits."""
+        """Queue a claim for audit without blocking. Drop it if the queue is full."""
         if claim.choices and not self._claims.full():
             self._claims.put_nowait(claim)
 
     def catch(self, peer: PeerId, at: str) -> None:
-        """A peer has claimed what cannot be. Never waits."""
+        """Record a strike against a peer that sent an impossible verdict, and ban it if the audit policy says so."""
         self.book.restore(peer, strikes=self._struck.count(peer))
         log.warning("%s has claimed what cannot be: %s", peer, at)
         banned = self.book.caught(peer)
@@ -109,7 +112,7 @@ class Auditor:
             log.warning("it will not be remembered: %s", error)
 
     async def run(self) -> None:
-        """Runs as long as the client does."""
+        """Audit queued claims one at a time until cancelled."""
         while True:
             claim = await self._claims.get()
             try:
@@ -121,7 +124,7 @@ class Auditor:
                 self._claims.task_done()
 
     async def finish(self) -> None:
-        """Wait a little for what has been heard."""
+        """Wait up to `GRACE_SECONDS` for the queued audits to finish."""
         try:
             async with asyncio.timeout(GRACE_SECONDS):
                 await self._claims.join()
@@ -131,11 +134,11 @@ class Auditor:
     async def _audit(self, claim: Claim) -> None:
         for peer in claim.peers:
             self.book.restore(peer, strikes=self._struck.count(peer))
-        blocks = self.book.sample(claim.peers, [_OURS.random() for _ in range(blocks_of(len(claim.choices)))])
+        blocks = self.book.sample(claim.peers, [_RANDOM.random() for _ in range(blocks_of(len(claim.choices)))])
         self.blocks_heard += blocks_of(len(claim.choices))
         said = list(claim.choices)
         offsets = [said[position] for position in positions_of(blocks, len(said))]
-        checker = await self._another(claim.chain, claim.rule) if offsets else None
+        checker = await self._other_pipeline(claim.chain, claim.rule) if offsets else None
         if checker is None:
             return
         self.blocks_checked += len(blocks)
@@ -147,26 +150,26 @@ class Auditor:
             await self._settle(claim, offsets, checker)
 
     async def _settle(self, claim: Claim, offsets: Sequence[int], checker: Chain) -> None:
-        """A third chain decides between two that differ."""
+        """Resolve a disagreement between two pipelines by consulting a third."""
         checkers = tuple(stage.peer for stage in checker)
-        judge = await self._another([*claim.chain, *checker], claim.rule)
+        judge = await self._other_pipeline([*claim.chain, *checker], claim.rule)
         if judge is None:
             self.book.disputed(claim.peers, checkers)
             log.warning("%s and %s differ, and there is no third chain to say which lies", _named(claim.chain), _named(checker))
             return
         judges = tuple(stage.peer for stage in judge)
-        # Asked again, since all three are held to one tolerance and the judge may compute more coarsely than the two.
+        # Repeat the first check: all three share one tolerance, and the third may compute at a lower precision.
         tolerance = self._tolerance(claim, checker, judge)
         found, second = [await self._compare(claim, offsets, chain, tolerance) for chain in (checker, judge)]
         if found is Severity.TIE:
             return
         if second is Severity.TIE:
-            self._sentence(checkers, [claim.peers, judges], found, f"{_named(claim.chain)} and {_named(judge)}")
+            self._penalize(checkers, [claim.peers, judges], found, f"{_named(claim.chain)} and {_named(judge)}")
         else:
             found = min(found, second)
-            self._sentence(claim.peers, [checkers, judges], found, f"{_named(checker)} and {_named(judge)}")
+            self._penalize(claim.peers, [checkers, judges], found, f"{_named(checker)} and {_named(judge)}")
 
-    def _sentence(
+    def _penalize(
         self, wrong: Sequence[PeerId], right: Sequence[Sequence[PeerId]], found: Severity, believed: str
     ) -> None:
         before = {peer: self.book.standing(peer).strikes for peer in wrong}
@@ -178,13 +181,13 @@ class Auditor:
             log.warning("%s gave false answers and is banned; %s agree otherwise", peer, believed)
             self._banned.ban(peer, f"false answers ({found.name.lower()}); {believed} agree otherwise")
 
-    async def _another(self, heard: Chain, rule: ChoiceRule) -> Chain | None:
-        """A chain with somebody in it who has not been heard."""
+    async def _other_pipeline(self, heard: Chain, rule: ChoiceRule) -> Chain | None:
+        """Return a pipeline with at least one peer that is not in `heard`, or None if there is none."""
         chain = await self._find_chain(heard, rule)
         return chain if {stage.peer for stage in chain} - {stage.peer for stage in heard} else None
 
     async def _compare(self, claim: Claim, offsets: Sequence[int], checker: Chain, tolerance: float) -> Severity:
-        """The worst of what a chain finds at some of an answer's positions."""
+        """Recompute the completion at `offsets` on `checker`, and return the severity of the worst mismatch."""
         checks = await _verdicts(claim, offsets, checker, claim.rule.params)
         found = {offset: severity(claim.choice(offset), check, tolerance) for offset, check in checks.items()}
         doubtful = [offset for offset, level in found.items() if level > Severity.TIE]
@@ -203,12 +206,12 @@ class Auditor:
 async def _verdicts(
     claim: Claim, offsets: Sequence[int], checker: Chain, params: SamplingParams
 ) -> dict[int, Verdict]:
-    """What a chain says at each offset of an answer, given the prompt and the answer before it, if it chooses so.
+    """Return the verdicts of `checker` at `offsets` of the completion, sampled with `params`.
 
-    An ordinary session: a long prompt, of which some nodes want a verdict.
+    The stages see an ordinary session: a long prompt in which some tokens request a verdict.
     """
     rule = replace(claim.rule, params=params, top_count=USUAL_TOP_COUNT)
-    # The choice at an offset is the verdict of the node before it; a tree numbers the tokens of a line from 1.
+    # The choice at an offset is the verdict of the preceding token. Tree token ids start at 1.
     wanted = {NodeId(len(claim.prompt) + offset): offset for offset in offsets}
     tree = TokenTree()
     for token in (*claim.prompt, *claim.tokens)[: max(wanted)]:

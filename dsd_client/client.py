@@ -1,4 +1,4 @@
-"""The SDK: ask a swarm, get text.
+"""The asynchronous SDK for generating text on a swarm.
 
     async with Client(join=["127.0.0.1:4100"], model="Qwen/Qwen3-8B", drafter="Qwen/Qwen3-0.6B") as client:
         async for chunk in client.stream("Question: ...", max_new_tokens=64):
@@ -85,27 +85,29 @@ __all__ = [
     "SamplingParams",
     "SchemaClass",
 ]
-"""With what programs import from here though it lives elsewhere."""
+"""The exported names, including some that are defined elsewhere and re-exported for compatibility."""
 
 UNWINDING_SECONDS = 0.05
-"""Seconds that whatever is under way has to let go of connections that are closed."""
+"""Seconds allowed for in-flight calls to release their closed connections."""
 
 
 class Client:
-    """A swarm's client. Use `async with`: entering loads tokenizer and drafter and looks at every peer.
+    """An asynchronous client of a swarm. Entering `async with` loads the tokenizer and drafter and contacts the peers.
 
-    `join` names a peer or several, by HOST:PORT or join token; they know the others. With none it is the swarm that `data_dir`
-    remembers. `model` and `drafter` are directories or Hugging Face ids. The model defaults to the one that the swarm serves.
-    The drafter `"auto"` downloads the swarm's recommendation or the target's small sibling. The default uses that model if it
-    is cached, and otherwise drafts from earlier verdicts and texts:
-    `"recall"`, or `"recall:FILE"` to begin with what `dsd-client remember` wrote. `"ngram"` looks up the text itself alone,
-    `"none"` never drafts, and a DrafterSource of your own drafts whatever it likes. With `memory_of_answers` off nothing is
-    remembered from one conversation to the next.
-    With `keep` off stages forget a text when its session ends; else they keep what they have read for a while, and read only
-    what is new in the caller's next question. `timeout` is how long one round may take, and for how long stages to go on with
-    are looked for when some are lost, in seconds. In `data_dir` the client keeps its key and whom it met; with None both are of
-    this object alone. `insecure_loopback` goes without TLS, on this machine. `audit` is the share of blocks that is checked on
-    another chain of stages where there is one; None checks nothing. All methods raise subclasses of DsdError.
+    - `join` lists seed peers as HOST:PORT or join tokens. It defaults to the last swarm stored in `data_dir`.
+    - `model` is a path or Hugging Face id. It defaults to the model that the swarm serves.
+    - `drafter` is a path, a Hugging Face id or a custom DrafterSource. `"auto"` downloads the swarm's recommendation or the
+      target's small sibling. The default uses that model if it is cached, and otherwise `"recall"`: a draft cache of earlier
+      verdicts and texts. `"recall:FILE"` preloads the output of `dsd-client remember`. `"ngram"` uses prompt lookup only,
+      `"swarm"` uses remote drafters, and `"none"` disables drafting.
+    - `timeout` limits one round, and the search for replacements of lost stages, in seconds.
+    - `data_dir` stores the client's key and known peers. With None, neither is persisted.
+    - `insecure_loopback` disables TLS, for loopback addresses only.
+    - `audit` is the fraction of token blocks rechecked on another pipeline, if one exists. None disables audits.
+    - `memory_of_answers` retains the draft cache from one conversation to the next.
+    - `keep` enables prefix caching on the stages, so that a caller's next request prefills only its new tokens.
+
+    All methods raise subclasses of DsdError.
     """
 
     def __init__(
@@ -195,7 +197,7 @@ class Client:
         return self._target
 
     async def pause(self) -> None:
-        """Close all connections, which are made again after `resume`: gRPC survives no fork of this process with any."""
+        """Close all connections until `resume` is called, because gRPC cannot survive a fork with open connections."""
         if self._swarm is not None:
             await self._swarm.pause()
             await asyncio.sleep(UNWINDING_SECONDS)
@@ -205,19 +207,22 @@ class Client:
             self._swarm.resume()
 
     async def peers(self) -> list[PeerView]:
-        """Every peer of the model that is known, asked just now. Raises NoPeers if none was named and none is remembered."""
+        """Query every known peer of the model and return its status. Raise NoPeers if no seed was given or stored."""
         assert self._swarm is not None
         return list((await survey(self._swarm, self.target.shape)).peers)
 
     async def answer_room(self, prompt_tokens: int) -> int:
-        """The tokens that an answer without a limit may have: all that the model has room for. Where the best chain cannot
-        promise as many, half of what it can, so that it answers others meanwhile. Raises DsdError without a chain."""
+        """Return the token limit for a completion whose request sets none.
+
+        This is the rest of the model's context length. If the best pipeline cannot reserve that much, it is half of what the
+        pipeline can, which leaves KV capacity for other requests. Raise DsdError if there is no pipeline.
+        """
         shape = self.target.shape
         wanted = shape.max_positions - prompt_tokens
         assert self._swarm is not None
         stages = await self._swarm.chain(shape, patience=self._timeout)
-        promised = min(stage.description.most_capacity or shape.max_positions for stage in stages) - prompt_tokens
-        return max(1, wanted if wanted <= promised else promised // 2)
+        reservable = min(stage.description.most_capacity or shape.max_positions for stage in stages) - prompt_tokens
+        return max(1, wanted if wanted <= reservable else reservable // 2)
 
     async def stream(
         self,
@@ -227,7 +232,7 @@ class Client:
         stop: Sequence[str] = (),
         **options: Unpack[ConversationOptions],
     ) -> AsyncGenerator[Chunk, None]:
-        """Chunks of the answer to a raw prompt, text or token ids, as they commit. `stop` texts end it, and are not in it."""
+        """Stream the completion of a raw prompt (text or token ids). A `stop` string ends it and is not included."""
         async with self.question(prompt, max_new_tokens=max_new_tokens, stop=stop, **options) as (chunks, _):
             async for chunk in chunks:
                 yield chunk
@@ -240,7 +245,7 @@ class Client:
         stop: Sequence[str] = (),
         **options: Unpack[ConversationOptions],
     ) -> Result:
-        """The whole answer to a raw prompt."""
+        """Return the full completion of a raw prompt (text or token ids)."""
         async with self.question(prompt, max_new_tokens=max_new_tokens, stop=stop, **options) as (chunks, answers):
             async for _ in chunks:
                 pass
@@ -257,10 +262,12 @@ class Client:
         stop: Sequence[str] = (),
         **options: Unpack[ConversationOptions],
     ) -> "ChatAnswer":
-        """The whole answer to a conversation. Messages and tools are as OpenAI's API takes them. `tool_choice` is "auto", the
-        default, "none", "required" or the name of a tool; `template` has variables of the model's chat template, such as
-        `{"enable_thinking": False}`. With a schema, `value` is the object. Without `max_new_tokens` the answer may take the
-        room that there is (`answer_room`)."""
+        """Return the chat completion for `messages`.
+
+        Messages and tools use the format of OpenAI's API. `tool_choice` is "auto" (the default), "none", "required" or a tool's
+        name. `template` sets chat template variables, such as `{"enable_thinking": False}`. With a schema, the result's `value`
+        is the parsed object. `max_new_tokens` defaults to the limit from `answer_room`.
+        """
         asked: dict[str, Any] = {"tools": tools, "tool_choice": tool_choice, "template": template, **options}
         async for chunk in self.stream_chat(messages, max_new_tokens=max_new_tokens, stop=stop, **asked):
             answer = chunk.answer
@@ -277,8 +284,11 @@ class Client:
         stop: Sequence[str] = (),
         **options: Unpack[ConversationOptions],
     ) -> AsyncGenerator["ChatChunk", None]:
-        """The same as it comes. Each chunk has what is new, and `answer`, all up to there."""
-        from dsd_client.chat.chat_answer import chat  # Those who only complete texts need none of it.
+        """Stream a chat completion, with the arguments of `chat`.
+
+        Each chunk has the delta, and the total so far in `answer`.
+        """
+        from dsd_client.chat.chat_answer import chat  # Imported late: raw completions do not need it.
 
         chunks = chat(self, messages, tools, tool_choice, template or {}, max_new_tokens, stop, options)
         async with aclosing(chunks):
@@ -297,8 +307,11 @@ class Client:
         at_once: bool = True,
         **options: Unpack[ConversationOptions],
     ) -> AsyncIterator[tuple[AsyncGenerator[Chunk, None], AnswerStream]]:
-        """One raw prompt, text or token ids, in a session of its own: the chunks of its answer as they commit, and where the
-        result is once they have ended. The others are as for `AnswerStream.ask` and `conversation`."""
+        """Run one raw prompt (text or token ids) in its own session.
+
+        Yield the iterator of chunks, and the stream whose `result` is set when the iterator ends. For the other arguments, see
+        `AnswerStream.ask` and `conversation`.
+        """
         tokens = self.target.tokens(prompt)
         positions, answer_at = len(tokens) + max_new_tokens, len(tokens)
         async with (
@@ -319,12 +332,12 @@ class Client:
         beginning: Sequence[int] = (),
         **options: Unpack[ConversationOptions],
     ) -> AsyncIterator[AnswerStream]:
-        """A session of `positions` tokens in all, prompts and answers, that may be asked repeatedly. Whoever asks `at_once`
-        need not wait until every stage has promised the memory, and hears of a refusal in place of the answer.
+        """Open a session for repeated requests, with a context length of `positions` tokens.
 
-        `beginning` is the first prompt, where it is known: what stages have kept of it from earlier sessions is not read again.
+        With `at_once`, the first request does not wait for the stages to reserve KV cache, and any refusal is raised by that
+        request. `beginning` is the first prompt, if known, and is looked up in the stages' prefix caches.
 
-        Schemas, grammars, frequency and presence penalties are of one answer: `answer_at` says how many tokens its prompt has.
+        Schemas, grammars, and frequency and presence penalties apply to one completion, whose prompt length is `answer_at`.
         """
         called_at = asyncio.get_running_loop().time() if at_once else None
         given = complete(options)
@@ -342,14 +355,14 @@ class Client:
         matcher = await self._grammars.matcher(grammar) if grammar else None
         guide = Guide(matcher.copy(), rule.answer_at) if matcher and drafts else None
         assert self._swarm is not None
-        room = positions + branch_slack(given, drafts)
+        capacity = positions + branch_slack(given, drafts)
         kept = self._kept_texts.of(given["caller"]) if self._kept_texts is not None else None
-        source = LaneSource(self._swarm, self.target.shape, rule, room, self._timeout, kept)
+        source = LaneSource(self._swarm, self.target.shape, rule, capacity, self._timeout, kept)
         text = tuple(map(TokenId, beginning))
         link = await (source.begin(text) if at_once else source.open_first(self._timeout, text))
         drafter: SessionDrafter | None = None
         try:
-            await asyncio.sleep(0)  # What asks for room leaves before the first frame is made.
+            await asyncio.sleep(0)  # Lets the OpenSession calls go out before the first frame is built.
             drafter = await drafts.open(rule, source.capacity) if drafts else None
             assert self._relaxer is not None
             relaxation = await self._relaxer.open(asked, link.stages, drafter)
@@ -379,7 +392,7 @@ class Client:
     async def require_obeyable(
         self, *, schema: Mapping[str, Any] | SchemaClass | None = None, grammar: str | None = None
     ) -> Grammar | None:
-        """The options `schema` and `grammar` as stages are told them. Raises UsageError, which names what cannot be obeyed."""
+        """Compile `schema` or `grammar` for constrained decoding. Raise UsageError naming any unsupported part."""
         if schema is not None:
             definition = schema if isinstance(schema, Mapping) else schema.model_json_schema()
             grammar = await asyncio.to_thread(schema_grammar, definition)
@@ -391,7 +404,7 @@ class Client:
         return asked
 
     def _start_auditing(self) -> None:
-        # Without TLS every peer passes for the same one, so there is nobody to blame.
+        # Without TLS all peers share one identity, so a wrong verdict cannot be attributed.
         if self._audit is None or self._insecure_loopback:
             return
         struck = StruckPeers(self._data_dir)
@@ -399,7 +412,7 @@ class Client:
         self._auditing = asyncio.create_task(self._auditor.run())
 
     async def _chain_without(self, avoided: Collection[Stage], rule: ChoiceRule) -> Sequence[Stage]:
-        """A chain of other stages as far as there are, that obeys the rule."""
+        """Return a pipeline that supports `rule`, using the stages in `avoided` only if necessary."""
         assert self._swarm is not None
         return await self._swarm.chain(self.target.shape, replace(Wishes.of(rule), serving=frozenset(names_of(avoided))))
 

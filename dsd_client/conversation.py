@@ -1,9 +1,9 @@
-"""The shell around a session: performs its actions on lanes and a drafter, and feeds back what comes of them.
+"""The I/O driver of a session: it performs the session's actions on lanes and a drafter, and feeds the results back.
 
     verdicts, drafts, lanes found and lost, deadlines --> session.step --> send, draft, emit, open and close lanes
 
-What happens is acted on as it happens, whatever the reader of the answer is doing. The shell decides nothing. What it logs at
-DEBUG is a transcript that the core can be replayed from.
+Events are handled as they arrive, however slowly the output is consumed. All decisions are made in the pure core, which can be
+replayed from this module's DEBUG log.
 """
 
 import asyncio
@@ -53,16 +53,16 @@ log = logging.getLogger(__name__)
 Given = TypeVarTuple("Given")
 
 RETRY_SECONDS, LONGEST_RETRY_SECONDS = 0.1, 2.0
-"""Seconds between two attempts to find a lane: at first, and at most. Each pause is twice as long as the last one."""
+"""The initial and maximum delay between attempts to open a lane, in seconds. The delay doubles after each attempt."""
 REPLAN_SECONDS = 15.0
-"""Seconds between two looks for a chain that is clearly sooner."""
+"""Seconds between checks for a significantly faster pipeline."""
 
 
 class Conversation:
-    """A session on its lanes, asked as often as you like. Use `async with`; it owns the lanes and the drafter.
+    """Drives one session through any number of requests. Use `async with`; it owns the lanes and the drafter.
 
-    It begins on `link`, and finds further lanes at `source` as the session wants them. When none serves, and nothing has been
-    committed for `timeout` seconds since the last one was lost, it gives up. After an error it is of no further use.
+    It starts on `link` and opens further lanes from `source` on demand. It fails if no lane is serving and nothing was
+    committed within `timeout` seconds of losing the last one. It cannot be reused after an error.
     """
 
     def __init__(
@@ -79,11 +79,11 @@ class Conversation:
         self.session = session
         self.finish_reason: FinishReason | None = None
         self.route = link.route
-        """The stages of the lane that leads, or led last."""
+        """The stage addresses of the current or most recent leading lane."""
         self.heard: dict[LaneId, tuple[Stage, ...]] = {}
-        """The chains of the lanes that gave verdicts since the last question."""
+        """The stages of each lane that has returned verdicts for the current request."""
         self.trace: RequestTrace | None = None
-        """Hears of the rounds of the question that is being answered."""
+        """The trace that records the rounds of the current request, if tracing is enabled."""
         self._source = source
         self._drafter = drafter
         self._timeout = timeout
@@ -92,34 +92,37 @@ class Conversation:
         self._unshared_prompt: Sequence[TokenId] = ()
         """The prompt until its first token is committed. Other requests may then reuse its KV cache."""
         self._committed: list[CommittedToken] = []
-        """What the reader of the answer has not taken yet: the rest of one answer at most."""
+        """The committed tokens of the current completion that have not been yielded yet."""
         self._asked = object()
-        """The question that is being answered, or was last."""
+        """A marker that identifies the current or most recent request."""
         self._failure: Exception | None = None
-        self._news = asyncio.Event()
-        """There is more for the reader: tokens, the end, or a failure."""
-        self._alarm = Alarm(self._ring)
+        self._output_ready = asyncio.Event()
+        """Set when new tokens, the end of the completion or a failure is ready for the consumer."""
+        self._alarm = Alarm(self._on_timer)
         self._links: dict[LaneId, LaneLink] = {link.lane: link}
         self._may_draft = link.answered if are_near(link.stages) else link.begun
-        """On one machine, a drafter that reads keeps the prompt from the target, and there is no latency to hide yet."""
+        """Set once drafting may start.
+
+        On one machine that is after the first verdict, because the drafter's prefill would slow the target's.
+        """
         self._closed_links_bytes = (0, 0)
         self._looking = {replica: asyncio.Lock() for replica in (True, False)}
-        """One replica is looked for at a time, however many are wanted, and one other lane ..."""
+        """Locks that allow one search for a replica, and one for any other lane, at a time."""
         self._opening = asyncio.Lock()
-        """... and one lane is opened at a time, so that it knows of the others."""
+        """Serializes the opening of lanes, so that each choice of stages takes the other lanes into account."""
         self._lane_lost = asyncio.Event()
-        """The next one: what could not be had beside it may be had instead of it, at once."""
+        """Set when the next lane is lost. Searches then retry immediately, because its stages may have become eligible."""
         self._answering = asyncio.Event()
-        """A question is being answered: what could not be had is looked for again."""
+        """Set while a request is running. Failed searches for a lane are retried only then."""
         self._tasks = TaskSet()
         self._closing = TaskSet()
-        self._alone_since: float | None = None
-        """When no lane served any more, until something is committed again."""
+        self._no_lane_since: float | None = None
+        """The time at which the last serving lane was lost. It is reset by the next commit."""
         self._last_failure: DsdError | None = None
 
     @property
     def drafter_name(self) -> str:
-        """What drafts; empty where nothing does."""
+        """The name of the drafter, or "" if there is none."""
         return self._drafter.name if self._drafter is not None else ""
 
     async def __aenter__(self) -> "Conversation":
@@ -155,13 +158,13 @@ class Conversation:
     async def answer(
         self, prompt: Sequence[int], max_new_tokens: int, end_tokens: frozenset[TokenId] = frozenset()
     ) -> AsyncGenerator[tuple[CommittedToken, ...], None]:
-        """Commit tokens after `prompt`, all of it from its first token; yield them as they commit.
+        """Generate tokens after `prompt`, which is the whole context, and yield them as they are committed.
 
-        Leaving the iteration early ends the answer, and the conversation can go on. Raises DsdError.
+        Closing the iterator early cancels the request and leaves the conversation usable. Failures raise DsdError.
         """
         self.finish_reason = None
         self.heard.clear()
-        self._alone_since = None
+        self._no_lane_since = None
         tokens = tuple(map(TokenId, prompt))
         self._act(Ask(tokens, max_new_tokens, end_tokens))
         self._unshared_prompt = tokens
@@ -175,23 +178,23 @@ class Conversation:
                 elif self._failure is not None:
                     raise self._failure
                 else:
-                    await self._news.wait()
-                    self._news.clear()
+                    await self._output_ready.wait()
+                    self._output_ready.clear()
         finally:
-            if self._asked is asked:  # an iteration that was left may be closed only when the next question is being answered
+            if self._asked is asked:  # An abandoned iterator may be finalized during a later request.
                 self._act(Stop(FinishReason.CANCELLED))
                 self._committed.clear()
 
-    def _happened(self, event: Event) -> None:
-        """Act on it; what goes wrong is heard by the reader of the answer."""
+    def _on_event(self, event: Event) -> None:
+        """Handle an event, and forward any exception to the consumer of the completion."""
         try:
             self._act(event)
-        except Exception as error:  # a bug too must reach whoever waits for the answer
+        except Exception as error:  # Bugs must reach the consumer too, or it would wait forever.
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
         self._failure = error
-        self._news.set()
+        self._output_ready.set()
 
     def _act(self, event: Event) -> None:
         for action in self._step(event):
@@ -226,19 +229,19 @@ class Conversation:
                 self._close(action.lane)
             case Finish():
                 self.finish_reason = action.reason
-                self._news.set()
+                self._output_ready.set()
             case Emit():
                 judge = action.tokens[0].judge
                 if self._unshared_prompt and judge in self._links:
                     self._source.prefilled(self._links[judge], self._unshared_prompt[:-1])
                 self._unshared_prompt = ()
-                self._alone_since = None
+                self._no_lane_since = None
                 self._committed += action.tokens
-                self._news.set()
+                self._output_ready.set()
 
     def _step(self, event: Event) -> list[Action]:
         try:
-            actions = self.session.step(event, time.monotonic())  # a loop's own clock may tick in whole milliseconds
+            actions = self.session.step(event, time.monotonic())  # The loop's clock may have only millisecond resolution.
         except ProtocolError as error:
             if not isinstance(event, VerdictsArrived):
                 raise
@@ -254,10 +257,10 @@ class Conversation:
             self.route = self._links[self.session.leading].route
         return actions
 
-    def _ring(self) -> None:
-        """It is time for something, or to give up after long enough without a lane."""
+    def _on_timer(self) -> None:
+        """Handle the timer: tick the session, or fail if it has had no lane for too long."""
         if self._give_up_at() is None:
-            self._happened(Tick())
+            self._on_event(Tick())
         else:
             self._fail(self._no_lane())
 
@@ -265,7 +268,7 @@ class Conversation:
 
     def _send(self, send: Send) -> None:
         link = self._links.get(send.lane)
-        if link is not None:  # Else it is lost, and the session will hear of it.
+        if link is not None:  # Otherwise the lane is lost, and the session will get a LaneLost.
             link.send(send.frame)
             if self.trace:
                 self.trace.sent(send.lane, send.frame, link.route)
@@ -277,25 +280,25 @@ class Conversation:
 
     async def _listen(self, link: LaneLink) -> None:
         try:
-            await link.serve(self._happened)
+            await link.serve(self._on_event)
         except DsdError as error:
             if error.fault < Fault.PEER:
                 raise
             self._lose(link.lane, error)
-            self._happened(LaneLost(link.lane))
+            self._on_event(LaneLost(link.lane))
 
     async def _replan(self, link: LaneLink) -> None:
-        """Peers come, and links drift: a lane that is alone is left for a clearly sooner chain, once that has answered."""
+        """Check periodically for a significantly faster pipeline, and migrate the session's only lane once it responds."""
         await asyncio.sleep(REPLAN_SECONDS)
         while link.lane in self._links:
             if await self._source.has_sooner(link):
-                return self._happened(LaneDraining(link.lane))
+                return self._on_event(LaneDraining(link.lane))
             await asyncio.sleep(REPLAN_SECONDS)
 
     async def _open_lane(self, replica: bool) -> None:
         link = await self._first_lane() or await self._another_lane(replica)
         self._follow(link)
-        self._happened(self._opened(link))
+        self._on_event(self._opened(link))
 
     def _opened(self, link: LaneLink) -> LaneOpened:
         is_short = link.capacity < self.session.config.capacity
@@ -304,7 +307,7 @@ class Conversation:
         return LaneOpened(link.lane, *link.held, capacity=link.capacity if is_short else None, costs=costs)
 
     async def _first_lane(self) -> LaneLink | None:
-        """The conversation's first lane, or None if it has had one. Raises the stages' refusal, which the caller is to see."""
+        """Open the conversation's first lane, or return None if it has had one. A stage's refusal is raised to the caller."""
         async with self._opening:
             if self._links or self._source.has_opened:
                 return None
@@ -313,7 +316,7 @@ class Conversation:
             return link
 
     async def _another_lane(self, replica: bool) -> LaneLink:
-        """As soon as there is one to be had."""
+        """Open an additional or replacement lane, retrying with exponential backoff until one is available."""
         pause = RETRY_SECONDS
         async with self._looking[replica]:
             while True:
@@ -323,10 +326,10 @@ class Conversation:
                 except DsdError as error:
                     if error.fault < Fault.PEER:
                         raise
-                    is_first = pause == RETRY_SECONDS and not self._links  # The answer stands still now.
+                    is_first = pause == RETRY_SECONDS and not self._links  # Generation is stalled.
                     log.log(logging.WARNING if is_first else logging.DEBUG, "waiting for other peers: %s", error)
                     self._last_failure = error
-                pause = RETRY_SECONDS if await _happens(lane_lost, pause) else min(2 * pause, LONGEST_RETRY_SECONDS)
+                pause = RETRY_SECONDS if await _wait_for_event(lane_lost, pause) else min(2 * pause, LONGEST_RETRY_SECONDS)
                 await self._answering.wait()
 
     async def _found_lane(self, replica: bool) -> LaneLink:
@@ -337,7 +340,7 @@ class Conversation:
         return link
 
     def _lose(self, lane: LaneId, error: DsdError) -> None:
-        """A lane failed. Its stages are used again only if there are no others."""
+        """Close a failed lane. Its stages are reused only if there is no alternative."""
         link = self._links.get(lane)
         if link is None:
             return
@@ -363,20 +366,19 @@ class Conversation:
             # The prefill was interrupted. A stage in a long pass confirms the close too late for the retry.
             self._source.prefilled(link, tokens)
         # Older stages report no progress, but say on closing how much of the prompt they have cached.
-        self._closing.start(self._give_up(link, end, tokens or self._unshared_prompt))
+        self._closing.start(self._close_link(link, end, tokens or self._unshared_prompt))
 
-    async def _give_up(self, link: LaneLink, end: NodeId, tokens: Sequence[TokenId]) -> None:
-        """What the lane has read of the text ends at its node `end`. Its stages may keep that for the caller's next
-        question."""
+    async def _close_link(self, link: LaneLink, end: NodeId, tokens: Sequence[TokenId]) -> None:
+        """Close a lane whose KV cache is valid up to tree token `end`, and record the prefix that its stages cached."""
         kept = await link.close(end)
         self._source.ended(link, tokens[:kept])
 
     def _give_up_at(self) -> float | None:
         if self.session.lanes_serving:
             return None
-        if self._alone_since is None:
-            self._alone_since = time.monotonic()
-        return self._alone_since + self._timeout
+        if self._no_lane_since is None:
+            self._no_lane_since = time.monotonic()
+        return self._no_lane_since + self._timeout
 
     def _no_lane(self) -> NoPeers:
         why = f": {self._last_failure}" if self._last_failure else "; a stage may be frozen"
@@ -388,7 +390,7 @@ class Conversation:
         assert self._drafter is not None, "a policy that drafts comes with a drafter"
         await self._may_draft.wait()
         proposals = await self._drafter.propose(contexts, steps=draft.steps, candidates=draft.candidates, least=draft.least)
-        self._happened(draft.answered(proposals))
+        self._on_event(draft.answered(proposals))
 
     def _start(self, work: Callable[[*Given], Coroutine[Any, Any, None]], *given: *Given) -> None:
         self._tasks.start(self._report(work, *given))
@@ -400,8 +402,8 @@ class Conversation:
             self._fail(error)
 
 
-async def _happens(event: asyncio.Event, seconds: float) -> bool:
-    """Whether it does before so many seconds have gone, or already did."""
+async def _wait_for_event(event: asyncio.Event, seconds: float) -> bool:
+    """Wait up to `seconds` for `event`, and return whether it was set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             return await event.wait()

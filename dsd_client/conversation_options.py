@@ -1,4 +1,4 @@
-"""The options of a conversation: a table of what each is, with its default and its limits, for the SDK and the commands."""
+"""The options of a conversation with their defaults and limits, shared by the SDK and the command line."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -10,17 +10,17 @@ from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.errors import UsageError
 
 if TYPE_CHECKING:
-    from dsd_core.decoding.choice.sampling import SamplingParams  # It takes numpy, which a command's help does without.
+    from dsd_core.decoding.choice.sampling import SamplingParams  # Imports numpy, which would slow down --help.
 
 MAX_NEW_TOKENS = 256
-"""The most tokens of an answer, unless the caller says otherwise. In a chat there is no limit: the model ends its answers."""
+"""The default token limit of a raw completion. Chat completions have no fixed default limit."""
 TIMEOUT_SECONDS = 60.0
-"""Seconds that a round may take, and that stages to go on with are looked for, unless the caller says otherwise."""
+"""The default time limit, in seconds, for one round and for finding replacements of lost stages."""
 SPECULATIONS = ("off", "blocking", "streaming")
 
 
 class SchemaClass(Protocol):
-    """A class that knows its JSON schema, as pydantic's do."""
+    """A class that provides a JSON schema and parses matching JSON, such as a pydantic model."""
 
     def model_json_schema(self) -> dict[str, Any]: ...
 
@@ -29,46 +29,49 @@ class SchemaClass(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """What an option is where nobody says it, and the least and the most that it may be; None is always allowed."""
+    """An option's default value and inclusive range. None always passes the range check."""
 
     default: Any
     limits: tuple[int, int] | None = None
 
 
 class ConversationOptions(TypedDict, total=False):
-    """What is fixed when a conversation opens."""
+    """The options that are fixed when a conversation opens."""
 
     sampling: Annotated["SamplingParams | None", Option(None)]
-    """Defaults to the model's own generation settings."""
+    """The sampling parameters. They default to the model's own generation settings."""
     speculation: Annotated[str, Option("streaming")]
-    """"streaming", "blocking" or "off"."""
+    """The speculative decoding mode: "streaming", "blocking" or "off"."""
     lookahead: Annotated[int | None, Option(None, (1, 64))]
-    """Of "blocking": drafts before each frame; of "streaming": the most tokens of a frame. None: as many as pay."""
+    """The draft length in "blocking" mode, or the maximum tokens per frame in "streaming" mode. None adapts it."""
     candidates: Annotated[int, Option(CANDIDATES, (1, 8))]
-    """How many candidates for a position `streaming` drafts; 1 makes no branches."""
+    """The number of draft candidates per position in "streaming" mode. 1 disables branching."""
     lanes: Annotated[int | None, Option(None, (1, 16))]
-    """How many chains of stages may serve an answer of `streaming` at once; None: one."""
+    """The number of pipelines that may serve one request concurrently in "streaming" mode. None means one."""
     standby: Annotated[int, Option(0, (0, 1))]
-    """How many more are kept warm, to take over when one is lost."""
+    """The number of additional pipelines kept warm for failover."""
     logprobs: Annotated[int, Option(0, (0, MAX_TOP_COUNT))]
-    """How many of the target's best tokens to report with each."""
+    """The number of top log-probabilities to report with each token."""
     acceptance: Annotated[str, Option("exact")]
-    """"exact"; "adaptive": drafts that the target did not choose may stand where that matters little; "late": only if what
-    follows them matches as well; "fixed": wherever they lie near enough."""
+    """The rule for accepting drafts.
+
+    "exact" accepts only the target's choice. "adaptive" also accepts other drafts where that matters little, "late" only if the
+    following tokens match too, and "fixed" whenever they are within the tolerance.
+    """
     tolerance: Annotated[float, Option(TOLERANCE_NATS)]
-    """Nats of the target's score that such a draft may give away at most. Not of `exact`."""
+    """The maximum score gap between an accepted draft and the target's choice, in nats. Unused in "exact" mode."""
     drift_budget: Annotated[float | None, Option(None)]
-    """Nats that an answer may give away in all; None sets no limit. Not of `exact`."""
+    """The maximum sum of score gaps per completion, in nats, or None for no limit. Unused in "exact" mode."""
     latency_factor: Annotated[float | None, Option(None)]
-    """How far the tolerance is open, 0 to 1; None: by the latency that there is to hide. Not of `exact`."""
+    """The fraction of the tolerance to use, from 0 to 1. None derives it from network latency. Unused in "exact" mode."""
     caller: Annotated[str, Option("")]
-    """Who asks, where one client serves several: what is remembered of a caller drafts for no other."""
+    """The end user's name, if one client serves several. Draft caches and cached prefixes are isolated per caller."""
     choice_index: Annotated[int, Option(0, (0, 2**32 - 1))]
-    """Tells several answers to one prompt under one seed apart; 0 is the first."""
+    """The zero-based index that distinguishes several completions of the same prompt and seed."""
     schema: Annotated[Mapping[str, Any] | SchemaClass | None, Option(None)]
-    """A JSON schema, or a pydantic model, whose JSON the answer is. None: any text."""
+    """A JSON schema or pydantic model that constrains the completion. None allows any text."""
     grammar: Annotated[str | None, Option(None)]
-    """What else the answer must be like, as llguidance's LLMatcher takes it; JSON schemas are parts of their own."""
+    """A grammar that constrains the completion, in the format of llguidance's LLMatcher, with JSON schemas as subgrammars."""
     on_prefill: Annotated[Callable[[int, int], None] | None, Option(None)]
     """Called on the client's event loop with the tokens prefilled so far and the prompt's length, until the first token."""
 
@@ -79,7 +82,7 @@ OPTIONS: Final[Mapping[str, Option]] = {
 
 
 def complete(options: ConversationOptions) -> ConversationOptions:
-    """With the defaults of those that are missing. Raises UsageError for what means nothing."""
+    """Return `options` with the defaults filled in. Raise UsageError for unknown, out-of-range or conflicting options."""
     if unknown := options.keys() - OPTIONS.keys():
         known = ", ".join(OPTIONS)
         raise UsageError(f"there is no option {min(unknown)!r}; there are {known}, and sampling takes SamplingParams")

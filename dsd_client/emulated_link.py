@@ -1,9 +1,9 @@
-"""Links below gRPC: TCP on loopback that takes as long as a longer way, and breaks as one does.
+"""A loopback TCP proxy that emulates network latency and faults below gRPC.
 
     dialler --> 127.0.0.1:P  --- delay, each way --->  the node that announces 127.0.0.1:P
 
-Whoever dials what a node announces goes through its link, so each hop of a lane takes the delay: to the first stage, from
-stage to stage, and back from the last one to the client. Bandwidth is not limited.
+A node announces its proxy's address, so every hop of a lane is delayed: client to first stage, stage to stage, and last stage
+to client. Bandwidth is not limited.
 """
 
 import asyncio
@@ -19,33 +19,33 @@ from dsd_core.address import Address
 from dsd_core.tasks import TaskSet, cancel_all
 
 HELD_BYTES = 16 << 20
-"""The most bytes that one way of a connection holds. A sender that goes on is not read until it is less."""
+"""The maximum number of bytes buffered per direction of a connection. Reading pauses above it."""
 
 
 class Way(Enum):
-    """Which way a chunk goes: from who dials to `target`, or back."""
+    """The direction of traffic: from the dialler to the target, or back."""
 
     THERE = 0
     BACK = 1
 
 
 class Link:
-    """A listener on loopback that relays to `target`. Use `async with`, or `open` and `close`.
+    """A loopback proxy to `target`. Use `async with`, or `open` and `close`.
 
-    `delay` is that of one way, in seconds; it may be changed while bytes are under way, and they stay in order.
+    `delay` is the one-way latency in seconds. Changing it never reorders bytes in flight.
     """
 
     def __init__(self, target: Address | None = None, *, delay: float = 0.0) -> None:
         self.target = target
-        """May be set after `open`, before anybody dials."""
+        """The address to forward to. It may be set after `open`, but before the first connection."""
         self.delay = delay
         self.address: Address
         self.dialled = 0
-        """How many connections were made through it."""
+        """The number of connections made through the proxy."""
         self.stalled = False
         self.swallowing: frozenset[Way] = frozenset()
         self.corrupting = 0
-        """How many of the next chunks get a bit flipped."""
+        """The number of upcoming chunks in which a bit will be flipped."""
         self._ends: set[_End] = set()
         self._dialling = TaskSet()
         self._server: asyncio.Server | None = None
@@ -71,26 +71,26 @@ class Link:
     # -- troubles ------------------------------------------------------------------------------------------------------
 
     def stall(self) -> None:
-        """Hold everything back, as a full buffer on the way does; `resume` lets it go, whole and in order."""
+        """Buffer all traffic, as a congested link does, until `resume` delivers it in order."""
         self.stalled = True
 
     def black_hole(self, *ways: Way) -> None:
-        """Swallow what goes these ways, or everything, as a partition does: neither side is told."""
+        """Emulate a partition by silently dropping traffic in the given directions, or in both by default."""
         self.swallowing = frozenset(ways or Way)
 
     def resume(self) -> None:
-        """End a stall or a partition. What was swallowed stays lost, so the connections of that time are of no more use."""
+        """End a stall or partition. Dropped bytes stay lost, so the affected connections remain unusable."""
         self.stalled = False
         self.swallowing = frozenset()
         for end in self._ends:
             end.release()
 
     def corrupt(self, chunks: int = 1) -> None:
-        """Flip a bit of each of the next chunks."""
+        """Flip one bit in each of the next `chunks` chunks of traffic."""
         self.corrupting += chunks
 
     def reset(self) -> None:
-        """Break every connection with RST. New ones are welcome."""
+        """Break every connection with RST, but keep accepting new ones."""
         for end in list(self._ends):
             end.reset()
 
@@ -100,7 +100,7 @@ class Link:
         self.reset()
 
     async def mend(self) -> None:
-        """Listen again, where it was."""
+        """Listen on the same port again after `cut`."""
         await self.open(self.address.port)
 
     # -- connections ---------------------------------------------------------------------------------------------------
@@ -134,11 +134,11 @@ class Link:
         self._ends.discard(end)
 
     def delay_of_chunk(self) -> float:
-        """Seconds, of the next one."""
+        """Return the delay of the next chunk, in seconds."""
         return self.delay
 
     def on_the_way(self, data: bytes, way: Way) -> bytes:
-        """What becomes of a chunk."""
+        """Apply the active faults to a chunk, and return the bytes to deliver."""
         if way in self.swallowing:
             return b""
         if self.corrupting:
@@ -148,7 +148,7 @@ class Link:
 
 
 class _End(asyncio.Protocol):
-    """One end of a relayed connection: what is read here, the other end writes when it is due."""
+    """One socket of a proxied connection. Data read from it is written to the other socket after the delay."""
 
     def __init__(self, link: Link, way: Way) -> None:
         self.other: _End
@@ -163,7 +163,7 @@ class _End(asyncio.Protocol):
         self._last_due = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._blocked = False
-        """The other side of this transport does not read what is written to it."""
+        """True while this transport's write buffer is full."""
 
     def abort(self) -> None:
         if self._transport is not None:
@@ -172,12 +172,12 @@ class _End(asyncio.Protocol):
     def reset(self) -> None:
         if self._transport is not None:
             handle = self._transport.get_extra_info("socket")
-            # Not to linger is to break with RST.
+            # A linger time of zero makes the close send RST.
             handle.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast(asyncio.Transport, transport)  # uvloop has one of its own
+        transport = cast(asyncio.Transport, transport)  # uvloop's transports are not subclasses of it.
         self._transport = transport
         self._link.entered(self)
         self.on_open()
@@ -202,14 +202,14 @@ class _End(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._blocked = True
-        self.other.choke()
+        self.other.apply_backpressure()
 
     def resume_writing(self) -> None:
         self._blocked = False
-        self.other.choke()
+        self.other.apply_backpressure()
 
-    def choke(self) -> None:
-        """Read only while there is somewhere to put it."""
+    def apply_backpressure(self) -> None:
+        """Apply backpressure: pause reading while the buffers are full, and resume otherwise."""
         if self._transport is None or self._transport.is_closing():
             return
         if self.other._blocked or self._held_bytes > HELD_BYTES:
@@ -218,7 +218,7 @@ class _End(asyncio.Protocol):
             self._transport.resume_reading()
 
     def release(self) -> None:
-        """Pass on what is due, and come back for the rest."""
+        """Forward the chunks that are due, and set a timer for the next one."""
         now = self._loop.time()
         while self._held and self._held[0][0] <= now and self._passes:
             self._pass_on(self._held.popleft()[1])
@@ -236,7 +236,7 @@ class _End(asyncio.Protocol):
         self._last_due = max(self._last_due, self._loop.time() + self._link.delay_of_chunk())
         self._held.append((self._last_due, data))
         self._held_bytes += len(data or b"")
-        self.choke()
+        self.apply_backpressure()
         if len(self._held) == 1:
             self.release()
 
@@ -244,14 +244,14 @@ class _End(asyncio.Protocol):
         transport = self.other._transport
         assert transport is not None
         if data is None:
-            with contextlib.suppress(OSError):  # it is gone already, and says so itself
+            with contextlib.suppress(OSError):  # The socket is already closed; `connection_lost` handles that.
                 transport.write_eof()
             return
         self._held_bytes -= len(data)
         transport.write(data)
-        self.choke()
+        self.apply_backpressure()
 
 
 def precise_loop() -> asyncio.AbstractEventLoop:
-    """A loop whose timers are exact to a tenth of a millisecond: epoll, and uvloop, count in whole ones."""
+    """Return an event loop with timers accurate to 0.1 ms. epoll and uvloop round to whole milliseconds."""
     return asyncio.SelectorEventLoop(selectors.SelectSelector())

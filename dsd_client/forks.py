@@ -1,6 +1,7 @@
-"""Clients of a process that forks. gRPC does not survive a fork while it has connections: whatever uses it in the child hangs.
+"""Fork safety for clients. If a process forks with open gRPC connections, gRPC hangs in the child.
 
-So clients that can hang up before it do, and connect again when they are next asked. A client is of the process that opened it.
+Clients therefore disconnect before a fork if they can, and reconnect on their next request. A client works only in the process
+that opened it.
 """
 
 import gc
@@ -14,24 +15,24 @@ from dsd_core.errors import UsageError
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """How a client does without connections for a moment."""
+    """The callbacks that disconnect a client before a fork and resume it afterwards."""
 
     begin: Callable[[], None]
     end: Callable[[], None]
 
 
 _open: "WeakKeyDictionary[object, Pause | None]" = WeakKeyDictionary()
-"""Those that may have connections; None for one that cannot pause, as whoever forks is in its event loop."""
+"""The open clients and their fork callbacks. None marks a client that cannot pause, because the fork blocks its loop."""
 _CHANNELS = "grpc.aio._channel"
-"""The module of their class."""
+"""The module that defines gRPC's channel class."""
 _is_connected = False
-"""Whether some were left when this process forked last: an answer was under way."""
+"""True if gRPC channels remained at this process's last fork, because a request was running."""
 _was_connected = False
-"""Whether this process was forked off amid connections."""
+"""True if this process was forked from a parent with open gRPC connections."""
 
 
 def opened(client: object, pause: Pause | None = None) -> None:
-    """Raises UsageError in a process where no client can work."""
+    """Register an open client. Raise UsageError if this process was forked with open connections."""
     if _was_connected:
         raise UsageError("this process was forked while a client was answering; fork before or after that, or use spawn")
     _open[client] = pause
@@ -42,7 +43,7 @@ def closed(client: object) -> None:
 
 
 def require_own(owner: int) -> None:
-    """Raises UsageError for a client that process `owner` has opened, if that is another than this one."""
+    """Raise UsageError unless `owner`, the id of the process that opened a client, is the current process."""
     if owner != os.getpid():
         raise UsageError("this client belongs to the process that opened it; open another one after the fork")
 
@@ -53,7 +54,7 @@ def _before() -> None:
             pause.begin()
     global _is_connected
     if _open:
-        gc.collect()  # gRPC itself ends with the last object that is a connection
+        gc.collect()  # gRPC shuts down only when its last channel is collected.
         _is_connected = any(type(each).__module__ == _CHANNELS for each in gc.get_objects())
 
 

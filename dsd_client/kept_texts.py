@@ -1,7 +1,7 @@
-"""What stages have kept of a client's earlier conversations, as far as they said so.
+"""The client's index of the prefixes that stages have reported as cached.
 
-A caller's texts are found by that caller alone: nobody is to tell by an answer's speed what others asked. Stages file them by
-the client's identity and a tag, which is another for each caller and each stage, so that no stage can use it elsewhere.
+Prefixes are isolated per caller, so that response times do not reveal other callers' prompts. Stages key them by the client's
+identity and a tag. The tag differs for each caller and stage, so a stage cannot replay it elsewhere.
 """
 
 import asyncio
@@ -25,17 +25,19 @@ SECRET_FILE = "context_secret"
 SECRET_BYTES = 32
 """Bytes of the secret that callers' tags are derived from."""
 KEPT_SECONDS = 1800.0
-"""Seconds for which it is believed that a stage has kept a text. No stage keeps anything longer."""
+"""The lifetime of a prefix index entry, in seconds. No stage caches a prefix for longer."""
 MOST_TEXTS = 256
-"""The most texts that are remembered, of all callers together. Whoever has most loses the one that ended longest ago, as at the
-stages."""
+"""The maximum number of indexed prefixes across all callers.
+
+As on the stages, eviction removes the oldest prefix of the caller that has the most.
+"""
 
 Chain = tuple[PeerName, ...]
-"""The stages of a chain, first to last."""
+"""The names of a pipeline's stages, in order."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _KeptText:
+class _CachedPrefix:
     caller: str
     chain: Chain
     tokens: NDArray[np.uint32]
@@ -43,19 +45,21 @@ class _KeptText:
 
 
 class KeptTexts:
-    """One caller's, of those of a client."""
+    """One caller's view of the client's index of cached prefixes."""
 
-    def __init__(self, secret: bytes, caller: str = "", texts: list[_KeptText] | None = None) -> None:
-        """Use `load`."""
+    def __init__(self, secret: bytes, caller: str = "", texts: list[_CachedPrefix] | None = None) -> None:
+        """Create a view of `texts` for `caller`. Use `load` to create a new index."""
         self._secret = secret
         self._caller = caller
-        self._texts: list[_KeptText] = [] if texts is None else texts
-        """Of all callers, those that ended last are last."""
+        self._texts: list[_CachedPrefix] = [] if texts is None else texts
+        """The indexed prefixes of all callers, oldest first."""
 
     @classmethod
     def load(cls, data_dir: Path | None) -> "KeptTexts":
-        """The secret behind the tags lies in `data_dir`, so that the next client there finds what this one leaves. Raises
-        UsageError for one that others could have read."""
+        """Create an empty index with the tag secret stored in `data_dir`, so that later clients can reuse cached prefixes.
+
+        Raise UsageError if the secret's file is readable by other users.
+        """
         fresh = secrets.token_bytes(SECRET_BYTES)
         if data_dir is None:
             return cls(fresh)
@@ -66,43 +70,45 @@ class KeptTexts:
         return KeptTexts(self._secret, caller, self._texts)
 
     def tag(self, peer: PeerId) -> bytes:
-        """What a stage files the caller's contexts by."""
+        """Return the tag under which `peer` caches this caller's prefixes."""
         return hmac.digest(self._secret, b"dsd-context-v1:" + public_bytes_of(peer) + self._caller.encode(), hashlib.sha256)
 
     def remember(self, chain: Chain, tokens: Sequence[TokenId]) -> None:
-        """A chain has kept these tokens of a session that has just ended. What they go on from is no more."""
-        kept = _KeptText(self._caller, chain, np.array(tokens, dtype=np.uint32), _now() + KEPT_SECONDS)
-        self._drop([text for text in self._own(chain) if _shared(text.tokens, kept.tokens) == len(text.tokens)])
+        """Record that a pipeline has cached `tokens`, replacing the entries that they extend."""
+        kept = _CachedPrefix(self._caller, chain, np.array(tokens, dtype=np.uint32), _now() + KEPT_SECONDS)
+        self._drop([text for text in self._own(chain) if _common_length(text.tokens, kept.tokens) == len(text.tokens)])
         self._texts.append(kept)
         if len(self._texts) > MOST_TEXTS:
             most = Counter(text.caller for text in self._texts)
             self._drop([max(self._texts, key=lambda text: most[text.caller])])
 
     def known(self, prompt: Sequence[TokenId]) -> dict[Chain, int]:
-        """How many first tokens of a prompt each chain should still have. Never the last one: its verdict is wanted."""
+        """Return the expected number of cached prompt tokens per pipeline.
+
+        The last token is never counted, because it must be computed to get its verdict.
+        """
         self._drop([text for text in self._texts if text.until < _now()])
         tokens, found = np.array(prompt[:-1], dtype=np.uint32), dict[Chain, int]()
         for text in self._own():
-            if length := _shared(text.tokens, tokens):
+            if length := _common_length(text.tokens, tokens):
                 found[text.chain] = max(length, found.get(text.chain, 0))
         return found
 
     def forget(self, chain: Chain, tokens: Sequence[TokenId]) -> None:
-        """A stage of the chain no longer has these first tokens: it was restarted, or needed the room. Of other texts it may
-        have all."""
+        """Remove a pipeline's entries that start with `tokens`, after one of its stages evicted them or restarted."""
         gone = np.array(tokens, dtype=np.uint32)
-        self._drop([text for text in self._own(chain) if _shared(text.tokens, gone) == len(gone)])
+        self._drop([text for text in self._own(chain) if _common_length(text.tokens, gone) == len(gone)])
 
-    def _own(self, chain: Chain | None = None) -> list[_KeptText]:
+    def _own(self, chain: Chain | None = None) -> list[_CachedPrefix]:
         return [text for text in self._texts if text.caller == self._caller and chain in (None, text.chain)]
 
-    def _drop(self, texts: Sequence[_KeptText]) -> None:
+    def _drop(self, texts: Sequence[_CachedPrefix]) -> None:
         for text in texts:
             self._texts.remove(text)
 
 
-def _shared(one: NDArray[np.uint32], other: NDArray[np.uint32]) -> int:
-    """How many tokens two texts have in common from the start."""
+def _common_length(one: NDArray[np.uint32], other: NDArray[np.uint32]) -> int:
+    """Return the length of the common prefix of two token arrays."""
     length = min(len(one), len(other))
     differing = np.flatnonzero(one[:length] != other[:length])
     return int(differing[0]) if differing.size else length

@@ -1,4 +1,4 @@
-"""A chain of stages, found and opened: frames go in at the first, verdicts come back from the last."""
+"""The gRPC connection to one pipeline: frames go to the first stage, and verdicts return from the last."""
 
 import asyncio
 import secrets
@@ -36,17 +36,18 @@ from dsd_core.wire.codec import (
 from dsd_core.wire.v1 import stage_pb2
 
 IDLE_SECONDS = 1800
-"""Seconds that a session may stay without a frame: as many as nodes allow, so that a pause in a chat loses nothing."""
+"""The session idle timeout, in seconds. It is the maximum that nodes allow, so that the KV cache survives pauses in a chat."""
 FIRST_POSITIONS = 320
-"""Positions that a session has at first if it grows. Whoever has a place in a stage's order gets the rest; with fewer, too many
-would have one, and wait."""
+"""The initial KV capacity of a growable session, in tokens.
+
+Admitted sessions get the rest in order. A smaller value would admit too many, which would then have to wait.
+"""
 DETAIL_SECONDS = 0.5
-"""Seconds that the stream of frames is waited for when a lane has ended: it names the hop that failed."""
+"""Seconds to wait for the frame stream's status after a lane fails. That status names the hop that failed."""
 CLOSE_SECONDS = 1.0
-"""Seconds that a stage may take to close a session, and before that to open it: what is closed too early would open after
-that."""
+"""Seconds to wait for CloseSession, and before that for a pending OpenSession, which the close must not overtake."""
 OUTBOX_FRAMES = 4096
-"""The most frames that wait to be written, beside those of a prompt. A stage that leaves more unread has stopped reading."""
+"""The maximum number of queued frames in addition to a prompt's. Beyond it, the first stage is considered frozen."""
 
 
 Frames = grpc.aio.StreamUnaryCall[stage_pb2.StreamFramesRequest, stage_pb2.StreamFramesResponse]
@@ -56,18 +57,18 @@ LaneEvent = VerdictsArrived | LaneDraining | LaneWaiting | LanePrefilled
 
 @dataclass(frozen=True, slots=True)
 class Keeping:
-    """What stages are to keep when a session ends, and what they may have kept of earlier ones."""
+    """A session's prefix cache settings: the tag to cache under, and the prefix to look up."""
 
     tag: Callable[[PeerId], bytes]
-    """What each stage files it by."""
+    """A function that returns the caller's cache tag for a stage."""
     text: Sequence[TokenId] = ()
-    """How the session will begin."""
+    """The prompt prefix to look up in the stages' caches."""
     is_expected: bool = False
-    """They have all of it: nobody waits to hear how much they have."""
+    """True if every stage is expected to have the whole prefix, so frames are sent without waiting for the lookup."""
 
 
 class LaneLink:
-    """One session on a chain of stages. What is sent leaves, in order, while `serve` runs."""
+    """One session on a pipeline. Queued frames are written in order while `serve` runs."""
 
     def __init__(
         self,
@@ -78,9 +79,11 @@ class LaneLink:
         *,
         keeping: Keeping | None = None,
     ) -> None:
-        """Ask every stage for `capacity` positions. Frames may follow at once: a stage keeps them until it has been asked.
-        Without `keeping` nothing is kept.
-        Raises PeerLost where the channel of one was closed since it was chosen."""
+        """Start opening a session of `capacity` tokens on every stage.
+
+        Frames may be sent immediately, because stages buffer them until the session opens. Without `keeping`, prefix caching is
+        off. Raise PeerLost if a stage's channel has been closed since it was chosen.
+        """
         self.lane = lane
         self.stages = stages
         self.capacity = capacity
@@ -89,11 +92,11 @@ class LaneLink:
         self._frame_bytes = 0
         self.bytes_received = 0
         self.refuted = ""
-        """What its last stage has claimed though it cannot be."""
+        """A description of the impossible verdict that the last stage sent, or "" if there was none."""
         self.begun = asyncio.Event()
-        """Its first frame is out, or never will be."""
+        """Set when the first frame has been written or the lane is closed."""
         self.answered = asyncio.Event()
-        """Its first verdict is here, or never will be."""
+        """Set when the first verdict has arrived or the lane is closed."""
         self._session_id = _session_id(time.time())
         self._vocab_size = stages[0].description.vocab_size
         self._keeping = keeping
@@ -103,7 +106,7 @@ class LaneLink:
             self._using = using.pop_all()
         self._opening = [_opening(*each) for each in zip(self._channels, self.addresses, requests, strict=True)]
         self._frames: Frames | None = None
-        """Begun by the first frame: a stage that refuses need not hear of any. Or by `expect_frames`."""
+        """The frame stream. It is opened by the first frame or by `expect_frames`, to spare stages that refuse the session."""
         self._verdicts: Verdicts | None = None
         self._outbox: asyncio.Queue[Frame] = asyncio.Queue(capacity + OUTBOX_FRAMES)
         self._watchdog = WriteWatchdog(self._channels[0], self._session_id, CALL_SECONDS)
@@ -118,12 +121,12 @@ class LaneLink:
         return self._frame_bytes + sum(stream.bytes_sent for stream in self._prunes.values())
 
     def expect_frames(self) -> Self:
-        """Itself, about to be sent its first frame: the stream is made meanwhile."""
+        """Open the frame stream ahead of the first frame, and return this link."""
         self._begin_frames()
         return self
 
     async def opened(self) -> Self:
-        """Itself, once every stage has reserved its positions. Raises what the first to refuse said, and has closed it then."""
+        """Return this link once every stage has reserved KV cache. On a refusal, close it and raise the first error."""
         try:
             await self._reserved()
         except BaseException:
@@ -138,13 +141,12 @@ class LaneLink:
 
     @property
     def is_open(self) -> bool:
-        """Whether every stage has reserved its positions."""
+        """True once every stage has reserved KV cache for the session."""
         return all(task.done() and not task.cancelled() and task.exception() is None for task in self._opening)
 
     @property
     def held(self) -> tuple[Sequence[TokenId], NodeId]:
-        """The tokens that all of its stages have kept, and the highest node that any of them has. Where it is not known yet,
-        nothing."""
+        """The prefix cached on all stages, and the highest tree token id on any of them; `((), ROOT)` while unknown."""
         if self._keeping is None:
             return (), ROOT
         text = self._keeping.text
@@ -154,7 +156,7 @@ class LaneLink:
         return text[: min(kept)], NodeId(max(kept))
 
     def send(self, frame: Frame) -> None:
-        """Raises TimedOut if the first stage has stopped reading long ago."""
+        """Queue a frame for the first stage. Raise TimedOut if the queue is full because the stage has stopped reading."""
         try:
             self._outbox.put_nowait(frame)
         except asyncio.QueueFull:
@@ -167,9 +169,9 @@ class LaneLink:
                 stream.send(nodes)
 
     async def serve(self, deliver: Callable[[LaneEvent], None]) -> NoReturn:
-        """Write what is sent and deliver what comes, until it raises what ended the lane."""
+        """Write queued frames and pass incoming events to `deliver` until the lane fails, then raise the cause."""
         with errors_of(f"the stages of the lane by {self.route[0]}"):
-            await first_of(self._write_frames(), self._read_verdicts(deliver), self._hear_the_end(), self._watch_writes())
+            await first_of(self._write_frames(), self._read_verdicts(deliver), self._watch_frame_stream(), self._watch_writes())
 
     async def _watch_writes(self) -> NoReturn:
         await self._watchdog.until_expired()
@@ -218,21 +220,21 @@ class LaneLink:
                 if message.prefilled:
                     deliver(LanePrefilled(self.lane, NodeId(message.prefilled)))
                     continue
-                verdicts = self._believable(message)
+                verdicts = self._parse_verdicts(message)
                 self.answered.set()
                 deliver(VerdictsArrived(self.lane, verdicts, time_from_wire(message)))
         except grpc.aio.AioRpcError as failure:
             raise await self._reason(error_of(failure, f"the stage at {self.route[-1]}")) from None
         raise await self._reason()
 
-    async def _hear_the_end(self) -> NoReturn:
-        """The first stage may end the session, or lose the next one, before the last has heard of it."""
+    async def _watch_frame_stream(self) -> NoReturn:
+        """Raise when the frame stream ends. The first stage may see a failure before the last stage does."""
         await self.begun.wait()
         if self._frames is not None:
             await self._frames.code()
         raise await self._reason()
 
-    def _believable(self, message: stage_pb2.StreamVerdictsResponse) -> tuple[Verdict, ...]:
+    def _parse_verdicts(self, message: stage_pb2.StreamVerdictsResponse) -> tuple[Verdict, ...]:
         try:
             return verdicts_from_wire(message, vocab_size=self._vocab_size)
         except ProtocolError as error:
@@ -240,14 +242,16 @@ class LaneLink:
             raise
 
     async def close(self, keep: NodeId = ROOT) -> int:
-        """Give the memory of every stage back that may have reserved some; one that cannot be reached notices the end of its
-        stream. What is kept ends with the node `keep`. Returns how many of the first tokens all stages have kept."""
+        """Close the session on every stage, and return the number of prefix tokens that all of them cached.
+
+        The cached prefix ends at tree token `keep`. An unreachable stage frees its KV cache when its stream ends.
+        """
         self.begun.set()
         self.answered.set()
         with self._using:
             for stream in self._prunes.values():
                 await stream.close()
-            # What is closed before it is open would open after that, and stay.
+            # A close that overtook the open would leak the session.
             await asyncio.wait(self._opening, timeout=CLOSE_SECONDS)
             await cancel_all(self._opening)
             asked = zip(self._channels, self._opening, strict=True)
@@ -262,7 +266,7 @@ class LaneLink:
         return TimedOut(f"the stage at {self.route[0]} has stopped reading; it may be frozen")
 
     async def _reason(self, otherwise: DsdError | None = None) -> DsdError:
-        """Why the lane ended. The stream of frames names the hop that failed, so it is heard first."""
+        """Return the error that ended the lane, preferring the frame stream's status, which names the failed hop."""
         if self._frames is None or self._frames.cancelled():
             return otherwise or PeerLost(f"the lane by {self.route[0]} was given up")
         try:
@@ -277,7 +281,7 @@ class LaneLink:
 
 
 def _session_id(now: float) -> bytes:
-    """Ids sort as sessions begin: that is the order in which stages let them go on where memory is short."""
+    """Return a new session id that sorts by start time. Stages prioritize sessions in that order when KV cache is scarce."""
     milliseconds = int(now * 1000).to_bytes(SESSION_TIME_BYTES)
     return milliseconds + secrets.token_bytes(SESSION_ID_BYTES - SESSION_TIME_BYTES)
 
@@ -285,7 +289,7 @@ def _session_id(now: float) -> bytes:
 def _request(
     stages: Sequence[Stage], index: int, session_id: bytes, rule: ChoiceRule, capacity: int, keeping: Keeping | None
 ) -> stage_pb2.OpenSessionRequest:
-    """What the stage at `index` of a lane is told: its neighbours, and, at the end, how tokens are chosen."""
+    """Build the OpenSession request for stage `index`, with its neighbours and, for the last stage, the sampling rule."""
     grows = all(stage.description.sessions_grow for stage in stages)
     upstream, downstream = stages[index - 1] if index else None, stages[index + 1] if index + 1 < len(stages) else None
     return stage_pb2.OpenSessionRequest(
@@ -305,7 +309,7 @@ def _request(
 
 
 def _opening(channel: grpc.aio.Channel, address: Address, request: stage_pb2.OpenSessionRequest) -> asyncio.Task[int]:
-    """Asked at once; the task returns how many tokens the stage has kept, or raises what it says against it."""
+    """Start an OpenSession call, and return a task that yields the number of cached tokens or raises the refusal."""
     call = stage_stub(channel).OpenSession(request, timeout=CALL_SECONDS)
 
     async def opened() -> int:
@@ -316,13 +320,15 @@ def _opening(channel: grpc.aio.Channel, address: Address, request: stage_pb2.Ope
 
 
 def _is_full(opening: asyncio.Task[int]) -> bool:
-    """Whether a stage has refused: asking it for more only adds to what it has to do."""
+    """Return whether the stage refused for lack of capacity, in which case a CloseSession would only add to its load."""
     return not opening.cancelled() and isinstance(opening.exception(), OutOfCapacity)
 
 
 async def _close(channels: Sequence[grpc.aio.Channel], session_id: bytes, keep: NodeId) -> list[int]:
-    """How many tokens each stage has kept. Asked once more where the connection broke: it may have been broken before, and
-    nobody was asked."""
+    """Close the session on each channel, and return each stage's number of cached tokens.
+
+    A call is retried once on a broken connection, because it may never have been delivered.
+    """
     request = stage_pb2.CloseSessionRequest(session_id=session_id, keep=keep)
 
     async def close(channel: grpc.aio.Channel) -> int:
@@ -332,7 +338,7 @@ async def _close(channels: Sequence[grpc.aio.Channel], session_id: bytes, keep: 
             except grpc.aio.AioRpcError as failure:
                 if failure.code() is not grpc.StatusCode.UNAVAILABLE:
                     break
-                await break_noticed(channel)  # If it is gone, the session is gone with it.
+                await break_noticed(channel)  # If the stage is down, its session is gone too.
             except grpc.aio.UsageError:  # Our channel is closed: the stage will see that the stream ended.
                 break
         return 0

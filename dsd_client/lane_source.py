@@ -1,4 +1,4 @@
-"""Where a conversation's lanes come from: chains of stages that neither failed lately nor serve already, if there are such."""
+"""Open lanes for a conversation, preferring stages that have not failed recently and are not already serving it."""
 
 import asyncio
 from collections.abc import Collection, Sequence
@@ -22,21 +22,21 @@ AVOID_SECONDS = 30.0
 """Seconds for which a stage of a lane that failed is used only if there is no other."""
 
 POSITIONS_AHEAD = 1024
-"""Positions beyond its text that a session has if it does not grow: most answers are shorter, and what is reserved for them
-others cannot have."""
+"""KV tokens reserved beyond the current context on stages whose sessions cannot grow.
+
+Most completions are shorter, and reserved capacity is unavailable to other requests.
+"""
 WORTH_ASKING = 512
-"""Tokens of a prompt from which on stages are first asked what they have kept of it. To read so many again takes longer than a
-round trip."""
+"""The prompt length from which the client waits for a prefix cache lookup. Such a prefill takes longer than a round trip."""
 WORTH_ASKING_ROUND_TRIPS, WORTH_ASKING_SECONDS = 25, 2.0
 """Stages are also asked about a shorter prompt if its predicted prefill time exceeds both of these."""
 
 BROKEN_SECONDS, BROKEN_PAUSE_SECONDS = 5.0, 0.25
-"""Seconds for which stages that answer are asked for a first lane though their connections broke, and seconds between two
-attempts."""
+"""The retry period and retry interval, in seconds, for opening a first lane on live stages whose connections broke."""
 
 
 class LaneSource:
-    """Opens lanes that compute alike: the same model, the same dtype, the same rule, the same room."""
+    """Opens interchangeable lanes, which share a model, dtype, sampling rule and context length."""
 
     def __init__(
         self,
@@ -47,39 +47,42 @@ class LaneSource:
         patience: float = 0.0,
         kept: KeptTexts | None = None,
     ) -> None:
-        """Before the first lane peers that load what is missing are waited for, for `patience` seconds. `kept` is what stages
-        have of the caller's earlier texts; with None they keep nothing of this one either."""
+        """Create a source of lanes with a context length of `positions` tokens.
+
+        The first lane waits up to `patience` seconds for peers that are loading missing layers. `kept` indexes the caller's
+        cached prefixes; None disables prefix caching.
+        """
         self._swarm = swarm
         self._model = model
         self._rule = rule
         self.capacity = min(positions, model.max_positions)
-        """Of a session, in positions. Stages whose sessions do not grow are asked for less, and then for a larger one."""
+        """The session's KV capacity in tokens. On stages whose sessions cannot grow, it starts smaller and is reopened."""
         self._usual = Wishes.of(rule)
         self._patience = patience
         self._first: LaneLink | None = None
-        """The lane that was open first: the others compute in its dtype."""
+        """The first lane that was opened. Later lanes must use its dtype."""
         self._refused: dict[tuple[PeerName, ...], DsdError] = {}
-        """What the stages said of a lane that was begun, and need not be asked again at once."""
+        """The errors of pipelines that have just refused a session. The next attempt skips them."""
         self._last_tried: tuple[Stage, ...] = ()
-        """The chain that was chosen when none was left to try."""
+        """The pipeline that was selected last, when every candidate had been tried."""
         self._failed: dict[PeerName, float] = {}
-        """When each was last part of a lane that failed."""
+        """The time at which each stage was last part of a failed lane."""
         self._next = LaneId(1)
         self._kept = kept
-        self._reads_all = False
-        """A lane that went on from what its stages said that they had kept has failed: no other one begins so."""
+        self._skip_cache = False
+        """True once a lane that resumed from a cached prefix has failed. Later lanes prefill the whole prompt."""
 
     @property
     def has_opened(self) -> bool:
-        """Whether any lane of these was ever open."""
+        """True if this source has ever opened a lane successfully."""
         return self._first is not None and self._first.is_open
 
     async def begin(self, text: Sequence[TokenId] = ()) -> LaneLink:
-        """The first lane, on the best chain, not yet open: it takes frames while its stages are asked for room, so that the
-        first token is a round trip sooner. Where they refuse, `open_first` goes on.
+        """Start the first lane without waiting for KV cache reservations, which cuts one round trip from TTFT.
 
-        `text` is what it will be asked to go on from. A chain that knows most of it may be better than a sooner one; if none is
-        known to, and it is long, a round trip is well spent on asking."""
+        If a stage refuses, `open_first` takes over. A pipeline that has cached most of the prompt `text` may be preferred to a
+        faster one. If none is known and the prompt is long, this waits for a prefix cache lookup.
+        """
         stages = await self._choose(())
         if self._kept is not None and (known := self._kept.known(text)):
             stages = self._swarm.worth_most(stages, known, self._usual)
@@ -90,24 +93,27 @@ class LaneSource:
         return self._begin(stages, text).expect_frames()
 
     async def open_first(self, patience: float, text: Sequence[TokenId] = ()) -> LaneLink:
-        """As `open`, but a full node is asked again when it says, for `patience` seconds at most, and stages whose connections
-        broke after a moment, as long as they are there: one that is down is in no chain by then."""
+        """Open the first lane like `open`, retrying for up to `patience` seconds.
+
+        A full node is retried after its `retry_after` hint. Broken connections are retried after a short pause, by which time a
+        failed stage is no longer selected.
+        """
         now = asyncio.get_running_loop().time
         until, until_unbroken = now() + patience, now() + min(patience, BROKEN_SECONDS)
-        appointment: tuple[Stage, ...] = ()
+        retry_stages: tuple[Stage, ...] = ()
         while True:
             try:
-                return await self.open(first=appointment, text=text)
+                return await self.open(first=retry_stages, text=text)
             except OutOfCapacity as full:
                 if full.retry_after is None or now() + full.retry_after > until:
                     raise
                 await asyncio.sleep(full.retry_after)
-                appointment = self._last_tried
+                retry_stages = self._last_tried
             except PeerLost as lost:
                 if now() > until_unbroken:
                     raise unreachable(lost) from None
                 await asyncio.sleep(BROKEN_PAUSE_SECONDS)
-                appointment = ()
+                retry_stages = ()
 
     async def open(
         self,
@@ -117,13 +123,15 @@ class LaneSource:
         first: tuple[Stage, ...] = (),
         text: Sequence[TokenId] = (),
     ) -> LaneLink:
-        """A lane on another chain than the `others` have, on other peers as far as there are, or, if `disjoint`, at all. Raises
-        what the first chain said once every chain worth trying has been tried. The chain `first`, which said when to come back,
-        is asked before anybody is asked who there is. Of the first tokens of `text` its stages may have kept some."""
+        """Open a lane on a different pipeline than `others`, and look up `text` in its prefix caches.
+
+        The peers of `others` are avoided where possible, or strictly if `disjoint`. The pipeline `first`, which gave a retry
+        hint, is tried before any discovery. Once all candidates have failed, raise the preferred one's error.
+        """
         tried: dict[tuple[PeerName, ...], DsdError] = {
             names_of(link.stages): _taken(link)
             for link in others
-            if link.capacity == self.capacity  # else a larger session is wanted, on the same stages if need be
+            if link.capacity == self.capacity  # Otherwise a larger session is needed, possibly on the same stages.
         } | self._refused
         self._refused = {}
         self._last_tried = ()
@@ -144,9 +152,9 @@ class LaneSource:
                 self._blame(names)
 
     async def has_sooner(self, link: LaneLink) -> bool:
-        """Whether the chain that would be opened instead of a lane has come to be worth the move: peers come, links drift."""
+        """Return whether another pipeline is now enough faster than that of `link` to justify migrating."""
         try:
-            await self._swarm.measured_again(link.stages, times=1)  # for whoever serves is not waited for in a choice
+            await self._swarm.measured_again(link.stages, times=1)  # Routing does not wait to measure stages in use.
             stages = await self._choose([link])
         except DsdError as error:
             if error.fault < Fault.PEER:
@@ -157,13 +165,12 @@ class LaneSource:
         return is_clearly_sooner(self._swarm.traversal_seconds(stages), than=self._swarm.traversal_seconds(link.stages))
 
     def lost(self, link: LaneLink, error: DsdError) -> None:
-        """A lane failed, for whatever reason: avoid its stages for a while. If it was to go on from what they had kept, that
-        may be all that was wrong."""
+        """Record a lane's failure and avoid its stages for a while, unless a prefix cache miss may be the only cause."""
         if self._kept is not None and link.held[0] and not link.answered.is_set():
             self._kept.forget(names_of(link.stages), link.held[0])
             if not link.is_open:
                 return self._swarm.choose_anew()
-            self._reads_all = True
+            self._skip_cache = True
         if not link.is_open:
             self._refused = {names_of(link.stages): error}
         self._blame(names_of(link.stages))
@@ -190,7 +197,7 @@ class LaneSource:
             self.ended(link, tokens)
 
     def ended(self, link: LaneLink, tokens: Sequence[TokenId]) -> None:
-        """The stages of a lane that was closed have kept these tokens."""
+        """Record that the stages of a closed lane have cached `tokens`."""
         if self._kept is not None and tokens:
             self._kept.remember(names_of(link.stages), tokens)
 
@@ -202,11 +209,11 @@ class LaneSource:
         *,
         is_expected: bool = False,
     ) -> LaneLink:
-        """A lane for a session that will go on from `text`, of which its stages may have kept the `beginning`."""
+        """Start opening a lane for the context `text`, whose prefix `beginning` may be cached on the stages."""
         grows = all(stage.description.sessions_grow for stage in stages)
         capacity = self.capacity if grows else min(self.capacity, len(text) + POSITIONS_AHEAD)
         lane, self._next = self._next, LaneId(self._next + 1)
-        keeping = None if self._kept is None else Keeping(self._kept.tag, () if self._reads_all else beginning, is_expected)
+        keeping = None if self._kept is None else Keeping(self._kept.tag, () if self._skip_cache else beginning, is_expected)
         link = LaneLink(lane, stages, self._rule, capacity, keeping=keeping)
         if not self.has_opened:
             self._first = link

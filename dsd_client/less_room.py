@@ -1,11 +1,13 @@
-"""What to ask for where stages have no room for a session as long as was wanted."""
+"""Reduce a request's token limit when the stages lack the KV capacity for it."""
 
 from dsd_core.errors import OutOfCapacity
 
 
 def less_room(full: OutOfCapacity, most: int, enough: int) -> int:
-    """Half of the `most` tokens that were refused, and not less than `enough`. Raises `full` where it says when there will be
-    room, where an answer has begun, or where nothing less is enough."""
+    """Return the token count to retry with: half of the refused `most`, but at least `enough`.
+
+    Re-raise `full` if it has a retry hint, if generation had already begun, or if the count cannot be reduced.
+    """
     if full.retry_after is not None or full.token_ids or most <= enough:
         raise full
     return max(enough, most // 2)

@@ -1,4 +1,4 @@
-"""Nodes of our own on this machine: real processes, for demonstrations, tests and benchmarks."""
+"""Run a swarm of node processes on this machine, for demos, tests and benchmarks."""
 
 import asyncio
 import json
@@ -22,12 +22,12 @@ STOP_SECONDS = 5.0
 
 @dataclass(slots=True)
 class LocalNode:
-    """A `dsd-node` process that said it is ready."""
+    """A `dsd-node` process that has reported that it is ready."""
 
     process: asyncio.subprocess.Process
     address: str
     join: str
-    """A token: the address, and the key that answers there."""
+    """The node's join token, which holds its address and public key."""
     layers: range
     log: IO[bytes]
 
@@ -37,11 +37,10 @@ class LocalNode:
 
 
 class LocalSwarm:
-    """A model cut into contiguous spans, one process each. Use `async with`: leaving it ends every process.
+    """A local pipeline with one node process per span. Use `async with`; exiting stops every process.
 
-    `spans` are layers as the command line takes them; `threads` is how many cores each node computes on. `options` are
-    further ones of the command line, a sequence for each node; `program` is the module that takes them. With
-    `default_threads`, each node chooses its own thread count, as it does when a user starts it.
+    `spans` are `--layers` values, and `threads` is the thread count per node. `options` holds extra command-line arguments for
+    each node, and `program` is the module to run. With `default_threads`, each node chooses its own thread count.
     """
 
     def __init__(
@@ -106,7 +105,7 @@ class LocalSwarm:
             stdout=asyncio.subprocess.PIPE,
             stderr=log,
             stdin=asyncio.subprocess.DEVNULL,
-            # What is compared is asked again and again, and each answer is to read its prompt. `options` may say otherwise.
+            # Benchmarks repeat prompts and must prefill each time, so prefix caching is off unless `options` enables it.
             env=os.environ | self._thread_limit | {"DSD_KEEP": "0"},
             start_new_session=True,  # Ctrl-C in the terminal reaches us alone; we stop the nodes.
         )  # fmt: skip
@@ -142,7 +141,7 @@ async def _stop(node: LocalNode) -> None:
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """Ask the process to stop; insist if it does not."""
+    """Stop a process with SIGTERM, and kill it if it has not exited after `STOP_SECONDS`."""
     if process.returncode is not None:
         return
     process.send_signal(signal.SIGTERM)
@@ -161,6 +160,6 @@ def _last_line(log: IO[bytes]) -> str:
 
 
 def spans(num_layers: int, nodes: int) -> list[str]:
-    """`nodes` spans of nearly equal length."""
+    """Split `num_layers` layers into `nodes` nearly equal spans, formatted as START:STOP."""
     cuts = [round(index * num_layers / nodes) for index in range(nodes + 1)]
     return [f"{start}:{stop}" for start, stop in pairwise(cuts)]

@@ -25,7 +25,7 @@ class PruneStream:
         self._writer: asyncio.Task[None] | None = None
 
     def send(self, nodes: Iterable[NodeId]) -> None:
-        """Queue refuted nodes. If the stage does not read, the oldest are discarded."""
+        """Queue the ids of refuted tree tokens. If the stage does not read, the oldest are discarded."""
         self._pending.extend(nodes)
         self._has_pending.set()
         if self._writer is None:

@@ -1,4 +1,4 @@
-"""Drafts from memory: whose it is, how long it is kept, and how a session gets at it."""
+"""Per-caller draft caches, and the `recall` drafter that gives a session access to them."""
 
 from collections import OrderedDict
 from collections.abc import Callable
@@ -16,15 +16,17 @@ from dsd_core.errors import UsageError
 from dsd_core.model.tokenizer import vocabulary_hash
 
 SHIPPED = Path(dsd_core.__file__).parent / "memories"
-"""Memories that come with the project, by the vocabulary."""
+"""The directory of bundled draft caches, which are named by vocabulary hash."""
 
 MOST_CALLERS = 32
-"""The most callers whose memories are kept, some ten megabytes each at most. Whoever asked longest ago is forgotten first."""
+"""The maximum number of per-caller draft caches, each up to about 10 MB. The least recently used one is evicted."""
 
 
 class Memories:
-    """One for each caller: nobody is to tell by an answer's speed what others asked. `begin` makes a new one. Those that are
-    not `lasting` are of one conversation."""
+    """One draft cache per caller, so that response times do not reveal other callers' prompts.
+
+    `begin` creates a cache. Unless `lasting` is set, every conversation gets a new one.
+    """
 
     def __init__(self, begin: Callable[[], Memory] = Memory, *, lasting: bool = True) -> None:
         self._begin = begin
@@ -44,7 +46,7 @@ class Memories:
 
 
 class RecallSource:
-    """Drafts with what a caller's sessions have heard and read, alone or `beside` a model or peers."""
+    """A source of drafts from a caller's draft cache, optionally combined with the local or remote drafter `beside`."""
 
     def __init__(self, memories: Memories, caller: str = "", beside: DrafterSource | None = None) -> None:
         self._memories = memories
@@ -57,19 +59,21 @@ class RecallSource:
 
     @property
     def top_count(self) -> int:
-        """How many of the target's best tokens verdicts are to bring. Beside a model few are of use, and each is sent."""
+        """The number of top tokens to request per verdict. It is halved with a draft model, where few are worth sending."""
         return WIDTH if self.is_alone else WIDTH // 2
 
     def of(self, caller: str) -> "RecallSource":
-        """The same for one caller."""
+        """Return a view of this source that uses the draft cache of `caller`."""
         return RecallSource(self._memories, caller, self.beside)
 
     @classmethod
     def load(
         cls, target: TargetModel, file: Path | None = None, *, lasting: bool = True, beside: DrafterSource | None = None
     ) -> "RecallSource":
-        """Every caller begins with what `file` remembers, else with what the project knows of such a vocabulary, if anything.
-        Raises UsageError or VocabularyMismatch."""
+        """Create a source whose caches start from `file`, or else from the bundled cache for the vocabulary, if any.
+
+        Raise UsageError for an invalid file, and VocabularyMismatch for one built with another tokenizer.
+        """
         beneath = known_at_first(target, file)
         return cls(Memories(lambda: Memory(Successors(beneath=beneath)), lasting=lasting), beside=beside)
 
@@ -80,7 +84,7 @@ class RecallSource:
 
 
 class RecallDrafter:
-    """A session's memory, and what drafts beside it, if anything does. Alone it is never asked: the session has it at hand."""
+    """A session's draft cache, with an optional second drafter. Without one, the session reads the cache directly."""
 
     def __init__(self, recall: Recall, drafter: SessionDrafter | None, beside: Beside) -> None:
         self.recall = recall
@@ -97,7 +101,7 @@ class RecallDrafter:
 
     @property
     def is_local(self) -> bool:
-        """Memory has no thread that would keep others from this process."""
+        """True if the second drafter computes in this process. The draft cache itself uses no compute thread."""
         return self.drafter is not None and self.drafter.is_local
 
     async def opened(self) -> None:
@@ -111,14 +115,16 @@ class RecallDrafter:
         return self._beside.added(contexts, proposals, candidates)
 
     async def close(self) -> None:
-        """What it remembers belongs to the caller's next sessions."""
+        """Close the second drafter. The draft cache remains for the caller's later sessions."""
         if self.drafter is not None:
             await self.drafter.close()
 
 
 def known_at_first(target: TargetModel, file: Path | None = None) -> Successors | None:
-    """What `file` remembers, else what comes with the project for models that number their tokens so; None if nothing does.
-    Raises UsageError or VocabularyMismatch."""
+    """Load the draft cache in `file`, or else the bundled one for the target's vocabulary, or return None.
+
+    Raise UsageError for an invalid file, and VocabularyMismatch for one built with another tokenizer.
+    """
     vocabulary = vocabulary_hash(target.tokenizer)
     path = file or SHIPPED / f"{vocabulary[:16]}.memory"
     if file is None and not path.exists():

@@ -1,4 +1,4 @@
-"""What an answer is made of."""
+"""The SDK's result types: tokens, streamed chunks, statistics and completions."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
@@ -10,9 +10,9 @@ from dsd_core.decoding.frames import Candidate
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A committed token. `text` is what it adds to the answer, empty while a character is incomplete.
+    """A committed token. `text` is the text that it adds to the completion, and is empty within a partial character.
 
-    `log_prob` and `top` (best first) are there when log-probabilities were asked for.
+    `log_prob` and `top` (most likely first) are set only if log-probabilities were requested.
     """
 
     id: int
@@ -21,14 +21,14 @@ class Token:
     log_prob: float | None = None
     top: tuple[Candidate, ...] = ()
     drift: float = 0.0
-    """How far a relaxed token lies behind the target's own choice, in nats of perturbed score."""
+    """For a token from relaxed acceptance, its gap to the target's own choice, in nats of noise-perturbed logits."""
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
     """Tokens that were committed together. `route` holds the addresses of the stages that served them.
 
-    `rest` is text of earlier tokens that was held back until the answer ended.
+    `rest` is text of earlier tokens that was held back until the completion ended.
     """
 
     tokens: tuple[Token, ...]
@@ -55,7 +55,7 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Stats:
-    """How an answer came about. Counts are of tokens, unless named otherwise; seconds run from the call to the last token."""
+    """The statistics of one request. Counts are tokens unless named otherwise; `seconds` spans the call to the last token."""
 
     prompt_tokens: int
     new_tokens: int
@@ -73,46 +73,46 @@ class Stats:
     bytes_sent: int
     bytes_received: int
     network_seconds: float
-    """Of the round trips of frames, what the stages did not compute; those that overlap count each for itself."""
+    """The sum over all frames of round-trip time minus compute time. Overlapping frames each count in full."""
     reroutes: int
-    """How often other stages had to go on, because some were lost, frozen or shut down."""
+    """The number of failovers caused by lost, frozen or stopped stages."""
     lanes: int
-    """Chains of stages that served at the end."""
+    """The number of pipelines that were serving when the request ended."""
     seed: int
     acceptance_mode: str
-    """"exact", or what was asked for where something may have been forgiven."""
+    """The acceptance mode in effect: the requested one if relaxed acceptance was possible, and otherwise "exact"."""
     acceptance_note: str
-    """Why the mode is not what was asked for, or what it went without."""
+    """The reason why the requested acceptance mode was not used, or was used with limitations."""
     relaxed: int
-    """Of the accepted, those that the target did not choose."""
+    """The number of accepted drafts that differ from the target's choice."""
     drift_nats: float
-    """What those gave away, in all ..."""
+    """The total drift of the tokens from relaxed acceptance, in nats."""
     drift_max_nats: float
-    """... and at most at once."""
+    """The largest drift of a single token, in nats."""
     drift_budget: float | None
     tolerance: float
     latency_factor: float
     policy: Mapping[str, float]
-    """What speculation went by: p, times in seconds, the plan. Empty in `off`."""
+    """The speculation policy's acceptance rate p, timings in seconds and plan. It is empty if speculation is off."""
     drafter: str
-    """What drafted, and why nothing better did; empty where nothing did."""
+    """The drafter's name, with the reason for any fallback, or "" if there was no drafter."""
 
     cached_tokens: int = 0
-    """Of the prompt, those that no stage had to read for this answer."""
+    """The number of prompt tokens that every stage already had in its KV cache."""
 
     drafts: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-    """What each kind of draft brought: `tokens_per_frame`, and of its `judged` first choices the share that was `right`."""
+    """Statistics per kind of draft: `tokens_per_frame`, verified first choices (`judged`) and their hit rate (`right`)."""
 
     @property
     def acceptance(self) -> float:
-        """Share of the judged first candidates that were right."""
+        """The acceptance rate: accepted drafts divided by accepted drafts plus rejections."""
         judged = self.accepted + self.rejections
         return self.accepted / judged if judged else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A whole answer."""
+    """A finished completion, with its finish reason and statistics."""
 
     tokens: tuple[Token, ...]
     text: str

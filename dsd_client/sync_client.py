@@ -1,4 +1,4 @@
-"""The SDK without asyncio."""
+"""The blocking SDK, for programs that do not use asyncio."""
 
 import asyncio
 import os
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 Value = TypeVar("Value")
 
 CLEANUP_SECONDS = 5.0
-"""Seconds that answers may take to end on Ctrl-C, and connections to close before a fork."""
+"""Seconds allowed for requests to stop after Ctrl-C, and for connections to close before a fork."""
 
 
 class SyncClient:
-    """What `Client` offers, blocking. Use `with`. It runs an event loop in a thread of its own.
+    """A blocking wrapper of `Client` that runs an event loop in its own thread. Use it in a `with` statement.
 
-    Do not use it beside a running `Client` in one process: gRPC's asyncio form wants one event loop a process.
+    Do not use it in a process with a running `Client`: gRPC's asyncio API supports one event loop per process.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class SyncClient:
 
     def __exit__(self, *_: object) -> None:
         if self._process != os.getpid():
-            return  # What is open is the parent's.
+            return  # The open resources belong to the parent process.
         try:
             for chunks in list(self._unfinished):
                 self._run(chunks.aclose())
@@ -93,7 +93,7 @@ class SyncClient:
         stop: Sequence[str] = (),
         **options: Unpack[ConversationOptions],
     ) -> Result:
-        """The whole answer to a raw prompt."""
+        """Return the full completion of a raw prompt (text or token ids)."""
         return self._run(self._client.generate(prompt, max_new_tokens=max_new_tokens, stop=stop, **options))
 
     def stream(
@@ -104,7 +104,7 @@ class SyncClient:
         stop: Sequence[str] = (),
         **options: Unpack[ConversationOptions],
     ) -> Iterator[Chunk]:
-        """Chunks of the answer as they commit. Leaving the iteration ends the answer."""
+        """Stream the completion of a raw prompt. Closing the iterator cancels the request."""
         chunks = self._client.stream(prompt, max_new_tokens=max_new_tokens, stop=stop, **options)
         return self._iterate(chunks)
 
@@ -119,7 +119,7 @@ class SyncClient:
         stop: Sequence[str] = (),
         **options: Unpack[ConversationOptions],
     ) -> "ChatAnswer":
-        """The whole answer to a conversation, as of `Client.chat`."""
+        """Return the chat completion for `messages`. See `Client.chat` for the arguments."""
         asked: dict[str, Any] = {"tools": tools, "tool_choice": tool_choice, "template": template, **options}
         return self._run(self._client.chat(messages, max_new_tokens=max_new_tokens, stop=stop, **asked))
 
@@ -134,16 +134,16 @@ class SyncClient:
         stop: Sequence[str] = (),
         **options: Unpack[ConversationOptions],
     ) -> Iterator["ChatChunk"]:
-        """The same as it comes. Leaving the iteration ends the answer."""
+        """Stream the chat completion for `messages`. Closing the iterator cancels the request."""
         asked: dict[str, Any] = {"tools": tools, "tool_choice": tool_choice, "template": template, **options}
         return self._iterate(self._client.stream_chat(messages, max_new_tokens=max_new_tokens, stop=stop, **asked))
 
     def answer_room(self, prompt_tokens: int) -> int:
-        """The tokens that an answer without a limit may have, as of `Client.answer_room`."""
+        """Return the token limit for a completion whose request sets none. See `Client.answer_room`."""
         return self._run(self._client.answer_room(prompt_tokens))
 
     def peers(self) -> list[PeerView]:
-        """Every peer of the model that is known, asked just now."""
+        """Query every known peer of the model and return its status."""
         return self._run(self._client.peers())
 
     @property
@@ -160,8 +160,7 @@ class SyncClient:
         beginning: Sequence[int] = (),
         **options: Unpack[ConversationOptions],
     ) -> Iterator["SyncAnswers"]:
-        """A session of `positions` tokens in all, prompts and answers, that may be asked repeatedly. `answer_at` and
-        `beginning` as of `Client.conversation`."""
+        """Open a session for repeated requests, with a context length of `positions` tokens. See `Client.conversation`."""
         opened = self._client.conversation(positions=positions, answer_at=answer_at, beginning=beginning, **options)
         answers = self._run(opened.__aenter__())
         try:
@@ -180,7 +179,7 @@ class SyncClient:
                 self._run(chunks.aclose())
 
     def _run(self, coroutine: Coroutine[Any, Any, Value]) -> Value:
-        """Wait for a coroutine of the loop's thread; Ctrl-C here cancels it there, and waits until it has cleaned up."""
+        """Run a coroutine on the loop's thread and return its result. Ctrl-C cancels it and waits for its cleanup."""
         if self._thread is None:
             coroutine.close()
             raise UsageError("the client is not open; use `with SyncClient(...) as client`")
@@ -197,7 +196,7 @@ class SyncClient:
             raise
 
     def _pause(self) -> None:
-        """Before this process forks. An answer that is under way goes on by new connections, as after any that broke."""
+        """Close all connections before a fork. A running request reconnects as it would after a network failure."""
         if threading.current_thread() is not self._thread:
             with suppress(TimeoutError):
                 asyncio.run_coroutine_threadsafe(self._client.pause(), self._loop).result(CLEANUP_SECONDS)
@@ -214,7 +213,7 @@ class SyncClient:
 
 
 class SyncAnswers:
-    """`AnswerStream`, blocking."""
+    """A blocking wrapper of `AnswerStream`."""
 
     def __init__(self, client: SyncClient, answers: AnswerStream) -> None:
         self._client = client
@@ -222,7 +221,7 @@ class SyncAnswers:
 
     @property
     def result(self) -> Result:
-        """The last answer, complete when its iteration has ended."""
+        """The most recent completion, available once its iterator has ended."""
         return self._answers.result
 
     def ask(
@@ -234,13 +233,13 @@ class SyncAnswers:
         marks: Collection[int] = (),
         structure: OutputStructure | None = None,
     ) -> Iterator[Chunk]:
-        """Chunks of the answer to `prompt`, all tokens from the first. Leaving early, by Ctrl-C too, ends the answer."""
+        """Stream the completion of `prompt`, which is the whole context. Closing the iterator or Ctrl-C cancels it."""
         chunks = self._answers.ask(prompt, max_new_tokens=max_new_tokens, stop=stop, marks=marks, structure=structure)
         return self._client._iterate(chunks)
 
 
 class _Job(Generic[Value]):
-    """A coroutine on its way to the loop's thread. It can be cancelled at any time: Ctrl-C may come while it is handed over."""
+    """A coroutine submitted to the loop's thread. It can be cancelled even before it starts, as Ctrl-C requires."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Value]) -> None:
         self._coroutine = coroutine
@@ -248,12 +247,12 @@ class _Job(Generic[Value]):
         self._outcome: Future[Value] = Future()
 
     def start(self) -> None:
-        """In the loop's thread."""
+        """Start the coroutine as a task. This must be called on the loop's thread."""
         self._task = asyncio.ensure_future(self._coroutine)
         self._task.add_done_callback(self._finish)
 
     def cancel(self) -> None:
-        """In the loop's thread, behind `start` if that was ever asked for."""
+        """Cancel the job, whether or not it has started. This must be called on the loop's thread, after any `start`."""
         if self._task is not None:
             self._task.cancel()
         else:
@@ -264,7 +263,7 @@ class _Job(Generic[Value]):
         return self._outcome.result()
 
     def wait(self, seconds: float) -> None:
-        """Until it has ended, cleaned up and all."""
+        """Wait up to `seconds` for the job to finish, including its cleanup."""
         with suppress(CancelledError, TimeoutError):
             self._outcome.exception(seconds)
 

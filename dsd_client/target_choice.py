@@ -1,4 +1,4 @@
-"""Which model a client asks."""
+"""Select the target model from the user's choice or from the models that the swarm serves."""
 
 import asyncio
 
@@ -9,14 +9,14 @@ from dsd_core.model.find import find_pinned, find_wanted, pinnable
 from dsd_core.model.interface import Model
 
 MOST_NAMES = 5
-"""The most models that an error names, so that it stays one line: strangers may serve very many."""
+"""The maximum number of models listed in an error message. Unknown peers may advertise very many."""
 
 
 async def find_target(model: str | None, swarm: Swarm) -> Model:
-    """The model that was named; without a name the one that the swarm serves, and where it says of none, the embedded one. That
-    also has precedence among several: who named no model has always got it. A hub model is read at the swarm's commit.
+    """Return the named model, or else the one that the swarm serves, or else the embedded one.
 
-    Raises UsageError where the swarm serves several others, ModelNotFound and the like.
+    For compatibility, the embedded model wins if it is among several served models. A hub model is read at the swarm's commit.
+    Raise UsageError if the choice is ambiguous, and a DsdError such as ModelNotFound if the lookup fails.
     """
     if model:
         served = await swarm.served_models(wait=False) if pinnable(model) else []

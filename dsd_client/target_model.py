@@ -1,4 +1,4 @@
-"""What the client knows of the target: its tokenizer and its settings. Never its weights."""
+"""The client's view of the target model: its tokenizer and generation settings, without weights."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -28,31 +28,31 @@ NOT_OBEYED = {
     "begin_suppress_tokens": [],
     "bad_words_ids": [],
 }
-"""What transformers would heed in generation_config.json, and the value that makes no difference."""
+"""The generation_config.json settings that transformers supports and DSD ignores, each with its neutral value."""
 
 
 @dataclass(frozen=True, slots=True)
 class TargetModel:
-    """`end_tokens` end an answer; `sampling` is the model's own default, greedy unless its settings say otherwise."""
+    """The target model's shape, tokenizer, end-of-sequence tokens and default sampling, which is greedy unless configured."""
 
     name: str
     shape: ModelShape
-    tokenizer: Any  # a Tokenizer; programs use more of Hugging Face's than we do
+    tokenizer: Any  # A Tokenizer. Typed as Any because SDK users call other Hugging Face methods on it.
     end_tokens: frozenset[TokenId]
     sampling: SamplingParams
     arithmetic: str = ""
-    """How its stages round, where their dtype does not say it."""
+    """The numeric precision of the model's stages, if their dtype does not determine it."""
 
     @classmethod
     def load(cls, model: str) -> "TargetModel":
-        """Raises ModelNotFound and the like."""
+        """Load a model's tokenizer and settings by name or path. Failures raise a DsdError such as ModelNotFound."""
         return cls.of(find_model(model))
 
     @classmethod
     def of(cls, source: Model) -> "TargetModel":
         tokenizer = source.tokenizer()
         settings = source.generation_settings()
-        _warn_of_what_is_ignored(settings, source.name)
+        _warn_unsupported_settings(settings, source.name)
         return cls(
             name=source.name,
             shape=source.shape,
@@ -63,7 +63,7 @@ class TargetModel:
         )
 
     def tokens(self, prompt: str | Sequence[int]) -> list[int]:
-        """A raw prompt as token ids, with whatever special tokens the tokenizer adds. Raises UsageError if there are none."""
+        """Return a raw prompt's token ids, adding special tokens to text. Raise UsageError if they are empty or invalid."""
         ids = self._encode_raw(prompt) if isinstance(prompt, str) else list(prompt)
         if not ids:
             raise UsageError("the prompt is empty; write something")
@@ -72,7 +72,7 @@ class TargetModel:
         return ids
 
     def _encode_raw(self, text: str) -> list[int]:
-        """Who writes how a text begins, as templates do, means the token that the tokenizer would add, and not a second one."""
+        """Tokenize a raw prompt without adding a second BOS token if the text already starts with one."""
         ids = self.encode(text)
         if ids[:1] == ids[1:2]:
             written = self.encode(text, add_special_tokens=False)
@@ -80,27 +80,27 @@ class TargetModel:
         return ids
 
     def encode(self, text: str, *, add_special_tokens: bool = True) -> list[int]:
-        """Raises UsageError for what is no text."""
+        """Tokenize `text`. Raise UsageError if it is not valid Unicode."""
         require_text(text)
         return list(self.tokenizer.encode(text, add_special_tokens=add_special_tokens))
 
 
 def require_text(text: str) -> None:
-    """Raises UsageError for what is none."""
+    """Raise UsageError if `text` cannot be encoded as UTF-8."""
     try:
-        text.encode()  # Python passes bytes that it could not decode on as halves of characters.
+        text.encode()  # Python represents undecodable input bytes as lone surrogates.
     except UnicodeEncodeError:
         raise UsageError("the text is not UTF-8; save it as UTF-8, or set the terminal to it") from None
 
 
-def _warn_of_what_is_ignored(settings: Mapping[str, Any], model: str) -> None:
+def _warn_unsupported_settings(settings: Mapping[str, Any], model: str) -> None:
     ignored = [name for name, neutral in NOT_OBEYED.items() if settings.get(name) not in (None, neutral)]
     if ignored:
         log.warning("%s asks for %s, which we do not have: answers may differ", model, ", ".join(ignored))
 
 
 def _end_tokens(settings: Mapping[str, Any], tokenizer: Tokenizer) -> frozenset[TokenId]:
-    """Of the first place that names any."""
+    """Return the end-of-sequence tokens from the generation settings, or else from the tokenizer."""
     places = (settings.get("eos_token_id"), tokenizer.eos_token_id)
     named: int | list[int] = next((ids for ids in places if ids is not None), [])
     return frozenset(map(TokenId, named if isinstance(named, list) else [named]))

@@ -1,4 +1,4 @@
-"""Our commands' traces: sent where OTEL_* in the environment says, as any program's that OpenTelemetry watches."""
+"""Configure trace export for the commands from the standard OTEL_* environment variables."""
 
 import logging
 import os
@@ -20,7 +20,7 @@ EXPORTERS = "opentelemetry_traces_exporter"
 
 
 def with_telemetry(command: Command) -> Command:
-    """Set OpenTelemetry up, where it is wanted, before the command runs."""
+    """Wrap a command so that OpenTelemetry is configured from the environment before it runs."""
 
     @wraps(command)
     def traced(*args: Any, **given: Any) -> Any:
@@ -31,7 +31,7 @@ def with_telemetry(command: Command) -> Command:
 
 
 def configure(environment: Mapping[str, str]) -> None:
-    """Export spans if the environment asks for it. What is left to be sent is sent when the process ends."""
+    """Set up span export if the environment requests it. Pending spans are flushed at exit."""
     name = exporter_name(environment)
     if name is None:
         return
@@ -43,7 +43,7 @@ def configure(environment: Mapping[str, str]) -> None:
 
 
 def exporter_name(environment: Mapping[str, str]) -> str | None:
-    """As its package calls the exporter that is asked for; None: no traces."""
+    """Return the entry point name of the requested exporter, or None if tracing is disabled."""
     has_endpoint = any(environment.get(name) for name in ENDPOINTS)
     asked = environment.get("OTEL_TRACES_EXPORTER", "otlp" if has_endpoint else "none")
     if asked == "none" or environment.get("OTEL_SDK_DISABLED", "").lower() == "true":
@@ -53,7 +53,7 @@ def exporter_name(environment: Mapping[str, str]) -> str | None:
 
 
 def _exporter(name: str) -> "SpanExporter":
-    """Raises ImportError where it is not installed."""
+    """Create the span exporter registered as `name`. Raise ImportError if it is not installed."""
     from importlib.metadata import entry_points
 
     for entry in entry_points(group=EXPORTERS, name=name):

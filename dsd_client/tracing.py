@@ -1,7 +1,7 @@
-"""OpenTelemetry's spans: one for each request, and below it one for each round. Counts and addresses, never what was said.
+"""OpenTelemetry tracing: one span per request, with a child per round. Spans hold counts and addresses, never text.
 
-Nothing is imported or measured until somebody has set OpenTelemetry up: the program around the SDK, or, for our own commands,
-OTEL_* in the environment (telemetry.py).
+Nothing is imported or measured unless OpenTelemetry has been configured, by the application or, for DSD's commands, through
+OTEL_* variables (telemetry.py).
 """
 
 import sys
@@ -19,21 +19,21 @@ if TYPE_CHECKING:
 
 NAME = "dsd"
 COUNTS = ("drafted", "accepted", "relaxed", "recovered", "bonus", "frames", "wasted", "near_ties", "reroutes", "lanes")
-"""Fields of `Stats` that a trace has under our own names. For tokens OpenTelemetry has some."""
+"""The fields of `Stats` exported as `dsd.*` attributes. Token usage has standard OpenTelemetry names."""
 
 
 @dataclass(frozen=True, slots=True)
 class Traced:
-    """What every request of a conversation says of itself."""
+    """The trace attributes shared by all requests of a conversation."""
 
     model: str
     mode: str
-    """off, blocking or streaming."""
+    """The speculative decoding mode: "off", "blocking" or "streaming"."""
 
 
 @dataclass(slots=True, eq=False)
 class _Round:
-    """A frame that waits for its verdicts."""
+    """The trace span of a frame that is waiting for its verdicts."""
 
     span: "Span"
     keys: list[tuple[LaneId, NodeId]]
@@ -41,22 +41,22 @@ class _Round:
 
 @dataclass(slots=True)
 class RequestTrace:
-    """One request's spans. Tell it what leaves and what comes, then `end` it."""
+    """The trace spans of one request. Report each frame and its verdicts, then call `end`."""
 
     tracer: "Tracer"
     span: "Span"
     _waiting: dict[tuple[LaneId, NodeId], _Round] = field(default_factory=dict)
 
     def sent(self, lane: LaneId, frame: Frame, route: Sequence[str]) -> None:
-        """A round begins, if the frame asks for verdicts."""
+        """Start a round's span if the frame requests verdicts."""
         keys = [(lane, node.id) for node in frame.nodes if node.wants_verdict]
         if keys:
             attributes: dict[str, Any] = {"dsd.lane": lane, "dsd.nodes": len(frame.nodes), "dsd.route": list(route)}
-            begun = _Round(self.tracer.start_span("dsd.round", _below(self.span), attributes=attributes), keys)
+            begun = _Round(self.tracer.start_span("dsd.round", _child_context(self.span), attributes=attributes), keys)
             self._waiting.update(dict.fromkeys(keys, begun))
 
     def answered(self, event: VerdictsArrived) -> None:
-        """The first verdicts end their round: a stage answers a frame in one message, without what nobody needs any more."""
+        """End the rounds that these verdicts belong to. A stage answers a frame in one message, omitting pruned tokens."""
         for verdict in event.verdicts:
             if found := self._waiting.get((event.lane, verdict.node)):
                 found.span.set_attribute("dsd.verdicts", len(event.verdicts))
@@ -65,15 +65,15 @@ class RequestTrace:
                 self._end(found, "answered")
 
     def lost(self, lane: LaneId) -> None:
-        """A lane is closed, and what it was sent with it."""
+        """End the pending rounds of a closed lane with the outcome "lost"."""
         for begun in {id(begun): begun for key, begun in self._waiting.items() if key[0] == lane}.values():
             self._end(begun, "lost")
 
     def end(self, result: Result, route: Sequence[str], error: BaseException | None) -> None:
-        """The request is over, with an answer or without. An error is named, never quoted."""
+        """End the request's span and its pending rounds. Record an error's type, but never its message."""
         while self._waiting:
             self._end(next(iter(self._waiting.values())), "unneeded")
-        self.span.set_attributes(_figures(result) | {"dsd.route": list(route)})
+        self.span.set_attributes(_stats_attributes(result) | {"dsd.route": list(route)})
         outcome = "error" if error is not None else result.finish_reason.value
         self.span.set_attribute("dsd.outcome", outcome)
         if error is not None:
@@ -93,8 +93,8 @@ class RequestTrace:
 
 
 def begin(traced: Traced, max_new_tokens: int) -> RequestTrace | None:
-    """A request begins. None where nobody would hear of it."""
-    # Whoever set OpenTelemetry up has imported it; to import it for nothing would cost every command its time.
+    """Start the trace of a request, or return None if it would not be recorded."""
+    # If OpenTelemetry is configured, it is already imported. Importing it here would slow down every command.
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None:
         return None
@@ -109,13 +109,13 @@ def begin(traced: Traced, max_new_tokens: int) -> RequestTrace | None:
     return RequestTrace(tracer, span) if span.is_recording() else None
 
 
-def _below(span: "Span") -> Any:
+def _child_context(span: "Span") -> Any:
     from opentelemetry.trace import set_span_in_context
 
     return set_span_in_context(span)
 
 
-def _figures(result: Result) -> dict[str, Any]:
+def _stats_attributes(result: Result) -> dict[str, Any]:
     stats = result.stats
     return {
         "gen_ai.usage.input_tokens": stats.prompt_tokens,

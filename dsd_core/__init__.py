@@ -1,4 +1,4 @@
-"""What nodes and clients have in common."""
+"""Code shared by nodes and clients."""
 
 from dsd_core.old_names import OldNames
 

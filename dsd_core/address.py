@@ -1,4 +1,4 @@
-"""HOST:PORT, as people write it."""
+"""Parse and classify HOST:PORT addresses."""
 
 import ipaddress
 import re
@@ -10,14 +10,14 @@ _ADDRESS = re.compile(r"(?:([A-Za-z0-9._-]+)|\[([0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*)\]
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where a peer listens, or is to be dialled. Port 0, to listen on, is any free port."""
+    """A host and port to listen on or dial. When listening, port 0 selects any free port."""
 
     host: str
     port: int
 
     @classmethod
     def parse(cls, text: str) -> "Address":
-        """From HOST:PORT or [IPv6]:PORT. Raises UsageError."""
+        """Parse HOST:PORT or [IPv6]:PORT. Raise UsageError for any other form."""
         found = _ADDRESS.fullmatch(text)
         if found is None or int(found[3]) > 65535:
             raise UsageError(f"{text!r} is not an address; write HOST:PORT, as in 127.0.0.1:4100")
@@ -28,7 +28,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """Only programs of this machine can reach it."""
+        """True if the address is reachable only from this machine."""
         if self.host.lower() == "localhost":
             return True
         try:
@@ -45,10 +45,10 @@ class Address:
 
     @property
     def is_unspecified(self) -> bool:
-        """All of this machine's addresses: good to listen on, not to dial."""
+        """True for a wildcard address, which can be listened on but not dialled."""
         return self.host in ("0.0.0.0", "::")
 
     def require_loopback(self) -> None:
-        """Raises UsageError beyond loopback: without TLS anybody could read and answer."""
+        """Raise UsageError unless this is a loopback address. Without TLS, other traffic could be read or forged."""
         if not self.is_loopback:
             raise UsageError(f"{self} is not a loopback address; --insecure-loopback is for 127.0.0.1 only, so leave it out")

@@ -1,4 +1,4 @@
-"""What both commands share: one way to run, and one way to fail."""
+"""The event loop, signal handling and error reporting shared by `dsd-node` and `dsd-client`."""
 
 import asyncio
 import atexit
@@ -19,14 +19,17 @@ from dsd_core.errors import DsdError, StorageFull
 Value = TypeVar("Value")
 
 INTERRUPTED = 130
-"""The exit code after Ctrl-C: 128 and the signal's number, as shells have it."""
+"""The exit code after Ctrl-C: 128 plus the signal number, by shell convention."""
 TERMINATED = 143
 """The exit code after SIGTERM."""
 
 
 def main(command: click.Command, program: str, *, terminated: int = TERMINATED) -> NoReturn:
-    """Run a command line. An error is one line on stderr and its own exit code; Ctrl-C leaves with 130, SIGTERM with
-    `terminated`, and a reader of stdout that has gone away quietly with 1."""
+    """Run a click command and exit.
+
+    A DsdError prints one line to stderr and exits with its own code. Ctrl-C exits with 130, SIGTERM with `terminated`, and a
+    broken pipe on stdout silently with 1.
+    """
     standard_streams.put_in_order()
     try:
         code = command.main(prog_name=program, standalone_mode=False) or 0
@@ -39,18 +42,18 @@ def main(command: click.Command, program: str, *, terminated: int = TERMINATED) 
         error.show()
         sys.exit(error.exit_code)
     except (KeyboardInterrupt, click.Abort):
-        _leave_at_once(INTERRUPTED)
-    except asyncio.CancelledError:  # SIGTERM, and everything has been put away
-        _leave_at_once(terminated)
+        _exit_immediately(INTERRUPTED)
+    except asyncio.CancelledError:  # SIGTERM; cleanup has already run.
+        _exit_immediately(terminated)
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or Python complains when it flushes at exit
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Otherwise the flush at exit fails too.
         sys.exit(1)
     finally:
-        gc.freeze()  # or Python looks through all of torch once more, for a second, before it ends
+        gc.freeze()  # Skips the final garbage collection, which takes a second with torch loaded.
 
 
 def _first(failure: Exception) -> DsdError:
-    """What went wrong first, where several tasks ended by it. Raises it if it is a bug."""
+    """Return the first error of a possibly nested exception group. Re-raise it if it is not a DsdError."""
     while isinstance(failure, ExceptionGroup):
         failure = failure.exceptions[0]
     if not isinstance(failure, DsdError):
@@ -61,28 +64,30 @@ def _first(failure: Exception) -> DsdError:
 def run(coroutine: Coroutine[Any, Any, Value]) -> Value:
     """Run a command's coroutine to its end, on uvloop where the platform has it. SIGTERM and SIGHUP cancel it."""
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        runner.get_loop().set_default_executor(_Unawaited())
+        runner.get_loop().set_default_executor(_DetachedExecutor())
         return runner.run(cancelled_by_sigterm(coroutine))
 
 
-class _Unawaited(ThreadPoolExecutor):
-    """Threads that a loop which closes does not wait for: one may be asking the hub, or fetching gigabytes."""
+class _DetachedExecutor(ThreadPoolExecutor):
+    """An executor that does not wait for its threads at shutdown, because one may be in a long hub download."""
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         super().shutdown(wait=False, cancel_futures=True)
 
 
-def _leave_at_once(code: int) -> NoReturn:
-    """As `sys.exit`, without waiting for such threads."""
-    atexit._run_exitfuncs()  # traces are sent, temporary files removed
-    with suppress(OSError):  # the reader may have gone first
+def _exit_immediately(code: int) -> NoReturn:
+    """Run the exit handlers and end the process without waiting for executor threads."""
+    atexit._run_exitfuncs()  # Exports traces and removes temporary files.
+    with suppress(OSError):  # The pipe may already be closed.
         sys.stdout.flush()
     os._exit(code)
 
 
 async def cancelled_by_sigterm(coroutine: Coroutine[Any, Any, Value]) -> Value:
-    """Await it; SIGTERM and SIGHUP cancel whoever does, so that everything is put away. Who was started with SIGHUP ignored, by
-    nohup, is to outlive its terminal."""
+    """Await `coroutine`, and cancel the current task on SIGTERM or SIGHUP so that cleanup runs.
+
+    An ignored SIGHUP stays ignored, so a process started with nohup outlives its terminal.
+    """
     task = asyncio.current_task()
     assert task is not None
     if sys.platform != "win32":
@@ -95,6 +100,6 @@ async def cancelled_by_sigterm(coroutine: Coroutine[Any, Any, Value]) -> Value:
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     try:
         import uvloop
-    except ImportError:  # Windows has none
+    except ImportError:  # uvloop does not support Windows.
         return None
     return uvloop.new_event_loop

@@ -1,4 +1,4 @@
-"""Where a peer keeps what must outlive it: its key, and whom it knows."""
+"""Default locations of the data directory, which stores a peer's private key and known peers."""
 
 import os
 import sys
@@ -6,12 +6,15 @@ from pathlib import Path
 
 
 def of_node(port: int) -> Path | None:
-    """One for each port: several nodes of one machine are several peers. None for port 0, which is any free one."""
+    """Return the default data directory of the node on `port`, or None for port 0 (any free port).
+
+    Each port has its own directory, because nodes on one machine need separate identities.
+    """
     return default(f"node-{port}") if port else None
 
 
 def default(name: str) -> Path:
-    """The user's own place for such things, by the platform's custom."""
+    """Return the path `dsd/<name>` under the platform's per-user data directory."""
     if sys.platform == "win32":
         home = Path(os.environ.get("LOCALAPPDATA") or Path.home() / "AppData" / "Local")
     else:

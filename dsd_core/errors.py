@@ -1,6 +1,6 @@
-"""Every error a user can meet: whose fault it was, and what to do about it.
+"""User-facing errors, each with an exit code and the party at fault.
 
-A message is one line: what is wrong, then what to do. Commands print it without a traceback and leave with `exit_code`.
+A message is one line: the cause, then what to do. Commands print it without a traceback and exit with `exit_code`.
 """
 
 import errno
@@ -8,22 +8,22 @@ from enum import IntEnum
 
 
 class Fault(IntEnum):
-    """Who has to act for the next attempt to succeed."""
+    """The party that must act for a retry to succeed."""
 
     OURS = 0
-    """This program or this machine."""
+    """The cause is in this program or on this machine."""
     USER = 1
-    """Whoever wrote the command or the call."""
+    """The command line or API call is wrong."""
     PEER = 2
-    """A machine that answered wrongly, or not at all."""
+    """A peer responded incorrectly, or not at all."""
     LOAD = 3
-    """Nobody: there is too much to do right now."""
+    """The swarm is overloaded; no party is at fault."""
 
 
 class DsdError(Exception):
-    """The base of all errors raised on purpose; never raised itself by the library.
+    """The base class of all expected errors.
 
-    If it cut an answer short, `text` and `token_ids` hold what had been committed.
+    If the error interrupted a completion, `text` and `token_ids` hold the output committed so far.
     """
 
     exit_code = 1
@@ -33,7 +33,7 @@ class DsdError(Exception):
 
 
 class UsageError(DsdError):
-    """An option or argument that cannot be obeyed."""
+    """An option or argument is invalid."""
 
     exit_code = 2
     fault = Fault.USER
@@ -47,16 +47,16 @@ class NoPeers(DsdError):
 
 
 class Refused(DsdError):
-    """A peer answered and said no."""
+    """A peer was reached but rejected the request."""
 
     exit_code = 4
     fault = Fault.PEER
     is_loading = False
-    """The peer will serve, but does not yet."""
+    """True if the peer is still loading its model and will serve later."""
     is_impostor = False
-    """Somebody else answers where the peer was named, which may have left. To take over an address proves nothing."""
+    """True if a different key answers at the peer's address. The peer may just have left, so this is no proof of an attack."""
     serves_another_model = False
-    """Nothing is wrong with the peer. A swarm may have several models."""
+    """True if the peer is healthy but serves another of the swarm's models."""
 
 
 class ModelNotFound(DsdError):
@@ -74,7 +74,7 @@ class TimedOut(DsdError):
 
 
 class UnsupportedModel(DsdError):
-    """The model exists, but its architecture or file format is not one we serve correctly."""
+    """The model exists, but its architecture or file format is not supported."""
 
     exit_code = 7
     fault = Fault.USER
@@ -88,21 +88,21 @@ class InvalidSpan(DsdError):
 
 
 class NotCovered(DsdError):
-    """The peers at hand do not hold the whole model."""
+    """The available peers do not cover all layers of the model."""
 
     exit_code = 9
     fault = Fault.PEER
 
 
 class PromptTooLong(DsdError):
-    """The prompt and its answer do not fit the positions a session may hold."""
+    """The prompt and its completion exceed the session's context length."""
 
     exit_code = 10
     fault = Fault.USER
 
 
 class VocabularyMismatch(DsdError):
-    """The drafter and the target do not number tokens alike."""
+    """The draft model and the target model use different token ids."""
 
     exit_code = 11
     fault = Fault.USER
@@ -130,9 +130,9 @@ class ProtocolError(DsdError):
 
 
 class OutOfCapacity(DsdError):
-    """A node cannot hold what it was asked to hold.
+    """A node lacks the capacity for a request.
 
-    `retry_after`: in so many seconds the same request may succeed there; None if it never will.
+    `retry_after` is the number of seconds after which the same request may succeed there, or None if it never will.
     """
 
     exit_code = 15
@@ -151,24 +151,24 @@ class InvalidWeights(DsdError):
 
 
 class UnsoundLibrary(DsdError):
-    """A library is too old to be exposed to strangers."""
+    """An installed library is too old to be exposed safely to untrusted peers."""
 
     exit_code = 17
     fault = Fault.USER
 
 
 class StorageFull(DsdError):
-    """The disk has no room for a file that must be kept."""
+    """There is not enough disk space to write a required file."""
 
     exit_code = 18
     fault = Fault.OURS
 
     NUMBERS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-    """What the system calls it: a full disk, a spent quota, a file above the process's limit."""
+    """The errno values for a full disk, an exhausted quota and an exceeded file size limit."""
 
 
 class ModelUnavailable(ModelNotFound):
-    """The hub cannot be reached or is overloaded, and the cache lacks a file: later the same attempt may succeed."""
+    """A model file is not cached, and the hub is unreachable or overloaded. A later retry may succeed."""
 
     exit_code = 19
     fault = Fault.PEER

@@ -1,4 +1,4 @@
-"""The options about logs that all commands have."""
+"""The logging options shared by all commands."""
 
 from collections.abc import Callable
 from functools import wraps
@@ -10,23 +10,23 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 _OPTIONS = [
     click.option("-v", "--verbose", is_flag=True, help="Log everything to stderr, frames and tokens included."),
-    click.option("-q", "--quiet", is_flag=True, help="Log warnings and errors alone."),
+    click.option("-q", "--quiet", is_flag=True, help="Log only warnings and errors."),
     click.option(
         "--log-format",
         type=click.Choice(["pretty", "json"]),
         default="pretty",
         show_default=True,
-        help="Lines for people, or an object a line.",
+        help="Log human-readable lines, or one JSON object per line.",
     ),
 ]
 
 
 def with_log_options(command: Command) -> Command:
-    """Add -v, -q and --log-format, which are obeyed before the command runs."""
+    """Add -v, -q and --log-format to a command, and configure logging from them before it runs."""
 
     @wraps(command)
     def logged(*args: Any, verbose: bool, quiet: bool, log_format: str, **given: Any) -> Any:
-        from dsd_core import logs  # not for --help
+        from dsd_core import logs  # Imported late to keep --help fast.
 
         logs.configure(verbose=verbose, quiet=quiet, log_format=log_format)
         return command(*args, **given)

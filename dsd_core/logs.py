@@ -1,4 +1,4 @@
-"""Logs of both commands: one line each, on stderr, never a prompt or a token above DEBUG."""
+"""Logging setup for both programs. Each record is one line on stderr; prompts and tokens appear only at DEBUG."""
 
 import logging
 import os
@@ -9,7 +9,7 @@ import structlog
 
 
 def configure(*, verbose: bool = False, quiet: bool = False, log_format: str = "pretty") -> None:
-    """What every module logs goes to stderr, in lines for people or as JSON."""
+    """Send all log records to stderr, as human-readable lines or as JSON."""
     times, renderer = _for_programs() if log_format == "json" else _for_people()
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
@@ -26,9 +26,9 @@ def configure(*, verbose: bool = False, quiet: bool = False, log_format: str = "
     )
     level = logging.DEBUG if verbose else logging.WARNING if quiet else logging.INFO
     logging.basicConfig(level=logging.WARNING, handlers=[handler], force=True)
-    for ours in ("dsd_core", "dsd_node", "dsd_client"):  # what torch and others have to say is for their own developers
+    for ours in ("dsd_core", "dsd_node", "dsd_client"):  # Third-party libraries stay at WARNING.
         logging.getLogger(ours).setLevel(level)
-    # It warns of each retry, twice; that the hub is asked at all has been said, and what became of it will be.
+    # This logger warns twice per retry. We already report each hub request and its outcome.
     logging.getLogger("huggingface_hub.utils._http").setLevel(logging.ERROR)
 
 

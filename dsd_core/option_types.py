@@ -1,4 +1,4 @@
-"""Values of options as people write them, whether on a command line, in the environment or in a file."""
+"""Click parameter types for option values from the command line, the environment or config.toml."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -7,17 +7,17 @@ from typing import Any
 import click
 
 MODEL_NAME = "ID|DIR|FILE"
-"""How help texts show the name of a model."""
-MODEL_NAMES = "A model of the hub, perhaps with :Q8_0 or another quantisation; a directory; or a GGUF file."
+"""The placeholder for a model name in help texts."""
+MODEL_NAMES = "A Hugging Face model id (optionally with a quantisation such as :Q8_0), a directory or a GGUF file."
 
 
 class UserPath(click.ParamType[Path | None]):
-    """A path in which ~ is somebody's home. Shells see to that themselves, but not behind an =, and files have no shell."""
+    """A path parameter that expands `~`, which shells leave alone in `--option=~/x` and never see in config files."""
 
     name = "path"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path | None:
-        """None for no text: the default holds."""
+        """Return the expanded path, or None for an empty value so that the default applies."""
         if value in (None, ""):
             return None
         try:
@@ -27,7 +27,7 @@ class UserPath(click.ParamType[Path | None]):
 
 
 class WholeText(click.ParamType[str]):
-    """A text with blanks in it. Of an option that may be given several times, a variable holds one value."""
+    """A string parameter whose environment variable is not split at whitespace, even for a repeatable option."""
 
     name = "text"
 
@@ -36,7 +36,7 @@ class WholeText(click.ParamType[str]):
 
 
 class Pasted(click.ParamType[str]):
-    """A name, an address or a key: its edges mean nothing, and what comes from a file ends in a line break."""
+    """A string parameter stripped of surrounding whitespace, such as the newline after a key read from a file."""
 
     name = "text"
 

@@ -1,4 +1,4 @@
-"""Where options come from besides the command line: flags over DSD_* variables over the user's config.toml over defaults."""
+"""Resolve options in order of precedence: flags, DSD_* environment variables, the user's config.toml, defaults."""
 
 import json
 import os
@@ -18,12 +18,12 @@ from dsd_core.written_text import read_text
 TABLES = ("client", "node")
 """Tables of the settings file, one for each program."""
 _PER_CALL = {"json", "json-lines", "help", "version"}
-"""Options that the file may not set: what a call prints is up to the call."""
+"""Options that config.toml and the environment may not set, because they change what a command prints."""
 _SECRET = {"api-key"}
 
 
 def config_file() -> Path:
-    """Where the user's settings are, if there are any."""
+    """Return the path of the user's config.toml, which need not exist."""
     if sys.platform == "win32":
         home = Path(os.environ.get("APPDATA") or Path.home() / "AppData" / "Roaming")
     else:
@@ -32,10 +32,13 @@ def config_file() -> Path:
 
 
 class Program(click.Group):
-    """A command line. `--max-new-tokens` of any of its commands is also $DSD_MAX_NEW_TOKENS, and max-new-tokens in the file."""
+    """A click group whose options can also be set in the environment and in config.toml.
+
+    For example, `--max-new-tokens` is also $DSD_MAX_NEW_TOKENS, and `max-new-tokens` in the file.
+    """
 
     table = "client"
-    """Of the file."""
+    """The name of this program's table in config.toml."""
 
     def add_command(self, cmd: click.Command, name: str | None = None) -> None:
         for option in settable(cmd).values():
@@ -44,7 +47,7 @@ class Program(click.Group):
         super().add_command(cmd, name)
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Raises UsageError for a file that cannot be obeyed."""
+        """Run the subcommand with defaults from config.toml. Raise UsageError if the file is invalid."""
         given = read(config_file(), self)
         ctx.default_map = {
             name: {option.name: given[key] for key, option in settable(command).items() if key in given}
@@ -53,12 +56,12 @@ class Program(click.Group):
         try:
             return super().invoke(ctx)
         except click.BadParameter as error:
-            _name_place(error, self)
+            _add_source_hint(error, self)
             raise
 
     @property
     def options(self) -> dict[str, click.Option]:
-        """Those that can be set, by their keys in the file."""
+        """The configurable options of all subcommands, by their key in config.toml."""
         return {key: option for command in reversed(list(self.commands.values())) for key, option in settable(command).items()}
 
 
@@ -66,8 +69,8 @@ class NodeProgram(Program):
     table = "node"
 
 
-def _name_place(error: click.BadParameter, program: Program) -> None:
-    """Have it say where a value was written that is not on the command line."""
+def _add_source_hint(error: click.BadParameter, program: Program) -> None:
+    """Make `error` name the environment variable or config.toml key that the invalid value came from."""
     if error.ctx is None or not isinstance(error.param, click.Option) or error.param.name is None:
         return
     match error.ctx.get_parameter_source(error.param.name):
@@ -78,7 +81,7 @@ def _name_place(error: click.BadParameter, program: Program) -> None:
 
 
 def settable(command: click.Command) -> dict[str, click.Option]:
-    """The options of a command that the file and the environment may set, by their keys."""
+    """Return the options of `command` that config.toml and the environment may set, by key."""
     options = {key_of(option): option for option in command.params if isinstance(option, click.Option)}
     return {key: option for key, option in options.items() if key not in _PER_CALL}
 
@@ -96,7 +99,7 @@ def variable(option: click.Option) -> str:
 
 
 def read(path: Path, program: Program) -> dict[str, Any]:
-    """What a program's table says, by key, in the form that click wants. Raises UsageError."""
+    """Read the program's table of a config file as click defaults, by key. Raise UsageError if it is invalid."""
     import tomllib
 
     try:
@@ -142,14 +145,14 @@ def _require(value: Any, kind: Any, where: str, wanted: str) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """An option's value as the commands would have it now."""
+    """The effective value of an option, and its source."""
 
     key: str
     value: Any
-    """None where there is none."""
+    """The option's value, or None if it is unset."""
     origin: str
     problem: str = ""
-    """Why commands would refuse the value."""
+    """The reason why the value is invalid, or "" if it is valid."""
 
     def as_json(self) -> dict[str, Any]:
         return {"value": self.value, "origin": self.origin} | ({"problem": self.problem} if self.problem else {})
@@ -157,12 +160,12 @@ class Setting:
 
 @click.group("config", no_args_is_help=True)
 def config() -> None:
-    """What the options are when they are not given, and where that comes from."""
+    """Inspect the settings from config.toml, environment variables and defaults."""
 
 
 @config.command()
-@click.option("--origin", is_flag=True, help="Say of each setting where it comes from.")
-@click.option("--json", "as_json", is_flag=True, help="Print one object.")
+@click.option("--origin", is_flag=True, help="Show the source of each setting.")
+@click.option("--json", "as_json", is_flag=True, help="Print the settings as one JSON object.")
 @click.pass_context
 def show(ctx: click.Context, origin: bool, as_json: bool) -> None:
     """Print all settings, in the form of config.toml. Secrets are not shown."""
@@ -195,7 +198,7 @@ def _settings(top: click.Context, program: Program) -> Iterator[Setting]:
 
 
 def _refused(option: click.Option, context: click.Context) -> tuple[Any, str]:
-    """What is written that the option does not take, and why not; None and "" where nothing is."""
+    """Return the option's configured value and its validation error, or `(None, "")` if it is not configured."""
     value, source = option.consume_value(context, {})
     if source not in (click.core.ParameterSource.ENVIRONMENT, click.core.ParameterSource.DEFAULT_MAP):
         return None, ""
@@ -216,7 +219,7 @@ def _origin(source: click.core.ParameterSource | None, option: click.Option) -> 
 
 
 def _shown(option: click.Option, value: Any) -> Any:
-    """As it is written in JSON and TOML. The token of a private swarm is its secret."""
+    """Convert a value for JSON or TOML output. Redact API keys, and join tokens, which may hold a swarm's secret."""
     if value is not None and key_of(option) in _SECRET:
         return "(set)"
     if isinstance(value, tuple):
@@ -232,5 +235,5 @@ def _shown(option: click.Option, value: Any) -> Any:
 
 
 def _as_toml(value: Any) -> str:
-    """JSON's texts, numbers, truth values and lists are TOML's."""
+    """Format a string, number, boolean or list as TOML, whose syntax for these matches JSON's."""
     return json.dumps(value, ensure_ascii=False)

@@ -1,4 +1,4 @@
-"""The three standard streams, put in order once, so that a program can take them for granted."""
+"""Make stdin, stdout and stderr safe to use despite closed descriptors, encoding errors and full disks."""
 
 import io
 import os
@@ -13,7 +13,7 @@ STDIN, STDOUT, STDERR = range(3)
 
 
 class Outlet(io.FileIO):
-    """A stream out that outlives a full disk behind it: from then on what is written goes to `instead`, or nowhere."""
+    """An output stream that survives a full disk. Later writes go to the descriptor `instead`, or are discarded."""
 
     def __init__(self, number: int, instead: int | None = None) -> None:
         super().__init__(number, "wb", closefd=False)
@@ -28,20 +28,21 @@ class Outlet(io.FileIO):
                 if error.errno not in StorageFull.NUMBERS:
                     raise
                 self.is_full = True
-                self._go_on(f"there is no room where stdout goes ({error.strerror}); what it lacks follows here\n".encode())
-        self._go_on(bytes(content))
+                self._write_fallback(f"there is no room where stdout goes ({error.strerror}); what it lacks follows here\n".encode())
+        self._write_fallback(bytes(content))
         return len(bytes(content))
 
-    def _go_on(self, content: bytes) -> None:
+    def _write_fallback(self, content: bytes) -> None:
         with suppress(OSError):
             while content and self._instead is not None:
                 content = content[os.write(self._instead, content) :]
 
 
 def put_in_order() -> None:
-    """To be called before anything else is opened, or a socket takes the number of a stream that is closed.
+    """Reopen closed standard streams, and install handling for encoding errors and full disks.
 
-    What a terminal has no letter for is shown as a question mark, and what is no text is for whoever needs text to refuse.
+    Call this before opening anything else, or a socket may get the descriptor of a closed stream. Characters that stdout cannot
+    encode print as "?". Undecodable input is passed on as surrogates, for its consumer to reject.
     """
     for number in (STDIN, STDOUT, STDERR):
         _require_open(number)
@@ -50,12 +51,12 @@ def put_in_order() -> None:
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
     if isinstance(sys.stdin, io.TextIOWrapper):
         sys.stdin.reconfigure(errors="surrogateescape")
-    sys.stdout = _outliving(sys.stdout, STDOUT, "replace", STDERR)
-    sys.stderr = _outliving(sys.stderr, STDERR, "backslashreplace", None)
+    sys.stdout = _with_fallback(sys.stdout, STDOUT, "replace", STDERR)
+    sys.stderr = _with_fallback(sys.stderr, STDERR, "backslashreplace", None)
 
 
 def is_written() -> bool:
-    """Whether all that was said on stdout has arrived there."""
+    """Flush stdout, and return False if any output was diverted because the disk was full."""
     sys.stdout.flush()
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
     return not (isinstance(raw, Outlet) and raw.is_full)
@@ -65,11 +66,11 @@ def _require_open(number: int) -> None:
     try:
         os.fstat(number)
     except OSError:
-        os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # it gets the lowest number that is free, which is this one
+        os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # Gets the lowest free descriptor, which is `number`.
 
 
-def _outliving(stream: TextIO, number: int, errors: str, instead: int | None) -> TextIO:
-    """The same stream, if a disk may be behind it; pipes and terminals are never full."""
+def _with_fallback(stream: TextIO, number: int, errors: str, instead: int | None) -> TextIO:
+    """Set the stream's encoding error handler, and wrap it to survive a full disk unless it is a pipe or terminal."""
     if not isinstance(stream, io.TextIOWrapper):
         return stream
     stream.reconfigure(errors=errors)
@@ -77,7 +78,7 @@ def _outliving(stream: TextIO, number: int, errors: str, instead: int | None) ->
         mode = os.fstat(number).st_mode
         if stream.fileno() != number or stream.isatty() or not (stat.S_ISREG(mode) or stat.S_ISCHR(mode)):
             return stream
-    except OSError:  # a stream of a test, which has no number
+    except OSError:  # A stream captured by a test has no descriptor.
         return stream
     outlet = io.BufferedWriter(Outlet(number, instead))
     return io.TextIOWrapper(outlet, stream.encoding, errors, line_buffering=stream.line_buffering)

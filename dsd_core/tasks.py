@@ -1,4 +1,4 @@
-"""Tasks that are kept, cancelled and waited for together."""
+"""Start, cancel and await groups of asyncio tasks."""
 
 import asyncio
 from collections.abc import Collection, Coroutine
@@ -8,7 +8,7 @@ Result = TypeVar("Result")
 
 
 class TaskSet(set["asyncio.Task[None]"]):
-    """Tasks under way that nobody awaits on the spot: the event loop alone would not keep them. Each leaves as it ends."""
+    """A set that holds background tasks until they finish, because the event loop references them only weakly."""
 
     def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task = asyncio.create_task(work)
@@ -18,26 +18,25 @@ class TaskSet(set["asyncio.Task[None]"]):
 
 
 async def cancel_all(tasks: Collection["asyncio.Task[Result]"]) -> "list[Result | BaseException]":
-    """Cancel them and wait until they have ended. Returns what each gave or raised."""
+    """Cancel `tasks`, wait for them to finish, and return the result or exception of each."""
     for task in tasks:
         task.cancel()
     return await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def first_of(*work: Coroutine[Any, Any, Result]) -> Result:
-    """Run them together until one has ended; stop the others and wait for them. Returns or raises what the first one did."""
+    """Run coroutines concurrently until one finishes, cancel and await the rest, and return or raise its outcome."""
     tasks = [asyncio.create_task(each) for each in work]
     try:
         ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
         await cancel_all(tasks)
-    results = [task.result() for task in tasks if task in ended]  # of several that ended at once an error counts
+    results = [task.result() for task in tasks if task in ended]  # If several finished together, an error wins.
     return results[0]
 
 
 async def to_the_end(work: Coroutine[Any, Any, None]) -> None:
-    """Await what a cancellation must not cut short, as giving back what was taken. Whoever is cancelled meanwhile is cancelled
-    then."""
+    """Await cleanup that must not be interrupted. Cancellation of the caller is deferred until `work` finishes."""
     task = asyncio.create_task(work)
     try:
         await asyncio.shield(task)

@@ -1,11 +1,11 @@
-"""Text as editors and shells save it: in UTF-8, with or without a mark in front, or, on Windows, in UTF-16."""
+"""Read text files in the encodings that editors and shells produce: UTF-8 or UTF-16, with or without a BOM."""
 
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from pathlib import Path
 
 
 def encoding_of(beginning: bytes) -> str:
-    """By its first bytes. No text in UTF-8 has a zero among its first two characters."""
+    """Detect a file's encoding from its first bytes. A zero among the first two indicates UTF-16 without a BOM."""
     if beginning.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return "utf-16"
     if beginning[1:2] == b"\0":
@@ -14,6 +14,6 @@ def encoding_of(beginning: bytes) -> str:
 
 
 def read_text(path: Path) -> str:
-    """Raises OSError, or UnicodeDecodeError for what is no text."""
+    """Read a UTF-8 or UTF-16 file. Raise OSError if it is unreadable, or UnicodeDecodeError if it is not text."""
     content = path.read_bytes()
     return content.decode(encoding_of(content))

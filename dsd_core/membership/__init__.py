@@ -1,1 +1,1 @@
-"""Who is in the swarm, decided: no clock, no chance of its own, no sockets."""
+"""Swarm membership as a pure state machine, with no clock, randomness or sockets of its own."""

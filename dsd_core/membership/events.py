@@ -1,4 +1,4 @@
-"""What happens to a peer's membership, and what it wants done."""
+"""The gossip messages, input events and output actions of the membership state machine."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -12,7 +12,10 @@ from dsd_core.membership.record import SignedRecord
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """Records by sequence: all that are news, and all of the keys in [first, end). An empty `end` is behind all keys."""
+    """A digest of the sender's records: the sequence numbers of recent ones, and of all with handles in [first, end).
+
+    An empty `end` means that the range has no upper bound.
+    """
 
     sequences: Mapping[Handle, int]
     first: Handle
@@ -21,7 +24,7 @@ class Held:
 
 @dataclass(frozen=True, slots=True)
 class Passed:
-    """A record on its way, and how long ago it was signed."""
+    """A forwarded peer record, with the seconds since it was signed."""
 
     signed: SignedRecord
     age_seconds: float
@@ -29,15 +32,15 @@ class Passed:
 
 @dataclass(frozen=True, slots=True)
 class Gossip:
-    """What one peer tells another, in a question or in an answer."""
+    """The payload of a gossip request or response."""
 
     held: Held | None = None
-    """What the answer is to be compared with; None in answers, and where only records are brought."""
+    """The digest that the receiver compares with its table. It is None in responses and in pushes of records."""
     records: tuple[Passed, ...] = ()
     wanted: tuple[Handle, ...] = ()
-    """In answers: what it lacks."""
+    """In a response, the handles of the peers whose records the responder lacks."""
     suspected: Mapping[Handle, int] = field(default_factory=dict)
-    """Who did not answer, with the sequence of the record that was held when it did not."""
+    """The unresponsive peers, each with the sequence number of its record when it became suspected."""
 
 
 # -- events ------------------------------------------------------------------------------------------------------------
@@ -45,19 +48,19 @@ class Gossip:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """It is time for a round."""
+    """The next gossip round is due."""
 
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """Our own record was signed anew."""
+    """This peer has signed a new version of its own record."""
 
     signed: SignedRecord
 
 
 @dataclass(frozen=True, slots=True)
 class Introduced:
-    """A peer is said to live somewhere: by a person, by the disk, by the LAN."""
+    """A peer's addresses were learned from the user, the data directory or LAN discovery."""
 
     peer: PeerId
     addresses: tuple[Address, ...]
@@ -65,14 +68,14 @@ class Introduced:
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A peer sends its gossip. The signatures are good."""
+    """A gossip request arrived, and its signatures have been verified."""
 
     gossip: Gossip
 
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """What came back on an Exchange. The signatures are good."""
+    """The response to an `Exchange` arrived, and its signatures have been verified."""
 
     peer: PeerId
     gossip: Gossip
@@ -80,14 +83,14 @@ class Answered:
 
 @dataclass(frozen=True, slots=True)
 class Unanswered:
-    """Nothing came back on an Exchange."""
+    """An `Exchange` got no response."""
 
     peer: PeerId
 
 
 @dataclass(frozen=True, slots=True)
 class Vouched:
-    """Whether any helper of a ProbeThrough reached the peer."""
+    """An indirect probe finished. `alive` is True if any helper reached the peer."""
 
     peer: PeerId
     alive: bool
@@ -100,7 +103,7 @@ Event = Tick | Published | Introduced | Asked | Answered | Unanswered | Vouched
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """Send gossip to a peer; comes back as Answered or Unanswered."""
+    """Send gossip to a peer. The outcome is reported as `Answered` or `Unanswered`."""
 
     peer: PeerId
     addresses: tuple[Address, ...]
@@ -109,7 +112,7 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class ProbeThrough:
-    """Ask each helper to try a peer that does not answer us; comes back as Vouched."""
+    """Ask each helper to probe an unresponsive peer. The outcome is reported as `Vouched`."""
 
     helpers: tuple[PeerId, ...]
     peer: PeerId
@@ -117,14 +120,14 @@ class ProbeThrough:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """Answer the Asked that was just given."""
+    """Send the response to the gossip request that is being handled."""
 
     gossip: Gossip
 
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """Sign a record of a higher sequence than `above`, to last `ttl_seconds`; comes back as Published."""
+    """Sign a record with a sequence number greater than `above`, valid for `ttl_seconds`, and report it as `Published`."""
 
     above: int
     ttl_seconds: int
@@ -132,21 +135,21 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class Usurped:
-    """Somebody signs with our key, and lives elsewhere."""
+    """Another node is signing records with this peer's key, at different addresses."""
 
     addresses: tuple[Address, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A peer is a member that was not."""
+    """A peer has joined the membership table."""
 
     peer: PeerId
 
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """A peer is no member any more."""
+    """A peer was removed from the membership table, because it failed (`is_dead`) or its record expired."""
 
     peer: PeerId
     is_dead: bool

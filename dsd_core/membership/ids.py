@@ -1,4 +1,4 @@
-"""The names of peers."""
+"""Peer ids and their short handles, derived from Ed25519 public keys."""
 
 import base64
 import re
@@ -10,18 +10,18 @@ PeerId = NewType("PeerId", str)
 """A peer's public key, in base32: 52 characters."""
 
 Handle = NewType("Handle", bytes)
-"""The first 80 bits of a peer's key, which tell the peers of one swarm apart. Proof of nothing."""
+"""The first 80 bits of a peer's public key. A handle identifies a peer within a swarm, but does not authenticate it."""
 
 HANDLE_BYTES = 10
-"""Bytes of a peer's short name on the wire."""
+"""The length of a peer's handle on the wire, in bytes."""
 _HANDLE_CHARACTERS = 16
-"""Characters that spell them, five bits each."""
+"""The length of a handle in base32 characters, at five bits each."""
 
-_SPELLING = re.compile(r"[a-z2-7]{52}")
+_PEER_ID_PATTERN = re.compile(r"[a-z2-7]{52}")
 _FIELD = 2**255 - 19
 """The prime of Ed25519's field."""
-# Points of small order: under such a key a signature that anybody can write down fits every message, or every eighth.
-_NOBODYS_KEYS = frozenset(
+# With a small-order point as the key, anyone can forge a signature that is valid for at least one message in eight.
+_SMALL_ORDER_KEYS = frozenset(
     {
         0,
         1,
@@ -33,21 +33,24 @@ _NOBODYS_KEYS = frozenset(
 
 
 def parse_peer_id(text: str) -> PeerId:
-    """Raises UsageError unless `text` is the only spelling of somebody's key: a second one would walk around a ban."""
-    if _SPELLING.fullmatch(text):
+    """Validate `text` as a peer id.
+
+    Raise UsageError unless it is the canonical encoding of a valid key: a second encoding would let a peer evade a ban.
+    """
+    if _PEER_ID_PATTERN.fullmatch(text):
         public_key = base64.b32decode(text.upper() + "====")
-        if _is_somebodys(public_key) and _spelt(public_key) == text:
+        if _is_valid_key(public_key) and _to_base32(public_key) == text:
             return PeerId(text)
     raise UsageError(f"{text[:60]!r} is not a peer id, which has 52 characters of a-z and 2-7; copy the whole of it")
 
 
 def peer_id_of(public_key: bytes) -> PeerId:
-    """The id of a raw Ed25519 key of 32 bytes. Raises UsageError for a key that is not one, or is nobody's."""
-    return parse_peer_id(_spelt(public_key))
+    """Return the peer id of a raw 32-byte Ed25519 key. Raise UsageError for a malformed or small-order key."""
+    return parse_peer_id(_to_base32(public_key))
 
 
 def public_bytes_of(peer: PeerId) -> bytes:
-    """The raw key of 32 bytes. Raises UsageError."""
+    """Return the peer's raw 32-byte public key. Raise UsageError for an invalid id."""
     return base64.b32decode(parse_peer_id(peer).upper() + "====")
 
 
@@ -55,10 +58,10 @@ def handle_of(peer: PeerId) -> Handle:
     return Handle(base64.b32decode(peer[:_HANDLE_CHARACTERS].upper()))
 
 
-def _is_somebodys(public_key: bytes) -> bool:
+def _is_valid_key(public_key: bytes) -> bool:
     height = int.from_bytes(public_key, "little") & (2**255 - 1)  # The top bit is the sign of the other coordinate.
-    return height < _FIELD and height not in _NOBODYS_KEYS
+    return height < _FIELD and height not in _SMALL_ORDER_KEYS
 
 
-def _spelt(public_key: bytes) -> str:
+def _to_base32(public_key: bytes) -> str:
     return base64.b32encode(public_key).decode().rstrip("=").lower()

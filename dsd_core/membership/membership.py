@@ -4,12 +4,12 @@
       ^                                     |                          |
       +------- a newer record, signed by the peer itself --------------+
 
-A round is one exchange with one peer: the question says what we hold, the answer brings what we lack and asks for what it
-lacks itself. The answer is also a sign of life, so there are no other pings (SWIM, section 3.1). Peers are asked in turn, in an
-order that is drawn anew each time around, so that each is tried within a known time (SWIM, section 4.3).
+A round is one push-pull exchange: the request carries a digest, and the response returns newer records and requests missing
+ones. The response also proves liveness, so there are no separate pings (SWIM, section 3.1). Peers are contacted round-robin,
+reshuffled on every pass, so that each is probed within a bounded time (SWIM, section 4.3).
 
-Who is suspected can refute it by a newer record (SWIM, section 4.2: the record's sequence is the incarnation). All who hear
-of the suspicion wait for themselves, so nobody ever claims a death: there is no such message.
+A peer refutes a suspicion with a newer record (SWIM, section 4.2: the sequence number is the incarnation). Every member runs
+its own suspicion timer, so no message ever declares a peer dead.
 """
 
 import math
@@ -45,27 +45,27 @@ from dsd_core.membership.record import PeerRecord, SignedRecord
 from dsd_core.membership.table import Member, Table
 
 Draw = Callable[[int], int]
-"""A random whole number from 0 up to, not including, the argument."""
+"""A function that returns a random integer in [0, n) for its argument n."""
 
 MAX_RECORDS = 1024
-"""The most records of a message."""
+"""The maximum number of peer records in one gossip message."""
 MAX_SUSPECTED = 64
-"""The most suspicions that a message tells of."""
+"""The maximum number of suspected peers in one gossip message."""
 MAX_OUTSIDERS = 64
-"""The most peers outside the swarm that are remembered. Beyond them one is forgotten by lot."""
+"""The maximum number of non-members whose addresses are kept. Beyond it, a random one is evicted."""
 HELPERS = 3
-"""Peers that are asked to try one that does not answer, before it is suspected."""
+"""The number of peers asked to probe an unresponsive peer before it is suspected."""
 TOLD_AT_ONCE = 3
-"""Peers that are told our own news at once. The others hear of it in the next rounds."""
+"""The number of peers that our new record is pushed to immediately. The rest get it in later rounds."""
 SLICE = 8
-"""Records whose sequences are compared in a round beside the news, so that what was missed is found in the end."""
+"""The number of records compared per round in addition to recent updates, so that missed updates are eventually repaired."""
 OUTSIDE_ROUNDS = 10
-"""Rounds between two tries to reach an outsider: a seed, or one of the dead, who may be back."""
+"""The number of rounds between attempts to reach a non-member: a seed, or a failed peer that may have returned."""
 
 
 @dataclass(frozen=True, slots=True)
 class MembershipConfig:
-    """The pace of it all. Records are refreshed the more seldom the more peers there are, as each goes to all of them."""
+    """Gossip timing. The refresh interval grows with the swarm, because every record is sent to every member."""
 
     round_seconds: float = 1.0
     refresh_rounds: int = 30
@@ -75,20 +75,20 @@ class MembershipConfig:
         return self.round_seconds * max(self.refresh_rounds, members)
 
     def ttl_seconds(self, members: int) -> int:
-        """Four refreshes: one that is late has not died."""
+        """Return a record's lifetime: four refresh intervals, so that a late refresh does not expire it."""
         return max(1, math.ceil(4 * self.refresh_seconds(members)))
 
     def spread_seconds(self, members: int) -> float:
-        """How long news takes to everybody, with some to spare."""
+        """Return the time for an update to reach all members, including a margin."""
         return self.round_seconds * (math.log2(members + 1) + 2)
 
     def suspicion_seconds(self, members: int) -> float:
-        """Time for the suspicion to reach its peer, and for the refutation to come back."""
+        """Return the time allowed for a suspicion to reach its peer and for the refutation to come back."""
         return 2 * self.spread_seconds(members)
 
 
 class Membership:
-    """Decides; whoever drives it gives a Tick each round and performs the actions."""
+    """The gossip state machine. Its driver passes a `Tick` to `step` every round and performs the returned actions."""
 
     def __init__(self, myself: PeerId, draw: Draw, config: MembershipConfig | None = None) -> None:
         self.config = config or MembershipConfig()
@@ -98,21 +98,21 @@ class Membership:
         self._draw = draw
         self._rounds = 0
         self._turn: list[Handle] = []
-        """Whom to ask before an order is drawn again, the next one last."""
+        """The peers still to contact before the next reshuffle, in reverse order."""
         self._cursor = 0
         self._compared: list[Handle] = []
         """The slice of the table that the last round compared."""
         self._news: dict[Handle, float] = {}
-        """When the records were signed that may not have reached everybody yet."""
+        """The signing times of recent records, which may not have reached every member yet."""
         self._outsiders: dict[PeerId, tuple[Address, ...]] = {}
 
     def records(self, now: float) -> list[SignedRecord]:
-        """Of all members that are not suspected, ourselves among them."""
+        """Return the unexpired records of all members that are not suspected, including this peer."""
         members = (member for handle, member in self.table.items() if handle not in self.table.suspected)
         return [member.signed for member in members if not member.is_expired(now)]
 
     def suspected(self, now: float) -> list[SignedRecord]:
-        """Of all members that are."""
+        """Return the unexpired records of the suspected members."""
         members = (self.table[handle] for handle in self.table.suspected)
         return [member.signed for member in members if not member.is_expired(now)]
 
@@ -148,7 +148,7 @@ class Membership:
         return actions
 
     def _remove_overdue(self, now: float) -> list[Action]:
-        """The suspected whose window has passed; and of the records that were last compared, those that ran out."""
+        """Remove the members whose suspicion timed out, and the expired records in the last compared slice."""
         dead = [handle for handle, until in self.table.suspected.items() if until <= now]
         lost: list[Action] = [self._remove(handle, is_dead=True) for handle in dead]
         expired = [handle for handle in self._compared if self._is_expired(handle, now)]
@@ -195,11 +195,11 @@ class Membership:
         self._news = {handle: signed_at for handle, signed_at in self._news.items() if now - signed_at <= old_age}
 
     def _on_published(self, signed: SignedRecord, now: float) -> list[Action]:
-        """Our own news does not wait for the next round."""
+        """Store this peer's new record and push it to a few members without waiting for the next round."""
         passed = Passed(signed, 0.0)
         self._admit(passed, now)
         gossip = Gossip(records=(passed,))
-        return [Exchange(other.peer, other.addresses, gossip) for other in self._some_others(TOLD_AT_ONCE)]
+        return [Exchange(other.peer, other.addresses, gossip) for other in self._sample_members(TOLD_AT_ONCE)]
 
     # -- what others say -----------------------------------------------------------------------------------------------
 
@@ -221,19 +221,19 @@ class Membership:
         return member.record.addresses if member else self._outsiders.get(peer, ())
 
     def _learn(self, gossip: Gossip, now: float) -> list[Action]:
-        actions = [action for passed in gossip.records for action in self._hear(passed, now)]
+        actions = [action for passed in gossip.records for action in self._receive_record(passed, now)]
         for handle, sequence in gossip.suspected.items():
             actions += self._suspect(handle, sequence, now)
         return actions
 
-    def _hear(self, passed: Passed, now: float) -> list[Action]:
+    def _receive_record(self, passed: Passed, now: float) -> list[Action]:
         record = passed.signed.record
         if record.peer == self._myself:
             return self._on_own_record(record)
         is_new = self.table.get(record.handle) is None
         try:
             self._admit(passed, now)
-        except DsdError:  # It was checked when it came; another was faster.
+        except DsdError:  # It passed the check on arrival, but another exchange has updated the table since.
             return []
         return [Found(record.peer)] if is_new else []
 
@@ -244,7 +244,7 @@ class Membership:
         self._outsiders.pop(record.peer, None)
 
     def _on_own_record(self, record: PeerRecord) -> list[Action]:
-        """One that we have not signed in this life must not outlive it: our clock was set back, or our key is used twice."""
+        """Supersede a newer record under our own key, which arises if the clock was set back or two nodes share the key."""
         mine = self.table.get(self._me)
         if mine is None or record.sequence <= mine.sequence:
             return []
@@ -279,11 +279,11 @@ class Membership:
         member = self.table.get(handle_of(peer))
         if member is None or member.record.handle in self.table.suspected:
             return []
-        helpers = tuple(record.peer for record in self._some_others(HELPERS, member.record.handle))
+        helpers = tuple(record.peer for record in self._sample_members(HELPERS, member.record.handle))
         return [ProbeThrough(helpers, peer)] if helpers else self._suspect(member.record.handle, member.sequence, now)
 
-    def _some_others(self, count: int, but: Handle | None = None) -> list[PeerRecord]:
-        """By lot, of those who are not suspected."""
+    def _sample_members(self, count: int, but: Handle | None = None) -> list[PeerRecord]:
+        """Return up to `count` random members that are not suspected, excluding this peer and `but`."""
         others = [handle for handle in self.table if handle not in (but, self._me) and handle not in self.table.suspected]
         _shuffle(others, self._draw)
         return [self.table[handle].record for handle in others[:count]]
@@ -295,7 +295,7 @@ class Membership:
     def _suspect(self, handle: Handle, sequence: int, now: float) -> list[Action]:
         member = self.table.get(handle)
         if member is None or sequence != member.sequence:
-            return []  # Refuted already; or of a record that we have not seen, so it may be made up.
+            return []  # Already refuted, or about a record that we have not seen and so possibly fabricated.
         if handle == self._me:
             return [self._publish(member.sequence)]
         self.table.suspected.setdefault(handle, now + self.config.suspicion_seconds(len(self.table)))
@@ -310,7 +310,7 @@ class Membership:
     def _add_outsider(self, peer: PeerId, addresses: tuple[Address, ...]) -> None:
         self._outsiders[peer] = addresses
         if len(self._outsiders) > MAX_OUTSIDERS:
-            # By lot: the longest gone may be those behind a broken line, and the others gone for good.
+            # Evict at random: the oldest entries may be behind a partition, while newer ones have left for good.
             del self._outsiders[list(self._outsiders)[self._draw(len(self._outsiders))]]
 
 
@@ -319,7 +319,7 @@ def _passed(member: Member, now: float) -> Passed:
 
 
 def _shuffle(handles: list[Handle], draw: Draw) -> None:
-    """Fisher and Yates's."""
+    """Shuffle `handles` in place with the Fisher-Yates algorithm."""
     for last in range(len(handles) - 1, 0, -1):
         other = draw(last + 1)
         handles[last], handles[other] = handles[other], handles[last]

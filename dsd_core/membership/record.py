@@ -1,4 +1,4 @@
-"""What a peer says about itself, under its signature."""
+"""The signed record in which a peer advertises its addresses, layers and capacity."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,20 +10,20 @@ from dsd_core.membership.ids import Handle, PeerId, handle_of
 
 
 class Role(Enum):
-    """What a peer's model is for."""
+    """The role of a peer's model in speculative decoding."""
 
     TARGET = "target"
     DRAFTER = "drafter"
 
 
 class State(Enum):
-    """Whether a peer takes sessions."""
+    """A peer's lifecycle state, which determines whether it accepts sessions."""
 
     JOINING = "joining"
-    """Not yet: it is loading. It will hold what it says, so that others need not."""
+    """The peer is loading. It already advertises its layers, so that other nodes can choose different ones."""
     SERVING = "serving"
     DRAINING = "draining"
-    """Not any more."""
+    """The peer no longer accepts new sessions."""
 
 
 class ModelIdentity(Protocol):
@@ -47,17 +47,17 @@ class Holding:
     """The part of a model that a peer holds."""
 
     model: str
-    """What its owner calls it; the manifest hash is what counts."""
+    """The operator's name for the model. Peers compare models by hash, not by name."""
     manifest_hash: str
     """Hex SHA-256 over configuration and tensors."""
     dtype: str
-    """By torch's name, as in "float32"."""
+    """The PyTorch name of the dtype, such as "float32"."""
     span: range
     num_layers: int
     hidden_size: int
     vocab_size: int
     max_positions: int
-    """The longest session that the model's positions allow."""
+    """The model's maximum context length, in tokens."""
     fingerprint: str = ""
     """Hex SHA-256 over samples of every kind of tensor; "" from earlier releases."""
     revision: str = ""
@@ -70,34 +70,34 @@ class Holding:
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """How much a peer can take, and how fast it is. A frame of n nodes takes frame_seconds + n * node_seconds."""
+    """A peer's KV capacity in tokens, and its speed. A frame of n tokens takes `frame_seconds + n * node_seconds`."""
 
     free_positions: int
     total_positions: int
     frame_seconds: float = 0.0
-    """0, as the next one, as long as nothing was measured."""
+    """The fixed compute time per frame. Like `node_seconds`, it is 0 until measured."""
     node_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class PeerRecord:
-    """One statement of a peer about itself. Of two the one of the higher sequence holds."""
+    """A peer's advertisement of itself. A record with a higher sequence number supersedes earlier ones."""
 
     peer: PeerId
     swarm: bytes
-    """Which swarm it belongs to; b"" is the public one."""
+    """The id of the peer's swarm, or b"" for the public swarm."""
     sequence: int
     ttl_seconds: int
-    """How long it holds, by the clock of whoever has it, from when it came."""
+    """The record's lifetime, measured from its arrival on the receiver's clock."""
     protocol_versions: tuple[int, ...]
     addresses: tuple[Address, ...]
-    """The best first."""
+    """The peer's addresses, in order of preference."""
     role: Role
     state: State
     holding: Holding
     capacity: Capacity
     round_trips: Mapping[Handle, float] = field(default_factory=dict)
-    """In seconds, to the peers that it has measured."""
+    """The measured round-trip times to other peers, in seconds."""
 
     @property
     def handle(self) -> Handle:
@@ -106,7 +106,7 @@ class PeerRecord:
 
 @dataclass(frozen=True, slots=True)
 class SignedRecord:
-    """A record in the bytes that its peer signed, which are what is passed on."""
+    """A peer record with its signature and the exact signed bytes, which are forwarded unchanged."""
 
     record: PeerRecord
     content: bytes = field(repr=False)

@@ -1,4 +1,4 @@
-"""The records that a peer holds, and the deaths that it remembers."""
+"""The membership table: the current record of each peer, and tombstones for removed peers."""
 
 from bisect import bisect_left, insort
 from collections.abc import ItemsView, Iterable, Iterator
@@ -10,23 +10,23 @@ from dsd_core.membership.ids import Handle
 from dsd_core.membership.record import PeerRecord, SignedRecord
 
 MAX_MEMBERS = 4096
-"""The most peers that are known."""
+"""The maximum number of peers in the membership table."""
 MAX_GONE = 4 * MAX_MEMBERS
-"""The most peers that are remembered to be gone, so that their old records stay refused."""
+"""The maximum number of tombstones, which keep old records of removed peers from being accepted again."""
 MOVE_SECONDS = 60.0
-"""Seconds for which a peer that moved may not move back: two nodes that share a key would do so for ever."""
+"""Seconds before a peer may return to its previous addresses. Two nodes that share a key would otherwise flap forever."""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A record that is held."""
+    """An entry of the membership table: a peer's signed record and its local timestamps."""
 
     signed: SignedRecord
     came_at: float
     signed_at: float
-    """As far as is known: whoever passes a record on says how old it is. Only how long it is news hangs on that."""
+    """The signing time, estimated from the age that the forwarder reported. It affects only how long the record is spread."""
     left: tuple[Address, ...] = ()
-    """Where the peer lived before it moved."""
+    """The peer's previous addresses."""
     moved_at: float = 0.0
 
     @property
@@ -43,18 +43,18 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """A peer of the past. Nothing that it had said by then is believed again."""
+    """A tombstone for a removed peer. Its records up to and including `sequence` are rejected."""
 
     sequence: int
     is_dead: bool
-    """Found dead; else its record merely ran out."""
+    """True if the peer was detected as failed, and False if its record expired."""
 
 
 class Table:
-    """At most one record of each peer: the newest that was heard.
+    """The newest known record of each peer.
 
-    What is refused stays refused, whoever brings it: a lower sequence, a second record under one sequence, and anything of a
-    peer that is gone but a record that it signed later.
+    Regardless of the sender, the table rejects lower sequence numbers, a second record with the same number, and records that
+    are no newer than the peer's tombstone.
     """
 
     def __init__(self, swarm: bytes = b"") -> None:
@@ -62,9 +62,9 @@ class Table:
         self._members: dict[Handle, Member] = {}
         self._order: list[Handle] = []
         self.suspected: dict[Handle, float] = {}
-        """Members that did not answer, and how long they have to refute it."""
+        """The unresponsive members, each with its deadline for refuting the suspicion."""
         self._gone: dict[Handle, Gone] = {}
-        """The longest gone first."""
+        """The tombstones of removed peers, oldest first."""
 
     def __len__(self) -> int:
         return len(self._members)
@@ -85,9 +85,9 @@ class Table:
         return self._gone.get(handle)
 
     def check(self, signed: SignedRecord, now: float) -> None:
-        """Whether the record is news, before its signature is looked at.
+        """Check that a record would be admitted, without verifying its signature.
 
-        Raises Refused for what is not, and for a peer that contradicts itself; OutOfCapacity for one too many.
+        Raise Refused if it is stale, known, conflicting or from another swarm, and OutOfCapacity if the table is full.
         """
         record = signed.record
         if record.swarm != self._swarm:
@@ -99,12 +99,12 @@ class Table:
             if len(self._members) >= MAX_MEMBERS:
                 raise OutOfCapacity(f"{MAX_MEMBERS} peers are known already; try again later")
             return
-        _require_news(member, signed)
+        _require_newer(member, signed)
         if _moves_back(member, record, now):
             raise Refused(f"{record.peer} lives at two addresses; give each node a --data-dir of its own")
 
     def admit(self, signed: SignedRecord, age_seconds: float, now: float) -> None:
-        """Hold a record whose signature is good. Raises as `check` does."""
+        """Store a record whose signature has been verified. Raise the same errors as `check`."""
         self.check(signed, now)
         record, old = signed.record, self._members.get(signed.record.handle)
         if old is None:
@@ -116,7 +116,7 @@ class Table:
         self.suspected.pop(record.handle, None)
 
     def remove(self, handle: Handle, *, is_dead: bool) -> Member:
-        """Forget a peer but for the highest sequence that it used."""
+        """Remove and return a member, leaving a tombstone with its highest sequence number."""
         member = self._members.pop(handle)
         self.suspected.pop(handle, None)
         del self._order[bisect_left(self._order, handle)]
@@ -126,9 +126,9 @@ class Table:
         return member
 
     def slice(self, start: int, count: int) -> tuple[Handle, Handle, list[Handle]]:
-        """`count` handles from the one at `start` of all in order, and the range of keys [first, end) that they fill.
+        """Return `(first, end, handles)`: up to `count` sorted handles from index `start`, which cover [first, end).
 
-        The ranges of successive slices leave no gap. An empty `end` is behind all keys.
+        The ranges of successive slices leave no gap. An empty `end` means no upper bound.
         """
         found = self._order[start : start + count]
         first = self._order[start] if start else Handle(b"")
@@ -143,7 +143,7 @@ class Table:
         return {handle: self._members[handle].sequence for handle in handles}
 
 
-def _require_news(member: Member, signed: SignedRecord) -> None:
+def _require_newer(member: Member, signed: SignedRecord) -> None:
     record = signed.record
     if record.sequence < member.sequence:
         raise Refused(f"record {record.sequence} of {record.peer} is old; {member.sequence} is known")

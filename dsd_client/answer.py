@@ -72,7 +72,7 @@ class AnswerStream:
     def result(self) -> Result:
         """The most recent completion. Reading it before one has finished raises UsageError."""
         if self._result is None:
-            raise UsageError("there is no answer yet; iterate over the chunks first")
+            raise UsageError("there is no result yet; iterate over the chunks first")
         return self._result
 
     async def ask(
@@ -93,7 +93,7 @@ class AnswerStream:
         whose `text` and `token_ids` hold the output so far.
         """
         if self._conversation.session.answering:
-            raise UsageError("the last question is still being answered; wait for its end or close it first")
+            raise UsageError("the previous request is still running; wait for it to finish or close it first")
         if max_new_tokens < 1:
             raise UsageError(f"max_new_tokens is {max_new_tokens}; it must be at least 1")
         if self._rule.knows_the_answer and len(prompt) != self._rule.answer_at:

@@ -102,14 +102,14 @@ class Auditor:
     def catch(self, peer: PeerId, at: str) -> None:
         """Record a strike against a peer that sent an impossible verdict, and ban it if the audit policy says so."""
         self.book.restore(peer, strikes=self._struck.count(peer))
-        log.warning("%s has claimed what cannot be: %s", peer, at)
+        log.warning("%s sent an impossible verdict: %s", peer, at)
         banned = self.book.caught(peer)
         try:
             self._struck.strike(peer, at)
             if banned:
                 self._banned.ban(peer, at)
         except UsageError as error:
-            log.warning("it will not be remembered: %s", error)
+            log.warning("cannot save the strike: %s", error)
 
     async def run(self) -> None:
         """Audit queued claims one at a time until cancelled."""
@@ -119,7 +119,7 @@ class Auditor:
                 async with asyncio.timeout(AUDIT_SECONDS):
                     await self._audit(claim)
             except (DsdError, TimeoutError) as error:
-                log.debug("an audit came to nothing: %s", error or "it took too long")
+                log.debug("an audit was abandoned: %s", error or "it took too long")
             finally:
                 self._claims.task_done()
 
@@ -129,7 +129,7 @@ class Auditor:
             async with asyncio.timeout(GRACE_SECONDS):
                 await self._claims.join()
         except TimeoutError:
-            log.info("left without finishing an audit")
+            log.info("closed before an audit finished")
 
     async def _audit(self, claim: Claim) -> None:
         for peer in claim.peers:
@@ -155,7 +155,7 @@ class Auditor:
         judge = await self._other_pipeline([*claim.chain, *checker], claim.rule)
         if judge is None:
             self.book.disputed(claim.peers, checkers)
-            log.warning("%s and %s differ, and there is no third chain to say which lies", _named(claim.chain), _named(checker))
+            log.warning("%s and %s disagree, and there is no third pipeline to decide", _named(claim.chain), _named(checker))
             return
         judges = tuple(stage.peer for stage in judge)
         # Repeat the first check: all three share one tolerance, and the third may compute at a lower precision.
@@ -178,7 +178,7 @@ class Auditor:
             if self.book.standing(peer).strikes > before[peer]:
                 self._struck.strike(peer, f"{found.name.lower()}: {believed} agree otherwise")
         for peer in banned:
-            log.warning("%s gave false answers and is banned; %s agree otherwise", peer, believed)
+            log.warning("%s sent false verdicts and is banned; %s both contradict it", peer, believed)
             self._banned.ban(peer, f"false answers ({found.name.lower()}); {believed} agree otherwise")
 
     async def _other_pipeline(self, heard: Chain, rule: ChoiceRule) -> Chain | None:

@@ -342,7 +342,7 @@ class Client:
         called_at = asyncio.get_running_loop().time() if at_once else None
         given = complete(options)
         if positions < 1:
-            raise UsageError(f"a session of {positions} positions holds nothing; ask for at least 1 token")
+            raise UsageError(f"the session's context length is {positions}; ask for at least 1 token")
         drafts = self._drafter if given["speculation"] != "off" else None
         if isinstance(drafts, RecallSource):
             drafts = drafts.of(given["caller"])

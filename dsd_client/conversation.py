@@ -382,7 +382,7 @@ class Conversation:
 
     def _no_lane(self) -> NoPeers:
         why = f": {self._last_failure}" if self._last_failure else "; a stage may be frozen"
-        return NoPeers(f"no stages to go on with could be found for {self._timeout:g} s{why}")
+        return NoPeers(f"no replacement stages were found within {self._timeout:g} s{why}")
 
     # -- tasks ---------------------------------------------------------------------------------------------------------
 

@@ -95,5 +95,5 @@ def complete(options: ConversationOptions) -> ConversationOptions:
             if not least <= given[name] <= most:
                 raise UsageError(f"{name} is {given[name]}; it must be between {least} and {most}")
     if given["schema"] is not None and given["grammar"] is not None:
-        raise UsageError("an answer has a schema or a grammar; leave one of them out")
+        raise UsageError("a request takes a schema or a grammar, not both; leave one of them out")
     return cast(ConversationOptions, given)

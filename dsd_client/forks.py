@@ -34,7 +34,7 @@ _was_connected = False
 def opened(client: object, pause: Pause | None = None) -> None:
     """Register an open client. Raise UsageError if this process was forked with open connections."""
     if _was_connected:
-        raise UsageError("this process was forked while a client was answering; fork before or after that, or use spawn")
+        raise UsageError("this process was forked while a request was running; fork before or after that, or use spawn")
     _open[client] = pause
 
 

@@ -231,4 +231,4 @@ def _is_worth_asking(stages: Sequence[Stage], tokens: int) -> bool:
 
 def _taken(link: LaneLink) -> NoPeers:
     route = " -> ".join(link.route)
-    return NoPeers(f"there is no chain of stages besides {route}; start more nodes")
+    return NoPeers(f"there is no pipeline besides {route}; start more nodes")

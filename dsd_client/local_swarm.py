@@ -156,7 +156,7 @@ async def _end(process: asyncio.subprocess.Process) -> None:
 def _last_line(log: IO[bytes]) -> str:
     log.seek(0)
     lines = log.read().decode(errors="replace").strip().splitlines()
-    return lines[-1] if lines else "it said nothing"
+    return lines[-1] if lines else "its log is empty"
 
 
 def spans(num_layers: int, nodes: int) -> list[str]:

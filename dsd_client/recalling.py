@@ -137,8 +137,8 @@ def _content(file: Path) -> bytes:
         with file.open("rb") as opened:
             content = opened.read(MOST_BYTES + 1)
     except OSError as error:
-        why = f"the memory {file} cannot be read ({error.strerror}); name another with --drafter recall:FILE"
+        why = f"the draft cache {file} cannot be read ({error.strerror}); name another with --drafter recall:FILE"
         raise UsageError(why) from None
     if len(content) > MOST_BYTES:
-        raise UsageError(f"{file} has more than {MOST_BYTES >> 20} MB, so it is no memory; make one with `dsd-client remember`")
+        raise UsageError(f"{file} is not a draft cache (over {MOST_BYTES >> 20} MB); make one with `dsd-client remember`")
     return content

@@ -96,7 +96,7 @@ def require_text(text: str) -> None:
 def _warn_unsupported_settings(settings: Mapping[str, Any], model: str) -> None:
     ignored = [name for name, neutral in NOT_OBEYED.items() if settings.get(name) not in (None, neutral)]
     if ignored:
-        log.warning("%s asks for %s, which we do not have: answers may differ", model, ", ".join(ignored))
+        log.warning("%s asks for %s, which DSD does not support; the output may differ", model, ", ".join(ignored))
 
 
 def _end_tokens(settings: Mapping[str, Any], tokenizer: Tokenizer) -> frozenset[TokenId]:

@@ -23,7 +23,7 @@ class UserPath(click.ParamType[Path | None]):
         try:
             return Path(value).expanduser()
         except RuntimeError:
-            self.fail(f"{str(value)!r} begins with the home of a user who is not known here", param, ctx)
+            self.fail(f"{str(value)!r} starts with the home directory of an unknown user", param, ctx)
 
 
 class WholeText(click.ParamType[str]):

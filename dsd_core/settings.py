@@ -109,20 +109,20 @@ def read(path: Path, program: Program) -> dict[str, Any]:
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise UsageError(f"{path} cannot be read: {error}; repair it, or move it away") from None
     for name in content:
-        _require_known(name, TABLES, f"{path} has no table of the name {name!r}")
+        _require_known(name, TABLES, f"{path} has an unknown table {name!r}")
     table = content.get(program.table, {})
     if not isinstance(table, dict):
         raise UsageError(f"{path}: {program.table} is a table; write [{program.table}] on a line of its own")
     options = program.options
     for key in table:
-        _require_known(key, options, f"{path}: [{program.table}] knows no {key!r}")
+        _require_known(key, options, f"{path}: [{program.table}] has no option {key!r}")
     return {key: _value(value, options[key], f"{path}: {key} in [{program.table}]") for key, value in table.items()}
 
 
 def _require_known(name: str, known: Mapping[str, Any] | tuple[str, ...], problem: str) -> None:
     if name not in known:
         near = get_close_matches(name, known, n=1, cutoff=0.5)
-        raise UsageError(f"{problem}; {f'did you mean {near[0]}?' if near else 'it may have ' + ', '.join(sorted(known))}")
+        raise UsageError(f"{problem}; {f'did you mean {near[0]}?' if near else 'valid names are ' + ', '.join(sorted(known))}")
 
 
 def _value(value: Any, option: click.Option, where: str) -> Any:
@@ -130,8 +130,8 @@ def _value(value: Any, option: click.Option, where: str) -> Any:
         return _require(value, bool, where, "true or false")
     if option.multiple:
         values = value if isinstance(value, list) else [value]
-        return [_require(each, str | int | float, where, "a text, or several in brackets") for each in values]
-    return _require(value, str | int | float, where, "one text or number")
+        return [_require(each, str | int | float, where, "a string or an array of strings") for each in values]
+    return _require(value, str | int | float, where, "a string or a number")
 
 
 def _require(value: Any, kind: Any, where: str, wanted: str) -> Any:

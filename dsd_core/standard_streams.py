@@ -28,7 +28,7 @@ class Outlet(io.FileIO):
                 if error.errno not in StorageFull.NUMBERS:
                     raise
                 self.is_full = True
-                self._write_fallback(f"there is no room where stdout goes ({error.strerror}); what it lacks follows here\n".encode())
+                self._write_fallback(f"cannot write to stdout ({error.strerror}); the output continues here\n".encode())
         self._write_fallback(bytes(content))
         return len(bytes(content))
 

@@ -204,7 +204,7 @@ async def test_with_two_chains_nobody_can_say_who_lies(
         await heard(auditor)
         assert auditor.book.banned == set()
         assert strikes(auditor, nodes) == [0, 0]
-    assert any("no third chain" in record.getMessage() for record in caplog.records)
+    assert any("no third pipeline" in record.getMessage() for record in caplog.records)
 
 
 async def test_with_one_chain_there_is_nothing_to_compare(one_stage: InProcessSwarm, target: TinyModel) -> None:

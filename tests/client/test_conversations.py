@@ -269,11 +269,11 @@ async def test_one_question_at_a_time(clients: Clients, target: TinyModel, promp
     """A second one is refused, and the first is answered in full."""
     client = await clients()
     async with client.conversation(positions=200) as answers:
-        with pytest.raises(UsageError, match="no answer yet"):
+        with pytest.raises(UsageError, match="no result yet"):
             answers.result  # noqa: B018
         first = answers.ask(prompt, max_new_tokens=150)
         await anext(first)
-        with pytest.raises(UsageError, match="still being answered"):
+        with pytest.raises(UsageError, match="still running"):
             await anext(answers.ask(prompt, max_new_tokens=5))
         async for _ in first:
             pass

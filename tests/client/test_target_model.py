@@ -33,7 +33,7 @@ def test_settings_that_are_not_obeyed_are_named(other_files: OtherFiles, caplog:
     assert not caplog.messages
     TargetModel.load(str(other_files(generation_config=json.dumps(neutral | {"min_p": 0.1, "suppress_tokens": [5]}))))
     [message] = caplog.messages
-    assert "asks for min_p, suppress_tokens, which we do not have" in message
+    assert "asks for min_p, suppress_tokens, which DSD does not support" in message
 
 
 def test_a_prompt_that_begins_as_the_tokenizer_would_begin_it_does_so_once(target: TinyModel, other_files: OtherFiles) -> None:

@@ -42,7 +42,7 @@ def test_old_and_repeated_records(sequence: int, says: str) -> None:
 def test_two_records_of_one_sequence() -> None:
     table = Table()
     admit(table, signed_by(ALICE, 5))
-    with pytest.raises(Refused, match="two things"):
+    with pytest.raises(Refused, match="two records"):
         admit(table, signed_by(ALICE, 5, addresses=THERE))
     assert table[handle_of(ALICE.peer_id)].record.addresses == HERE
 
@@ -52,7 +52,7 @@ def test_a_peer_may_move_but_not_live_at_two_addresses() -> None:
     admit(table, signed_by(ALICE, 1, addresses=HERE))
     admit(table, signed_by(ALICE, 2, addresses=THERE), now=1.0)
     admit(table, signed_by(ALICE, 3, addresses=THERE), now=2.0)
-    with pytest.raises(Refused, match="lives at two addresses"):
+    with pytest.raises(Refused, match="running at two addresses"):
         admit(table, signed_by(ALICE, 4, addresses=HERE), now=3.0)
     admit(table, signed_by(BOB, 1, addresses=HERE), now=3.0)
     admit(table, signed_by(ALICE, 5, addresses=HERE), now=1.0 + MOVE_SECONDS)

@@ -71,7 +71,7 @@ def test_what_a_call_prints_is_up_to_the_call(file: Path, monkeypatch: pytest.Mo
     monkeypatch.setenv("DSD_JSON", "1")
     assert run(program, "say") == "1 () False False\n"
     file.write_text("[client]\njson = true\n")
-    with pytest.raises(UsageError, match="knows no 'json'"):
+    with pytest.raises(UsageError, match="has no option 'json'"):
         run(program, "say")
 
 
@@ -85,12 +85,12 @@ def test_one_text_is_a_list_of_one(file: Path) -> None:
     [
         ("[client]\nnwe-tokens = 1", "did you mean new-tokens?"),
         ("[cleint]", "did you mean client?"),
-        ("model = 'x'", "no table of the name 'model'"),
+        ("model = 'x'", "an unknown table 'model'"),
         ("client = 1", r"write \[client\] on a line of its own"),
         ("[client", "cannot be read"),
         ("[client]\nloud = 'yes'", "loud in .* must be true or false"),
-        ("[client]\nnew-tokens = [1]", "new-tokens in .* must be one text or number"),
-        ("[client]\nnew-tokens = true", "new-tokens in .* must be one text or number"),
+        ("[client]\nnew-tokens = [1]", "new-tokens in .* must be a string or a number"),
+        ("[client]\nnew-tokens = true", "new-tokens in .* must be a string or a number"),
         ("[client]\njoin = [[1]]", "join in .* must be a text, or several"),
     ],
 )

@@ -47,7 +47,7 @@ def test_what_a_full_disk_does_not_take_is_not_lost(tmp_path: Path) -> None:
     code, said = run(tmp_path, ">/dev/full")
     assert code == StorageFull.exit_code
     first, *rest = said.decode().splitlines()
-    assert "no room where stdout goes (No space left on device)" in first
+    assert "cannot write to stdout (No space left on device)" in first
     assert rest == ["naïve 日本 answer", "read ''", "more"]
     assert run(tmp_path, "2>/dev/full")[0] == 0
 

@@ -91,7 +91,7 @@ def test_one_text_is_a_list_of_one(file: Path) -> None:
         ("[client]\nloud = 'yes'", "loud in .* must be true or false"),
         ("[client]\nnew-tokens = [1]", "new-tokens in .* must be a string or a number"),
         ("[client]\nnew-tokens = true", "new-tokens in .* must be a string or a number"),
-        ("[client]\njoin = [[1]]", "join in .* must be a text, or several"),
+        ("[client]\njoin = [[1]]", "join in .* must be a string or an array"),
     ],
 )
 def test_files_that_cannot_be_obeyed(file: Path, content: str, message: str) -> None:

@@ -73,7 +73,7 @@ class AcceptanceReport(ComparisonReport):
                 nats.plot(speeds, [figure.nats_per_token for figure in line], marker="o", label=exact)
                 right.plot(speeds, [quality[figure.mode].right for figure in line], marker="o", label=exact)
             nats.set(title=cell or self.title, ylabel="nats / token")
-            right.set(xlabel="speed of the exact mode", ylabel="share right")
+            right.set(xlabel="speedup over the exact mode", ylabel="accuracy")
             nats.legend()
         drawing.savefig(path, dpi=120)
 
@@ -98,9 +98,9 @@ def _cells(comparison: Comparison, figure: Figure, quality: Quality | None) -> S
     right = "-" if quality is None else _percent(quality.right)
     if quality is None or not figure.exact:
         return (*speeds, *["-"] * 6, right, "-")
-    given_away = (f"{figure.relaxed_per_token:.1%}", f"{figure.nats_per_token:.4f}", f"{figure.largest_nats:.2f}")
+    drift = (f"{figure.relaxed_per_token:.1%}", f"{figure.nats_per_token:.4f}", f"{figure.largest_nats:.2f}")
     lost = "-" if quality.loss is None else f"{_percent(quality.loss)} ≤ {_percent(quality.loss_bound)}"
-    relaxed = (times(quality.times_faster), f"{figure.latency_factor:.2f}", *given_away, _percent(quality.unchanged))
+    relaxed = (times(quality.times_faster), f"{figure.latency_factor:.2f}", *drift, _percent(quality.unchanged))
     return (*speeds, *relaxed, right, lost)
 
 

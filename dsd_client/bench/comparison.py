@@ -171,7 +171,7 @@ async def compare(
     modes = [_with_lookahead(mode, lookahead) for mode in plan.modes]
     answers: Answers = {mode.name: [] for mode in modes}
     try:
-        await _in_turns(client, modes, replace(plan, prompts=prompts), say, answers)
+        await _run_interleaved(client, modes, replace(plan, prompts=prompts), say, answers)
     finally:
         if _keep_complete(answers):
             _fill(comparison, modes, prompts, answers)
@@ -188,14 +188,14 @@ def _fill(comparison: Comparison, modes: Sequence[Mode], prompts: Sequence[str |
 
 def fitting(target: TargetModel, prompts: Sequence[str], max_new_tokens: int) -> list[str]:
     """Return the prompts that fit the context together with `max_new_tokens`. Raises PromptTooLong if none does."""
-    room = target.shape.max_positions - max_new_tokens
-    short = [prompt for prompt in prompts if len(target.tokens(prompt)) <= room]
+    limit = target.shape.max_positions - max_new_tokens
+    short = [prompt for prompt in prompts if len(target.tokens(prompt)) <= limit]
     if not short:
-        raise PromptTooLong(f"each prompt has more than {room} tokens; shorten them, or set a lower --max-new-tokens")
+        raise PromptTooLong(f"each prompt has more than {limit} tokens; shorten them, or set a lower --max-new-tokens")
     return short
 
 
-async def _in_turns(
+async def _run_interleaved(
     client: Client, modes: Sequence[Mode], plan: Plan, say: Callable[[str], None], answers: Answers
 ) -> None:
     """Run every prompt in every mode for each repeat, interleaving the modes, and append the results to `answers`."""
@@ -245,8 +245,8 @@ async def _answer(client: Client, prompt: str | Sequence[int], mode: Mode, plan:
     count = plan.tokens(mode)
     commits: list[tuple[float, int]] = []
     options = ConversationOptions(sampling=plan.sampling, **mode.options)
-    asked = client.question(prompt, max_new_tokens=count, stop=plan.stop, at_once=False, **options)
-    async with asked as (chunks, answers):
+    request = client.question(prompt, max_new_tokens=count, stop=plan.stop, at_once=False, **options)
+    async with request as (chunks, answers):
         async for chunk in chunks:
             commits.append((time.perf_counter(), len(chunk.tokens)))
         result = answers.result
@@ -292,9 +292,9 @@ def _by_kind(stats: Sequence[Stats]) -> dict[str, dict[str, float]]:
 
 def _of_kind(kind: str, stats: Sequence[Stats]) -> dict[str, float]:
     known = [(one.frames, one.drafts[kind]) for one in stats if kind in one.drafts]
-    tokens = sum(frames * brought["tokens_per_frame"] for frames, brought in known)
-    judged = sum(brought["judged"] for _, brought in known)
-    right = sum(brought["judged"] * brought["right"] for _, brought in known)
+    tokens = sum(frames * source["tokens_per_frame"] for frames, source in known)
+    judged = sum(source["judged"] for _, source in known)
+    right = sum(source["judged"] * source["right"] for _, source in known)
     return {"tokens_per_frame": tokens / max(1, sum(one.frames for one in stats)), "right": right / max(1, judged)}
 
 

@@ -101,7 +101,7 @@ def read_records(path: Path, limit: int | None = None) -> list[tuple[str, Any]]:
     except (OSError, UnicodeError) as error:
         raise UsageError(f"{path} cannot be read ({error}); name a file of JSON lines") from None
     if not records:
-        raise UsageError(f"{path} has no prompts; write one a line, as JSON")
+        raise UsageError(f"{path} has no prompts; write one per line, as JSON")
     return records
 
 

@@ -28,7 +28,7 @@ class ComparisonReport:
     """Extra top-level fields of the JSON report."""
 
     def table(self) -> Table:
-        names = ("ms/token", "x off", "x blocking", "accepted", "wasted", "first ms", "same")
+        names = ("ms/token", "x off", "x blocking", "accepted", "wasted", "TTFT ms", "same")
         figures = [Column(name, justify="right", no_wrap=True) for name in names]
         table = Table(Column("mode", no_wrap=True), *figures, title=self.title, box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
         for cell, comparison in self.cells.items():
@@ -37,7 +37,7 @@ class ComparisonReport:
             for name in comparison.figures:
                 table.add_row(*_row(comparison, name))
             table.add_section()
-        table.caption = "\n".join(_brought(cell, comparison) for cell, comparison in self.cells.items()) or None
+        table.caption = "\n".join(_draft_caption(cell, comparison) for cell, comparison in self.cells.items()) or None
         return table
 
     def as_json(self) -> dict[str, Any]:
@@ -110,14 +110,14 @@ def _row(comparison: Comparison, name: str) -> Sequence[str]:
     )
 
 
-def _brought(cell: str, comparison: Comparison) -> str:
+def _draft_caption(cell: str, comparison: Comparison) -> str:
     """Format a caption with the tokens per frame and the acceptance rate of each draft source in each mode."""
-    said = [
-        f"{figure.name}: {kind} {each['tokens_per_frame']:.2f} tokens a frame, first choice right {each['right']:.0%}"
+    lines = [
+        f"{figure.name}: {kind} {each['tokens_per_frame']:.2f} tokens per frame, first choice accepted {each['right']:.0%}"
         for figure in comparison.figures.values()
         for kind, each in figure.drafts.items()
     ]
-    return "\n".join([cell, *said] if cell and said else said)
+    return "\n".join([cell, *lines] if cell and lines else lines)
 
 
 def times(factor: float | None) -> str:

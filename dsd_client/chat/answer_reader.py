@@ -34,13 +34,13 @@ class AnswerReader:
     def __init__(self, form: AnswerFormat, tools: Mapping[str, Any] | None = None) -> None:
         self._form = form
         self._calls = CallReader(form.calls, tools) if form.calls else None
-        self._held = ""
+        self._buffer = ""
         self._is_thinking = form.is_thinking
-        self._may_think = form.thoughts is not None
+        self._may_reason = form.thoughts is not None
         """Whether reasoning may still follow, because the content has not started."""
-        self._said_thought = False
+        self._emitted_reasoning = False
         """Whether any text of the current reasoning block has been emitted."""
-        self._has_thought = False
+        self._had_reasoning = False
         self.thinking_tokens = 0
 
     def read(self, tokens: Iterable[Token], rest: str = "") -> list[AnswerPart]:
@@ -59,23 +59,23 @@ class AnswerReader:
     @property
     def pending(self) -> int:
         """The number of characters that were pushed and not yet returned."""
-        return len(self._held) + (self._calls.pending if self._calls else 0)
+        return len(self._buffer) + (self._calls.pending if self._calls else 0)
 
     def push(self, text: str) -> list[AnswerPart]:
-        self._held += text
+        self._buffer += text
         parts: list[AnswerPart] = []
-        while self._may_think and (thought := self._next_thought()) is not None:
+        while self._may_reason and (thought := self._next_reasoning()) is not None:
             parts += [Thought(thought)] if thought else []
-        if not self._may_think and self._held:
-            rest, self._held = self._held, ""
+        if not self._may_reason and self._buffer:
+            rest, self._buffer = self._buffer, ""
             parts += self._calls.push(rest) if self._calls else [rest]
         return parts
 
     def flush(self) -> list[AnswerPart]:
-        rest, self._held = self._held, ""
+        rest, self._buffer = self._buffer, ""
         if self._is_thinking:
             return [Thought(rest.rstrip("\n"))] if rest.strip("\n") else []
-        if self._has_thought and self._may_think and not rest.strip("\n"):
+        if self._had_reasoning and self._may_reason and not rest.strip("\n"):
             return []
         parts: list[AnswerPart] = []
         if self._calls:
@@ -83,34 +83,34 @@ class AnswerReader:
             rest = self._calls.flush()
         return [*parts, *([rest] if rest else [])]
 
-    def _next_thought(self) -> str | None:
+    def _next_reasoning(self) -> str | None:
         """Return the next reasoning fragment: "" if only a tag was consumed, None if input runs out or the content starts."""
         assert self._form.thoughts is not None
         if self._is_thinking:
-            return self._thought(self._form.thoughts.closes)
-        begun = self._held.lstrip("\n")
-        if begun.startswith(self._form.thoughts.opens):
-            self._is_thinking, self._held = True, begun.removeprefix(self._form.thoughts.opens)
+            return self._read_reasoning(self._form.thoughts.closes)
+        prefix = self._buffer.lstrip("\n")
+        if prefix.startswith(self._form.thoughts.opens):
+            self._is_thinking, self._buffer = True, prefix.removeprefix(self._form.thoughts.opens)
             return ""
-        if begun and not any(_may_become(tag, begun) for tag in (self._form.thoughts.opens, self._form.text)):
-            self._may_think = False
-            if self._has_thought or (self._form.text and begun.startswith(self._form.text)):
-                self._held = begun.removeprefix(self._form.text)
+        if prefix and not any(_may_become(tag, prefix) for tag in (self._form.thoughts.opens, self._form.text)):
+            self._may_reason = False
+            if self._had_reasoning or (self._form.text and prefix.startswith(self._form.text)):
+                self._buffer = prefix.removeprefix(self._form.text)
         return None
 
-    def _thought(self, closes: str) -> str | None:
+    def _read_reasoning(self, closes: str) -> str | None:
         """Consume reasoning up to the tag `closes`, dropping the newlines at both ends of the block."""
-        if not self._said_thought:
-            self._held = self._held.lstrip("\n")
-        said, closed, rest = self._held.partition(closes)
+        if not self._emitted_reasoning:
+            self._buffer = self._buffer.lstrip("\n")
+        reasoning, closed, rest = self._buffer.partition(closes)
         if closed:
-            self._is_thinking, self._said_thought, self._has_thought, self._held = False, False, True, rest
-            return said.rstrip("\n")
-        certain = said[: len(said) - overlap(said, closes)].rstrip("\n")
-        self._held = said[len(certain) :]
-        self._said_thought |= bool(certain)
+            self._is_thinking, self._emitted_reasoning, self._had_reasoning, self._buffer = False, False, True, rest
+            return reasoning.rstrip("\n")
+        certain = reasoning[: len(reasoning) - overlap(reasoning, closes)].rstrip("\n")
+        self._buffer = reasoning[len(certain) :]
+        self._emitted_reasoning |= bool(certain)
         return certain or None
 
 
-def _may_become(tag: str, begun: str) -> bool:
-    return len(begun) < len(tag) and tag.startswith(begun)
+def _may_become(tag: str, prefix: str) -> bool:
+    return len(prefix) < len(tag) and tag.startswith(prefix)

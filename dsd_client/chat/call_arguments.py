@@ -38,13 +38,13 @@ class JsonObject:
         self._is_escaped = False
 
     def take(self, held: str) -> tuple[str, str]:
-        said = ""
+        emitted = ""
         for place, character in enumerate(held, start=1):
-            said += character if self._in_string else f"{character} " if character in ",:" else character.strip()
+            emitted += character if self._in_string else f"{character} " if character in ",:" else character.strip()
             self._read(character)
             if self.is_complete:
-                return said, held[place:]
-        return said, ""
+                return emitted, held[place:]
+        return emitted, ""
 
     def _read(self, character: str) -> None:
         if self._is_escaped:
@@ -74,15 +74,15 @@ class KeyedArguments:
         self._header = re.compile(f"{re.escape(form.opens)}(?P<name>.*?)(?P<named>{named})")
 
     def take(self, held: str) -> tuple[str, str]:
-        said = ""
+        emitted = ""
         while (argument := self._next(held)) is not None:
             name, value, held = argument
-            said += f"{', ' if self._count else '{'}{json.dumps(name)}: {value}"
+            emitted += f"{', ' if self._count else '{'}{json.dumps(name)}: {value}"
             self._count += 1
         if held.startswith(self._end):
             self.is_complete = True
-            said += "}" if self._count else "{}"
-        return said, held
+            emitted += "}" if self._count else "{}"
+        return emitted, held
 
     def _next(self, held: str) -> tuple[str, str, str] | None:
         """Return the name of the first complete argument, the JSON of its value, and the text after it."""
@@ -112,11 +112,11 @@ class BracedArguments:
         self._depth = 0
 
     def take(self, held: str) -> tuple[str, str]:
-        said = ""
+        emitted = ""
         while not self.is_complete and (piece := self.PIECE.match(held)):
-            said += self._json(piece)
+            emitted += self._json(piece)
             held = held[piece.end() :]
-        return said, held
+        return emitted, held
 
     def _json(self, piece: re.Match[str]) -> str:
         if piece["text"]:

@@ -91,8 +91,8 @@ class CallFormat:
 
     def example(self, name: str, arguments: Mapping[str, Any]) -> str:
         """Serialise `arguments` and format one tool call as the chat template would."""
-        said = self.arguments.written(arguments) if self.arguments else json.dumps(arguments, ensure_ascii=False)
-        return self.written(name, said)
+        serialised = self.arguments.written(arguments) if self.arguments else json.dumps(arguments, ensure_ascii=False)
+        return self.written(name, serialised)
 
 
 TAGGED = CallFormat('<tool_call>\n{"name": "', '", "arguments": ', "}\n</tool_call>", tag="<tool_call>")

@@ -31,8 +31,8 @@ def answer_grammar(
     else:
         is_free, body = answer is None, "TEXT?"
     if answer is not None and not required:
-        says = f"{rules.literal(form.text)} {JsonSyntax(rules, flexible=False).document(answer)}"
-        body = f"{body} | {says}" if tools else says
+        content = f"{rules.literal(form.text)} {JsonSyntax(rules, flexible=False).document(answer)}"
+        body = f"{body} | {content}" if tools else content
     rules.add("start", f"{rules.thoughts(is_free=is_free)} ({body})")
     return rules.joined()
 

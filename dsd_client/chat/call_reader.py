@@ -42,8 +42,8 @@ class CallReader:
         call_id = f"(?:{re.escape(form.call_id.opens)}{form.call_id.pattern})?" if form.call_id else ""
         self._header = re.compile(f"(?P<name>{NAME.pattern}){call_id}{re.escape(form.named)}")
         self._tools = tools or {}
-        self._held = ""
-        self._said_text = False
+        self._buffer = ""
+        self._emitted_text = False
         self._arguments: Arguments | None = None
         """The parser of the current call's arguments, or None outside the arguments."""
         self._is_closing = False
@@ -53,10 +53,10 @@ class CallReader:
     @property
     def pending(self) -> int:
         """The number of characters that were pushed and not yet returned."""
-        return len(self._held)
+        return len(self._buffer)
 
     def push(self, text: str) -> list[Part]:
-        self._held += text
+        self._buffer += text
         parts: list[Part] = []
         while (part := self._next()) is not None:
             parts.append(part)
@@ -67,7 +67,7 @@ class CallReader:
 
         A call that was truncated before its name is dropped.
         """
-        rest, self._held = self._held, ""
+        rest, self._buffer = self._buffer, ""
         is_cut_off = bool(self._form.tag) and rest.lstrip("\n").startswith(self._form.tag)
         is_within = self._arguments or self._is_closing or self._in_list or is_cut_off
         return "" if is_within or (self.calls and not rest.strip()) else rest
@@ -85,13 +85,13 @@ class CallReader:
         """Consume content up to the possible start of a tool call. Newlines before a call are not content."""
         if self._in_list:
             return None
-        if self.calls and not self._said_text:
-            self._held = self._held.lstrip("\n")
-        start = self._held.find(self._opens) if self._may_begin else -1
-        certain = start if start >= 0 else len(self._held) - self._doubtful
-        text = self._held[:certain].rstrip("\n")
-        self._held = self._held[len(text) :]
-        self._said_text |= bool(text)
+        if self.calls and not self._emitted_text:
+            self._buffer = self._buffer.lstrip("\n")
+        start = self._buffer.find(self._opens) if self._may_begin else -1
+        certain = start if start >= 0 else len(self._buffer) - self._ambiguous_length
+        text = self._buffer[:certain].rstrip("\n")
+        self._buffer = self._buffer[len(text) :]
+        self._emitted_text |= bool(text)
         return text or None
 
     @property
@@ -102,34 +102,34 @@ class CallReader:
     @property
     def _may_begin(self) -> bool:
         """Whether a tool call may start here. In a format without a tag, a call must be the whole completion."""
-        return bool(self._form.tag) or not (self._said_text or self.calls)
+        return bool(self._form.tag) or not (self._emitted_text or self.calls)
 
     @property
-    def _doubtful(self) -> int:
+    def _ambiguous_length(self) -> int:
         """The number of characters at the end of the buffer that may be the start of a tool call."""
         if not self._may_begin:
             return 0
-        return len(self._held) if self._opens.startswith(self._held) else overlap(self._held, self._opens)
+        return len(self._buffer) if self._opens.startswith(self._buffer) else overlap(self._buffer, self._opens)
 
     # -- calls -------------------------------------------------------------------------------------------------------------
 
     def _begin_call(self) -> CallPart | None:
-        opened = self._held.lstrip("\n") if self._may_begin else ""
+        opened = self._buffer.lstrip("\n") if self._may_begin else ""
         if not opened.startswith(self._opens):
             return None
         header = self._header.match(opened, len(self._opens))
         if header is None or header.end("name") == len(opened):
             return None
-        self._held = opened[header.end() :]
+        self._buffer = opened[header.end() :]
         self._arguments = read_arguments(self._form, ArgumentSchema(self._tools.get(header["name"])))
         self.calls += 1
         return CallPart(self.calls - 1, "", header["name"], f"call_{secrets.token_hex(12)}")
 
     def _more_arguments(self, arguments: Arguments) -> CallPart | None:
-        said, self._held = arguments.take(self._held)
+        fragment, self._buffer = arguments.take(self._buffer)
         if arguments.is_complete:
             self._arguments, self._is_closing = None, True
-        return CallPart(self.calls - 1, said) if said else None
+        return CallPart(self.calls - 1, fragment) if fragment else None
 
     def _close(self) -> bool:
         """Consume a call's closing delimiter, or return False if more input is needed.
@@ -137,9 +137,9 @@ class CallReader:
         In a list of calls, this waits until it is clear whether another call follows.
         """
         form = self._form
-        if not self._held.startswith(form.closes):
+        if not self._buffer.startswith(form.closes):
             return False
-        rest = self._held.removeprefix(form.closes)
+        rest = self._buffer.removeprefix(form.closes)
         if form.last:
             if rest.startswith(form.last):
                 self._in_list, rest = False, rest.removeprefix(form.last)
@@ -147,5 +147,5 @@ class CallReader:
                 self._in_list, rest = True, rest.removeprefix(form.between)
             else:
                 return False
-        self._held, self._is_closing, self._said_text = rest, False, False
+        self._buffer, self._is_closing, self._emitted_text = rest, False, False
         return True

@@ -99,28 +99,33 @@ async def chat(
     schema = options.get("schema")
     definition = schema if schema is None or isinstance(schema, Mapping) else schema.model_json_schema()
     choice = ToolChoice.of(_read(_TOOLS, tools, "tools"), tool_choice)
-    asked = await chat_question(client, _read(_MESSAGES, messages, "messages"), choice, definition, template)
-    if asked.grammar and options.get("grammar"):
-        raise UsageError("an answer with a schema or tools has a grammar of its own; leave out grammar")
-    reader, answer = asked.reader(), ChatAnswer()
-    room = max(1, client.target.shape.max_positions - len(asked.prompt))
-    enough = min(MAX_NEW_TOKENS, room) if max_new_tokens is None else max_new_tokens
-    most = max(enough, await client.answer_room(len(asked.prompt))) if max_new_tokens is None else enough
-    own: ConversationOptions = {**options, "schema": None, "grammar": asked.grammar or options.get("grammar")}
+    request = await chat_question(client, _read(_MESSAGES, messages, "messages"), choice, definition, template)
+    if request.grammar and options.get("grammar"):
+        raise UsageError("grammar cannot be combined with a schema or tools; leave out grammar")
+    reader, answer = request.reader(), ChatAnswer()
+    free_context = max(1, client.target.shape.max_positions - len(request.prompt))
+    floor = min(MAX_NEW_TOKENS, free_context) if max_new_tokens is None else max_new_tokens
+    budget = max(floor, await client.answer_room(len(request.prompt))) if max_new_tokens is None else floor
+    own: ConversationOptions = {**options, "schema": None, "grammar": request.grammar or options.get("grammar")}
     result: Result | None = None
     while result is None:
-        asking = client.question(
-            asked.prompt, max_new_tokens=most, stop=(*stop, *asked.stop), marks=asked.marks, structure=asked.structure, **own
+        generation = client.question(
+            request.prompt,
+            max_new_tokens=budget,
+            stop=(*stop, *request.stop),
+            marks=request.marks,
+            structure=request.structure,
+            **own,
         )
         try:
-            async with asking as (chunks, answers):
+            async with generation as (chunks, answers):
                 async for chunk in chunks:
                     if parts := reader.push(chunk.text):
-                        yield (said := _chunk(answer, parts))
-                        answer = said.answer
+                        yield (update := _chunk(answer, parts))
+                        answer = update.answer
                 result = answers.result
         except OutOfCapacity as full:
-            most = less_room(full, most, enough)
+            budget = less_room(full, budget, floor)
     last = _chunk(answer, reader.flush())
     value = None if schema is None else _value(schema, last.answer, result)
     yield replace(last, answer=replace(last.answer, value=value, result=result))

@@ -87,26 +87,26 @@ def _control_tokens(tokenizer: Any, template: str) -> ControlTokens:
     literals = "\0".join(_literals(template))
     numbers = {
         text: number
-        for text, number, is_special in _never_cut(tokenizer)
+        for text, number, is_special in _added_tokens(tokenizer)
         if len(text) > 1 and (is_special or (text in literals and not text.isspace()))
     }
-    any_of_them = _longest_of(list(numbers)) if numbers else "(?!)"
+    any_of_them = _trie_pattern(list(numbers)) if numbers else "(?!)"
     quoted = f"{OPENED}({any_of_them}){CLOSED}|[{OPENED}{CLOSED}]"
     return ControlTokens(numbers, re.compile(any_of_them), re.compile(quoted))
 
 
-def _longest_of(texts: Sequence[str]) -> str:
+def _trie_pattern(texts: Sequence[str]) -> str:
     """Return a regex for the longest match among `texts`, nested as a trie so that a thousand alternatives stay fast."""
     rests: dict[str, list[str]] = {}
     for text in filter(None, texts):
         rests.setdefault(text[0], []).append(text[1:])
-    branches = [re.escape(letter) + _longest_of(rest) for letter, rest in rests.items()]
+    branches = [re.escape(letter) + _trie_pattern(rest) for letter, rest in rests.items()]
     if len(branches) == 1 and all(texts):
         return branches[0]
     return f"(?:{'|'.join(branches)}){'' if all(texts) else '?'}" if branches else ""
 
 
-def _never_cut(tokenizer: Any) -> Iterator[tuple[str, int, bool]]:
+def _added_tokens(tokenizer: Any) -> Iterator[tuple[str, int, bool]]:
     """Yield (text, id, is special) for each added token. Some tokenizers list only their special tokens."""
     added = getattr(tokenizer, "added_tokens_decoder", None)
     if added is None:

@@ -75,7 +75,7 @@ class ChatHistory:
 
     def answered(self, text: str, token_ids: list[int]) -> None:
         """Append a completion to the conversation. Its end token is dropped, because the template writes its own."""
-        self.messages.append({"role": "assistant", **_apart(text, self.answer_format)})
+        self.messages.append({"role": "assistant", **_split_reasoning(text, self.answer_format)})
         ended = bool(token_ids) and token_ids[-1] in self.target.end_tokens
         tokens, shown = self._shown(text, token_ids[:-1] if ended else token_ids)
         self._tokens += tokens
@@ -179,7 +179,7 @@ def _added_prefix(tokenizer: Any) -> tuple[int, ...]:
     return tuple(whole[: whole.index(bare[0])]) if bare and bare[0] in whole else ()
 
 
-def _apart(text: str, form: AnswerFormat) -> dict[str, str]:
+def _split_reasoning(text: str, form: AnswerFormat) -> dict[str, str]:
     """Split a completion into the `content` and `reasoning_content` fields of a message."""
     reader = AnswerReader(form)
     parts = [*reader.push(text), *reader.flush()]

@@ -56,7 +56,7 @@ class EditorKeyboard:
             "> ",
             multiline=True,
             prompt_continuation="  ",
-            history=InMemoryHistory() if data_dir is None else _kept_lines(data_dir),
+            history=InMemoryHistory() if data_dir is None else _file_history(data_dir),
             completer=WordCompleter(list(commands), sentence=True),
             complete_while_typing=False,
             complete_style=CompleteStyle.READLINE_LIKE,  # Other styles reserve blank lines below the prompt.
@@ -73,7 +73,7 @@ class EditorKeyboard:
                 self._note(LEAVE)
 
 
-def _kept_lines(data_dir: Path) -> FileHistory:
+def _file_history(data_dir: Path) -> FileHistory:
     file = data_dir / HISTORY_FILE
     private_file.create(file, b"")
     return FileHistory(str(file))

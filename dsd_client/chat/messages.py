@@ -29,14 +29,14 @@ class InvalidRequest(UsageError):
         self.param = param
 
 
-def _whole_characters(text: str) -> str:
+def _reject_surrogates(text: str) -> str:
     """Reject lone surrogates, which JSON can express but no tokenizer accepts."""
     if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
-        raise ValueError("half a surrogate pair is no text")
+        raise ValueError("a lone surrogate is not valid Unicode")
     return text
 
 
-Text = Annotated[str, Field(strict=True), AfterValidator(_whole_characters)]
+Text = Annotated[str, Field(strict=True), AfterValidator(_reject_surrogates)]
 ToolName = Annotated[str, Field(strict=True, pattern=r"^[a-zA-Z0-9_.-]{1,128}$")]
 
 
@@ -53,13 +53,13 @@ class Body(BaseModel):
 # -- messages ------------------------------------------------------------------------------------------------------------
 
 
-def _not_a_medium(kind: Any) -> Any:
+def _reject_media(kind: Any) -> Any:
     if isinstance(kind, str) and kind in MEDIA:
-        raise PydanticCustomError("medium", "{kind} cannot be read here; send text alone", {"kind": kind})
+        raise PydanticCustomError("medium", "{kind} is not supported; send text only", {"kind": kind})
     return kind
 
 
-TextAlone = BeforeValidator(_not_a_medium)
+TextAlone = BeforeValidator(_reject_media)
 """Validates a content part's type, so that the error for an image or other media names the unsupported type."""
 
 
@@ -105,12 +105,12 @@ class Message(Body):
     role: Literal["system", "developer", "user", "assistant", "tool"]
     tool_calls: list[ToolCall] | None = None
     tool_call_id: Text | None = None
-    reasoning_content: Text | None = Field(None, description="Not OpenAI's. What an assistant thought before it answered.")
-    reasoning: Text | None = Field(None, description="Not OpenAI's. Another name for reasoning_content.")
+    reasoning_content: Text | None = Field(None, description="DSD extension. The assistant's reasoning.")
+    reasoning: Text | None = Field(None, description="DSD extension. An alias of reasoning_content.")
     name: Text | None = Field(None, description="The speaker, for templates that show it.")
-    refusal: Text | None = Field(None, description="What an assistant said instead of an answer.")
+    refusal: Text | None = Field(None, description="The assistant's refusal message.")
     content: Text | list[Part] | None = Field(
-        None, validate_default=True, description="Only an assistant and a tool may say nothing."
+        None, validate_default=True, description="Required, except in assistant and tool messages."
     )
 
     @field_validator("content")
@@ -129,28 +129,28 @@ class Message(Body):
 def as_templates_read_them(messages: Sequence[Message]) -> list[dict[str, Any]]:
     """Convert messages to the dicts that chat templates take. Raises InvalidRequest for a tool result without a call."""
     called = set[str]()
-    said = []
+    converted = []
     for place, message in enumerate(messages):
         if message.role == "tool" and message.tool_call_id not in called:
             param = f"messages.{place}.tool_call_id"
-            raise InvalidRequest("a tool's message answers no call before it; send the call too", param)
+            raise InvalidRequest("a tool message matches no earlier tool call; send the call too", param)
         called |= {call.id for call in message.tool_calls or ()}
-        said.append(_message(message))
-    return said
+        converted.append(_message(message))
+    return converted
 
 
 def _message(message: Message) -> dict[str, Any]:
     """Convert one message for a chat template, mapping OpenAI's `developer` role to `system`."""
-    said: dict[str, Any] = {"role": "system" if message.role == "developer" else message.role, "content": message.text}
+    converted: dict[str, Any] = {"role": "system" if message.role == "developer" else message.role, "content": message.text}
     if message.tool_calls:
-        said["tool_calls"] = [_call(call) for call in message.tool_calls]
+        converted["tool_calls"] = [_call(call) for call in message.tool_calls]
     if message.tool_call_id is not None:
-        said["tool_call_id"] = message.tool_call_id
+        converted["tool_call_id"] = message.tool_call_id
     if message.name:
-        said["name"] = message.name
+        converted["name"] = message.name
     if reasoning := message.reasoning_content or message.reasoning:
-        said["reasoning_content"] = reasoning
-    return said
+        converted["reasoning_content"] = reasoning
+    return converted
 
 
 def _call(call: ToolCall) -> dict[str, Any]:
@@ -173,7 +173,7 @@ class Function(Body):
     name: ToolName
     description: Text | None = None
     parameters: dict[str, Any] | None = Field(None, description="A JSON schema.")
-    strict: StrictBool | None = Field(None, description="Refuse a schema that cannot be held to.")
+    strict: StrictBool | None = Field(None, description="Reject a schema that cannot be fully enforced.")
 
 
 class FunctionTool(Body):
@@ -182,5 +182,5 @@ class FunctionTool(Body):
 
     @property
     def as_templates_read_it(self) -> dict[str, Any]:
-        said = self.function.model_dump(exclude_none=True, exclude={"strict"})
-        return {"type": "function", "function": {"parameters": {"type": "object", "properties": {}}, **said}}
+        converted = self.function.model_dump(exclude_none=True, exclude={"strict"})
+        return {"type": "function", "function": {"parameters": {"type": "object", "properties": {}}, **converted}}

@@ -138,7 +138,7 @@ class _LiveMarkdown:
 
     def __exit__(self, *_: object) -> None:
         self._live.stop()
-        self._print_thoughts()
+        self._print_reasoning()
         self._print_up_to(len(self._text))
 
     def show_progress(self, text: str) -> None:
@@ -149,12 +149,12 @@ class _LiveMarkdown:
         self._text += painting.harmless(text_in(parts))
         self._origins.update(token.origin for token in chunk.tokens)
         if self._text:
-            self._print_thoughts()
+            self._print_reasoning()
         self._print_up_to(settled(self._text))
         rest = _Markdown(self._text[self._printed :])
         self._live.update(_Tail(Group(Text(self._thoughts, THOUGHT), rest, self._status(len(chunk.route)))))
 
-    def _print_thoughts(self) -> None:
+    def _print_reasoning(self) -> None:
         """Print the buffered reasoning, once the content starts or the completion ends."""
         if self._thoughts:
             self._console.print(Text(self._thoughts, THOUGHT), end="\n\n")
@@ -201,15 +201,15 @@ class _PlainAnswer:
     """Prints one completion as plain text, with a blank line on stderr between its reasoning and its content."""
 
     def __init__(self) -> None:
-        self._has_thought = False
+        self._had_reasoning = False
 
     def show(self, parts: Sequence[AnswerPart]) -> None:
         text = text_in(parts)
         if thoughts := thoughts_in(parts):
-            self._has_thought = True
+            self._had_reasoning = True
             print(painting.harmless(thoughts), end="", file=sys.stderr, flush=True)
-        if text and self._has_thought:
-            self._has_thought = False
+        if text and self._had_reasoning:
+            self._had_reasoning = False
             print("\n", file=sys.stderr, flush=True)
         painting.write(text)
 
@@ -237,9 +237,9 @@ def _status(
 ) -> Text:
     """Format a completion's statistics as one line. `known` is (cached tokens, prompt tokens)."""
     acceptance = [f"{accepted / judged:.0%} of drafts accepted"] if judged else []
-    told = [f"{tokens} tokens", f"{tokens_per_second:.1f} tokens/s", *acceptance, f"{peers} peer{'s' * (peers != 1)}"]
-    told += [f"{known[0]} of {known[1]} tokens not read again"] if known[0] else []
-    return Text(" · ".join(told), "dim", no_wrap=True, overflow="ellipsis")
+    fields = [f"{tokens} tokens", f"{tokens_per_second:.1f} tokens/s", *acceptance, f"{peers} peer{'s' * (peers != 1)}"]
+    fields += [f"{known[0]} of {known[1]} prompt tokens cached"] if known[0] else []
+    return Text(" · ".join(fields), "dim", no_wrap=True, overflow="ellipsis")
 
 
 _FENCE = re.compile(r" {0,3}(```+|~~~+)")

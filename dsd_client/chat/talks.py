@@ -73,11 +73,11 @@ class Talks:
         """Load a saved conversation. Raises UsageError if its file is corrupt, missing or accessible to other users."""
         content = private_file.read(path, MOST_BYTES)
         if content is None:
-            raise UsageError(f"{path} is gone; choose another talk")
+            raise UsageError(f"{path} is gone; choose another conversation")
         try:
             return _parsed(content)
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError, UsageError):
-            raise UsageError(f"{path} holds no talk that this release can read; delete it, or update") from None
+            raise UsageError(f"{path} is not a conversation that this version can read; delete it, or update DSD") from None
 
     def latest(self, tell: Callable[[str], None]) -> tuple[Path, Talk] | None:
         """Return the newest readable conversation and its path, or None. Unreadable files are reported to `tell`."""
@@ -120,7 +120,7 @@ def _parsed(content: bytes) -> Talk:
     for text in (talk.model, talk.manifest, talk.system or "", *(message["content"] for message in talk.messages)):
         require_text(text)
     if not isinstance(talk.text, str) or not all(message["role"] in ROLES for message in talk.messages):
-        raise ValueError("no talk")
+        raise ValueError("invalid text or role")
     if not talk.model.isprintable():  # Error messages print the name.
         raise ValueError("no model")
     if not all(type(token) is int and token >= 0 for token in talk.tokens):

@@ -21,24 +21,24 @@ def told(
 ) -> list[dict[str, Any]]:
     """Write the tools, calls and results that the template would leave out into the messages' text. With `calls_as_text` that
     is done for all calls and results."""
-    said = [dict(message) for message in messages]
+    turns = [dict(message) for message in messages]
     if own is None or calls_as_text:
-        said = _joined([_as_text(message, own.calls if own else TAGGED) for message in messages])
+        turns = _joined([_as_text(message, own.calls if own else TAGGED) for message in messages])
     elif own.wants_text:
-        said = [_with_arguments(message, _as_json) for message in said]
+        turns = [_with_arguments(message, _as_json) for message in turns]
     elif not own.writes:
-        said = [_with_written_calls(message, own.calls) for message in said]
+        turns = [_with_written_calls(message, own.calls) for message in turns]
     elif own.calls.arguments:
-        said = [_with_arguments(message, _by_name) for message in said]
+        turns = [_with_arguments(message, _by_name) for message in turns]
     if tools and not (own and own.describes):
-        _tell(said, tools, own)
-    return said
+        _describe_tools(turns, tools, own)
+    return turns
 
 
-def _tell(said: list[dict[str, Any]], tools: Sequence[Mapping[str, Any]], own: OwnFormat | None) -> None:
-    if not (said and said[0]["role"] == "system"):
-        said.insert(0, {"role": "system", "content": ""})
-    system, functions = said[0], [tool["function"] for tool in tools]
+def _describe_tools(turns: list[dict[str, Any]], tools: Sequence[Mapping[str, Any]], own: OwnFormat | None) -> None:
+    if not (turns and turns[0]["role"] == "system"):
+        turns.insert(0, {"role": "system", "content": ""})
+    system, functions = turns[0], [tool["function"] for tool in tools]
     if own and own.tools_in_message:
         system["tools"] = json.dumps(functions, ensure_ascii=False)
         return

@@ -50,13 +50,14 @@ class Wishes:
         return self.dtype in (None, stage.dtype) and not stage.description.draining and self.are_understood_by(stage)
 
     def are_understood_by(self, stage: Stage) -> bool:
-        said = stage.description
-        is_last = said.end_layer == said.num_layers
-        return not is_last or (said.protocol_version >= self.protocol and self.llguidance in ("", said.llguidance))
+        description = stage.description
+        is_last = description.end_layer == description.num_layers
+        is_compatible = description.protocol_version >= self.protocol and self.llguidance in ("", description.llguidance)
+        return not is_last or is_compatible
 
     def offer(self, stage: Stage) -> Offer:
-        drawback = FAILED_SECONDS if stage.name in self.failed else SERVING_SECONDS if stage.name in self.serving else 0.0
-        return replace(stage.offer, seconds=stage.offer.seconds + drawback)
+        penalty = FAILED_SECONDS if stage.name in self.failed else SERVING_SECONDS if stage.name in self.serving else 0.0
+        return replace(stage.offer, seconds=stage.offer.seconds + penalty)
 
 
 ANY = Wishes()
@@ -67,14 +68,14 @@ def one_of_each(answers: Mapping[Contact, Stage | Failure]) -> dict[Contact, Sta
 
     A failed probe of a bare address is dropped if identified peers are known at that address.
     """
-    homes = {contact.address for contact, answer in answers.items() if contact.peer or isinstance(answer, Stage)}
+    identified = {contact.address for contact, answer in answers.items() if contact.peer or isinstance(answer, Stage)}
     found: dict[PeerName, tuple[Contact, Stage | Failure]] = {}
     for contact, answer in answers.items():
         if isinstance(answer, Stage):
             before = found.get(answer.name)
             if before is None or not isinstance(before[1], Stage) or answer.round_trip < before[1].round_trip:
                 found[answer.name] = answer.contact, answer
-        elif contact.peer or contact.address not in homes:
+        elif contact.peer or contact.address not in identified:
             found.setdefault(contact.name, (contact, answer))
     return dict(found.values())
 
@@ -120,14 +121,14 @@ def objections(stages: Sequence[Stage], wishes: Wishes) -> list[Refused]:
         for stage in stages
         if stage.description.draining
     ]
-    return leaving + [_of_another_release(stage, wishes) for stage in stages if not wishes.are_understood_by(stage)]
+    return leaving + [_version_error(stage, wishes) for stage in stages if not wishes.are_understood_by(stage)]
 
 
-def _of_another_release(stage: Stage, wishes: Wishes) -> Refused:
-    said = stage.description
-    if said.protocol_version < wishes.protocol:
-        return Refused(f"the peer at {stage.address} is too old for what is asked of the choice of tokens; update DSD there")
-    theirs = f"llguidance {said.llguidance}" if said.llguidance else "no llguidance"
+def _version_error(stage: Stage, wishes: Wishes) -> Refused:
+    description = stage.description
+    if description.protocol_version < wishes.protocol:
+        return Refused(f"the peer at {stage.address} is too old for the requested sampling options; update DSD there")
+    theirs = f"llguidance {description.llguidance}" if description.llguidance else "no llguidance"
     return Refused(f"the peer at {stage.address} has {theirs}, this side {wishes.llguidance}; install the same on both")
 
 
@@ -166,11 +167,11 @@ def worth_most(
     `known` maps pipelines to their number of cached prompt tokens, and `seconds` predicts a frame's latency through a pipeline.
     """
 
-    def until_answered(chain: tuple[Stage, ...]) -> float:
+    def expected_seconds(chain: tuple[Stage, ...]) -> float:
         return ROUNDS * seconds(chain) - known.get(names_of(chain), 0) * max(stage.node_seconds for stage in chain)
 
     others = [tuple(stages[name] for name in names) for names in known if stages.keys() >= set(names)]
-    return min([soonest, *others], key=until_answered)
+    return min([soonest, *others], key=expected_seconds)
 
 
 def links_of(stages: Sequence[Stage]) -> Links[Stage]:

@@ -50,27 +50,27 @@ class ChainFinder:
 
     async def find(self, model: ModelShape, wishes: Wishes) -> tuple[Stage, ...]:
         """Probe the candidates and return the pipeline with the lowest predicted latency. Raises DsdError if there is none."""
-        asking = self._ask_all(self._directory.candidates, model)
+        probes = self._probe_all(self._directory.candidates, model)
         # A peer in the lane being replaced may be frozen, so do not wait for it if the others form a pipeline.
-        fresh = [task for contact, task in asking.items() if contact.name not in wishes.failed | wishes.serving]
+        fresh = [task for contact, task in probes.items() if contact.name not in wishes.failed | wishes.serving]
         try:
-            for awaited in (fresh or asking.values(), asking.values()):
+            for awaited in (fresh or probes.values(), probes.values()):
                 await asyncio.wait(awaited, timeout=SOON_SECONDS)
                 with suppress(DsdError):
-                    return self._route(_answers(asking), wishes)
-            await asyncio.wait(asking.values())
+                    return self._route(_answers(probes), wishes)
+            await asyncio.wait(probes.values())
             try:
-                return self._route(_answers(asking), wishes)
+                return self._route(_answers(probes), wishes)
             except DsdError as failure:
-                late = [contact for contact in self._directory.late_candidates if contact not in asking]
-                asking |= self._ask_all(late, model)
-                await asyncio.wait(asking.values(), timeout=SOON_SECONDS)
+                late = [contact for contact in self._directory.late_candidates if contact not in probes]
+                probes |= self._probe_all(late, model)
+                await asyncio.wait(probes.values(), timeout=SOON_SECONDS)
                 with suppress(DsdError):
-                    return self._route(_answers(asking), wishes)
-                answers = _answers(asking, otherwise=failure)
-                raise shortfall(failure, answers, self._stated_spans(asking), model.num_layers) from None
+                    return self._route(_answers(probes), wishes)
+                answers = _answers(probes, otherwise=failure)
+                raise shortfall(failure, answers, self._stated_spans(probes), model.num_layers) from None
         finally:
-            await cancel_all(asking.values())
+            await cancel_all(probes.values())
 
     def _route(self, answers: Answers, wishes: Wishes) -> tuple[Stage, ...]:
         """Select a pipeline from the peers that have responded so far, and log why others are excluded."""
@@ -116,9 +116,9 @@ class ChainFinder:
 
     async def measured_again(self, stages: Sequence[Stage], times: int) -> list[Stage]:
         """Probe each stage `times` more times and return the updated stages. An unresponsive one keeps its last values."""
-        return await asyncio.gather(*(self._asked_again(stage, times) for stage in stages))
+        return await asyncio.gather(*(self._probe_again(stage, times) for stage in stages))
 
-    async def _asked_again(self, stage: Stage, times: int) -> Stage:
+    async def _probe_again(self, stage: Stage, times: int) -> Stage:
         with suppress(DsdError):
             for _ in range(times):
                 stage = await self._asked(stage.contact, stage.peer, stage.channel, stage.model)
@@ -129,16 +129,16 @@ class ChainFinder:
     async def answers(self, contacts: Iterable[Contact], model: ModelShape) -> dict[Contact, Stage | DsdError]:
         """Probe all contacts concurrently, and return each peer's stage description or error."""
         contacts = self._dialler.known(contacts)
-        answers = await asyncio.gather(*(self._answer_of(contact, model) for contact in contacts))
+        answers = await asyncio.gather(*(self._probe_result(contact, model) for contact in contacts))
         return one_of_each(dict(zip(contacts, answers, strict=True)))
 
-    async def _answer_of(self, contact: Contact, model: ModelShape) -> Stage | DsdError:
+    async def _probe_result(self, contact: Contact, model: ModelShape) -> Stage | DsdError:
         try:
             return await self._describe(contact, model)
         except DsdError as error:
             return error
 
-    def _ask_all(self, contacts: Iterable[Contact], model: ModelShape) -> "dict[Contact, asyncio.Task[Stage]]":
+    def _probe_all(self, contacts: Iterable[Contact], model: ModelShape) -> "dict[Contact, asyncio.Task[Stage]]":
         return {contact: asyncio.create_task(self._describe(contact, model)) for contact in self._dialler.known(contacts)}
 
     async def _describe(self, contact: Contact, model: ModelShape) -> Stage:
@@ -160,10 +160,10 @@ class ChainFinder:
         return replace(stage, round_trip=self._dialler.measured(contact, stage.round_trip))
 
 
-def _answers(asking: "Mapping[Contact, asyncio.Task[Stage]]", otherwise: DsdError | None = None) -> Answers:
+def _answers(probes: "Mapping[Contact, asyncio.Task[Stage]]", otherwise: DsdError | None = None) -> Answers:
     """Collect the results of finished probes. Pending probes get the error `otherwise`, or are omitted without one."""
     answers: dict[Contact, Stage | BaseException] = {}
-    for contact, task in asking.items():
+    for contact, task in probes.items():
         if task.done():
             answers[contact] = task.exception() or task.result()
         elif otherwise is not None:

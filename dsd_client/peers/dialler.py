@@ -48,7 +48,7 @@ class Dialler:
 
     async def _meet(self, address: Address) -> PeerId:
         peer = await self._transport.meet(address)
-        self._believe(Contact(address, peer))
+        self._mark_verified(Contact(address, peer))
         return peer
 
     @contextmanager
@@ -64,9 +64,9 @@ class Dialler:
                 if used.get_state() is not grpc.ChannelConnectivity.READY:
                     self.answered.pop(contact, None)
                 raise
-            self._believe(contact)
+            self._mark_verified(contact)
 
-    def _believe(self, contact: Contact) -> None:
+    def _mark_verified(self, contact: Contact) -> None:
         self.answered.pop(contact, None)
         self.answered[contact] = None
         if len(self.answered) > MAX_ANSWERED:

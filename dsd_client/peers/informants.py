@@ -36,7 +36,7 @@ class Informants:
 
     async def stages(self, manifest_hash: str) -> PeerList | None:
         """List the stages of a model, or of all models if `manifest_hash` is "". Return None if no queried peer knows any."""
-        return await _first_answer([self._stages_at(contact, manifest_hash) for contact in self._some()])
+        return await _first_answer([self._stages_at(contact, manifest_hash) for contact in self._sample_contacts()])
 
     async def _stages_at(self, contact: Contact, manifest_hash: str) -> PeerList:
         try:
@@ -49,7 +49,7 @@ class Informants:
 
     async def drafters(self) -> list[PeerRecord]:
         """List the records of the swarm's drafters, regardless of vocabulary."""
-        return await _first_answer([self._drafters_at(contact) for contact in self._some()]) or []
+        return await _first_answer([self._drafters_at(contact) for contact in self._sample_contacts()]) or []
 
     async def _drafters_at(self, contact: Contact) -> list[PeerRecord]:
         try:
@@ -63,12 +63,12 @@ class Informants:
 
     async def drafting_in(self, vocabulary_hash: str) -> AsyncGenerator[DrafterPeer, None]:
         """Yield the drafters with this vocabulary in the order in which they respond, skipping unresponsive peers."""
-        told = map(Contact.of, await self.drafters())
-        contacts = self._dialler.known([*self._directory.named, *told])
-        asking = [asyncio.create_task(self._describe_drafter(contact)) for contact in contacts]
+        discovered = map(Contact.of, await self.drafters())
+        contacts = self._dialler.known([*self._directory.named, *discovered])
+        queries = [asyncio.create_task(self._describe_drafter(contact)) for contact in contacts]
         found = set[PeerName]()
         try:
-            for answer in asyncio.as_completed(asking):
+            for answer in asyncio.as_completed(queries):
                 try:
                     drafter = await answer
                 except DsdError as error:
@@ -78,21 +78,21 @@ class Informants:
                         found.add(drafter.name)
                         yield drafter
         finally:
-            await cancel_all(asking)
+            await cancel_all(queries)
 
     async def _describe_drafter(self, contact: Contact) -> DrafterPeer:
         peer, channel = await self._dialler.dial(contact)
         with self._dialler.asking(Contact(contact.address, peer), channel):
             return await DrafterPeer.at(contact.address, channel, peer)
 
-    def _some(self) -> list[Contact]:
+    def _sample_contacts(self) -> list[Contact]:
         known = self._dialler.known(self._directory.candidates)
         return random.sample(known, min(len(known), ASKED))
 
 
-async def _first_answer(asking: Sequence[Coroutine[object, object, Found]]) -> Found | None:
+async def _first_answer(queries: Sequence[Coroutine[object, object, Found]]) -> Found | None:
     """Run the queries concurrently, and return the first non-empty result or None."""
-    tasks = [asyncio.create_task(asks) for asks in asking]
+    tasks = [asyncio.create_task(query) for query in queries]
     try:
         for answer in asyncio.as_completed(tasks):
             if found := await answer:

@@ -71,7 +71,7 @@ async def list_drafters(channel: grpc.aio.Channel, swarm: bytes) -> list[PeerRec
 
 async def _list(channel: grpc.aio.Channel, manifest_hash: bytes, swarm: bytes) -> PeerList:
     request = peer_pb2.ListPeersRequest(manifest_hash=manifest_hash)
-    with errors_of("a peer that was asked for others"):
+    with errors_of("a peer queried for its peer list"):
         answer = await peer_stub(channel).ListPeers(request, timeout=CALL_SECONDS)
     peers = await asyncio.to_thread(_signed_peers, answer)
     return peers.of(lambda record: record.swarm == swarm)
@@ -94,7 +94,7 @@ def require_true(record: PeerRecord, said: stage_pb2.DescribeResponse) -> None:
     stated = (holding.manifest_hash, holding.span, holding.num_layers, holding.hidden_size, holding.vocab_size)
     span = range(said.first_layer, said.end_layer)
     if stated != (said.manifest_hash.hex(), span, said.num_layers, said.hidden_size, said.vocab_size):
-        raise ProtocolError(f"the peer at {record.addresses[0]} is not what its record says; it is left out")
+        raise ProtocolError(f"the peer at {record.addresses[0]} does not match its advertised record; it is left out")
 
 
 def _signed_peers(answer: peer_pb2.ListPeersResponse) -> PeerList:

@@ -141,7 +141,7 @@ def require_sense(said: stage_pb2.DescribeResponse, address: Address) -> None:
     dtype_from_wire(said.dtype)
     has_layers = said.first_layer < said.end_layer <= said.num_layers
     if not (has_layers and said.hidden_size and said.vocab_size and said.max_positions):
-        raise ProtocolError(f"the peer at {address} describes a stage that cannot be; join another")
+        raise ProtocolError(f"the peer at {address} describes an invalid stage; join another")
 
 
 def require_model(said: stage_pb2.DescribeResponse, address: Address, model: ModelShape) -> None:
@@ -159,7 +159,7 @@ def require_model(said: stage_pb2.DescribeResponse, address: Address, model: Mod
         other.serves_another_model = True
         raise other
     if replace(_model(said), max_positions=model.max_positions, fingerprint=model.fingerprint) != model:
-        raise ProtocolError(f"the peer at {address} describes the model otherwise than its files do; join another")
+        raise ProtocolError(f"the peer at {address} reports a shape that differs from the model's files; join another")
 
 
 def _model(said: stage_pb2.DescribeResponse) -> ModelShape:

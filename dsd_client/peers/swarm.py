@@ -98,7 +98,7 @@ class Swarm:
         Raises NoPeers, Refused, NotCovered or TimedOut.
         """
         clock = asyncio.get_running_loop().time
-        began, said = clock(), set[type[DsdError]]()
+        began, logged = clock(), set[type[DsdError]]()
         while True:
             try:
                 found = await self._chain(model, wishes)
@@ -106,10 +106,10 @@ class Swarm:
                 seconds = min(patience, self._seconds_worth_waiting(gap))
                 if clock() + PAUSE_SECONDS > began + seconds:
                     raise
-                if type(gap) not in said:
+                if type(gap) not in logged:
                     whom = "it" if isinstance(gap, Refused) else "one that may be coming"
                     log.info("%s; waiting for %s, %.0f s at most", str(gap).partition(";")[0], whom, seconds)
-                    said.add(type(gap))
+                    logged.add(type(gap))
                 if isinstance(gap, NotCovered):
                     self._looked_at = -math.inf  # The cached list lacks peers that have joined since.
             else:
@@ -138,12 +138,12 @@ class Swarm:
 
     async def _choose(self, model: ModelShape, wishes: Wishes) -> tuple[Stage, ...]:
         self._require_peers()
-        has_news = await self._look_around(model)
+        refreshed = await self._refresh_peers(model)
         try:
             return await self._finder.find(model, wishes)
         finally:
-            if has_news:
-                await self._remember()
+            if refreshed:
+                await self._save_seeds()
 
     def worth_most(
         self, soonest: tuple[Stage, ...], known: Mapping[tuple[PeerName, ...], int], wishes: Wishes
@@ -169,10 +169,10 @@ class Swarm:
     ) -> tuple[Mapping[PeerId, PeerRecord], Mapping[Contact, Stage | DsdError]]:
         """Probe all peers of a model, and return their records and probe results. Raises NoPeers if none is known."""
         self._require_peers()
-        has_news = await self._look_around(model)
+        refreshed = await self._refresh_peers(model)
         answers = await self._finder.answers(self._directory.everybody, model)
-        if has_news:
-            await self._remember()
+        if refreshed:
+            await self._save_seeds()
         return self._directory.records, answers
 
     @old_keywords(address="peer")
@@ -189,15 +189,15 @@ class Swarm:
         With `wait`, newly started nodes get time to choose their model.
         """
         clock = asyncio.get_running_loop().time
-        until, is_said = clock() + CHOOSING_SECONDS, False
+        until, is_logged = clock() + CHOOSING_SECONDS, False
         while self._gossips:
             if found := await self._informants.stages(""):
                 return served_models(found.alive)
             if not wait or not self._dialler.answered or clock() + PAUSE_SECONDS > until:
                 break
-            if not is_said:
+            if not is_logged:
                 log.info("the swarm does not say yet which model it serves; waiting for that, %.0f s at most", CHOOSING_SECONDS)
-                is_said = True
+                is_logged = True
             await asyncio.sleep(PAUSE_SECONDS)
         return []
 
@@ -220,7 +220,7 @@ class Swarm:
         if not self._directory.candidates:
             raise NoPeers("no peer was named; pass --join HOST:PORT of a running dsd-node, or try `dsd-client demo`")
 
-    async def _look_around(self, model: ModelShape) -> bool:
+    async def _refresh_peers(self, model: ModelShape) -> bool:
         """Refresh the peer list unless it is recent, and return whether a new list arrived."""
         now = asyncio.get_running_loop().time()
         if now - self._looked_at < LOOK_SECONDS or not self._gossips:
@@ -234,7 +234,7 @@ class Swarm:
         self._directory.hear(found, asyncio.get_running_loop().time())
         return True
 
-    async def _remember(self) -> None:
+    async def _save_seeds(self) -> None:
         """Save the serving peers as seeds for the next run."""
         known = [(contact.address, contact.peer) for contact in self._directory.lasting(self._dialler.answered) if contact.peer]
         if not known and not any(peer for _, peer in self._seeds.peers):

@@ -26,14 +26,14 @@ EMBEDDED = re.compile(r"%(json|regex|lark|import)\b")
 def require_harmless(text: str) -> None:
     """Raise UsageError if a grammar is malformed or would take too long to compile."""
     if len(text) > LONGEST_GRAMMAR:
-        raise UsageError(f"the schema has {len(text)} characters, and {LONGEST_GRAMMAR} is the most; leave some of it out")
+        raise UsageError(f"the schema has {len(text)} characters, over the limit of {LONGEST_GRAMMAR}; shorten it")
     try:
         grammar = json.loads(text, parse_constant=_refuse)
     except (ValueError, RecursionError):
-        raise UsageError("the grammar is no JSON; send one as llguidance writes it") from None
+        raise UsageError("the grammar is not valid JSON; send it in llguidance's format") from None
     parts = grammar.get("grammars") if isinstance(grammar, dict) else None
     if not isinstance(parts, list) or not 0 < len(parts) <= MOST_PARTS or not all(isinstance(part, dict) for part in parts):
-        raise UsageError(f"the grammar does not have 1 to {MOST_PARTS} parts; send one as llguidance writes it")
+        raise UsageError(f"the grammar does not have 1 to {MOST_PARTS} parts; send it in llguidance's format")
     for part in parts:
         if EMBEDDED.search(str(part.get("lark_grammar"))):
             raise UsageError("the grammar has a schema within its rules; give that a part of its own")
@@ -49,7 +49,7 @@ def require_small_multiples(schema: Any) -> None:
             remainders.add(_remainders(value))
     worst = prod(remainders) if joins else max(remainders, default=1)
     if worst > MOST_REMAINDERS:
-        raise UsageError(f"the schema's multipleOf is too large; {MOST_REMAINDERS} is the most, also of several together")
+        raise UsageError(f"the schema's multipleOf is too large; keep it, and any combined ones, within {MOST_REMAINDERS}")
 
 
 def _remainders(multiple: float) -> int:
@@ -72,4 +72,4 @@ def objects_in(value: Any) -> Iterator[Mapping[str, Any]]:
 
 
 def _refuse(constant: str) -> NoReturn:
-    raise ValueError(f"{constant} is no JSON")
+    raise ValueError(f"{constant} is not valid JSON")

@@ -32,7 +32,7 @@ class Matcher:
         self._ends = np.unique(np.array(grammar.end_tokens, dtype=np.int64))
         self._size = vocabulary.vocab_size
         if not (self._ends.size and self._ends[-1] < self._size):
-            raise UsageError("the grammar names no token of the vocabulary that ends an answer; name the model's own")
+            raise UsageError("the grammar has no valid end token in the vocabulary; use the model's end tokens")
         self._satisfied = vocabulary.eos_token
         """The token that llguidance allows to signal that the completion may end."""
         self._vocabulary = vocabulary
@@ -42,14 +42,14 @@ class Matcher:
         """The output tokens that the matcher has consumed."""
         self._at_start = self._matcher
         """A matcher kept in the initial state. llguidance's errors are permanent, so recovery starts from a copy of it."""
-        self._require_sound()
+        self._raise_on_error()
         self.allowed(self._path)  # An unsatisfiable grammar fails only when a mask is computed.
         self._at_start = self._matcher.deep_copy()
 
     def copy(self) -> "Matcher":
         """Return an independent matcher in the initial state, for another session."""
         other = copy(self)
-        other._begin_anew()
+        other._reset()
         return other
 
     def allowed(self, path: NDArray[np.int64]) -> NDArray[np.int64] | None:
@@ -61,7 +61,7 @@ class Matcher:
         if not self._go_to(path):
             return None
         mask = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
-        self._require_sound()
+        self._raise_on_error()
         allows = np.unpackbits(mask, count=self._size, bitorder="little").view(np.bool_)
         if allows[self._satisfied]:
             allows[self._satisfied] = False
@@ -85,7 +85,7 @@ class Matcher:
     def forced(self, path: NDArray[np.int64]) -> Sequence[int]:
         """Return the fast-forward tokens that the grammar forces after `path`. Raises UsageError as `allowed` does."""
         tokens = self._matcher.compute_ff_tokens() if self._go_to(path) else []
-        self._require_sound()
+        self._raise_on_error()
         return tokens
 
     def likely(self, path: NDArray[np.int64]) -> int | None:
@@ -95,7 +95,7 @@ class Matcher:
         forced or `path` violates the grammar.
         """
         text = self._matcher.compute_ff_bytes() if self._go_to(path) else b""
-        self._require_sound()
+        self._raise_on_error()
         whole = text.decode(errors="ignore").encode()  # The bytes may end inside a UTF-8 character.
         return next(iter(self._vocabulary.tokenize_bytes(whole)), None) if whole else None
 
@@ -110,16 +110,16 @@ class Matcher:
         within = new[: ended[0]] if ended.size else new
         taken = self._matcher.try_consume_tokens(within.tolist())
         self._path = path[: kept + taken]
-        self._require_sound()  # Running out of fuel must not pass for an illegal draft, below which any token is allowed.
+        self._raise_on_error()  # Running out of fuel must not pass for an illegal draft, below which any token is allowed.
         return kept + taken == len(path)
 
-    def _require_sound(self) -> None:
+    def _raise_on_error(self) -> None:
         if self._matcher.is_error():
             reason = _reason(self._matcher.get_error())
-            self._begin_anew()
-            raise UsageError(f"the schema cannot be obeyed: {reason}; change it")
+            self._reset()
+            raise UsageError(f"the schema cannot be enforced: {reason}; change it")
 
-    def _begin_anew(self) -> None:
+    def _reset(self) -> None:
         self._matcher, self._path = self._at_start.deep_copy(), self._path[:0]
 
 

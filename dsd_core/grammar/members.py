@@ -75,7 +75,7 @@ class Members:
             raise UsageError("minProperties and maxProperties cannot be enforced for so many properties; leave them out")
         counter = f"[{tracked}:{STATE_BITS}]"
         complete = f"is_ones([0:{required}])" if required else ""
-        has_room = f"lt({counter},{most})" if is_counted and most < math.inf else ""
+        below_max = f"lt({counter},{most})" if is_counted and most < math.inf else ""
         member, counted, after = rules.new_name(), rules.new_name(), rules.new_name()
 
         options, counted_options = list[str](), list[str]()
@@ -90,12 +90,12 @@ class Members:
             counted_options.append(f"{self.undeclared} {after}::_{_if(always)}")
         if counted_options:
             early = f"or({complete},lt({counter},{self.max_early}))" if complete and not is_counted else ""
-            options.append(f"{counted}::incr({counter}){_if(has_room or early or always)}")
+            options.append(f"{counted}::incr({counter}){_if(below_max or early or always)}")
             rules.add(f"{counted}::_", "\n | ".join(counted_options))
         rules.add(f"{member}::_", "\n | ".join(options))
 
         any_left = "" if self.undeclared or len(members) > tracked else f"not(is_ones([0:{len(members)}]))"
-        may_go_on = _if(any_left, f"or({has_room},not({complete}))" if has_room and complete else has_room)
+        may_go_on = _if(any_left, f"or({below_max},not({complete}))" if below_max and complete else below_max)
         may_end = _if(complete, f"ge({counter},{least})" if is_counted and least > 0 else "")
         rules.add(f"{after}::_", f'{self.separator} {member}::_{may_go_on}\n | ""{may_end}')
         return f"{member}::0x0"

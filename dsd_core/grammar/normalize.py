@@ -45,7 +45,7 @@ def normalize(schema: Schema, *, strict: bool = True) -> Schema:
         try:
             plain = json.loads(json.dumps(schema, allow_nan=False, check_circular=False, default=dict))
         except (ValueError, TypeError) as error:
-            raise UsageError(f"the schema is no JSON ({error}); check it") from None
+            raise UsageError(f"the schema is not valid JSON ({error}); check it") from None
         return _Normalizer(plain, strict).run()
     except RecursionError:
         raise UsageError("the schema is nested too deeply; make it flatter") from None
@@ -93,7 +93,7 @@ class _Normalizer:
 
     def _schema(self, schema: Any, place: str) -> dict[str, Any]:
         if time.thread_time() > self._deadline:
-            raise Unenforceable(f"the schema takes more than {COMPILE_SECONDS:.0f} s to read; simplify it")
+            raise Unenforceable(f"the schema takes more than {COMPILE_SECONDS:.0f} s to compile; simplify it")
         if not isinstance(schema, dict):
             if not isinstance(schema, bool):
                 self._give_up(place, "a schema is an object or a boolean")
@@ -105,7 +105,7 @@ class _Normalizer:
             except Unenforceable:
                 raise
             except UsageError as error:
-                self._give_up(f"{place}/{keyword}", str(error).removeprefix("the schema cannot be obeyed: ").split("; ")[0])
+                self._give_up(f"{place}/{keyword}", str(error).removeprefix("the schema cannot be enforced: ").split("; ")[0])
                 continue
             if keyword == "oneOf":
                 self._one_ofs.append((normal, rewritten["allOf"][0], f"{place}/oneOf"))
@@ -197,7 +197,7 @@ class _Normalizer:
     def _give_up(self, place: str, reason: str) -> None:
         if self._strict:
             pointer = " ".join(place[-200:].split())
-            raise Unenforceable(f"the schema cannot be obeyed at {pointer}: {reason}; change or remove it")
+            raise Unenforceable(f"the schema cannot be enforced at {pointer}: {reason}; change or remove it")
 
 
 def _modernized(schema: Schema) -> Schema:

@@ -145,7 +145,7 @@ def test_a_token_that_has_become_another_is_noticed(tmp_path: Path) -> None:
     path = write(tmp_path, "hello")
     [token, *_] = json.loads(path.read_bytes())["tokens"]
     path.write_text(path.read_text().replace(f'"tokens": [{token}', f'"tokens": [{token + 1}'))
-    with pytest.raises(UsageError, match="holds no talk"):
+    with pytest.raises(UsageError, match="is not a conversation"):
         Talks(tmp_path).read(path)
 
 

@@ -170,7 +170,7 @@ def test_a_long_text_must_not_be_empty(form: CallFormat) -> None:
         ({"properties": {"a": {"type": "string", "pattern": "(?=a)b"}}}, "look"),
         ({"properties": {"a": {"type": "string", "maxLength": -1}}}, "maxLength"),
         ({"properties": {"a": {"anyOf": [{"const": "all"}, {"type": "integer", "multipleOf": 5}]}}}, "multipleOf"),
-        ({"properties": {"a": {"enum": ["a\n</parameter>\nb"]}}}, "what ends a text"),
+        ({"properties": {"a": {"enum": ["a\n</parameter>\nb"]}}}, "closing tag"),
         ({"properties": {"a": {"$ref": "#/properties/a"}}}, "nothing|Infinite|circular"),
         ({"properties": {"a": {}}, "required": ["b"], "additionalProperties": False}, "requires|nsatisfiable"),
     ],

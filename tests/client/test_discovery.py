@@ -223,7 +223,7 @@ async def test_who_is_not_what_its_record_says_is_left_out(
         await members.start(range(2), [honest.address], claims=replace(truth, hidden_size=64))
     with caplog.at_level(logging.INFO, "dsd_client.peers"):
         assert len(await answer(target, [honest.address])) == 6
-    assert "is not what its record says" in caplog.text
+    assert "does not match its advertised record" in caplog.text
 
 
 def claim(address: Address, holding: Holding, peer: PeerId | None = None) -> PeerRecord:
@@ -388,7 +388,7 @@ async def test_few_drafters_are_not_missed_among_many_of_other_vocabularies(
 async def test_a_liar_may_be_what_is_missing(members: Members, target: TinyModel) -> None:
     first = await members.start(range(2))
     await members.start(range(2), [first.address], claims=members.holding(range(2, LAYERS)))
-    with pytest.raises(ProtocolError, match="is not what its record says"):
+    with pytest.raises(ProtocolError, match="does not match its advertised record"):
         await answer(target, [first.address])
 
 

@@ -259,7 +259,7 @@ def test_a_talk_goes_on_where_it_ended(commands: Commands, join: list[str]) -> N
 
     [talk] = commands.data_home.glob("dsd/client/talks/*")
     talk.write_text("{")
-    assert f"{talk} holds no talk" in chat("", "--resume")[1]
+    assert f"{talk} is not a conversation" in chat("", "--resume")[1]
 
 
 IN_SMALL_SESSIONS = "from dsd_client.commands import chat; chat.POSITIONS = 40; from dsd_client.__main__ import main; main()"

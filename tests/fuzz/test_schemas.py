@@ -34,7 +34,7 @@ async def test_answers_obey_their_schemas(clients: Clients, prompt: list[int], t
     for schema, is_held in schemas(SEED, count(5, 300)):
         opened = await clients(2, "none")
         if not is_held:
-            with pytest.raises(UsageError, match="cannot be obeyed"):
+            with pytest.raises(UsageError, match="cannot be enforced"):
                 await opened.generate(prompt, schema=schema)
             refused += 1
             continue

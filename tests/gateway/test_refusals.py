@@ -316,10 +316,10 @@ def test_a_file_that_leaves_a_gateway_open_is_refused(content: str, tmp_path: Pa
 
 async def test_a_picture_is_refused_as_one(openai: AsyncOpenAI, model: str) -> None:
     picture: Any = {"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}}
-    with pytest.raises(sdk.BadRequestError, match="image_url cannot be read here; send text alone"):
+    with pytest.raises(sdk.BadRequestError, match="image_url is not supported; send text only"):
         await openai.chat.completions.create(model=model, messages=[{"role": "user", "content": [picture]}])
     item: Any = {"role": "user", "content": [{"type": "input_image", "image_url": "data:image/png;base64,AAAA"}]}
-    with pytest.raises(sdk.BadRequestError, match="input_image cannot be read here"):
+    with pytest.raises(sdk.BadRequestError, match="input_image is not supported"):
         await openai.responses.create(model=model, input=[item])
 
 

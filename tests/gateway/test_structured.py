@@ -108,7 +108,7 @@ async def test_others_are_answered_while_a_schema_is_read(
         ({"type": "strin"}, "at #/type: there is no such type"),
         ({"enum": []}, "allows nothing"),
         ({"type": "integer", "multipleOf": 1_000_003}, "multipleOf is too large"),
-        ({"enum": ["x" * 1000 + str(number) for number in range(1000)]}, "is the most"),
+        ({"enum": ["x" * 1000 + str(number) for number in range(1000)]}, "over the limit"),
     ],
 )
 async def test_a_schema_that_cannot_be_obeyed_is_refused_by_name(

@@ -121,8 +121,8 @@ def test_a_control_token_in_a_schema_is_text() -> None:
         ({"type": "number", "multipleOf": 1.00003}, "multipleOf"),
         ({"allOf": [{"type": "integer", "multipleOf": 997}, {"multipleOf": 101}]}, "multipleOf"),
         ([], "a schema is a JSON object"),
-        ({"const": float("nan")}, "no JSON"),
-        ({"enum": ["x" * 1000 + str(number) for number in range(1000)]}, "is the most"),
+        ({"const": float("nan")}, "not valid JSON"),
+        ({"enum": ["x" * 1000 + str(number) for number in range(1000)]}, "over the limit"),
     ],
 )
 def test_what_cannot_be_obeyed_is_named_soon(schema: Any, why: str) -> None:

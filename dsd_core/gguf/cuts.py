@@ -1,9 +1,9 @@
 """Split a GGUF model into spans, with metadata and tensors that make llama.cpp compute the same as in the full model.
 
     whole     token_embd | blk.0 ... blk.9 ... blk.19 ... | output_norm, output
-    a span                 blk.0 ... blk.9                   with everything that counts layers counted anew
+    a span                 blk.0 ... blk.9                   with layer indices and counts renumbered
 
-Tensors that a span has to have but never reads are holes in its file: rows of zeros that take no room.
+Tensors that llama.cpp requires but the span never reads are sparse holes in its file, and use no disk space.
 """
 
 import itertools
@@ -113,7 +113,7 @@ class Cutter:
             for layer in range(1, self.num_layers)
             if self.allows(range(layer)) and self.allows(range(layer, self.num_layers))
         ]
-        where = f"cut it at {_listed(borders)}" if borders else f"serve all of its layers, 0:{self.num_layers}"
+        where = f"cut it at {_format_layers(borders)}" if borders else f"serve all of its layers, 0:{self.num_layers}"
         raise InvalidSpan(
             f"layers {span.start}:{span.stop} of a {self.model.architecture} model cannot be served alone; {where}"
         )
@@ -150,11 +150,11 @@ class Cutter:
         if "leading_dense_block_count" in model.values:
             changes["leading_dense_block_count"] = max(0, model.number("leading_dense_block_count") - span.start)
         if self.family.scales_embeddings and span.start:
-            changes["embedding_scale"] = 1.0  # also where the file says nothing: the library has scales of its own
+            changes["embedding_scale"] = 1.0  # even if the key is absent, since llama.cpp has its own defaults
         if model.architecture == "minicpm" and "residual_scale" not in model.values:
-            changes["residual_scale"] = float(np.float32(1.4) / np.sqrt(np.float32(self.num_layers)))  # as the library would
+            changes["residual_scale"] = float(np.float32(1.4) / np.sqrt(np.float32(self.num_layers)))  # llama.cpp's default
         if self._is_latent:
-            changes |= self._guessed_by_size()
+            changes |= self._inferred_settings()
         if SCALED_BY_WIDTH.get(model.architecture) == self.num_layers and len(span) < self.num_layers:
             heads, width = model.number("attention.head_count"), model.number("embedding_length")
             changes["rope.scaling.attn_factor"] = (model.number("attention.key_length") * heads / width) ** 0.25
@@ -162,7 +162,7 @@ class Cutter:
             changes |= self._window(self._slides[span.start : span.stop])
         return changes
 
-    def _guessed_by_size(self) -> dict[str, Value]:
+    def _inferred_settings(self) -> dict[str, Value]:
         """Return explicit values for the DeepSeek-style settings that llama.cpp would otherwise infer from the layer count."""
         is_flash = self.num_layers == 47 and self.tensors["token_embd.weight"].shape[1] == 154_880
         gating = self.model.number("expert_gating_func", 2 if is_flash else 1)
@@ -185,9 +185,9 @@ class Cutter:
                     yield f"blk.{int(layer) - span.start}.{rest}", Piece(tensor.type, tensor.shape, name)
             elif name.startswith((EMBEDDING, HEAD)):
                 yield name, self._outer_piece(name, tensor, span)
-            elif name == SHORT_ROPE and LONG_ROPE in self.tensors:  # one of the two for every context, so that all spans agree
+            elif name == SHORT_ROPE and LONG_ROPE in self.tensors:  # always use the long factors, so that all spans agree
                 yield name, Piece(tensor.type, tensor.shape, LONG_ROPE)
-            elif name != "rope_freqs.weight" or not self._is_without_ropes(span):
+            elif name != "rope_freqs.weight" or not self._omits_rope_factors(span):
                 yield name, Piece(tensor.type, tensor.shape, name)
 
     def _outer_piece(self, name: str, tensor: TensorShape, span: range) -> Piece:
@@ -197,7 +197,7 @@ class Cutter:
         shape = (*tensor.shape[:-1], min(tensor.shape[-1], self._rows(span)))
         return Piece(tensor.type, shape, name if is_read else "")
 
-    def _is_without_ropes(self, span: range) -> bool:
+    def _omits_rope_factors(self, span: range) -> bool:
         """Return whether a span must omit Gemma 4's RoPE factors. Only global layers use them, and llama.cpp rejects unused
         tensors.
         """
@@ -226,7 +226,7 @@ def _arrays_by_layer(model: Hyperparameters) -> Iterator[tuple[str, NDArray[np.g
             yield name, value
 
 
-def _listed(borders: list[int]) -> str:
+def _format_layers(borders: list[int]) -> str:
     """Format layer numbers for a message, collapsing consecutive runs: "2, 4 to 7"."""
     runs: list[list[int]] = []
     for border in borders:

@@ -81,12 +81,12 @@ def family_of(model: Hyperparameters) -> Family:
     """Return the splitting rules for a model. Raises UnsupportedModel unless its spans are known to reproduce its logits."""
     if any(key.startswith(RECURRENT) for key in model.values):
         raise UnsupportedModel(
-            f"{model.architecture} keeps a recurrent state, from which rejected drafts cannot be taken back; "
-            "choose a model with attention alone"
+            f"{model.architecture} keeps a recurrent state, which cannot be rolled back after a rejected draft; "
+            "choose an attention-only model"
         )
     if model.number("embedding_length_per_layer_input", 0):
         raise UnsupportedModel(
-            f"each layer of this {model.architecture} model needs the tokens too; choose one of its larger kin"
+            f"each layer of this {model.architecture} model needs the token ids; choose a larger model of the family"
         )
     if model.architecture not in FAMILIES:
         raise UnsupportedModel(

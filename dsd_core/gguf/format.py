@@ -2,9 +2,9 @@
 
     magic, version, counts | metadata: key, kind, value ... | tensors: name, shape, type, offset ... | padding | weights
 
-All numbers are little-endian. No more of a file is read than its header takes: the rest may still be on the hub. A value
-stays as the bytes that it was stored in until somebody asks for it, so that metadata can be copied, compared and hashed as it
-is, and a vocabulary of 260,000 words costs nothing but the way past it.
+All numbers are little-endian. Only the header is read, since the rest of the file may still be on the hub. Values
+are decoded lazily, so metadata can be copied, compared and hashed in its stored form, and a vocabulary of 260,000 tokens
+costs only the time to skip it.
 """
 
 import math
@@ -160,19 +160,19 @@ def read_header(file: StoredFile) -> Header:
 def _check_version(cursor: "_Cursor") -> None:
     magic = cursor.take(4)
     if magic != MAGIC:
-        what = OTHER_FORMATS.get(magic, "is no GGUF file, whatever its name says; name another")
+        what = OTHER_FORMATS.get(magic, "is not a GGUF file; name another")
         raise InvalidWeights(f"{cursor.name} {what}")
     version = cursor.number()
     if version in VERSIONS:
         return
-    if version & 0xFFFF == 0:  # a small number, written by a machine of the other kind
+    if version & 0xFFFF == 0:  # a small version number with its bytes swapped
         raise InvalidWeights(f"{cursor.name} is a big-endian GGUF file; download the little-endian one")
     if version < min(VERSIONS):
         raise InvalidWeights(
             f"{cursor.name} is in version {version} of GGUF, which is no longer read; download a newer conversion"
         )
     raise UnsupportedModel(
-        f"{cursor.name} is in version {version} of GGUF, which is not known here; update DSD, or choose another"
+        f"{cursor.name} is in version {version} of GGUF, which is not supported; update DSD, or choose another"
     )
 
 
@@ -190,7 +190,7 @@ def _places(cursor: "_Cursor", count: int) -> dict[str, range]:
 def _alignment(metadata: Mapping[str, bytes], name: str) -> int:
     alignment = decode(metadata["general.alignment"]) if "general.alignment" in metadata else ALIGNMENT
     if type(alignment) is not int or not 0 < alignment <= 1 << 20 or alignment & (alignment - 1):
-        raise damaged(name, "its alignment is no power of two")
+        raise damaged(name, "its alignment is not a power of two")
     return alignment
 
 
@@ -218,7 +218,7 @@ def _shape(cursor: "_Cursor", name: str) -> TensorShape:
     kind = cursor.number()
     if kind not in TENSOR_TYPES:
         raise UnsupportedModel(
-            f"{cursor.name} stores {name[:100]!r} in a type that is not known here (number {kind}); choose another quantisation"
+            f"{cursor.name} stores {name[:100]!r} in an unsupported type (number {kind}); choose another quantisation"
         )
     if 0 in shape or shape[0] % TENSOR_TYPES[kind].elements:
         raise damaged(cursor.name, f"its entry for {name[:100]!r} is malformed")
@@ -256,7 +256,7 @@ class _Cursor:
         """Read a 64-bit count, and check that so many entries of `at_least` bytes each fit in the file."""
         count = int(_COUNT.unpack(self.take(8))[0])
         if count * at_least > self.file.size:
-            raise damaged(self.name, f"it claims to hold {count} entries, and has no room for them")
+            raise damaged(self.name, f"it claims to hold {count} entries, more than fit in the file")
         return count
 
     def name_of(self, what: str) -> str:
@@ -266,7 +266,7 @@ class _Cursor:
         try:
             return self.take(length).decode()
         except UnicodeDecodeError:
-            raise damaged(self.name, f"the name of {what} is no text") from None
+            raise damaged(self.name, f"the name of {what} is not valid UTF-8") from None
 
     def skip_value(self) -> None:
         kind = self.number()
@@ -287,17 +287,17 @@ class _Cursor:
     def skip_strings(self, count: int) -> None:
         while count:
             self.require(self.at + 8 * count)
-            count -= self.skip_strings_at_hand(count)
+            count -= self.skip_buffered_strings(count)
         self.require(self.at)
 
-    def skip_strings_at_hand(self, count: int) -> int:
+    def skip_buffered_strings(self, count: int) -> int:
         """Skip up to `count` buffered strings and return how many were skipped.
 
         This is the only slow part of header parsing, because every length prefix must be read in turn.
         """
         at, beginning, length_at = self.at, self.beginning, _COUNT.unpack_from
         passed = 0
-        with suppress(struct.error, OverflowError):  # the next length is after what is there
+        with suppress(struct.error, OverflowError):  # the next length prefix is beyond the buffer
             while passed < count:
                 at += 8 + length_at(beginning, at)[0]
                 passed += 1
@@ -318,7 +318,7 @@ class _Cursor:
 
 
 def damaged(name: str, why: str) -> DsdError:
-    return InvalidWeights(f"{name} is not a sound GGUF file: {why}; download it again")
+    return InvalidWeights(f"{name} is not a valid GGUF file: {why}; download it again")
 
 
 # -- values ------------------------------------------------------------------------------------------------------------

@@ -30,9 +30,9 @@ class Hyperparameters:
         """
         architecture = header.value("general.architecture")
         if not isinstance(architecture, str):
-            raise InvalidWeights(f"{file} does not say of which architecture it is; name the file of a whole model")
+            raise InvalidWeights(f"{file} does not specify its architecture; name the file of a whole model")
         if architecture == "clip" or header.value("general.type") in ("mmproj", "adapter", "imatrix"):
-            raise UnsupportedModel(f"{file} is an addition to a model, not a model; name the file of the model itself")
+            raise UnsupportedModel(f"{file} is a projector, adapter or importance matrix; name the model's own file")
         stored = {key: value for key, value in header.metadata.items() if key.startswith((f"{architecture}.", *UNPREFIXED))}
         values = {key.removeprefix(f"{architecture}."): decode(value) for key, value in stored.items()}
         return cls(architecture, values, stored, file)
@@ -55,14 +55,14 @@ class Hyperparameters:
         """
         value = self.values.get(name, default)
         if type(value) is not int or value < 0:
-            raise damaged(self.file, f"its {self.key(name)} is {'missing' if value is None else 'no natural number'}")
+            raise damaged(self.file, f"its {self.key(name)} is {'missing' if value is None else 'not a natural number'}")
         return value
 
     def fraction(self, name: str, default: float) -> float:
         value = self.values.get(name, default)
         if isinstance(value, int | float):
             return float(value)
-        raise damaged(self.file, f"its {self.key(name)} is no number")
+        raise damaged(self.file, f"its {self.key(name)} is not a number")
 
     def by_layer(self, name: str, default: int | None = None) -> NDArray[np.int64]:
         """Return a hyperparameter as an array [stored_layers], broadcasting it if the file stores a scalar."""

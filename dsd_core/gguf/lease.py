@@ -38,7 +38,7 @@ class Lease:
         """Acquire the lock, exclusively if `alone`, blocking until conflicting holders release it."""
         while True:
             path.parent.mkdir(parents=True, exist_ok=True)
-            with suppress(FileNotFoundError):  # the directory was removed just now, since nothing was left in it
+            with suppress(FileNotFoundError):  # another process has just removed the empty directory
                 lease = cls(path)
                 lease._wait(alone=alone)
                 if lease._is_current():
@@ -59,7 +59,7 @@ class Lease:
     def close(self) -> None:
         """Release the lock and record the time of release as the file's modification time. Idempotent."""
         if not self._file.closed:
-            if os.utime in os.supports_fd:  # by name it could be another's by now
+            if os.utime in os.supports_fd:  # the path may refer to a different file by now
                 os.utime(self._file.fileno())
             self._file.close()
 

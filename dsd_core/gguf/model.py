@@ -43,7 +43,7 @@ class GgufModel:
         cutter = Cutter(model, weights.tensors)
         width, rows = weights.tensors["token_embd.weight"].shape
         if width != model.number("embedding_length"):
-            raise InvalidWeights(f"{weights.file} has an embedding of another width than it says; download it again")
+            raise InvalidWeights(f"{weights.file} has an embedding width that contradicts its metadata; download it again")
         sizes = model.num_layers, width, rows, model.number("context_length")
         quantisation = quantisation_name(weights.header.value("general.file_type"), weights.tensors.values())
         shape = ModelShape(_manifest_hash(model, weights), *sizes, fingerprint=weights.fingerprint(), quantisation=quantisation)
@@ -113,6 +113,6 @@ def write_vocabulary(weights: Weights) -> Path:
             fresh.replace(path)
     except OSError as error:
         raise StorageFull(
-            f"the vocabulary cannot be kept in {path.parent} ({error.strerror or error}); make room there, or set HF_HOME"
+            f"the vocabulary cannot be stored in {path.parent} ({error.strerror or error}); free disk space, or set HF_HOME"
         ) from error
     return path

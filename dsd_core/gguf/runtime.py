@@ -27,7 +27,7 @@ DTYPES = ("auto", "fp32", "float32")
 def require_dtype(dtype: str) -> None:
     """Reject any dtype but auto or float32: the GGUF file fixes the weight types, and activations are float32."""
     if dtype not in DTYPES:
-        raise UsageError(f"a GGUF file has number formats of its own, so {dtype[:100]!r} cannot be had; leave --dtype out")
+        raise UsageError(f"a GGUF file fixes its own weight types, so {dtype[:100]!r} is not available; leave --dtype out")
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,10 +20,10 @@ __all__ = ["GgufModel", "find"]
 def find(name: str) -> GgufModel | None:
     """Resolve a user-supplied name to a GGUF model, or return None if it does not refer to one. The accepted forms are:
 
-        model.gguf, sha256-0123...              a file, whatever its name; of a split one any part
+        model.gguf, sha256-0123...              a file with any name, or any part of a split file
         models/tiny                             a directory with one GGUF model in it
         OWNER/NAME-GGUF, OWNER/NAME:Q4_K_M      a repository of the hub, and a quantisation; also with @REVISION
-        OWNER/NAME:Q8_0, models/tiny:Q8_0       the same of safetensors, which are converted here
+        OWNER/NAME:Q8_0, models/tiny:Q8_0       a safetensors checkpoint, converted locally
         smollm2                                 one of SHORT_NAMES
 
     Raises ModelNotFound, InvalidWeights or UnsupportedModel.
@@ -43,7 +43,7 @@ def _files(name: str) -> tuple[Sequence[StoredFile], str]:
     path = _path(name)
     if path is not None and path.is_file():
         if path.suffix == ".safetensors":
-            raise ModelNotFound(f"{name} is one file of a model; name the directory that it lies in")
+            raise ModelNotFound(f"{name} is one file of a model; name its directory")
         return _parts(path), ""
     if path is not None and path.is_dir():
         return _in_directory(path, ""), ""

@@ -1,14 +1,14 @@
 """The disk cache of span files, shared by local nodes: built once, verified at each start, and evicted when stale.
 
     HF_HOME/dsd/spans/MANIFEST-SOURCE/10-20.gguf              layers 10:20, as llama.cpp loads them
-                                      10-20.gguf.incomplete   the same while it is made; after a break it is gone on with
-                                      10-20.sums              a line for each tensor that is whole: its SHA-256 and its name
-                                      10-20.lock              held by who makes, checks or removes it
-                                      10-20.served            held by all who serve it
+                                      10-20.gguf.incomplete   the file under construction; resumed after an interruption
+                                      10-20.sums              SHA-256 and name of each completely written tensor
+                                      10-20.lock              exclusive lock for building, verifying or deleting it
+                                      10-20.served            shared lock of the processes that serve it
 
 SOURCE identifies the exact files that the span was cut from: a fine-tune can share its base model's manifest.
 
-Who makes a file lets go of its lock only when it serves it, so nobody removes it in between.
+The builder takes the shared lock before it releases the exclusive one, so the file cannot be evicted in between.
 """
 
 import hashlib
@@ -49,12 +49,12 @@ def provide(
     """
     path = directory.with_name(f"{directory.name}-{weights.source_hash[:32]}") / f"{span.start}-{span.stop}.gguf"
     try:
-        making = Lease.take(path.with_suffix(".lock"), alone=True)
+        build_lock = Lease.take(path.with_suffix(".lock"), alone=True)
         try:
-            _Making(path, cut, weights, progress).finish()
+            _SpanBuilder(path, cut, weights, progress).finish()
             serving = Lease.take(path.with_suffix(".served"), alone=False)
         finally:
-            making.close()
+            build_lock.close()
         remove_stale(IDLE_SECONDS)
         return path, serving
     except OSError as error:
@@ -64,7 +64,7 @@ def provide(
 def remove_stale(idle_seconds: float) -> None:
     """Delete the span files that no process has built or served for `idle_seconds`."""
     for lock in root().glob("*/*.lock"):
-        with suppress(OSError):  # somebody else removes it too, or uses it where files in use cannot be removed
+        with suppress(OSError):  # removed concurrently, or still in use on Windows
             _remove_if_stale(lock, idle_seconds)
 
 
@@ -73,16 +73,16 @@ def _remove_if_stale(lock: Path, idle_seconds: float) -> None:
     last_used = max(path.stat().st_mtime for path in (lock, served) if path.exists())
     if time.time() - last_used < idle_seconds:
         return
-    if (making := Lease.take_free(lock)) is None:
+    if (build_lock := Lease.take_free(lock)) is None:
         return
     serving = Lease.take_free(served)
     try:
         if serving is not None:
             for path in (*_paths_of(lock.with_suffix(".gguf")), served, lock):
                 path.unlink(missing_ok=True)
-            lock.parent.rmdir()  # fails as long as there are others
+            lock.parent.rmdir()  # fails while the directory holds other spans
     finally:
-        making.close()
+        build_lock.close()
         if serving is not None:
             serving.close()
 
@@ -93,12 +93,12 @@ def _paths_of(path: Path) -> tuple[Path, Path, Path]:
 
 def _storage_full(path: Path, why: str) -> DsdError:
     return StorageFull(
-        f"layers {path.stem.replace('-', ':')} cannot be kept in {root()} ({why}); make room there, or set HF_HOME to "
+        f"layers {path.stem.replace('-', ':')} cannot be stored in {root()} ({why}); free disk space there, or set HF_HOME to "
         "a directory with more"
     )
 
 
-class _Making:
+class _SpanBuilder:
     """Builds, resumes or repairs one span file, reusing the tensors on disk whose checksums match."""
 
     def __init__(self, path: Path, cut: Cut, weights: Weights, progress: Callable[[int, int], None]) -> None:
@@ -111,17 +111,17 @@ class _Making:
         self._loaded = 0
 
     def finish(self) -> None:
-        sound = self._sound_tensors()
-        is_there = self._path.exists()
-        if is_there and len(sound) == len(self._sources):
+        verified = self._verified_tensors()
+        exists = self._path.exists()
+        if exists and len(verified) == len(self._sources):
             return
-        self._require_room(self._total - self._loaded)
-        self._weights.require_intact(source for name, source in self._sources.items() if name not in sound)
-        if is_there:  # damaged, or made by other rules than ours
+        self._require_disk_space(self._total - self._loaded)
+        self._weights.require_intact(source for name, source in self._sources.items() if name not in verified)
+        if exists:  # corrupt, or built with a different layout
             os.replace(self._path, self._incomplete)
         try:
-            self._write(sound)
-        except OSError:  # a full disk: what is half-written only takes more of it
+            self._write(verified)
+        except OSError:  # the disk is probably full, so do not leave a partial file
             self._incomplete.unlink(missing_ok=True)
             self._sums.unlink(missing_ok=True)
             raise
@@ -129,7 +129,7 @@ class _Making:
             self._weights.close()
         os.replace(self._incomplete, self._path)
 
-    def _sound_tensors(self) -> dict[str, str]:
+    def _verified_tensors(self) -> dict[str, str]:
         """Verify the tensors already on disk, and return the checksums of the intact ones by name."""
         path = self._path if self._path.exists() else self._incomplete
         if not path.exists() or not self._sums.exists():
@@ -139,34 +139,34 @@ class _Making:
                 return {}
             lines = map(_SUM.fullmatch, self._sums.read_text("utf-8", errors="replace").splitlines())
             sums = {line[2]: line[1] for line in lines if line and line[2] in self._sources}
-            return {name: checksum for name, checksum in sums.items() if self._is_sound(file, name, checksum)}
+            return {name: checksum for name, checksum in sums.items() if self._verify(file, name, checksum)}
 
-    def _is_sound(self, file: BinaryIO, name: str, checksum: str) -> bool:
+    def _verify(self, file: BinaryIO, name: str, checksum: str) -> bool:
         tensor, found = self._layout.tensors[name], hashlib.sha256()
         file.seek(tensor.start)
         for start in range(0, tensor.nbytes, CHECKED_BYTES):
             found.update(file.read(min(CHECKED_BYTES, tensor.nbytes - start)))
         if found.hexdigest() != checksum:
             return False
-        self._tell(tensor.nbytes)
+        self._report_progress(tensor.nbytes)
         return True
 
-    def _require_room(self, nbytes: int) -> None:
+    def _require_disk_space(self, nbytes: int) -> None:
         if nbytes > shutil.disk_usage(self._path.parent).free:
             remove_stale(0)
         free = shutil.disk_usage(self._path.parent).free
         if nbytes > free:
             raise _storage_full(self._path, f"{nbytes} bytes are needed and {free} are free")
 
-    def _write(self, sound: Mapping[str, str]) -> None:
+    def _write(self, verified: Mapping[str, str]) -> None:
         """Write the missing tensors. Each checksum is recorded at once, so that an interrupted build can resume."""
-        if not sound:
-            self._incomplete.unlink(missing_ok=True)  # not emptied: somebody may still have it in memory
-        with self._incomplete.open("r+b" if sound else "w+b") as file, self._sums.open("w", encoding="utf-8") as sums:
-            sums.writelines(f"{checksum}  {name}\n" for name, checksum in sound.items())
-            file.truncate(self._layout.nbytes)  # what is never written is a hole
+        if not verified:
+            self._incomplete.unlink(missing_ok=True)  # not truncated, since another process may have it mapped
+        with self._incomplete.open("r+b" if verified else "w+b") as file, self._sums.open("w", encoding="utf-8") as sums:
+            sums.writelines(f"{checksum}  {name}\n" for name, checksum in verified.items())
+            file.truncate(self._layout.nbytes)  # unwritten ranges stay sparse
             file.write(self._layout.header)
-            for name in (name for name in self._sources if name not in sound):
+            for name in (name for name in self._sources if name not in verified):
                 checksum = self._copy(file, name)
                 file.flush()
                 sums.write(f"{checksum}  {name}\n")
@@ -178,9 +178,9 @@ class _Making:
         for piece in self._weights.pieces(self._sources[name]):
             file.write(piece)
             checksum.update(piece)
-            self._tell(len(piece))
+            self._report_progress(len(piece))
         return checksum.hexdigest()
 
-    def _tell(self, nbytes: int) -> None:
+    def _report_progress(self, nbytes: int) -> None:
         self._loaded += nbytes
         self._progress(self._loaded, self._total)

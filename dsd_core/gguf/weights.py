@@ -117,7 +117,7 @@ class Weights:
             raise damaged(str(self.file), f"it has weights of {len(found)} layers, and should have {count}")
         embedding = self.places.get("token_embd.weight")
         if embedding is None or len(embedding.tensor.shape) != 2:
-            raise damaged(str(self.file), "it has no embedding of tokens")
+            raise damaged(str(self.file), "it has no token embedding")
 
 
 def part_names(name: str) -> list[str]:

@@ -26,8 +26,8 @@ class TreeMask:
 
     def __init__(
         self,
-        visible: NDArray[np.bool_],  # [nodes, used]
-        positions: NDArray[np.int64],  # [nodes]
+        visible: NDArray[np.bool_],  # [rows, used]
+        positions: NDArray[np.int64],  # [rows]
         slot_positions: NDArray[np.int64],  # [used]
         dtype: torch.dtype,
         device: torch.device,
@@ -37,13 +37,13 @@ class TreeMask:
         self._slot_positions = slot_positions
         self._dtype = dtype
         self._device = device
-        self._deepest = int(positions.max())
+        self._max_position = int(positions.max())
         self._masks: dict[tuple[int | None, int], torch.Tensor | None] = {}
 
     def within(self, window: int | None, repeats: int = 1) -> torch.Tensor | None:
         """Return the additive mask [repeats * rows, used slots] for a window of `window` tokens, or None if nothing is masked.
         """
-        if window is not None and self._deepest < window:
+        if window is not None and self._max_position < window:
             window = None
         if (window, repeats) not in self._masks:
             self._masks[window, repeats] = self._additive(self._allowed(window), repeats)
@@ -78,18 +78,18 @@ def tree_attention(
 
     The output is [1, rows, heads, dim]. Unlike in transformers, grouped-query attention never copies the shared KV heads.
     """
-    heads, nodes = query.shape[1:3]
+    heads, rows = query.shape[1:3]
     key_heads = key.shape[1]
     group = heads // key_heads
-    if group * nodes <= FOLDED_ROWS:
+    if group * rows <= FOLDED_ROWS:
         mask = tree_mask.within(sliding_window, group)
-        query = query.reshape(1, key_heads, group * nodes, -1)
+        query = query.reshape(1, key_heads, group * rows, -1)
     else:
         mask = tree_mask.within(sliding_window)
-        query = query.reshape(key_heads, group, nodes, -1)
+        query = query.reshape(key_heads, group, rows, -1)
         key, value = (shared[0].unsqueeze(1).expand(-1, group, -1, -1) for shared in (key, value))
     output = torch.nn.functional.scaled_dot_product_attention(query, key, value, attn_mask=mask, scale=scaling)
-    return output.reshape(1, heads, nodes, -1).transpose(1, 2), None
+    return output.reshape(1, heads, rows, -1).transpose(1, 2), None
 
 
 def register() -> None:

@@ -31,13 +31,13 @@ def listed(directory: Path, file: str) -> str | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise InvalidWeights(f"{sums} cannot be read; make it anew, or delete it") from error
+        raise InvalidWeights(f"{sums} cannot be read; regenerate or delete it") from error
     path = os.path.realpath(directory / file)
     found = {checksum for name, checksum in _lines(content) if os.path.realpath(directory / name) == path}
     if len(found) > 1:
-        raise InvalidWeights(f"{sums} has lines for {file} that differ; make it anew, or delete it")
+        raise InvalidWeights(f"{sums} has lines for {file} that differ; regenerate or delete it")
     if not found:
-        raise InvalidWeights(f"{sums} has no line for {file}; make it anew, or delete it")
+        raise InvalidWeights(f"{sums} has no line for {file}; regenerate or delete it")
     return found.pop()
 
 
@@ -47,7 +47,7 @@ def _lines(content: bytes) -> Iterator[tuple[str, str]]:
     text = content.decode(encoding, "surrogateescape" if encoding == "utf-8-sig" else "replace")  # file names may be any bytes
     for line in text.split("\n"):
         match = _TAGGED_LINE.fullmatch(line.removesuffix("\r")) or _LINE.fullmatch(line.removesuffix("\r"))
-        if match is None or "\0" in line:  # a remark, or what no file can be called
+        if match is None or "\0" in line:  # a comment, or an invalid file name
             continue
         name = match["name"]
         if match["escaped"]:

@@ -12,7 +12,7 @@ def bytes_left(root: Path, own_groups: Path) -> int | None:
 
     `root` is the cgroup mount point, and `own_groups` is a file in the format of /proc/self/cgroup.
     """
-    left = [form(group) for group in _groups(root, own_groups) for form in (_left, _left_in_old_form)]
+    left = [form(group) for group in _groups(root, own_groups) for form in (_left_v2, _left_v1)]
     return min((each for each in left if each is not None), default=None)
 
 
@@ -31,14 +31,14 @@ def _groups(root: Path, own_groups: Path) -> Iterator[Path]:
             yield from (mount / group for group in (within, *within.parents) if ".." not in group.parts)
 
 
-def _left(group: Path) -> int | None:
+def _left_v2(group: Path) -> int | None:
     """Return the bytes left in a v2 cgroup, or None if it is unlimited. Page cache is reclaimable, so it counts as free."""
     limits = [limit for name in ("memory.max", "memory.high") if (limit := _number(group / name)) is not None]
     used = _number(group / "memory.current")
     return min(limits) - used + _statistic(group, "file") if limits and used is not None else None
 
 
-def _left_in_old_form(group: Path) -> int | None:
+def _left_v1(group: Path) -> int | None:
     limit, used = _number(group / "memory.limit_in_bytes"), _number(group / "memory.usage_in_bytes")
     if limit is None or used is None:
         return None

@@ -54,7 +54,7 @@ def load_decoder(
     pieces = _materialize_parameters(base, checkpoint, layers, dtype, device)
     head = None if head_name is None else _materialize_head(source, pieces, head_name, dtype, device)
     checkpoint.read(pieces, progress)
-    pieces.clear()  # or no weight could be freed when its layout changes
+    pieces.clear()  # drop the references, so that a weight is freed when its layout changes
     weight_bytes = _weight_bytes(base, head)
     layouts = Layouts()
     layouts.replace_in(base)
@@ -133,7 +133,7 @@ def _require_filled(module: nn.Module) -> None:
     for name, buffer in module.named_buffers(recurse=False):
         if buffer.isnan().any():
             raise UnsupportedModel(
-                f"transformers left {type(module).__name__}.{name} empty; install a version that we are tested with"
+                f"transformers left {type(module).__name__}.{name} empty; install the version in constraints.txt"
             )
 
 

@@ -29,14 +29,14 @@ def download(repository_id: str, file: str, revision: str | None) -> Path:
     try:
         return Path(hf_hub_download(repository_id, file, revision=revision))
     except (RuntimeError, ValueError, OSError) as error:
-        if constants.HF_HUB_DISABLE_XET or _is_known(error):
+        if constants.HF_HUB_DISABLE_XET or _is_unrelated_to_xet(error):
             raise
-        log.warning("%s of %s cannot be had by Xet (%s); trying plain HTTP", file, repository_id, one_line(error)[:200])
+        log.warning("%s of %s failed to download by Xet (%s); trying plain HTTP", file, repository_id, one_line(error)[:200])
         constants.HF_HUB_DISABLE_XET = True
     return Path(hf_hub_download(repository_id, file, revision=revision))
 
 
-def _is_known(error: Exception) -> bool:
+def _is_unrelated_to_xet(error: Exception) -> bool:
     """Return whether an error is unrelated to Xet: a hub or network error, or a full disk."""
     if isinstance(error, OSError) and error.errno in StorageFull.NUMBERS:
         return True

@@ -24,7 +24,7 @@ TRIED_NAMES = 3
 def find_model(name: str, commit: str = "") -> Model:
     """Find a model by directory, file, hub id, ID@REVISION or short name. `commit` replaces the revision of a hub model.
 
-    Raises ModelNotFound, UnsupportedModel, or InvalidWeights where its files are not sound.
+    Raises ModelNotFound, UnsupportedModel, or InvalidWeights where its files are malformed.
     """
     name = without_address(name)
     hub = pinnable(name) if commit else None
@@ -119,7 +119,7 @@ def find_wanted(wanted: WantedModel | None) -> Model:
             return source
     if unavailable is not None:
         raise unavailable
-    raise ModelNotFound(f"the swarm serves {wanted.names[0][:100]!r}, which is not to be had here; name your copy with --model")
+    raise ModelNotFound(f"the swarm serves {wanted.names[0][:100]!r}, which is not available here; name your copy with --model")
 
 
 def _may_be_tried(name: str) -> bool:

@@ -76,7 +76,7 @@ def hub_errors(repository_id: str, file: str) -> Iterator[None]:
     except (OSError, RuntimeError, NetworkError) as error:
         if isinstance(error, OSError) and error.errno in StorageFull.NUMBERS:
             raise StorageFull(
-                f"no room for {file} of {repository_id} in {constants.HF_HUB_CACHE} ({error.strerror}); make room there "
+                f"no space for {file} of {repository_id} in {constants.HF_HUB_CACHE} ({error.strerror}); free disk space there "
                 "(*.incomplete are leftovers of downloads that were killed), or set HF_HOME to a directory with more"
             ) from error
         raise (ModelUnavailable if is_temporary(error) else ModelNotFound)(

@@ -130,13 +130,13 @@ class _Download:
             self._pieces: Iterator[bytes] = response.iter_bytes()
             self._open = stack.pop_all()
 
-    def take(self, most: int) -> bytes:
-        """Return the next 1 to `most` bytes. Raises NetworkError if none come."""
+    def take(self, max_bytes: int) -> bytes:
+        """Return the next 1 to `max_bytes` bytes. Raises NetworkError if none come."""
         if not self._left:
             self._left = next(self._pieces, b"")
         if not self._left:
-            raise NetworkError("the hub ended its answer too soon")
-        taken, self._left = self._left[:most], self._left[most:]
+            raise NetworkError("the hub ended its response too soon")
+        taken, self._left = self._left[:max_bytes], self._left[max_bytes:]
         self.position += len(taken)
         if self.position == self.end and not self._left:
             self._left = next(self._pieces, b"")  # only a response that is read to its end leaves its connection reusable

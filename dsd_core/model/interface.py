@@ -1,11 +1,11 @@
-r"""What a model offers to nodes, drafters and clients, whichever engine computes it.
+r"""The backend-independent model interface used by nodes, drafters and clients.
 
     Model --runtime--> Runtime --load--> Span --reserve--> SessionMemory
-      \--tokenizer--> Tokenizer               \--compute--> hidden states, or scores
+      \--tokenizer--> Tokenizer               \--compute--> hidden states, or logits
 
-Two engines offer it: torch for safetensors (`span.py` beside this file), llama.cpp's for GGUF (`dsd_core/llama`). Nobody
-outside them asks which one it has. What they are told is a session's tree: nodes that are new, and nodes that were freed.
-Slots and masks are torch's way to keep one, sequences llama.cpp's.
+Two backends implement it: PyTorch for safetensors, and llama.cpp for GGUF. Callers do not depend on which one they have.
+They describe a session's token tree by the tokens that were added and freed. PyTorch represents the tree with KV slots and
+attention masks, and llama.cpp with sequences.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -63,11 +63,11 @@ class KvStore:
         """Grow the KV cache to a total of `slots` tokens. On OutOfCapacity, its contents and capacity are unchanged."""
         self._require_open()
         more = self._layout.nbytes(slots) - self.nbytes
-        _require(more + self.nbytes // len(self._layers), slots, self._device)  # a layer is there twice while it moves
+        _require(more + self.nbytes // len(self._layers), slots, self._device)  # one layer exists twice during the move
         try:
             self._move(slots)
         except OutOfCapacity:
-            with suppress(OutOfCapacity):  # what stays larger is counted, and harms nobody
+            with suppress(OutOfCapacity):  # layers that stay larger are harmless, and `nbytes` counts them
                 self._move(self.capacity)
             raise
         self.capacity = slots
@@ -80,13 +80,13 @@ class KvStore:
         """
         other._require_open()
         if not other.tree.has(line):
-            raise OutOfCapacity("some of what was to be copied was freed; read it again")
+            raise OutOfCapacity("part of the prefix to copy was freed; prefill it again")
         slots = np.array(other.tree.slots_of(line), dtype=np.int64)
         runs = np.split(slots, np.flatnonzero(np.diff(slots) != 1) + 1) if len(slots) else []
         for layer, source in zip(self._layers, other._layers, strict=True):
             for new, old in zip(layer, source, strict=True):
                 first = 0
-                for run in runs:  # one, unless branches left holes
+                for run in runs:  # a single run, unless freed branches left gaps
                     new.narrow(2, first, len(run)).copy_(old.narrow(2, int(run[0]), len(run)))
                     first += len(run)
         self.tree.begin(len(line))
@@ -110,7 +110,7 @@ class KvStore:
 
     def _require_open(self) -> None:
         if not self._layers:
-            raise ValueError("the session's keys and values were given back: open a new session")
+            raise ValueError("the session's KV cache is closed; open a new session")
 
     def writer(self, slots: NDArray[np.int64], used: int) -> "SlotWriter":
         """Return the cache object for one forward pass, which writes to `slots` and reads the first `used` slots.
@@ -146,7 +146,7 @@ def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[to
     """
     shape = (2, 1, layout.heads, slots, layout.head_dim)
     try:
-        if device.type == "cpu":  # side by side: large pages would not fit them singly
+        if device.type == "cpu":  # one mapping, since single layers may be too small for huge pages
             yield from torch.frombuffer(private_block(layout.nbytes(slots)), dtype=layout.dtype).view(layout.layers, *shape)
             return
         for _ in range(layout.layers):

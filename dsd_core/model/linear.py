@@ -50,7 +50,7 @@ class Packed(Layout):
 
     def __init__(self, weight: torch.Tensor, bias: torch.Tensor | None) -> None:
         super().__init__(torch.ops.mkldnn._reorder_linear_weight(weight, max(FRAME_NODES)), bias)
-        self._multiply = torch.ops.mkldnn._linear_pointwise.default  # to look it up takes as long as a small product
+        self._multiply = torch.ops.mkldnn._linear_pointwise.default  # the lookup costs as much as a small matmul
 
     def forward(self, rows: Rows) -> torch.Tensor:
         product: torch.Tensor = self._multiply(rows, self.weight, self.bias, "none", [], "")
@@ -71,14 +71,14 @@ class Layouts:
 
     def replace_in(self, base: nn.Module) -> None:
         """Convert a model's linear layers to their fastest layouts, freeing each old weight before the next is copied."""
-        for name in [name for name, module in base.named_modules() if type(module) is nn.Linear and _matters(module.weight)]:
+        for name in [name for name, module in base.named_modules() if type(module) is nn.Linear and _is_tuned(module.weight)]:
             linear: Any = base.get_submodule(name)
             owner, _, attribute = name.rpartition(".")
             setattr(base.get_submodule(owner), attribute, self.of(linear.weight, linear.bias))
 
     def of(self, weight: torch.Tensor, bias: torch.Tensor | None = None, kinds: Kinds | None = None) -> Layout:
         """Return a linear layer with `weight` in the fastest layout for its shape, chosen from `kinds` if given."""
-        if not _matters(weight):
+        if not _is_tuned(weight):
             return Layout(weight, bias)
         kinds = kinds or self._kinds
         shape = (weight.shape, weight.dtype, bias is not None, kinds)
@@ -87,7 +87,7 @@ class Layouts:
         return self._chosen[shape](weight, bias)
 
 
-def _matters(weight: torch.Tensor) -> bool:
+def _is_tuned(weight: torch.Tensor) -> bool:
     return weight.device.type == "cpu" and weight.numel() >= SMALLEST
 
 
@@ -95,8 +95,8 @@ def _matters(weight: torch.Tensor) -> bool:
 def _seconds(kind: type[Layout], weight: torch.Tensor, bias: torch.Tensor | None) -> float:
     try:
         layout = kind(weight, bias)
-        return sum(_seconds_for(layout, torch.ones(nodes, weight.shape[1], dtype=weight.dtype)) for nodes in FRAME_NODES)
-    except RuntimeError:  # oneDNN wants instructions for numbers of 16 bits that not every processor has
+        return sum(_seconds_for(layout, torch.ones(tokens, weight.shape[1], dtype=weight.dtype)) for tokens in FRAME_NODES)
+    except RuntimeError:  # oneDNN needs 16-bit float instructions that some CPUs lack
         if kind is Layout:
             raise
         return math.inf
@@ -106,13 +106,13 @@ def _seconds_for(layout: Layout, rows: Rows) -> float:
     """Return the fastest of several timings of one multiplication, in seconds. Background load only adds time."""
     layout(rows)
     others = torch.empty(CACHE_BYTES, dtype=torch.uint8)
-    looks = []
+    timings = []
     for _ in range(REPEATS):
         others.add_(1)
         started = time.perf_counter()
         layout(rows)
-        looks.append(time.perf_counter() - started)
-    return min(looks)
+        timings.append(time.perf_counter() - started)
+    return min(timings)
 
 
 def _has_one_dnn() -> bool:

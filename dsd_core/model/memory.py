@@ -9,7 +9,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:  # whoever computes without torch asks here too
+if TYPE_CHECKING:  # the llama.cpp backend uses this module without PyTorch
     import torch
 
 from dsd_core.model.control_groups import bytes_left
@@ -71,7 +71,7 @@ def private_block(nbytes: int) -> mmap.mmap:
         return mmap.mmap(-1, nbytes)
     block = mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if sys.platform == "linux":
-        with contextlib.suppress(OSError):  # a kernel without them
+        with contextlib.suppress(OSError):  # the kernel lacks transparent huge pages
             block.madvise(mmap.MADV_HUGEPAGE)
     return block
 

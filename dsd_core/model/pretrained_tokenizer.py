@@ -34,7 +34,7 @@ def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
             source.repository.directory,
             local_files_only=True,
             trust_remote_code=False,
-            fix_mistral_regex=True,  # of those alone that were published with a wrong one, which transformers knows
+            fix_mistral_regex=True,  # affects only tokenizers that transformers knows to have a wrong regex
         )
     except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
         raise ModelNotFound(

@@ -89,7 +89,7 @@ class FastNorm(nn.Module):
 
         x / sqrt(mean(x^2) + eps) * w  =  x / hypot(|x|, sqrt(n eps)) * (sqrt(n) w)
 
-    For float32, where no rounding in between is part of the norm.
+    It is used only for float32, where the original has no intermediate cast to reproduce.
     """
 
     def __init__(self, norm: Any, epsilon: float) -> None:
@@ -155,9 +155,9 @@ class RotaryTable(nn.Module):
     def forward(self, rows: torch.Tensor, position_ids: torch.Tensor, *kind: Any) -> Table:
         """Return cosines and sines [1, rows, dim] for `position_ids` [1, rows]. Some families pass a layer type as `kind`."""
         table = self._tables.get(kind)
-        deepest = int(position_ids.max())
-        if table is None or deepest >= len(table[0]):
-            table = self._tables[kind] = self._filled(rows, (deepest // ROWS + 1) * ROWS, kind)
+        max_position = int(position_ids.max())
+        if table is None or max_position >= len(table[0]):
+            table = self._tables[kind] = self._filled(rows, (max_position // ROWS + 1) * ROWS, kind)
         cosines, sines = table
         return nn.functional.embedding(position_ids, cosines), nn.functional.embedding(position_ids, sines)
 

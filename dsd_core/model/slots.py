@@ -81,7 +81,7 @@ class TreeSlots:
 
     def _take_one(self, node: int, parent: int) -> int:
         slot = (~self._in_use & (self._in_use + 1)).bit_length() - 1
-        assert slot < self.capacity, "the tree admits no more nodes than there are slots"
+        assert slot < self.capacity, "the tree admits no more tokens than there are slots"
         self._slots[node] = slot
         self._visible[node] = self._visible[parent] | (1 << slot)
         self._in_use |= 1 << slot

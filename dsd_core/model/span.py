@@ -157,7 +157,7 @@ class Span:
         for rows in batch:
             try:
                 yield [self._compute_one(rows)]
-            except Exception as error:  # whatever it is, it is this session's alone
+            except Exception as error:  # any error fails only this session
                 yield [error]
 
     def _compute_one(self, rows: TreeRows) -> Output:
@@ -188,8 +188,8 @@ class Span:
         """Return float32 logits [rows, vocab_size] on the CPU for hidden states from `forward`. Requires the last span."""
         if self._decoder.head is None:
             raise ValueError(f"layers {self.layers.start}:{self.layers.stop} do not end the model: they have no head")
-        scores = self._decoder.head(hidden.to(self.device, self.dtype)).float()
-        return _scaled(scores, self._config).cpu()
+        logits = self._decoder.head(hidden.to(self.device, self.dtype)).float()
+        return _scaled(logits, self._config).cpu()
 
     def _forward_one(self, rows: SpanInput) -> torch.Tensor:
         self._check(rows)
@@ -199,7 +199,7 @@ class Span:
             **self._embedding_input(rows),
             position_ids=torch.tensor(rows.positions, device=self.device)[None],
             **{self._decoder.cache_name: rows.kv.writer(rows.slots, len(rows.slot_positions))},
-            use_cache=False,  # that is: make no cache of your own
+            use_cache=False,  # stops transformers from creating its own cache
             tree_mask=TreeMask(rows.visible, rows.positions, rows.slot_positions, self.dtype, self.device),
         )
         hidden: torch.Tensor = output.last_hidden_state[0]
@@ -223,11 +223,11 @@ class Span:
         if len(rows.slot_positions) > rows.kv.capacity:
             raise OutOfCapacity(f"the session reserved {rows.kv.capacity} slots and uses {len(rows.slot_positions)}")
         if self._fixed_positions is not None and int(rows.positions.max()) >= self._fixed_positions:
-            raise PromptTooLong(f"the model serves {self._fixed_positions} positions; shorten the prompt or the answer")
+            raise PromptTooLong(f"the model serves {self._fixed_positions} positions; shorten the prompt or the completion")
 
 
 def _store(memory: SessionMemory) -> KvStore:
-    assert isinstance(memory, KvStore), "a session computes where it reserved"
+    assert isinstance(memory, KvStore), "the KV cache must belong to this backend"
     return memory
 
 
@@ -271,13 +271,13 @@ def kv_layout(source: StoredModel, layers: range, dtype: torch.dtype) -> KvLayou
     return KvLayout(len(layers), int(heads), int(head_dim), dtype)
 
 
-def _scaled(scores: torch.Tensor, config: object) -> torch.Tensor:
+def _scaled(logits: torch.Tensor, config: object) -> torch.Tensor:
     """Apply the logit scaling and soft-capping that some model families configure."""
     divisor = getattr(config, "logits_scaling", None)
     cap = getattr(config, "final_logit_softcapping", None)
     if divisor is not None:
-        scores = scores / divisor
-    return scores if cap is None else torch.tanh(scores / cap) * cap
+        logits = logits / divisor
+    return logits if cap is None else torch.tanh(logits / cap) * cap
 
 
 def _are_tokens(tokens: NDArray[np.int64] | None, vocab_size: int) -> bool:

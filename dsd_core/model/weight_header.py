@@ -98,10 +98,10 @@ def _parse_json(header: bytes, path: Path | str) -> dict[str, Any]:
 def _parse_entry(name: str, entry: Any, data_start: int, file_bytes: int, path: Path | str) -> StoredTensor:
     try:
         dtype, shape, (begin, end) = str(entry["dtype"]), tuple(entry["shape"]), entry["data_offsets"]
-        sound = all(type(number) is int and number >= 0 for number in (*shape, begin, end))
+        valid = all(type(number) is int and number >= 0 for number in (*shape, begin, end))
     except (KeyError, TypeError, ValueError) as error:
         raise damaged(path, f"its entry for {name} is malformed") from error
-    if not sound or (dtype in DTYPE_BYTES and end - begin != math.prod(shape) * DTYPE_BYTES[dtype]) or end < begin:
+    if not valid or (dtype in DTYPE_BYTES and end - begin != math.prod(shape) * DTYPE_BYTES[dtype]) or end < begin:
         raise damaged(path, f"its entry for {name} is malformed")
     if data_start + end > file_bytes:
         raise damaged(path, f"it ends inside the tensor {name}")
@@ -109,4 +109,4 @@ def _parse_entry(name: str, entry: Any, data_start: int, file_bytes: int, path: 
 
 
 def damaged(path: Path | str, why: str) -> InvalidWeights:
-    return InvalidWeights(f"{path} is not a sound safetensors file: {why}; download it again")
+    return InvalidWeights(f"{path} is not a valid safetensors file: {why}; download it again")

@@ -107,8 +107,8 @@ async def assert_refused_for_room(hub: Hub, home: Path, *, max_file_bytes: int |
     assert not out
     last = said.decode().splitlines()[-1]
     print(last)
-    assert f"no room for model.safetensors of {MODEL} in {home}" in last
-    assert "; make room there" in last
+    assert f"no space for model.safetensors of {MODEL} in {home}" in last
+    assert "; free disk space there" in last
     assert b"Traceback" not in said
 
 

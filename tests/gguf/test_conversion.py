@@ -257,16 +257,16 @@ SPLIT = {"type": "Split", "pattern": {"String": "x"}, "behavior": "Isolated", "i
     ("file", "settings", "error", "message"),
     [
         ("config.json", {"model_type": "phi3"}, UnsupportedModel, "the architecture 'phi3' is not converted, only plain llama"),
-        ("config.json", {"model_type": "smollm3", "no_rope_layers": [1, 0, 1, 0]}, UnsupportedModel, "ropes in another order"),
+        ("config.json", {"model_type": "smollm3", "no_rope_layers": [1, 0, 1, 0]}, UnsupportedModel, "no_rope_layers pattern"),
         ("config.json", {"hidden_act": "gelu"}, UnsupportedModel, "the activation function gelu is not converted"),
-        ("config.json", {"rope_parameters": {"rope_type": "yarn"}}, UnsupportedModel, "a rope of the kind 'yarn'"),
+        ("config.json", {"rope_parameters": {"rope_type": "yarn"}}, UnsupportedModel, "the RoPE type 'yarn'"),
         ("config.json", {"quantization_config": {"bits": 4}}, UnsupportedModel, "whose weights are quantised already"),
-        ("config.json", {"num_hidden_layers": "4"}, InvalidWeights, "its num_hidden_layers is no number from 1 to"),
+        ("config.json", {"num_hidden_layers": "4"}, InvalidWeights, "its num_hidden_layers is not an integer from 1 to"),
         ("config.json", {"num_hidden_layers": 5}, InvalidWeights, "it has weights of 4 layers, and should have 5"),
         ("config.json", {"num_attention_heads": 8}, InvalidWeights, "attn_q.weight has 64 rows, and should have 128"),
         ("config.json", {"vocab_size": 100}, InvalidWeights, "and an embedding of 100 rows"),
         ("tokenizer.json", {"model": UNIGRAM}, UnsupportedModel, "a tokenizer of the kind Unigram is not converted"),
-        ("tokenizer.json", {"pre_tokenizer": SPLIT}, UnsupportedModel, "cuts texts into words by rules of its own"),
+        ("tokenizer.json", {"pre_tokenizer": SPLIT}, UnsupportedModel, "an unknown pre-tokenizer"),
         ("tokenizer.json", {"model": {"type": "BPE"}}, InvalidWeights, "the tokenizer of .* cannot be read"),
     ],
 )
@@ -322,7 +322,7 @@ def test_a_flipped_bit_is_found_before_anything_is_served(copy: Path) -> None:
 
 def test_a_full_disk(tiny: TinyModel, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(10, 10, 0))  # type: ignore[attr-defined]
-    with pytest.raises(StorageFull, match=r"layers 0:4 cannot be kept in .* make room there"):
+    with pytest.raises(StorageFull, match=r"layers 0:4 cannot be stored in .* free disk space there"):
         span_file(found(f"{tiny.directory}:Q8_0"), range(LAYERS))
 
 

@@ -112,7 +112,7 @@ def test_all_spans_have_the_ropes_of_long_contexts() -> None:
     ("architecture", "extra", "message"),
     [
         ("qwen35", {"ssm.state_size": 16}, "qwen35 keeps a recurrent state"),
-        ("gemma4", {"embedding_length_per_layer_input": 256}, "each layer of this gemma4 model needs the tokens too"),
+        ("gemma4", {"embedding_length_per_layer_input": 256}, "each layer of this gemma4 model needs the token ids"),
         ("smallthinker", {}, "smallthinker is not served from GGUF files; choose a model of another architecture"),
     ],
 )
@@ -122,7 +122,7 @@ def test_what_cannot_be_served_is_refused_by_name(architecture: str, extra: Mapp
 
 
 def test_metadata_of_the_wrong_kind() -> None:
-    with pytest.raises(InvalidWeights, match=r"its llama.block_count is no natural number; download it again"):
+    with pytest.raises(InvalidWeights, match=r"its llama.block_count is not a natural number; download it again"):
         cutter("llama", 4, {"block_count": "four"})
     with pytest.raises(
         InvalidWeights, match=r"its gemma2.attention.sliding_window_pattern does not have one number for each layer"

@@ -144,12 +144,12 @@ def changed(start: int, content: bytes) -> Callable[[bytes], bytes]:
         (lambda whole: whole[:-3000], InvalidWeights, "it ends inside the tensor 'output.weight'; download it again"),
         (lambda whole: whole[:2000], InvalidWeights, "it ends inside its header; download it again"),
         (lambda whole: b"", InvalidWeights, "it ends inside its header"),
-        (lambda whole: b"\x08\0\0\0\0\0\0\0{}" + whole, InvalidWeights, "is no GGUF file, whatever its name says"),
+        (lambda whole: b"\x08\0\0\0\0\0\0\0{}" + whole, InvalidWeights, "is not a GGUF file"),
         (lambda whole: b"PK\x03\x04" + whole, InvalidWeights, "is a ZIP archive"),
         (changed(0, b"tjgg"), InvalidWeights, "is in a format older than GGUF; download a newer conversion"),
         (changed(4, struct.pack("<I", 1)), InvalidWeights, "is in version 1 of GGUF, which is no longer read"),
         (changed(4, struct.pack(">I", 3)), InvalidWeights, "is a big-endian GGUF file; download the little-endian one"),
-        (changed(4, struct.pack("<I", 4)), UnsupportedModel, "is in version 4 of GGUF, which is not known here; update DSD"),
+        (changed(4, struct.pack("<I", 4)), UnsupportedModel, "is in version 4 of GGUF, which is not supported; update DSD"),
         (changed(8, struct.pack("<Q", 1 << 40)), InvalidWeights, "it claims to hold 1099511627776 entries"),
         (changed(16, struct.pack("<Q", 1 << 62)), InvalidWeights, "it claims to hold 4611686018427387904 entries"),
         (changed(24, struct.pack("<Q", 1 << 63)), InvalidWeights, "the name of a key is 9223372036854775808 bytes long"),
@@ -190,4 +190,4 @@ def test_an_endless_header_is_given_up(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.parametrize("alignment", [0, 33, "wide", 1 << 30])
 def test_an_absurd_alignment(tmp_path: Path, alignment: Any) -> None:
-    assert "its alignment is no power of two" in refusal(write_model(tmp_path / "m.gguf", {"general.alignment": alignment}))
+    assert "its alignment is not a power of two" in refusal(write_model(tmp_path / "m.gguf", {"general.alignment": alignment}))

@@ -89,7 +89,7 @@ def test_a_file_that_is_not_there(tmp_path: Path) -> None:
     path = write_model(tmp_path / "model.gguf")
     assert refusal(ModelNotFound, tmp_path / "modle.gguf").endswith(f"did you mean {path}?")
     (tmp_path / "model.safetensors").write_bytes(b"{}")
-    assert "name the directory that it lies in" in refusal(ModelNotFound, tmp_path / "model.safetensors")
+    assert "name its directory" in refusal(ModelNotFound, tmp_path / "model.safetensors")
 
 
 def test_copies_with_other_titles_are_the_same_model(tmp_path: Path) -> None:
@@ -104,11 +104,11 @@ def test_copies_with_other_titles_are_the_same_model(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "error", "message"),
     [
-        ({"general.architecture": None}, InvalidWeights, "does not say of which architecture it is"),
-        ({"general.architecture": "clip"}, UnsupportedModel, "is an addition to a model"),
+        ({"general.architecture": None}, InvalidWeights, "does not specify its architecture"),
+        ({"general.architecture": "clip"}, UnsupportedModel, "is a projector, adapter or importance matrix"),
         ({"llama.block_count": 5}, InvalidWeights, "it has weights of 4 layers, and should have 5"),
         ({"llama.block_count": 2**32 - 1}, InvalidWeights, "it has weights of 4 layers"),
-        ({"llama.embedding_length": 32}, InvalidWeights, "an embedding of another width than it says"),
+        ({"llama.embedding_length": 32}, InvalidWeights, "an embedding width that contradicts its metadata"),
     ],
 )
 def test_files_that_are_no_model(
@@ -124,7 +124,7 @@ def test_a_file_without_a_tokenizer(tmp_path: Path) -> None:
 
 
 def test_a_number_format_cannot_be_chosen(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="'bf16' cannot be had; leave --dtype out"):
+    with pytest.raises(UsageError, match="'bf16' is not available; leave --dtype out"):
         found(write_model(tmp_path / "model.gguf")).runtime(dtype="bf16")
 
 

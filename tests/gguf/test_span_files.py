@@ -108,7 +108,7 @@ def test_a_disk_without_room(runtime: GgufRuntime, monkeypatch: pytest.MonkeyPat
     lease.close()
     monkeypatch.setattr(shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(10, 10, 0))  # type: ignore[attr-defined]
     with pytest.raises(
-        StorageFull, match=r"^layers 1:3 cannot be kept in .*/spans \(\d+ bytes are needed and 0 are free\); make"
+        StorageFull, match=r"^layers 1:3 cannot be stored in .*/spans \(\d+ bytes are needed and 0 are free\); free"
     ):
         make(runtime)
     assert not idle.exists()

@@ -108,7 +108,7 @@ def test_only_what_is_not_known_is_computed(span: Span, monkeypatch: pytest.Monk
 def test_memory_is_given_back(span: Span) -> None:
     model = drafting(span)
     model.close()
-    with pytest.raises(ValueError, match="given back"):
+    with pytest.raises(ValueError, match="KV cache is closed"):
         guess(model, TRUNK, ())
 
 

@@ -172,7 +172,7 @@ def test_weights_that_xet_does_not_have_come_over_http(
     Span.load(source, range(LAYERS))
     assert hub.asked_by_xet
     assert_fetched_whole(source, hub)
-    assert len([line for line in caplog.messages if "cannot be had by Xet" in line]) == 1
+    assert len([line for line in caplog.messages if "failed to download by Xet" in line]) == 1
 
 
 @pytest.mark.parametrize("model", ["not a model", "a--b", "-x"])
@@ -188,7 +188,7 @@ def test_a_repository_without_safetensors(hub: Hub) -> None:
 def test_a_weight_file_that_is_not_safetensors(hub: Hub) -> None:
     for path in hub.directory.glob("*.safetensors"):
         path.write_bytes(b"\xff" * 200_000)
-    assert "is not a sound safetensors file" in refusal(InvalidWeights)
+    assert "is not a valid safetensors file" in refusal(InvalidWeights)
 
 
 def test_only_tokenizer_files_are_downloaded_for_a_tokenizer(hub: Hub) -> None:
@@ -276,7 +276,7 @@ def test_a_full_disk_is_not_taken_for_a_silent_hub(hub: Hub, monkeypatch: pytest
     source = resolve(MODEL)
     with monkeypatch.context() as patch:
         patch.setattr("dsd_core.model.download.hf_hub_download", no_room)
-        with pytest.raises(StorageFull, match=f"no room for model-.*safetensors of {MODEL} in .*; make room") as refused:
+        with pytest.raises(StorageFull, match=f"no space for model-.*safetensors of {MODEL} in .*; free disk") as refused:
             Span.load(source, range(1, 2))
         assert "\n" not in str(refused.value)
     Span.load(source, range(1, 2))

@@ -160,7 +160,7 @@ def test_what_was_freed_is_not_copied(span: Span) -> None:
     source.read(TEXT[:50])
     source.keep()
     span.resume(source.memory, 20, 60)
-    with pytest.raises(OutOfCapacity, match="read it again"):
+    with pytest.raises(OutOfCapacity, match="prefill it again"):
         span.copy(source.memory, range(1, 51), 90)
     span.copy(source.memory, range(1, 21), 90).close()
     source.memory.close()

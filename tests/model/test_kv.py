@@ -36,7 +36,7 @@ def test_memory_goes_back_when_a_store_is_closed() -> None:
     assert store.nbytes == 0
     assert block() is None
     store.close()
-    with pytest.raises(ValueError, match="given back"):
+    with pytest.raises(ValueError, match="KV cache is closed"):
         store.writer(np.array([0]), 1)
 
 

@@ -71,13 +71,13 @@ class Config:
         self._rope = settings.get("rope_parameters") or settings.get("rope_scaling") or {}
         self.name = str(settings.get("model_type"))
         if self.name not in ARCHITECTURES:
-            raise self._refused(f"the architecture {self.name[:100]!r}")
+            raise self._unsupported(f"the architecture {self.name[:100]!r}")
         self._architecture = ARCHITECTURES[self.name]
-        self._require_plain()
-        self.vocab_size = self._number("vocab_size", most=MOST_TOKENS)
+        self._require_convertible()
+        self.vocab_size = self._number("vocab_size", maximum=MOST_TOKENS)
         self.heads = self._number("num_attention_heads")
         self.key_heads = self._number("num_key_value_heads", self.heads)
-        self.head_size = self._number("head_dim", self._number("hidden_size") // self.heads, most=LONGEST_HEAD)
+        self.head_size = self._number("head_dim", self._number("hidden_size") // self.heads, maximum=LONGEST_HEAD)
 
     def hyperparameters(self) -> dict[str, Value]:
         """Return the model's hyperparameters, keyed by their GGUF metadata names."""
@@ -106,7 +106,7 @@ class Config:
         match = _LAYER.fullmatch(tensor)
         name = {**INNER, **self._architecture.tensors}.get(match[2]) if match else None
         if match is None or name is None:
-            raise self._refused(f"a {self.name} model with the tensor {tensor[:100]}")
+            raise self._unsupported(f"a {self.name} model with the tensor {tensor[:100]}")
         return f"blk.{int(match[1])}.{name}"
 
     def rows_of_a_head(self, name: str, shape: tuple[int, ...]) -> int:
@@ -128,28 +128,28 @@ class Config:
         factor, low, high = (self._fraction(self._rope, key) for key in ("factor", "low_freq_factor", "high_freq_factor"))
         original = self._fraction(self._rope, "original_max_position_embeddings")
         if not 0 < low < high or factor <= 0:
-            raise self._damaged("the factors of its rope make no sense")
+            raise self._damaged("its RoPE scaling factors are invalid")
         wavelengths = 2 * np.pi * self._rope_base() ** (np.arange(0, self.head_size, 2) / self.head_size)
         share = np.clip((original / wavelengths - low) / (high - low), 0, 1)
         return (1 / ((1 - share) / factor + share)).astype(np.float32)
 
-    def _require_plain(self) -> None:
+    def _require_convertible(self) -> None:
         """Raise UnsupportedModel for settings that GGUF cannot express, or whose conversion is untested."""
         settings = self._settings
         if settings.get("quantization_config"):
-            raise self._refused("a model whose weights are quantised already")
+            raise self._unsupported("a model whose weights are quantised already")
         if settings.get("use_sliding_window"):
-            raise self._refused("a model with a sliding window")
+            raise self._unsupported("a model with a sliding window")
         if settings.get("hidden_act", "silu") != "silu":
-            raise self._refused(f"the activation function {str(settings['hidden_act'])[:100]}")
-        if self._architecture.ropeless and not self._is_ropeless_in_turn():
-            raise self._refused("a model whose layers lack their ropes in another order")
+            raise self._unsupported(f"the activation function {str(settings['hidden_act'])[:100]}")
+        if self._architecture.ropeless and not self._has_standard_nope_pattern():
+            raise self._unsupported("a model with a non-standard no_rope_layers pattern")
         if not isinstance(self._rope, Mapping) or any(isinstance(value, Mapping) for value in self._rope.values()):
-            raise self._refused("a model with several ropes")
+            raise self._unsupported("a model with several RoPE configurations")
         if self._rope_kind() not in ("default", "llama3") or self._rope.get("partial_rotary_factor", 1) != 1:
-            raise self._refused(f"a rope of the kind {self._rope_kind()[:100]!r}")
+            raise self._unsupported(f"the RoPE type {self._rope_kind()[:100]!r}")
 
-    def _is_ropeless_in_turn(self) -> bool:
+    def _has_standard_nope_pattern(self) -> bool:
         step, has_rope = self._architecture.ropeless, self._settings.get("no_rope_layers")
         if has_rope is None:
             return bool(self._settings.get("no_rope_layer_interval", step) == step)
@@ -162,20 +162,20 @@ class Config:
     def _rope_base(self) -> float:
         return self._fraction({**self._settings, **self._rope}, "rope_theta", self._architecture.rope_base)
 
-    def _number(self, key: str, default: int | None = None, most: int = (1 << 32) - 1) -> int:
+    def _number(self, key: str, default: int | None = None, maximum: int = (1 << 32) - 1) -> int:
         value = self._settings.get(key)
         value = default if value is None else value
-        if type(value) is not int or not 0 < value <= most:
-            raise self._damaged(f"its {key} is {'missing' if value is None else f'no number from 1 to {most}'}")
+        if type(value) is not int or not 0 < value <= maximum:
+            raise self._damaged(f"its {key} is {'missing' if value is None else f'not an integer from 1 to {maximum}'}")
         return value
 
     def _fraction(self, settings: Mapping[str, Any], key: str, default: float | None = None) -> float:
         value = settings.get(key, default)
         if type(value) not in (int, float) or not 0 < value < HUGE:
-            raise self._damaged(f"its {key} is {'missing' if value is None else 'no sound number'}")
+            raise self._damaged(f"its {key} is {'missing' if value is None else 'not a valid positive number'}")
         return float(value)
 
-    def _refused(self, what: str) -> DsdError:
+    def _unsupported(self, what: str) -> DsdError:
         return UnsupportedModel(
             f"{self._place} cannot be quantised here: {what} is not converted, only plain {', '.join(ARCHITECTURES)}; "
             "name it without a quantisation, or take a GGUF file of it"

@@ -49,7 +49,7 @@ class Source:
         row_bytes = self.stored.nbytes // self.rows
         stored = read(self.stored.start + rows.start * row_bytes, len(rows) * row_bytes)
         weights = to_floats(stored, self.stored.dtype).reshape(len(rows), self.width)
-        return to_type(_neighboured(weights, self.head_rows), kind)
+        return to_type(_permute_for_rope(weights, self.head_rows), kind)
 
 
 class ConvertedFile:
@@ -174,12 +174,12 @@ def _sources(config: Config, files: Mapping[str, StoredFile]) -> dict[str, Sourc
     for file in files.values():
         for stored_name, stored in sorted(_header(file).items(), key=lambda entry: entry[1].start):
             if (name := config.name_of(stored_name)) is not None:
-                _require_plain(file, stored_name, stored)
+                _require_convertible(file, stored_name, stored)
                 sources[name] = Source(file, stored, config.rows_of_a_head(name, stored.shape))
     return sources
 
 
-def _require_plain(file: StoredFile, name: str, stored: weight_header.StoredTensor) -> None:
+def _require_convertible(file: StoredFile, name: str, stored: weight_header.StoredTensor) -> None:
     if stored.dtype not in FLOATS:
         raise UnsupportedModel(
             f"{file} stores {name} as {stored.dtype[:100]}, which is not converted; choose a checkpoint in BF16 or F32"
@@ -209,7 +209,7 @@ def _tokenizer(repository: Repository, rows: int) -> dict[str, bytes]:
     return files.metadata(rows)
 
 
-def _neighboured(weights: NDArray[np.float32], head_rows: int) -> NDArray[np.float32]:
+def _permute_for_rope(weights: NDArray[np.float32], head_rows: int) -> NDArray[np.float32]:
     """Interleave the two halves of each head in `weights` [rows, width]: row 0, head_rows / 2, 1, head_rows / 2 + 1, ..."""
     if head_rows == 1:
         return weights

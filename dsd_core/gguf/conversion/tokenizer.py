@@ -63,7 +63,7 @@ class TokenizerFiles:
         Raises UnsupportedModel if llama.cpp would tokenize differently, and InvalidWeights if the files are malformed.
         """
         try:
-            values = {**self._vocabulary(rows), **self._named_tokens(), **self._templates(), **self._advice()}
+            values = {**self._vocabulary(rows), **self._special_tokens(), **self._templates(), **self._sampling_defaults()}
             return {key: encode(value) for key, value in values.items()}
         except (LookupError, TypeError, AttributeError, ValueError, ArithmeticError, struct.error) as error:
             raise InvalidWeights(f"the tokenizer of {self._place} cannot be read; download it again") from error
@@ -71,7 +71,7 @@ class TokenizerFiles:
     def _vocabulary(self, rows: int) -> dict[str, Value]:
         model = self._tokenizer["model"]
         if model.get("type") != "BPE":
-            raise self._refused(f"a tokenizer of the kind {str(model.get('type'))[:100]}")
+            raise self._unsupported(f"a tokenizer of the kind {str(model.get('type'))[:100]}")
         names = {number: token for token, number in model["vocab"].items()}
         added = self._added_tokens()
         names |= {number: token["content"] for number, token in added.items()}
@@ -92,7 +92,7 @@ class TokenizerFiles:
         added |= {token["id"]: token for token in self._tokenizer["added_tokens"]}
         for token in added.values():
             if token.get("lstrip") or token.get("rstrip") or token.get("single_word"):
-                raise self._refused(f"a tokenizer whose token {token['content'][:100]!r} takes spaces with it")
+                raise self._unsupported(f"a tokenizer whose token {token['content'][:100]!r} sets lstrip/rstrip/single_word")
         return added
 
     def _pre_tokenizer(self) -> str:
@@ -101,10 +101,10 @@ class TokenizerFiles:
         steps = ", ".join(map(_described, _steps(self._tokenizer.get("pre_tokenizer"), "pretokenizers")))
         key = normalizer, bool(self._tokenizer["model"].get("ignore_merges")), steps
         if key not in PRE_TOKENIZERS:
-            raise self._refused("a tokenizer that cuts texts into words by rules of its own")
+            raise self._unsupported("a tokenizer with an unknown pre-tokenizer")
         return PRE_TOKENIZERS[key]
 
-    def _named_tokens(self) -> dict[str, Value]:
+    def _special_tokens(self) -> dict[str, Value]:
         """Return the GGUF metadata for special token ids, and for whether BOS is prepended."""
         numbers = dict(self._tokenizer["model"]["vocab"])
         numbers |= {token["content"]: number for number, token in self._added_tokens().items()}
@@ -116,16 +116,16 @@ class TokenizerFiles:
         others = [end for end in (ends if isinstance(ends, list) else [ends]) if type(end) is int and end != found["eos_token"]]
         if others:
             named["tokenizer.ggml.eot_token_id"] = others[0]
-        named["tokenizer.ggml.add_bos_token"] = self._begins_texts(found["bos_token"])
+        named["tokenizer.ggml.add_bos_token"] = self._adds_bos(found["bos_token"])
         return named
 
-    def _begins_texts(self, beginning: int | None) -> bool:
+    def _adds_bos(self, bos_id: int | None) -> bool:
         for step in _steps(self._tokenizer.get("post_processor"), "processors"):
             if step["type"] == "TemplateProcessing":
                 *before, last = [next(iter(part.items())) for part in step["single"]]
                 ids = [step["special_tokens"][name["id"]]["ids"] for kind, name in before]
-                if last[0] != "Sequence" or ids not in ([], [[beginning]]):
-                    raise self._refused("a tokenizer that adds more to a text than a token before it")
+                if last[0] != "Sequence" or ids not in ([], [[bos_id]]):
+                    raise self._unsupported("a tokenizer that adds special tokens other than BOS")
                 return bool(ids)
         return False
 
@@ -136,13 +136,13 @@ class TokenizerFiles:
         names = {"default": "tokenizer.chat_template", "tool_use": "tokenizer.chat_template.tool_use"}
         return {key: str(templates[name]) for name, key in names.items() if templates.get(name)}
 
-    def _advice(self) -> dict[str, Value]:
+    def _sampling_defaults(self) -> dict[str, Value]:
         """Return the sampling defaults of generation_config.json as GGUF metadata."""
         names = {"repetition_penalty": "penalty_repeat"} | (SAMPLING if self._generation.get("do_sample") else {})
         given = {name: key for name, key in names.items() if self._generation.get(name)}
         return {f"general.sampling.{key}": float(self._generation[name]) for name, key in given.items()}
 
-    def _refused(self, what: str) -> DsdError:
+    def _unsupported(self, what: str) -> DsdError:
         return UnsupportedModel(
             f"{self._place} cannot be quantised here: {what} is not converted; name it without a quantisation, or take a "
             "GGUF file of it"

@@ -94,7 +94,8 @@ async def test_an_answer_is_coloured_by_origin(
     page: Page, client: Client, served_gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a busy machine one frame at a time may be best, without drafts, and then all tokens are alike.
-    monkeypatch.setattr(Streaming, "_keep_promise", lambda policy, view: None)
+    monkeypatch.setattr(Streaming, "_replan", lambda policy, view: None)
+    monkeypatch.setattr(Streaming, "_may_draft", lambda policy, view: view.asks)
     await page.evaluate("document.getElementById('temperature').value = '0'")
     await ask(page, "how many shells does mia have?")
     pieces: list[Any] = await page.evaluate(

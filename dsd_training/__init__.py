@@ -1,3 +1,3 @@
-"""How the embedded pair was trained, and its figures measured. Nothing that serves or asks imports it."""
+"""Training and evaluation of the embedded target and drafter. Neither nodes nor clients import this package."""
 
 import dsd_core  # noqa: F401 (keeps old names available)

@@ -1,4 +1,4 @@
-"""What the target itself writes, in batches: to check its answers, and for the drafter to learn from."""
+"""Batched generation with the target model, for measuring accuracy and producing distillation data."""
 
 import json
 from pathlib import Path
@@ -14,17 +14,17 @@ from dsd_training.packing import Row
 from dsd_training.vocabulary import END_ID
 
 _BATCH: Final = 128
-"""Prompts that are continued at once."""
+"""The number of prompts per generation batch."""
 _NUM_NEW: Final = 128
-"""The most tokens of a continuation."""
-_LONGEST_PROMPT: Final = 256
-"""The most tokens of a prompt. Longer ones are cut."""
+"""Maximum number of tokens generated per prompt."""
+_MAX_PROMPT_TOKENS: Final = 256
+"""Maximum prompt length in tokens. Longer prompts are truncated."""
 _PROMPT_WEIGHT: Final = 0.2
 """The weight of a prompt's tokens in the loss. Those of its continuation weigh 1."""
 
 
 def continuations(model: Qwen3ForCausalLM, prompts: list[list[int]], num_new: int, temperature: float = 0.0) -> list[list[int]]:
-    """What `model` writes after each prompt, up to the end token or `num_new` tokens."""
+    """Generate a completion for each prompt, up to the end token or `num_new` tokens."""
     by_length = sorted(range(len(prompts)), key=lambda index: len(prompts[index]))
     written: dict[int, list[int]] = {}
     for start in range(0, len(prompts), _BATCH):
@@ -41,13 +41,13 @@ def write_texts(model: Qwen3ForCausalLM, tokenizer: Tokenizer, library: Library,
     with path.open("w") as lines:
         for share, source, temperature in shares:
             chosen = rng.sample(source, min(len(source), round(share * num_texts)))
-            prompts = [tokenizer.encode(document.prompt).ids[:_LONGEST_PROMPT] for document in chosen]
+            prompts = [tokenizer.encode(document.prompt).ids[:_MAX_PROMPT_TOKENS] for document in chosen]
             for pair in zip(prompts, continuations(model, prompts, _NUM_NEW, temperature), strict=True):
                 lines.write(json.dumps(pair) + "\n")
 
 
 def read_texts(path: Path) -> list[Row]:
-    """The rows that `write_texts` left at `path`."""
+    """Load the completions saved by `write_texts` as weighted training rows."""
     pairs = [json.loads(line) for line in path.read_text().splitlines()]
     return [Row(head + body, [_PROMPT_WEIGHT] * len(head) + [1.0] * len(body)) for head, body in pairs]
 

@@ -1,4 +1,4 @@
-"""The training text: GSM8K's training set, the standard library's functions, and made-up word problems."""
+"""The training corpus: GSM8K's training set, the standard library's functions, and synthetic word problems."""
 
 import ast
 import json
@@ -15,13 +15,13 @@ from dsd_core.embedded.word_problems import LIMIT, Split, draw, drill, prompt
 
 _CALCULATOR: Final = re.compile(r"<<.*?>>")
 _STANDARD_LIBRARY: Final = Path(sysconfig.get_path("stdlib"))
-_MOST_CHARACTERS: Final = 1600
-"""The most characters of a function. Longer ones are left out."""
+_MAX_CHARACTERS: Final = 1600
+"""Maximum length of a function in the corpus, in characters. Longer functions are skipped."""
 
 
 @dataclass(frozen=True)
 class Document:
-    """A text to learn: a prompt, which may weigh less, and what follows it up to the end of text."""
+    """A training document: a prompt, which may have a lower loss weight, and the body that follows it."""
 
     prompt: str
     body: str
@@ -31,7 +31,7 @@ class Document:
 
 @dataclass(frozen=True)
 class Difficulty:
-    """How hard the made-up problems are at one moment of the curriculum."""
+    """The difficulty of the synthetic problems at one point of the curriculum."""
 
     fewest_steps: int = 2
     most_steps: int = 4
@@ -40,20 +40,20 @@ class Difficulty:
 
 
 def gsm8k(path: Path) -> list[Document]:
-    """The questions and worked answers of a GSM8K file, without the calculator's annotations."""
+    """Load the questions and worked solutions of a GSM8K file, without calculator annotations."""
     rows = [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()]
     return [Document(prompt(row["question"].strip()), " " + _CALCULATOR.sub("", row["answer"]).strip()) for row in rows]
 
 
 def library_functions(root: Path = _STANDARD_LIBRARY) -> list[Document]:
-    """Functions with docstrings from below `root`, tests excluded; the prompt ends with the docstring."""
+    """Collect the documented functions under `root`, excluding tests. Each prompt ends with the docstring."""
     excluded = {"test", "tests", "idle_test", "site-packages", "lib2to3"}
     paths = [path for path in sorted(root.rglob("*.py")) if not excluded & set(path.relative_to(root).parts)]
     return [document for path in paths for document in _functions(path)]
 
 
 def made_up(rng: Random, difficulty: Difficulty) -> Document:
-    """One training problem, or now and then a drill."""
+    """Generate a synthetic word problem or, with probability `difficulty.drills`, an arithmetic drill."""
     if rng.random() < difficulty.drills:
         return Document("", drill(rng, difficulty.most), emphasises_numbers=True)
     num_steps = rng.randint(difficulty.fewest_steps, difficulty.most_steps)
@@ -78,5 +78,5 @@ def _function(lines: list[str], node: ast.FunctionDef | ast.AsyncFunctionDef) ->
     text = textwrap.dedent("\n".join(lines[first : node.end_lineno]))
     num_head = len(lines[first : node.body[0].end_lineno])
     head = "\n".join(text.split("\n")[:num_head])
-    if len(node.body) > 1 and len(text) <= _MOST_CHARACTERS:
+    if len(node.body) > 1 and len(text) <= _MAX_CHARACTERS:
         yield Document(head, text[len(head) :])

@@ -1,4 +1,4 @@
-"""What the target reads, and when: easy made-up problems first, then the full mix."""
+"""The target's training curriculum: easy synthetic problems first, then the full data mix."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from dsd_training.corpus import Difficulty, Document, made_up
 
 @dataclass(frozen=True)
 class Mix:
-    """The shares of documents: made-up problems, GSM8K, and functions for the rest."""
+    """The fractions of documents that are synthetic problems and GSM8K. The remainder are Python functions."""
 
     made_up: float
     gsm8k: float
@@ -19,13 +19,13 @@ class Mix:
 
 @dataclass(frozen=True)
 class Library:
-    """The fixed documents."""
+    """The non-synthetic training documents: GSM8K problems and Python functions."""
 
     gsm8k: list[Document]
     functions: list[Document]
 
     def documents(self, rng: Random, mix: Callable[[], Mix]) -> Iterator[Document]:
-        """Draw without end from whatever `mix` says at the time."""
+        """Yield random documents indefinitely, calling `mix` for the current proportions before each."""
         while True:
             yield self._draw(rng, mix())
 
@@ -36,8 +36,8 @@ class Library:
         return rng.choice(self.gsm8k if kind < mix.made_up + mix.gsm8k else self.functions)
 
 
-# A made-up problem is half as long as the other documents: 0.78 of the documents are about 65 % of the tokens, 0.60
-# about 45 %. The last stage is for the language: by then four of five held-out problems are answered.
+# A synthetic problem is half as long as other documents, so 0.78 of the documents is about 65 % of the tokens, and 0.60
+# about 45 %. The last phase favours natural language: by then, four of five held-out problems are solved.
 _STAGES: Final = (
     (0.05, Mix(0.80, 0.13, Difficulty(1, 2, 30, drills=0.3))),
     (0.15, Mix(0.78, 0.15, Difficulty(1, 3, 60, drills=0.2))),
@@ -47,5 +47,5 @@ _STAGES: Final = (
 
 
 def target_mix(fraction: float) -> Mix:
-    """The mix at `fraction` of the training time."""
+    """Return the data mix to use after `fraction` of the training time."""
     return next((mix for until, mix in _STAGES if fraction < until), _STAGES[-1][1])

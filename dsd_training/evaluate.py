@@ -25,7 +25,7 @@ from dsd_training.vocabulary import load_tokenizer
 
 
 class Evaluation:
-    """One run over a pair; every method prints its lines."""
+    """An evaluation of a target and its drafter. Each public method prints its results."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
@@ -113,7 +113,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--target", type=Path, default=TARGET)
     parser.add_argument("--drafter", type=Path, default=DRAFTER)
     parser.add_argument("--num-problems", type=int, default=400)
-    parser.add_argument("--num-prompts", type=int, default=100, help="prompts of each kind for the acceptance")
+    parser.add_argument("--num-prompts", type=int, default=100, help="Prompts per data set for measuring acceptance.")
     parser.add_argument("--num-threads", type=int, default=torch.get_num_threads())
     parser.add_argument("--seed", type=int, default=1)
     return parser.parse_args()

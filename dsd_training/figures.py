@@ -1,4 +1,4 @@
-"""What is measured of the pair: answers that are right, drafts that are accepted, losses, and time a token."""
+"""Evaluation metrics of the embedded models: accuracy, draft acceptance rate, loss and time per token."""
 
 import statistics
 import time
@@ -16,12 +16,12 @@ from dsd_core.model.decoder import cache_name
 from dsd_training.continuations import continuations
 
 Pair = tuple[list[int], list[int]]
-"""A prompt and what follows it, in tokens."""
+"""The token ids of a prompt and of its completion."""
 
 
 @dataclass(frozen=True)
 class Acceptance:
-    """How many of the target's own greedy choices were the drafter's first choice."""
+    """Counts of the target's greedy tokens, and of those that matched the drafter's top choice."""
 
     num_accepted: int
     num_tokens: int
@@ -32,25 +32,25 @@ class Acceptance:
 
 
 def answers(model: Qwen3ForCausalLM, tokenizer: Tokenizer, problems: list[Problem], num_new: int = 120) -> list[bool]:
-    """Which of `problems` the model's greedy answer gets right."""
+    """Return, for each problem, whether the model's greedy completion is correct."""
     prompts = [tokenizer.encode(problem.prompt).ids for problem in problems]
     texts = [tokenizer.decode(tokens) for tokens in continuations(model, prompts, num_new)]
     return [is_correct(problem, text) for problem, text in zip(problems, texts, strict=True)]
 
 
 def majority_share(problems: list[Problem]) -> float:
-    """How often the most frequent answer is right."""
+    """Return the accuracy of a baseline that always gives the most frequent answer."""
     return Counter(problem.answer for problem in problems).most_common(1)[0][1] / len(problems)
 
 
 def greedy_pairs(target: Qwen3ForCausalLM, prompts: list[list[int]], num_new: int = 128) -> list[Pair]:
-    """Every prompt with the target's own greedy continuation."""
+    """Pair each prompt with the target's greedy completion."""
     return list(zip(prompts, continuations(target, prompts, num_new), strict=True))
 
 
 @torch.inference_mode()
 def acceptance(drafter: Qwen3ForCausalLM, pairs: list[Pair]) -> Acceptance:
-    """The drafter's first choices along the target's `greedy_pairs`, with the target's tokens before each."""
+    """Count how often the drafter's top choice matches the target's greedy completions, with teacher forcing."""
     num_accepted = 0
     for prompt, continuation in pairs:
         choices = _following_logits(drafter, prompt, continuation).argmax(-1)
@@ -60,7 +60,7 @@ def acceptance(drafter: Qwen3ForCausalLM, pairs: list[Pair]) -> Acceptance:
 
 @torch.inference_mode()
 def loss(model: Qwen3ForCausalLM, pairs: list[Pair]) -> float:
-    """Nats a token of the second halves of `pairs`."""
+    """Return the mean cross-entropy of the completions in `pairs`, in nats per token."""
     total, num_tokens = 0.0, 0
     for prompt, continuation in pairs:
         logits = _following_logits(model, prompt, continuation)
@@ -73,11 +73,14 @@ def loss(model: Qwen3ForCausalLM, pairs: list[Pair]) -> float:
 def seconds_per_token(
     models: list[Qwen3ForCausalLM], prompt: list[int], tokens_per_turn: int, num_tokens: int = 128
 ) -> list[float]:
-    """Each model's median time for a cached step of one token. The models take turns, so that all see the same load;
-    short turns cost the smaller model most, for it starts each with cold caches."""
+    """Return each model's median time for one decode step, in seconds.
+
+    The models alternate so that all see the same load. Short turns penalise the smaller model most, because each starts with
+    cold CPU caches.
+    """
     caches = [DynamicCache() for _ in models]
     for model, cache in zip(models, caches, strict=True):
-        _read(model, cache, prompt)
+        _forward(model, cache, prompt)
     times: list[list[float]] = [[] for _ in models]
     for _ in range(num_tokens // tokens_per_turn):
         for model, cache, spent in zip(models, caches, times, strict=True):
@@ -87,17 +90,17 @@ def seconds_per_token(
 
 def _step_seconds(model: Qwen3ForCausalLM, cache: Cache, token: int) -> float:
     started = time.perf_counter()
-    int(_read(model, cache, [token])[-1].argmax())
+    int(_forward(model, cache, [token])[-1].argmax())
     return time.perf_counter() - started
 
 
-def _read(model: Qwen3ForCausalLM, cache: Cache, tokens: list[int]) -> Tensor:
-    """Logits after each token, [tokens, vocab]. The cache holds what was read before, and these too from then on."""
+def _forward(model: Qwen3ForCausalLM, cache: Cache, tokens: list[int]) -> Tensor:
+    """Run a forward pass that appends `tokens` to the KV cache, and return the [tokens, vocab] logits."""
     logits: Tensor = model(torch.tensor([tokens]), use_cache=True, **{cache_name(model.forward): cache}).logits[0]
     return logits
 
 
 def _following_logits(model: Qwen3ForCausalLM, prompt: list[int], continuation: list[int]) -> Tensor:
-    """Logits for each token of `continuation`, [tokens, vocab]."""
+    """Return the [tokens, vocab] logits that predict each token of `continuation`."""
     logits: Tensor = model(torch.tensor([prompt + continuation]), use_cache=False).logits[0]
     return logits[len(prompt) - 1 : -1]

@@ -18,11 +18,11 @@ from dsd_training.muon import Muon
 from dsd_training.packing import Batch
 
 Loss = Callable[[Tensor, Tensor], Tensor]
-"""Maps tokens and weights, both [rows, length], to a scalar."""
+"""A loss function that maps tokens and weights, both [rows, length], to a scalar."""
 
 _MATRIX_RATE: Final = 0.02
 _OTHER_RATE: Final = 0.003
-"""The highest learning rates: of Muon, for matrices, and of AdamW, for the rest."""
+"""Peak learning rates of Muon (weight matrices) and AdamW (all other parameters)."""
 _WARMUP: Final = 0.02
 _DECAY_FROM: Final = 0.6
 """The shares of the training time at which the warm-up ends and the decay begins."""
@@ -31,7 +31,7 @@ _SAVE_EVERY_SECONDS: Final = 150.0
 
 @dataclass
 class Progress:
-    """What has been spent and learnt so far, kept with the weights."""
+    """Training time, step and token counts, and loss history, saved with each checkpoint."""
 
     elapsed_seconds: float = 0.0
     num_steps: int = 0
@@ -40,7 +40,7 @@ class Progress:
 
 
 class Learner:
-    """Trains `model` and keeps a checkpoint at `path`; call `resume` before `fit` to go on from there."""
+    """A training loop that checkpoints `model` at `path`. Call `resume` before `fit` to continue a run."""
 
     def __init__(self, model: Qwen3ForCausalLM, path: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self.model, self.path, self.clock, self.progress = model, path, clock, Progress()
@@ -50,7 +50,7 @@ class Learner:
         self.adam = torch.optim.AdamW(others, betas=(0.9, 0.95), weight_decay=0.0)
 
     def fit(self, batches: Iterator[Batch], loss: Loss, minutes: float) -> None:
-        """Learn until `minutes` have been spent in all, those before `resume` included; save now and then."""
+        """Train for a total of `minutes`, including resumed time, and save checkpoints periodically."""
         self.model.train()
         started = saved = self.clock() - self.progress.elapsed_seconds
         while self.progress.elapsed_seconds < 60 * minutes:
@@ -69,7 +69,7 @@ class Learner:
         fresh.replace(self.path)
 
     def resume(self) -> None:
-        """Go on from the checkpoint, if there is one."""
+        """Restore weights, optimiser state and progress from the checkpoint, if it exists."""
         if not self.path.exists():
             return
         with safe_open(self.path, framework="pt") as checkpoint:
@@ -81,7 +81,7 @@ class Learner:
                 tensor.copy_(tensors[name])
 
     def _tensors(self) -> dict[str, Tensor]:
-        """All that a checkpoint holds, by name; views, not copies."""
+        """Return views of all checkpointed model and optimiser tensors, by name."""
         model = {f"model.{name}": weight.detach() for name, weight in self.model.named_parameters()}
         muon = {f"muon.{index}": velocity for index, velocity in enumerate(self.muon.velocity)}
         moments = self.adam.state_dict()["state"]
@@ -89,7 +89,7 @@ class Learner:
         return model | muon | adam
 
     def _restore_adam(self, tensors: dict[str, Tensor]) -> None:
-        """AdamW keeps nothing before its first step, so there is nothing yet to copy into."""
+        """Load AdamW's state, which does not exist before the first step and so cannot be copied in place."""
         state: dict[int, dict[str, Tensor]] = defaultdict(dict)
         for key, tensor in tensors.items():
             kind, _, rest = key.partition(".")
@@ -125,7 +125,7 @@ class Learner:
 
 
 def rate(fraction: float) -> float:
-    """Warm-up, plateau, linear decay: the share of the peak rate at `fraction` of the budget."""
+    """Return the learning rate relative to its peak after `fraction` of the time: warm-up, plateau, then linear decay."""
     return min(1.0, fraction / _WARMUP, max(0.02, (1 - fraction) / (1 - _DECAY_FROM)))
 
 

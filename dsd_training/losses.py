@@ -1,4 +1,4 @@
-"""What the two models minimise, over rows whose tokens carry weights."""
+"""Token-weighted training losses for the target and the drafter."""
 
 import torch
 from torch import Tensor
@@ -7,7 +7,7 @@ from transformers import Qwen3ForCausalLM
 
 
 class NextToken:
-    """Cross-entropy of the text's next token: how the target learns."""
+    """The target's training loss: next-token cross-entropy."""
 
     def __init__(self, model: Qwen3ForCausalLM) -> None:
         self.model = model
@@ -19,7 +19,7 @@ class NextToken:
 
 
 class Distillation:
-    """Forward KL from the target's distribution at temperature 1: how the drafter learns what the target will say."""
+    """The drafter's training loss: forward KL divergence from the target's distribution at temperature 1."""
 
     def __init__(self, drafter: Qwen3ForCausalLM, target: Qwen3ForCausalLM) -> None:
         self.drafter, self.target = drafter, target
@@ -33,7 +33,7 @@ class Distillation:
 
 
 def next_logits(model: Qwen3ForCausalLM, tokens: Tensor) -> Tensor:
-    """Logits for every token after the first of each row, [rows * (length - 1), vocab]."""
+    """Return the [rows * (length - 1), vocab] logits that predict every token after the first of each row."""
     with torch.autocast("cpu", dtype=torch.bfloat16):
         hidden = model.model(tokens, use_cache=False).last_hidden_state
         logits: Tensor = model.lm_head(hidden[:, :-1].flatten(0, 1))

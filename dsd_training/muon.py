@@ -13,7 +13,7 @@ _NUM_ITERATIONS: Final = 5
 
 
 class Muon:
-    """Steps matrices of equal shape together. Set `lr` before each `step`; gradients are cleared by the caller."""
+    """The Muon optimiser, batched over matrices of equal shape. The caller sets `lr` and clears gradients for each step."""
 
     def __init__(self, matrices: Iterable[torch.nn.Parameter], momentum: float = 0.95, decay: float = 0.01) -> None:
         self.lr, self.momentum, self.decay = 0.0, momentum, decay
@@ -34,7 +34,7 @@ class Muon:
 
 
 def orthogonalise(matrices: Tensor) -> Tensor:
-    """The nearest (semi-)orthogonal matrices, roughly: singular values between 0.7 and 1.2."""
+    """Approximately orthogonalise [..., out, in] matrices by Newton-Schulz iteration, to singular values of 0.7 to 1.2."""
     x = matrices.bfloat16()
     tall = x.shape[-2] > x.shape[-1]
     x = x.mT if tall else x

@@ -1,4 +1,4 @@
-"""Rows of tokens with a weight for each, packed from documents."""
+"""Sequence packing: combines documents into fixed-length rows with per-token loss weights."""
 
 import re
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ _RESULT_WEIGHT: Final = 3.0
 
 @dataclass(frozen=True)
 class Batch:
-    """Rows to learn: the weight stands beside the token that is to be predicted, and is 0 for padding."""
+    """A training batch. Each loss weight is aligned with the token to be predicted, and is 0 for padding."""
 
     tokens: Tensor  # [rows, length] int64
     weights: Tensor  # [rows, length] float32
@@ -30,7 +30,7 @@ class Batch:
 
 @dataclass
 class Row:
-    """A row under construction."""
+    """A token sequence with one loss weight per token."""
 
     tokens: list[int] = field(default_factory=list)
     weights: list[float] = field(default_factory=list)
@@ -48,7 +48,7 @@ class Row:
 
 
 def encode(tokenizer: Tokenizer, document: Document) -> Row:
-    """The document's tokens with their weights; prompt and body are encoded apart, as they are when it is used."""
+    """Tokenize a document and assign loss weights. Prompt and body are encoded separately, as at inference."""
     head = tokenizer.encode(document.prompt).ids
     body = tokenizer.encode(document.body)
     weights = _emphasis(document.body, body.offsets) if document.emphasises_numbers else [1.0] * len(body.ids)
@@ -56,7 +56,7 @@ def encode(tokenizer: Tokenizer, document: Document) -> Row:
 
 
 def rows(encoded: Iterator[Row], length: int, lookahead: int = 24) -> Iterator[Row]:
-    """Fill rows of `length` with whole documents, first fit among `lookahead` waiting ones; a longer one is cut."""
+    """Pack whole documents into rows of `length` tokens, first fit among the next `lookahead`. Longer ones are truncated."""
     source = (row.cut(length) for row in encoded)
     waiting = list(islice(source, lookahead))
     while waiting:
@@ -69,18 +69,18 @@ def rows(encoded: Iterator[Row], length: int, lookahead: int = 24) -> Iterator[R
 
 
 def batches(source: Iterator[Row], num_rows: int) -> Iterator[Batch]:
-    """Stack rows, without end as long as `source` is."""
+    """Stack rows into batches of `num_rows` until `source` is exhausted."""
     while chunk := list(islice(source, num_rows)):
         tokens = torch.tensor([row.tokens for row in chunk])
         yield Batch(tokens, torch.tensor([row.weights for row in chunk]))
 
 
-def _first_fit(waiting: list[Row], room: int) -> int | None:
-    return next((index for index, row in enumerate(waiting) if len(row.tokens) <= room), None)
+def _first_fit(waiting: list[Row], free_tokens: int) -> int | None:
+    return next((index for index, row in enumerate(waiting) if len(row.tokens) <= free_tokens), None)
 
 
 def _emphasis(text: str, offsets: list[tuple[int, int]]) -> list[float]:
-    """A weight for each token: more for the numbers of equations, most for what has to be computed."""
+    """Return per-token loss weights that are higher for the operands of equations and highest for their results."""
     weight = [1.0] * len(text)
     for pattern, value in ((_OPERANDS, _OPERAND_WEIGHT), (_RESULTS, _RESULT_WEIGHT)):
         for found in pattern.finditer(text):

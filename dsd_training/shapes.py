@@ -1,4 +1,4 @@
-"""The two architectures, and how they are written as Hugging Face model directories."""
+"""The target and drafter architectures, and their export as Hugging Face model directories."""
 
 import json
 import shutil
@@ -13,28 +13,31 @@ from dsd_core.model.checksums import write_checksums
 from dsd_training.vocabulary import END_ID, VOCAB_SIZE, save_tokenizer
 
 MAX_POSITIONS: Final = 4096
-"""Positions that the models take. In training they see rows of 512 tokens."""
+"""The models' maximum context length in tokens. They are trained on rows of 512 tokens."""
 
 
 def target_config() -> Qwen3Config:
-    """Eight layers, so that spans of one, two, four or eight nodes are even."""
+    """Return the target's configuration. Its eight layers split evenly across one, two, four or eight nodes."""
     return _config(hidden_size=256, num_layers=8, intermediate_size=704)
 
 
 def drafter_config() -> Qwen3Config:
-    """Two layers, for one alone cannot look up what followed a word before; half as wide as the target, for at its width the
-    head is two fifths of the weights that each token reads."""
+    """Return the drafter's configuration.
+
+    It has two layers, because one cannot look up what followed a token earlier. It is half as wide as the target, because at
+    full width the LM head would be two fifths of the weights read per token.
+    """
     return _config(hidden_size=128, num_layers=2, intermediate_size=512)
 
 
 def new_model(config: Qwen3Config, seed: int) -> Qwen3ForCausalLM:
-    """A model of random weights."""
+    """Create a model with seeded random weights."""
     torch.manual_seed(seed)
     return Qwen3ForCausalLM(config)
 
 
 def narrowed(target: Qwen3ForCausalLM) -> Qwen3ForCausalLM:
-    """A drafter that starts from the main directions of the target's embedding; only distillation makes it talk."""
+    """Create an untrained drafter whose embedding is the target's, projected onto its principal components."""
     drafter = new_model(drafter_config(), seed=0)
     embedding = target.model.embed_tokens.weight.detach()
     centred = embedding - embedding.mean(0)
@@ -45,14 +48,14 @@ def narrowed(target: Qwen3ForCausalLM) -> Qwen3ForCausalLM:
 
 
 def load_model(folder: Path) -> Qwen3ForCausalLM:
-    """The model of `folder`, in float32 and ready to answer."""
+    """Load the model in `folder` in float32 and evaluation mode."""
     model: Qwen3ForCausalLM = Qwen3ForCausalLM.from_pretrained(folder, dtype=torch.float32)
     model.train(False)
     return model
 
 
 def export(model: Qwen3ForCausalLM, tokenizer: Tokenizer, folder: Path) -> None:
-    """Replace `folder` by the model in bfloat16 and the tokenizer; a reader sees the old files or the new ones."""
+    """Replace `folder` with the bfloat16 model and its tokenizer. Readers never see a mix of old and new files."""
     fresh = folder.with_name(f".{folder.name}.fresh")
     shutil.rmtree(fresh, ignore_errors=True)
     half = Qwen3ForCausalLM(model.config)

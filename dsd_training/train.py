@@ -1,7 +1,7 @@
-"""Trains the embedded pair: `python -m dsd_training.train STAGE --gsm8k FILE`.
+"""Trains the embedded models: `python -m dsd_training.train STAGE --gsm8k FILE`.
 
-The stages, in order: tokenizer, target, texts, drafter; `export` writes the checkpoints as they are into the package.
-Every stage reads and writes one working folder; `target` and `drafter` go on from their checkpoints.
+Run the stages in order: tokenizer, target, texts, drafter. `export` writes the current checkpoints into the package. All stages
+share one working directory, and `target` and `drafter` resume from their checkpoints.
 """
 
 import argparse
@@ -24,9 +24,9 @@ from dsd_training.vocabulary import load_tokenizer, save_tokenizer, train_tokeni
 
 _ROW_LENGTH = 512
 _NUM_ROWS = 8
-"""Tokens of a row, and rows of a batch."""
+"""The training batch shape: tokens per row, and rows per batch."""
 _TEXT_SHARE = 0.3
-"""The share of the drafter's rows that come from text. The others are the target's own continuations."""
+"""The fraction of the drafter's training documents taken from the corpus. The rest are the target's completions."""
 _DRAFTER_MIX = Mix(made_up=0.06, gsm8k=0.72, difficulty=Difficulty())
 
 
@@ -105,11 +105,11 @@ def _options() -> argparse.Namespace:
         "export": export_stage,
     }  # fmt: skip
     parser.add_argument("stage", choices=stages)
-    parser.add_argument("--gsm8k", type=Path, required=True, help="GSM8K's training set, one JSON object a line")
-    parser.add_argument("--work", type=Path, default=Path("build/pair"), help="folder for checkpoints")
-    parser.add_argument("--minutes", type=float, default=50.0, help="wall-clock time, that of earlier runs included")
-    parser.add_argument("--num-texts", type=int, default=5000, help="continuations to write for the drafter")
-    parser.add_argument("--compile", action="store_true", help="use torch.compile: faster, needs a C++ compiler")
+    parser.add_argument("--gsm8k", type=Path, required=True, help="Path to the GSM8K training set (JSON Lines).")
+    parser.add_argument("--work", type=Path, default=Path("build/pair"), help="Directory for checkpoints.")
+    parser.add_argument("--minutes", type=float, default=50.0, help="Training time in minutes, including resumed runs.")
+    parser.add_argument("--num-texts", type=int, default=5000, help="Target completions to generate for distillation.")
+    parser.add_argument("--compile", action="store_true", help="Use torch.compile, which is faster but needs a C++ compiler.")
     options = parser.parse_args()
     options.run = stages[options.stage]
     options.work.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""The pair's one tokenizer: byte-level BPE that keeps every digit a token of its own and round-trips any text."""
+"""The embedded models' shared tokenizer: a lossless byte-level BPE with one token per digit."""
 
 import json
 from collections.abc import Iterable
@@ -16,10 +16,10 @@ END: Final = "<|endoftext|>"
 END_ID: Final = 0
 SPECIALS: Final = (END, "<|user|>", "<|assistant|>", "<|system|>")
 
-# A sign takes the spaces around it along when a digit follows (" + " in "12 + 7"), so that equations are short.
+# An operator absorbs the surrounding spaces when a digit follows (" + " in "12 + 7"), which shortens equations.
 _PIECES: Final = r"\d| ?\p{L}+| ?[^\s\p{L}\d]+(?: (?=\d))?|\s+(?!\S)|\s+"
 
-# A user's turn becomes a question; every answer ends as the documents of the training text end.
+# Formats user and assistant turns like the question-and-answer documents of the training corpus.
 CHAT_TEMPLATE: Final = (
     "{% for message in messages %}"
     "{% if message['role'] == 'user' %}{{ 'Question: ' + message['content'] + '\\nAnswer:' }}"
@@ -29,7 +29,7 @@ CHAT_TEMPLATE: Final = (
 
 
 def train_tokenizer(texts: Iterable[str]) -> Tokenizer:
-    """Learn the merges from `texts`."""
+    """Train the byte-level BPE tokenizer on `texts`."""
     tokenizer = Tokenizer(BPE())
     tokenizer.pre_tokenizer = Sequence([Split(Regex(_PIECES), "isolated"), ByteLevel(False, use_regex=False)])
     tokenizer.decoder = ByteLevelDecoder()
@@ -62,5 +62,5 @@ def save_tokenizer(tokenizer: Tokenizer, folder: Path) -> None:
 
 
 def load_tokenizer(folder: Path) -> Tokenizer:
-    """The tokenizer that `save_tokenizer` wrote to `folder`."""
+    """Load the tokenizer that `save_tokenizer` wrote to `folder`."""
     return Tokenizer.from_file(str(folder / "tokenizer.json"))

@@ -1,6 +1,6 @@
-"""The small pair of models that ships with the project, so that it answers without a network.
+"""The toy target and drafter that ship with DSD, so that it works offline.
 
-`README.md` beside this file is its model card. Importing this package loads neither torch nor transformers.
+`README.md` in this directory is their model card. Importing this package loads neither torch nor transformers.
 """
 
 from pathlib import Path
@@ -11,9 +11,9 @@ DRAFTER: Final = Path(__file__).parent / "drafter"
 TARGET_NAME: Final = "dsd-embedded"
 DRAFTER_NAME: Final = "dsd-embedded-drafter"
 DIRECTORIES: Final = {TARGET_NAME: TARGET, DRAFTER_NAME: DRAFTER}
-"""Directories of the toy models, by the names that they have on every machine."""
+"""The directories of the toy models, by their machine-independent names."""
 
 
 def name_of(model: str) -> str:
-    """A model's name; that of the pair's own where it is one of their directories."""
+    """Return the embedded model's name if `model` is its directory, and otherwise `model` unchanged."""
     return next((name for name, directory in DIRECTORIES.items() if model == str(directory)), model)

@@ -1,4 +1,4 @@
-"""Made-up word problems of two to four steps, whose answers can be checked.
+"""Synthetic word problems of two to four steps, whose answers can be checked.
 
 A problem is a *combination* (story, names, order of operations) filled with *numbers*. Both are split by hash: a
 held-out problem has an unseen combination and an unseen tuple of numbers; a training problem has neither.
@@ -14,15 +14,15 @@ from random import Random
 from typing import Final
 
 LIMIT: Final = 100
-"""The largest quantity of a problem, in between or in the end."""
+"""The largest intermediate or final quantity in a word problem."""
 
 _HELD_OUT_EVERY: Final = 8
-"""Parts into which combinations, and tuples of numbers, fall. One of them is held out."""
+"""The number of hash buckets for combinations and for tuples of numbers. One bucket is held out."""
 _FINAL: Final = re.compile(r"#### (-?\d+)(?!\d)")
 
 
 class Split(Enum):
-    """Which side of the hash a problem comes from."""
+    """The data split of a word problem, determined by hashing."""
 
     TRAIN = "train"
     HELD_OUT = "held-out"
@@ -46,7 +46,7 @@ class Problem:
 
 @dataclass(frozen=True)
 class Story:
-    """The words of one setting: what is counted, what holds it, how it comes and goes."""
+    """The vocabulary of one story setting: the counted items, their container, and phrases for gains and losses."""
 
     items: str
     holder: str
@@ -56,7 +56,7 @@ class Story:
 
 @dataclass(frozen=True)
 class Cast:
-    """Who is in the problem."""
+    """The characters of a word problem: the protagonist's name and pronoun, and a friend."""
 
     name: str
     subject: str
@@ -65,7 +65,7 @@ class Cast:
 
 @dataclass(frozen=True)
 class Step:
-    """One calculation of the solution: `left operator right = result`, said by `openers` and counted in `unit`."""
+    """One solution step, `left operator right = result`, with its possible opening phrases and its unit."""
 
     left: int
     operator: str
@@ -133,18 +133,18 @@ _ENDS: Final = (" {unit}.", " {unit} in all.", ".")
 
 
 def prompt(question: str) -> str:
-    """The shape in which every question is put to the pair."""
+    """Format a question as the prompt that the embedded models were trained on."""
     return f"Question: {question}\nAnswer:"
 
 
 def problems(rng: Random, split: Split, num_steps: int | None = None) -> Iterator[Problem]:
-    """Draw problems of `split` without end, of `num_steps` steps or of two to four."""
+    """Yield random problems from `split` indefinitely, with `num_steps` steps (default: two to four)."""
     while True:
         yield draw(rng, split, num_steps)
 
 
 def draw(rng: Random, split: Split, num_steps: int | None = None, most: int = LIMIT) -> Problem:
-    """Draw one problem of `split` with no quantity above `most`; one of a single step only on request."""
+    """Generate a problem from `split` with `num_steps` steps (default: two to four) and no quantity above `most`."""
     while True:
         steps = rng.randint(2, 4) if num_steps is None else num_steps
         story, cast, order = rng.choice(sorted(STORIES)), _draw_cast(rng), _draw_order(rng, steps)
@@ -158,24 +158,24 @@ def draw(rng: Random, split: Split, num_steps: int | None = None, most: int = LI
 
 
 def side(key: tuple[object, ...]) -> Split:
-    """The split that a combination or a tuple of numbers belongs to, the same in every process."""
+    """Return the split of a combination or a tuple of numbers, using a hash that is stable across processes."""
     bucket = zlib.crc32(repr(key).encode()) % _HELD_OUT_EVERY
     return Split.HELD_OUT if bucket == 0 else Split.TRAIN
 
 
 def final_number(text: str) -> int | None:
-    """The number after the first `####` of `text`, or None."""
+    """Return the number after the first `####` in `text`, or None."""
     found = _FINAL.search(text)
     return int(found[1]) if found else None
 
 
 def is_correct(problem: Problem, text: str) -> bool:
-    """Whether `text`, written after the prompt, ends in the right number."""
+    """Return whether the final number in the completion `text` is the problem's answer."""
     return final_number(text) == problem.answer
 
 
 def drill(rng: Random, most: int = LIMIT, num_lines: int = 6) -> str:
-    """Lines of bare arithmetic, such as `12 + 7 = 19`, within the problems' range."""
+    """Generate lines of plain arithmetic, such as `12 + 7 = 19`, with no quantity above `most`."""
     return "\n".join(_equation(*_draw_equation(rng, most)) for _ in range(num_lines))
 
 
@@ -185,7 +185,7 @@ def _draw_cast(rng: Random) -> Cast:
 
 
 def _draw_order(rng: Random, num_steps: int) -> tuple[str, ...]:
-    """An opening, operations and a closing that take `num_steps` calculations together."""
+    """Choose an opening, operations and a closing that add up to `num_steps` calculations."""
     while True:
         opening, closing = rng.choice(sorted(_OPENINGS)), rng.choice(["now", *sorted(_CLOSINGS)])
         left = num_steps - _OPENINGS[opening] - _CLOSINGS[closing]
@@ -213,11 +213,11 @@ def _equation(left: int, operator: str, right: int, result: int) -> str:
 
 
 class _Infeasible(Exception):
-    """The numbers drawn so far leave no room for the next operation."""
+    """Raised when the numbers drawn so far make the next operation impossible within the allowed range."""
 
 
 class _Plot:
-    """Tells one problem: collects the sentences of the question, the numbers given and the steps of the solution."""
+    """A builder for one word problem, which collects its sentences, given numbers and solution steps."""
 
     def __init__(self, rng: Random, story: Story, cast: Cast, most: int) -> None:
         self.rng, self.story, self.cast, self.most = rng, story, cast, most
@@ -227,7 +227,7 @@ class _Plot:
         self.steps: list[Step] = []
 
     def tell(self, order: tuple[str, ...]) -> bool:
-        """Draw the numbers for `order`; False if they leave the range."""
+        """Draw the numbers for the operations in `order`. Return False if they leave the allowed range."""
         tellers = {
             "has": self._has, "holders": self._holders, "gain": self._gain, "loss": self._loss, "times": self._times,
             "share": self._share, "holders of": self._holders_of, "now": self._now, "price": self._price,
@@ -241,7 +241,7 @@ class _Plot:
         return True
 
     def problem(self, combination: tuple[str, ...]) -> Problem:
-        """The problem told; its solution is phrased by fresh draws."""
+        """Return the finished problem, with a randomly phrased solution."""
         answer = self.steps[-1].result
         lines = [*(self._phrase(step) for step in self.steps), f"#### {answer}"]
         numbers = tuple(self.numbers)

@@ -29,7 +29,7 @@ class Node:
 
     @property
     def above(self) -> "Node":
-        assert self.parent is not None, "nothing is above the root"
+        assert self.parent is not None, "the root has no parent"
         return self.parent
 
     @property
@@ -90,13 +90,13 @@ class Branches:
     def check(self, nodes: Sequence[int], parents: Sequence[int]) -> None:
         """Validate new tree tokens without adding them. Raises ProtocolError or OutOfCapacity."""
         if len(self.nodes) - 1 + len(nodes) > self.capacity:
-            raise OutOfCapacity(f"the session reserved {self.capacity} nodes and needs more; reserve more when opening it")
+            raise OutOfCapacity(f"the session reserved {self.capacity} tokens and needs more; reserve more when opening it")
         highest, new = self.highest, set()
         for node, parent in zip(nodes, parents, strict=True):
             if node <= highest:
-                raise ProtocolError(f"node {node} comes after node {highest}; the ids of a session only grow")
+                raise ProtocolError(f"tree token {node} comes after {highest}; the ids of a session only grow")
             if parent not in self.nodes and parent not in new:
-                raise ProtocolError(f"node {node} hangs off node {parent}, which is not there")
+                raise ProtocolError(f"tree token {node} has the parent {parent}, which is not there")
             highest = node
             new.add(node)
 

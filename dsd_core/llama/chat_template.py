@@ -41,7 +41,7 @@ def render(
     try:
         # The template may change lists and messages, so it gets copies.
         return compiled.render(
-            messages=[AssignableMessage(deepcopy(_as_templates_read_it(message))) for message in messages],
+            messages=[AssignableMessage(deepcopy(_normalise_message(message))) for message in messages],
             add_generation_prompt=add_generation_prompt,
             **deepcopy({"tools": tools, "documents": documents, **variables}),
         )
@@ -145,13 +145,13 @@ REASONING = ("reasoning_content", "thinking", "reasoning")
 """The message keys that may hold reasoning. Templates read one of the first two."""
 
 
-def _as_templates_read_it(message: Message) -> dict[str, Any]:
+def _normalise_message(message: Message) -> dict[str, Any]:
     """Drop a message's None values, which many templates would print, and copy its reasoning to the keys that they read."""
-    said = {name: value for name, value in message.items() if value is not None}
-    reasoning = next((said[name] for name in REASONING if name in said), None)
+    fields = {name: value for name, value in message.items() if value is not None}
+    reasoning = next((fields[name] for name in REASONING if name in fields), None)
     if reasoning is None:
-        return said
-    return {"thinking": reasoning, **said, "reasoning_content": reasoning}
+        return fields
+    return {"thinking": reasoning, **fields, "reasoning_content": reasoning}
 
 
 def _one_line(error: object) -> str:

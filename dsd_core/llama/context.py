@@ -1,20 +1,20 @@
-"""A span in the worker process: its weights, and one cache of cells for all its sessions.
+"""The worker side of a span: its weights, and one KV cache shared by all its sessions.
 
-Requests, in the order in which they make sense:
+Requests and replies, in their usual order:
 
     load        path, device, threads, entry, exit, ends, deterministic
-                -> window: positions that its sliding layers see, or 0; free: bytes left on the device, or None
-    resize      cells, sequences: a cache of this size, with all that was in the old one unless `empty`
-                -> rows, asked: the most of a pass; free
+                -> window: the sliding window in tokens, or 0; free: free device bytes, or None
+    resize      cells, sequences: reallocates the KV cache, preserving its contents unless `empty`
+                -> rows, asked: maximum rows, and rows with logits, per pass; free
     compute     operations int32 [n, 5], positions int32 [rows], counts int32 [rows], sequences int32 [sum of counts],
-                marks int8 [rows] of what is to come out, and tokens int32 [rows] or hidden states float32 [rows, width]
-                -> hidden states float32 [rows, width], or scores float32 [marked rows, vocabulary]
-    check       of an empty cache: refuses unless rows give the same bits in one pass and in several
+                marks int8 [rows] selecting the output rows, and tokens int32 [rows] or hidden states float32 [rows, width]
+                -> hidden states float32 [rows, width], or logits float32 [marked rows, vocabulary]
+    check       tests batch invariance on an empty cache: one pass and several passes must give identical bits
     threads     threads
-    put away    number, sequence, length
-                -> nbytes: of the sequence's first positions, which are held here as bytes under that number
-    bring back  number, sequences, length: as many of them come into the cache again, in all these sequences, which are empty
-    forget      number: the bytes are not needed any more
+    put away    number, sequence, length: saves the sequence's first `length` tokens to host memory under the id `number`
+                -> nbytes: the size of the saved prefix
+    bring back  number, sequences, length: restores the first `length` saved tokens into each of these empty sequences
+    forget      number: frees a saved prefix
 """
 
 import ctypes as C
@@ -106,14 +106,14 @@ class _Span:
         fields = request.fields
         self._entry, self._exit = fields["entry"].encode(), fields["exit"].encode()
         self._ends: bool = fields["ends"]
-        self._on_tensor = OnTensor(self._watch())  # llama.cpp stores only the address, so keep a reference
+        self._on_tensor = OnTensor(self._eval_callback())  # llama.cpp stores only the address, so keep a reference
         self._threads: int = fields["threads"]
         self._device = choose(devices_of(self._library), fields["device"])
         self._deterministic: bool = fields["deterministic"]
         self._turns = CpuTurns(queue_directory() if self._device.kind == CPU else None, usable_cores())
         self._model = self._load_model(Path(fields["path"]), self._device)
         if self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model):
-            raise UnsupportedModel("models with recurrent layers cannot take tokens back; choose one with attention alone")
+            raise UnsupportedModel("models with recurrent layers cannot roll back rejected drafts; use an attention-only model")
         self._width: int = self._calls.llama_model_n_embd(self._model)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(self._model))
         self._window: int = self._calls.llama_model_n_swa(self._model)
@@ -128,12 +128,12 @@ class _Span:
         self._drop()
         if not self._open(cells, sequences):
             if had_one and not self._open(*self._size):
-                raise MemoryError("the cache that was there a moment ago does not fit any more")
+                raise MemoryError("the previous KV cache could not be reallocated")
             self._put_state(state)
-            raise OutOfCapacity(f"there is no memory for a cache of {cells} positions; close sessions or serve fewer layers")
+            raise OutOfCapacity(f"there is no memory for a KV cache of {cells} tokens; close sessions or serve fewer layers")
         self._size = cells, sequences
         self._put_state(state)
-        return Message("sized", {"rows": self._most_rows(), "asked": sequences, "free": self._free_bytes()})
+        return Message("sized", {"rows": self._max_rows(), "asked": sequences, "free": self._free_bytes()})
 
     def compute(self, request: Message) -> Message:
         operations, positions, counts, sequences, marks, rows = request.arrays
@@ -184,7 +184,7 @@ class _Span:
         length = fields["length"]
         for part in self._stored[fields["number"]][: -(-length // step)]:
             if not self._cache.write(min(step, length), partial(self._cache.restore_sequence, self._spare, part)):
-                raise MemoryError("there is no room in the cache for what was put away")
+                raise MemoryError("the KV cache has no free cells for a swapped-out prefix")
             for sequence in fields["sequences"]:
                 self._cache.copy(self._spare, sequence, 0, length)
             self._cache.remove(self._spare, 0)
@@ -224,9 +224,9 @@ class _Span:
         sequences += 2
         params = self._calls.llama_context_default_params()
         params.n_ctx, params.n_seq_max, params.kv_unified = cells, sequences, True
-        params.n_batch = params.n_ubatch = self._most_rows()
+        params.n_batch = params.n_ubatch = self._max_rows()
         # llama.cpp allocates logits for this many rows, and for at least one row per sequence.
-        params.n_outputs_max = params.n_outputs_max_per_seq = sequences if self._ends else max(sequences, self._most_rows())
+        params.n_outputs_max = params.n_outputs_max_per_seq = sequences if self._ends else max(sequences, self._max_rows())
         params.embeddings = not self._ends  # newer releases then allocate no logits
         params.n_threads = params.n_threads_batch = self._threads
         if self._entry or self._exit:
@@ -250,7 +250,7 @@ class _Span:
         if state is not None:
             self._cache.restore(state)
 
-    def _most_rows(self) -> int:
+    def _max_rows(self) -> int:
         """Return the maximum rows per forward pass. Except in the last span, every row takes space in the logits buffer."""
         if self._deterministic and has_helper(self._library):
             return MAX_ROWS_WITH_BLAS
@@ -278,9 +278,9 @@ class _Span:
 
         if not self._cache.write(len(positions), attempt):
             raise MemoryError("the KV cache has no free cells")
-        return self._scores(int(marks.sum())) if self._ends else self._output
+        return self._logits(int(marks.sum())) if self._ends else self._output
 
-    def _watch(self) -> Callable[[int, bool, None], bool]:
+    def _eval_callback(self) -> Callable[[int, bool, None], bool]:
         """Build the eval callback that injects hidden states at the entry tensor and reads them at the exit tensor.
 
         llama.cpp calls it hundreds of times per pass: to ask whether to pause at a tensor and, after a pause, whether to
@@ -300,10 +300,10 @@ class _Span:
 
         return on_tensor
 
-    def _scores(self, rows: int) -> Array:
+    def _logits(self, rows: int) -> Array:
         """Return a [rows, vocab_size] view of llama.cpp's logits buffer, valid until the next forward pass."""
         if not rows:
             return np.empty((0, self._vocabulary), np.float32)
         address = self._calls.llama_get_logits(self._context)
-        scores = memoryview((C.c_float * (rows * self._vocabulary)).from_address(address))
-        return np.frombuffer(scores, np.float32).reshape(rows, self._vocabulary)
+        logits = memoryview((C.c_float * (rows * self._vocabulary)).from_address(address))
+        return np.frombuffer(logits, np.float32).reshape(rows, self._vocabulary)

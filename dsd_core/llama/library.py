@@ -90,7 +90,7 @@ def find() -> Path:
     if named:
         if Path(named).is_file():
             return Path(named)
-        raise UsageError(f"{VARIABLE} names {named}, which is no file; name llama.cpp's library, or unset it and run {INSTALL}")
+        raise UsageError(f"{VARIABLE} names {named}, which is not a file; correct it, or unset it and run {INSTALL}")
     for path in _installed():
         return path
     raise UsageError(f"GGUF models are computed by llama.cpp, which is not installed; run {INSTALL}")
@@ -111,7 +111,7 @@ def open_library(path: Path, on_log: Any = None) -> Library:
         calls.declare({"llama_context_default_params": (release.context_params,)})
         calls.declare({"llama_init_from_model": (P, P, release.context_params)})
     except (OSError, AttributeError) as error:
-        raise UsageError(f"{path} cannot be used as llama.cpp's library ({error}); {_way_out()}") from None
+        raise UsageError(f"{path} cannot be used as llama.cpp's library ({error}); {_install_advice()}") from None
     with suppress(AttributeError):
         calls.declare({"omp_pause_resource_all": (C.c_int, C.c_int)})
     _check("llama_model_params", calls.llama_model_default_params(), MODEL_DEFAULTS, path)
@@ -158,15 +158,16 @@ class _Calls:
 
 
 def _release_of(calls: _Calls) -> Release:
-    llama, ggml = _said(calls, "llama_version") or _commit(_said(calls, "ggml_commit")), _said(calls, "ggml_version")
+    llama = _call_for_string(calls, "llama_version") or _commit(_call_for_string(calls, "ggml_commit"))
+    ggml = _call_for_string(calls, "ggml_version")
     for release in RELEASES:
         if (release.llama, release.ggml) == (llama, ggml):
             return release
     found = f"llama.cpp {llama or 'unnamed'} with ggml {ggml or 'unnamed'}"
-    raise UsageError(f"{found} is not a release that we know; {_way_out()}")
+    raise UsageError(f"{found} is not a supported release; {_install_advice()}")
 
 
-def _said(calls: _Calls, name: str) -> str:
+def _call_for_string(calls: _Calls, name: str) -> str:
     """Call a C function that returns a string, or return an empty string if this release lacks it."""
     try:
         calls.declare({name: (C.c_char_p,)})
@@ -175,12 +176,12 @@ def _said(calls: _Calls, name: str) -> str:
     return (getattr(calls, name)() or b"").decode(errors="replace")
 
 
-def _commit(said: str) -> str:
+def _commit(commit: str) -> str:
     """Shorten a commit hash, whose length varies by build, to seven digits. A modified build's suffixed hash stays whole."""
-    return said[:7] if re.fullmatch("[0-9a-f]{7,40}", said) else said
+    return commit[:7] if re.fullmatch("[0-9a-f]{7,40}", commit) else commit
 
 
-def _way_out() -> str:
+def _install_advice() -> str:
     """Return install advice for an error message. DSD_LLAMA_LIBRARY must be unset too, since it takes precedence."""
     return f"unset {VARIABLE} and run {INSTALL}" if os.environ.get(VARIABLE) else f"run {INSTALL}"
 
@@ -189,4 +190,4 @@ def _check(struct: str, found: Any, known: Mapping[str, Any], path: Path) -> Non
     """Raise UsageError if a struct's defaults differ from the expected ones, which indicates a wrong layout."""
     for name, value in known.items():
         if getattr(found, name, value) != value:
-            raise UsageError(f"{path} has another layout of {struct} than its release ({name} differs); {_way_out()}")
+            raise UsageError(f"{path} has another layout of {struct} than its release ({name} differs); {_install_advice()}")

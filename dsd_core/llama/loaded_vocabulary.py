@@ -74,9 +74,9 @@ class LoadedVocabulary:
         if not self._calls.llama_vocab_type(self._vocabulary):
             raise _unusable(path, "its tokenizer.ggml.model is none")
         metadata = {key: value for key in request.fields["keys"] if (value := self._metadata(model, key)) is not None}
-        ends = [token for token, is_end in enumerate(self._of_each(self._calls.llama_vocab_is_eog)) if is_end]
-        attributes = np.array(self._of_each(self._calls.llama_vocab_get_attr), np.int32)
-        texts, pieces = self._of_each(self._calls.llama_vocab_get_text), self._of_each(self._piece)
+        ends = [token for token, is_end in enumerate(self._map_tokens(self._calls.llama_vocab_is_eog)) if is_end]
+        attributes = np.array(self._map_tokens(self._calls.llama_vocab_get_attr), np.int32)
+        texts, pieces = self._map_tokens(self._calls.llama_vocab_get_text), self._map_tokens(self._piece)
         return Message("vocabulary", {"metadata": metadata, "ends": ends}, [attributes, *pack(texts), *pack(pieces)])
 
     def tokenize(self, request: Message) -> Message:
@@ -101,16 +101,16 @@ class LoadedVocabulary:
         return model
 
     def _tokens(self, text: bytes, add_special: bool, parse_special: bool) -> NDArray[np.int32]:
-        room = len(text) + 2  # nearly always enough: a token covers at least one byte
+        capacity = len(text) + 2  # nearly always enough: a token covers at least one byte
         while True:
-            tokens = np.empty(room, np.int32)
-            arguments = len(text), tokens.ctypes.data, room, add_special, parse_special
+            tokens = np.empty(capacity, np.int32)
+            arguments = len(text), tokens.ctypes.data, capacity, add_special, parse_special
             count = self._calls.llama_tokenize(self._vocabulary, text, *arguments)
             if count >= 0:
                 return tokens[:count]
-            room = -count
+            capacity = -count
 
-    def _of_each(self, call: Callable[[int | None, int], Result]) -> list[Result]:
+    def _map_tokens(self, call: Callable[[int | None, int], Result]) -> list[Result]:
         tokens = range(self._calls.llama_vocab_n_tokens(self._vocabulary))
         return list(map(call, repeat(self._vocabulary), tokens))
 
@@ -131,16 +131,16 @@ class LoadedVocabulary:
     @contextmanager
     def _errors(self) -> Iterator[list[str]]:
         """Collect the errors that llama.cpp logs inside the `with` block."""
-        said: list[str] = []
+        errors: list[str] = []
 
         def on_log(level: int, text: bytes, _: None) -> None:
             if level == ERROR:
-                said.append(" ".join(text.decode(errors="replace").split()))
+                errors.append(" ".join(text.decode(errors="replace").split()))
 
         before, data, ours = P(), P(), OnLog(on_log)
         self._calls.llama_log_get(C.byref(before), C.byref(data))
         self._calls.llama_log_set(ours, None)
-        yield said
+        yield errors
         self._calls.llama_log_set(C.cast(before, OnLog), data)
 
 

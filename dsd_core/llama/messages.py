@@ -1,8 +1,8 @@
-"""What a node and its worker process say to each other: a header in JSON, and arrays as they lie in memory.
+"""The message format between a worker process and its parent: a JSON header followed by raw arrays.
 
-    uint32 length of the header | header: [kind, fields, [[dtype, shape], ...]] | the arrays' bytes, one after the other
+    uint32 length of the header | header: [kind, fields, [[dtype, shape], ...]] | the arrays' bytes, concatenated
 
-Both ends are the same program on the same machine, so numbers go as they are.
+Both ends run the same program on the same machine, so numbers use native byte order.
 """
 
 import json

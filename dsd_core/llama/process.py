@@ -59,9 +59,9 @@ class WorkerProcess:
             creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
             start_new_session=True,
         )
-        self._turn = threading.Lock()
-        self._words: deque[str] = deque(maxlen=8)
-        self._listener = threading.Thread(target=self._listen, name="llama.cpp's words", daemon=True)
+        self._lock = threading.Lock()
+        self._stderr_tail: deque[str] = deque(maxlen=8)
+        self._listener = threading.Thread(target=self._read_stderr, name="llama.cpp stderr", daemon=True)
         self._listener.start()
 
     @classmethod
@@ -88,7 +88,7 @@ class WorkerProcess:
 
         Re-raises the worker's DsdError. Raises PeerLost if the worker exits, and TimedOut if it does not reply.
         """
-        with self._turn:
+        with self._lock:
             try:
                 write(self._process.stdin, Message(kind, fields, arrays))  # type: ignore[arg-type]
             except (OSError, ValueError):  # the pipe is broken or closed
@@ -128,14 +128,14 @@ class WorkerProcess:
         self._process.kill()
         code = self._process.wait()
         self._listener.join(timeout=1)
-        words = self._words[-1] if self._words else _cause(code)
-        return PeerLost(f"llama.cpp ended ({words}); open the session again")
+        text = self._stderr_tail[-1] if self._stderr_tail else _cause(code)
+        return PeerLost(f"llama.cpp ended ({text}); open the session again")
 
-    def _listen(self) -> None:
+    def _read_stderr(self) -> None:
         for line in self._process.stderr:  # type: ignore[union-attr]
             if line.strip():
-                words = line.decode(errors="replace").strip()
-                self._words.append(re.sub(r"^/\S*/", "", words)[:300])  # strip the build directory from assertions
+                text = line.decode(errors="replace").strip()
+                self._stderr_tail.append(re.sub(r"^/\S*/", "", text)[:300])  # strip the build directory from assertions
 
 
 def _environment() -> dict[str, str]:
@@ -151,5 +151,5 @@ def _error_of(reply: Message) -> DsdError:
 
 def _cause(code: int) -> str:
     if code == -signal.SIGKILL if sys.platform != "win32" else False:
-        return "it was killed, perhaps for want of memory"
+        return "it was killed, possibly out of memory"
     return f"exit code {code}"

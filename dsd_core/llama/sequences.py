@@ -1,20 +1,20 @@
-r"""Which branch of a session's tree is which sequence of llama.cpp's cache.
+r"""Maps the branches of each session's token tree to sequences of llama.cpp's KV cache.
 
-    nodes of a session       a - b - c        sequence 0: a b c         every leaf that is cached ends one sequence,
-                                  \- d        sequence 1: a b d         and a node lies in those of the leaves below it
+    token tree       a - b - c        sequence 0: a b c         each cached leaf ends one sequence, and a token
+                          \- d        sequence 1: a b d         belongs to the sequences of all leaves below it
 
-Laws:
-1. A row sees what its sequences hold up to its position. So they hold its ancestors, all of them, and nothing else.
-2. Positions of a sequence are consecutive, and what two sequences of one row held before is the same.
-3. Sequences are scarce. Each session may have its share of them, and more while nobody else wants them. A leaf that nobody is
-   waiting for can give its own up: its nodes leave the cache, and are computed again when a child of theirs comes.
-4. A row that finds no sequence waits for the next pass. Each pass computes at least one row, so all of them get their turn.
-5. Where layers slide, llama.cpp gives cells away that one sequence alone holds and its last node does not see any more. Nodes
-   that are freed take that back, and the row that comes instead misses them. So a guard holds each session's nodes as well.
+Invariants:
+1. A row attends to everything in its sequences up to its position, so they must hold exactly its ancestors.
+2. A sequence's positions are consecutive, and all sequences of a row have the same prefix.
+3. Sequences are scarce. Each session gets a fair share, and more without contention. An idle leaf can be evicted to free its
+   sequence; its tokens are recomputed if a child arrives.
+4. A row without a sequence waits for the next pass. Each pass computes at least one row, so no row starves.
+5. With sliding-window attention, llama.cpp reuses cells that belong to a single sequence and lie outside its last token's
+   window. Rolling back rejected drafts needs those cells again, so a guard sequence also holds each session's tokens.
 6. Copying or removing a prefix takes time in proportion to its length. So the sequence of a rejected branch is parked: it keeps
    its live prefix for the session's next branch. Any session takes parked sequences before a leaf is evicted.
 
-Nothing here computes: passes are planned one at a time, and each is to be done before the next is asked for.
+This module only plans. The caller must run each pass before requesting the next.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -233,7 +233,7 @@ class _Planner:
     def take_for(self, branches: Branches) -> int:
         """Return an empty sequence for a session that has none."""
         sequence = self._take(branches, branches.root, is_bounded=False)
-        assert sequence is not None, "there is one for each session"
+        assert sequence is not None, "there is a sequence for each session"
         return sequence
 
     def plan(self) -> Pass:
@@ -278,7 +278,7 @@ class _Planner:
         if node.above.sequence is None and not self._branch_off(branches, node.above, is_bounded):
             return False
         sequence, node.above.sequence = node.above.sequence, None
-        assert sequence is not None, "it was there, or has just been given"
+        assert sequence is not None, "a sequence ends at the parent"
         branches.end(sequence, node)
         node.row = Row(branches, node.number, None if node.computed else node.index, node.position, is_asked, [sequence])
         node.computed = node.cached = True
@@ -341,7 +341,7 @@ class _Planner:
             node.cached = False
         branches.changed(tail[-1].position)
         sequence, tip.sequence = tip.sequence, None
-        assert sequence is not None, "it is the last node of one"
+        assert sequence is not None, "a sequence ends at every cached leaf"
         del branches.tips[sequence]
         if tail[-1].above is not stop or stop.is_held or stop.sequence is not None:
             self._pass.operations.append(Remove(sequence, 0))
@@ -353,8 +353,8 @@ class _Planner:
     def _guard(self, branches: Branches) -> None:
         """Update the guard sequence to hold every token of the session that was cached before this pass, once each."""
         start, branches.unguarded = branches.unguarded, None
-        assert start is not None, "it was asked for"
-        assert branches.guard is not None, "each session has one where layers slide"
+        assert start is not None, "the guard is out of date"
+        assert branches.guard is not None, "sliding-window sessions have a guard"
         self._pass.operations.append(Remove(branches.guard, start))
         guarded = set()
         for sequence, tip in branches.tips.items():

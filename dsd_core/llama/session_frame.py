@@ -84,7 +84,7 @@ class SessionFrame:
 
     def result(self) -> Output:
         """Return the frame's logits or hidden states. Raises UnsupportedModel if values overflowed float32."""
-        assert self._output is not None, "nothing has come out yet"
+        assert self._output is not None, "the frame has no output yet"
         if not is_sound(self._output):
             raise UnsupportedModel("values left the range of float32; serve this model in another number format")
         if self._ends:

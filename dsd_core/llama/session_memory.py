@@ -34,7 +34,7 @@ class LlamaMemory:
     def last(self) -> int:
         """The llama.cpp sequence that holds this cached prefix, which must not be swapped out."""
         sequence = self.branches.nodes[self.capacity].sequence
-        assert sequence is not None, "the last node of a line is a leaf"
+        assert sequence is not None, "the last token of a prefix is a leaf"
         return sequence
 
     def resize(self, nodes: int, nbytes: int) -> None:

@@ -1,11 +1,11 @@
-r"""Layers of a GGUF model, computed by llama.cpp in a process of its own.
+r"""A range of a GGUF model's layers, run by llama.cpp in a worker process.
 
-    LlamaSpan --rows--> Sequences: which sequences they go into --passes--> worker process (context.py)
-             \--reserve--> LlamaMemory: one session's part of the cache
+    LlamaSpan --rows--> `Sequences`: assigns rows to sequences --passes--> worker process (context.py)
+             \--reserve--> LlamaMemory: one session's share of the KV cache
 
-All sessions share one cache of cells. It takes its memory at once, and is slower the more of it is in use, so its size follows
-what sessions have reserved. What is kept of a session that has ended stays there until somebody else computes; then the worker
-process holds it as bytes.
+All sessions share one KV cache. It is allocated up front and slows down as it fills, so it is resized to follow the sessions'
+reservations. A finished session's cached prefix stays resident until another session computes, and is then swapped out to the
+worker's host memory.
 """
 
 import os
@@ -100,7 +100,7 @@ class LlamaSpan:
             require_unchanged(self._file.path, self._stamp)
             self.close()
             self._start()
-        self._make_room(nodes)
+        self._ensure_capacity(nodes)
         memory = LlamaMemory(self._sequences.open(nodes), self.kv_bytes(nodes), self._release)
         self._memories.append(memory)
         return memory
@@ -111,7 +111,7 @@ class LlamaSpan:
         Like `keep`, `resume` and `copy`, raises PeerLost if llama.cpp exits.
         """
         own = _open(memory)
-        self._make_room(nodes - own.capacity, sessions=0)
+        self._ensure_capacity(nodes - own.capacity, sessions=0)
         own.resize(nodes, self.kv_bytes(nodes))
 
     def keep(self, memory: SessionMemory, line: Sequence[int]) -> None:
@@ -128,7 +128,7 @@ class LlamaSpan:
         if own.stored is None:
             self._resume_in_cache(own, kept, nodes)
             return
-        stored, branches = own.stored, self._bring_back(own, kept, nodes)
+        stored, branches = own.stored, self._swap_in(own, kept, nodes)
         self._stored.remove(own)
         self._memories.append(own)
         own.resume(branches, self.kv_bytes(nodes))
@@ -137,13 +137,13 @@ class LlamaSpan:
     def copy(self, memory: SessionMemory, line: Sequence[int], nodes: int) -> SessionMemory:
         """Open a session of `nodes` tokens that starts with the prefix `line`. Resident KV cells are shared, not duplicated."""
         source = _open(memory)
-        self._make_room(nodes)
+        self._ensure_capacity(nodes)
         if source.closed or (source.stored is None and not _are_cached(source, line)):
-            raise OutOfCapacity("some of what was to be copied has left the cache; read it again")
+            raise OutOfCapacity("part of the prefix has left the cache; prefill it again")
         if source.stored is None:
             branches = self._sequences.copy_line(source.branches, line, nodes)
         else:
-            branches = self._bring_back(source, len(line), nodes)
+            branches = self._swap_in(source, len(line), nodes)
         copied = LlamaMemory(branches, self.kv_bytes(nodes), self._release)
         self._memories.append(copied)
         return copied
@@ -153,12 +153,12 @@ class LlamaSpan:
 
         Raises PeerLost or TimedOut if llama.cpp exits or hangs, which closes all sessions.
         """
-        self._put_kept_away()
+        self._swap_out_prefixes()
         frames = deque([self._begin(rows) for rows in batch])
         running = {frame.branches: frame for frame in frames if isinstance(frame, SessionFrame)}
         arrivals = [frame.arrival for frame in running.values()]
         try:
-            for planned in self._sequences.plan(arrivals, rows=self._most_rows, asked=self._most_asked):
+            for planned in self._sequences.plan(arrivals, rows=self._max_rows, asked=self._max_logit_rows):
                 self._run(planned, running)
                 if results := self._results(frames):
                     yield results
@@ -173,7 +173,7 @@ class LlamaSpan:
         self._ask("threads", threads=self._threads)
 
     def close(self) -> None:
-        self._lose_all()
+        self._invalidate_all()
         self._worker.close()
 
     def _start(self) -> None:
@@ -220,9 +220,9 @@ class LlamaSpan:
     def _begin(self, rows: TreeRows) -> SessionFrame | DsdError:
         """Free pruned tokens and validate the new rows. Return the frame to compute, or the error."""
         memory = rows.memory
-        assert isinstance(memory, LlamaMemory), "it was reserved here"
+        assert isinstance(memory, LlamaMemory), "the KV cache belongs to this backend"
         if memory.closed:
-            return PeerLost("the session's keys and values are gone; open it again")
+            return PeerLost("the session's KV cache is gone; open it again")
         self._sequences.free(memory.branches, rows.freed)
         try:
             inputs = tokens_of(rows, self.vocab_size) if self.starts else hidden_of(rows, self.hidden_size)
@@ -245,7 +245,7 @@ class LlamaSpan:
             np.array(marks, np.int8),
             _inputs_of(rows, frames),
         )
-        _hand_out(reply.arrays[0], rows, marks, frames)
+        _scatter_output(reply.arrays[0], rows, marks, frames)
 
     def _results(self, frames: deque[SessionFrame | DsdError]) -> list[Output | DsdError]:
         """Pop the finished frames from the front of the queue and return their results."""
@@ -259,7 +259,7 @@ class LlamaSpan:
             return frame
         if frame.branches.is_lost:
             self._discard(frame)
-            return OutOfCapacity(f"branches of more than {REMEMBERED} nodes take turns; free some, or open a session for each")
+            return OutOfCapacity(f"cannot recompute a branch older than {REMEMBERED} tokens; use fewer branches")
         try:
             return frame.result()
         except UnsupportedModel as error:
@@ -277,31 +277,31 @@ class LlamaSpan:
         try:
             return self._worker.ask(kind, *arrays, **fields)
         except (PeerLost, TimedOut):
-            self._lose_all()
+            self._invalidate_all()
             raise
 
-    def _lose_all(self) -> None:
+    def _invalidate_all(self) -> None:
         for memory in (*self._memories, *self._stored):
             memory.lose()
         self._memories, self._stored = [], []
 
-    # -- what is kept --------------------------------------------------------------------------------------------------
+    # -- prefix cache --------------------------------------------------------------------------------------------------
 
     def _resume_in_cache(self, memory: LlamaMemory, kept: int, nodes: int) -> None:
         memory.is_kept = False  # or it could be swapped out to free capacity for itself
         try:
-            self._make_room(nodes - memory.capacity, sessions=0)
+            self._ensure_capacity(nodes - memory.capacity, sessions=0)
         except OutOfCapacity:
             memory.is_kept = True
             raise
         self._sequences.cut(memory.branches, kept)
         memory.resize(nodes, self.kv_bytes(nodes))
 
-    def _put_kept_away(self) -> None:
+    def _swap_out_prefixes(self) -> None:
         for memory in [each for each in self._memories if each.is_kept]:
-            self._put_away(memory)
+            self._swap_out(memory)
 
-    def _put_away(self, memory: LlamaMemory) -> None:
+    def _swap_out(self, memory: LlamaMemory) -> None:
         """Swap a cached prefix out of the KV cache, where it slows all sessions. Drop it if host memory is short."""
         free = available_bytes()
         if free is not None and memory.nbytes > free:
@@ -314,10 +314,10 @@ class LlamaSpan:
         self._sequences.close(memory.branches)
         memory.put_away(number, reply.fields["nbytes"])
 
-    def _bring_back(self, memory: LlamaMemory, kept: int, nodes: int) -> Branches:
+    def _swap_in(self, memory: LlamaMemory, kept: int, nodes: int) -> Branches:
         """Restore the first `kept` tokens of a swapped-out prefix for a session, keeping the copy. Raises OutOfCapacity."""
         part = part_of(self._window)
-        self._make_room(max(nodes, min(memory.capacity, -(-kept // part) * part)))  # only whole blocks can be restored
+        self._ensure_capacity(max(nodes, min(memory.capacity, -(-kept // part) * part)))  # only whole blocks can be restored
         branches = self._sequences.open_line(nodes, kept)
         if kept:
             self._run(self._sequences.settle(), {})
@@ -325,25 +325,25 @@ class LlamaSpan:
             self._ask("bring back", number=memory.stored, sequences=sequences, length=kept)
         return branches
 
-    # -- the cache's size ----------------------------------------------------------------------------------------------
+    # -- KV cache size -------------------------------------------------------------------------------------------------
 
     @property
     def _reserved(self) -> int:
         """The total capacity, in tokens, of all sessions and prefixes resident in the KV cache."""
         return sum(memory.capacity for memory in self._memories)
 
-    def _make_room(self, nodes: int, sessions: int = 1) -> None:
+    def _ensure_capacity(self, nodes: int, sessions: int = 1) -> None:
         """Ensure that the KV cache fits `nodes` more tokens and `sessions` more sessions. Raises OutOfCapacity."""
         needed, sequences = self._needs(nodes, sessions)
         if needed > self._cells or sequences > self._sequences.count or len(self._memories) + sessions > MOST_SESSIONS:
-            self._put_kept_away()
+            self._swap_out_prefixes()
             needed, sequences = self._needs(nodes, sessions)
         if len(self._memories) + sessions > MOST_SESSIONS:
             raise OutOfCapacity(f"{MOST_SESSIONS} sessions are open, and llama.cpp has no sequences for more; ask another node")
         if needed <= self._cells and sequences == self._sequences.count:
             return
         if needed > self._cells and not self._fits(needed):
-            raise OutOfCapacity(f"{nodes} positions need {self.kv_bytes(nodes)} bytes, more than is left; ask for fewer")
+            raise OutOfCapacity(f"{nodes} tokens need {self.kv_bytes(nodes)} bytes, more than is left; ask for fewer")
         # Double the size, so that the cache is not reallocated for every new session.
         cells = max(needed, self._cells)
         if needed > self._cells and self._fits(2 * self._cells):
@@ -396,7 +396,7 @@ class LlamaSpan:
     def _resize(self, cells: int, sequences: int, *, empty: bool = False) -> None:
         reply = self._ask("resize", cells=cells, sequences=sequences, empty=empty)
         self._cells = cells
-        self._most_rows, self._most_asked = reply.fields["rows"], reply.fields["asked"]
+        self._max_rows, self._max_logit_rows = reply.fields["rows"], reply.fields["asked"]
         self._free_bytes = reply.fields["free"]
 
 
@@ -410,9 +410,9 @@ def _threads() -> int:
 
 def _open(memory: SessionMemory) -> LlamaMemory:
     """Return a session's KV cache as this backend's type. Raises PeerLost if it is closed."""
-    assert isinstance(memory, LlamaMemory), "it was reserved here"
+    assert isinstance(memory, LlamaMemory), "the KV cache belongs to this backend"
     if memory.closed:
-        raise PeerLost("the session's keys and values are gone; open it again")
+        raise PeerLost("the session's KV cache is gone; open it again")
     return memory
 
 
@@ -432,16 +432,16 @@ def _inputs_of(rows: Sequence[Row], frames: Mapping[Branches, SessionFrame]) -> 
     places: dict[Branches, list[int]] = {}
     for place, row in enumerate(rows):
         places.setdefault(row.branches, []).append(place)
-    parts = [frames[branches].inputs_of([rows[place] for place in of_it]) for branches, of_it in places.items()]
+    parts = [frames[branches].inputs_of([rows[place] for place in indices]) for branches, indices in places.items()]
     if len(parts) == 1:
         return parts[0]
     inputs: Inputs = np.empty((len(rows), *parts[0].shape[1:]), parts[0].dtype) if parts else np.empty(0, np.int32)
-    for part, of_it in zip(parts, places.values(), strict=True):
-        inputs[of_it] = part
+    for part, indices in zip(parts, places.values(), strict=True):
+        inputs[indices] = part
     return inputs
 
 
-def _hand_out(
+def _scatter_output(
     output: NDArray[np.float32], rows: Sequence[Row], marks: Sequence[bool], frames: Mapping[Branches, SessionFrame]
 ) -> None:
     """Distribute `output`, which has one row per marked input row, to the frames. Recomputed rows are discarded."""

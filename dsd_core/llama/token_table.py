@@ -61,13 +61,13 @@ class TokenTable:
         skipped = self.special if skip_special else frozenset()
         kept = [token for token in tokens if 0 <= token < len(self.pieces) and token not in skipped]
         runs = groupby(kept, self.single_bytes.__contains__)
-        text = "".join(self._spelled(run) if spells else self._joined(run) for spells, run in runs)
+        text = "".join(self._decode_byte_run(run) if spells else self._joined(run) for spells, run in runs)
         return text.removeprefix(" ") if self.drops_first_space else text
 
     def _joined(self, tokens: Iterable[int]) -> str:
         return b"".join(map(self.pieces.__getitem__, tokens)).decode(errors="replace")
 
-    def _spelled(self, tokens: Iterable[int]) -> str:
+    def _decode_byte_run(self, tokens: Iterable[int]) -> str:
         """Decode a run of byte-fallback tokens. If the run is not valid UTF-8, every byte becomes U+FFFD."""
         spelled = b"".join(map(self.pieces.__getitem__, tokens))
         try:

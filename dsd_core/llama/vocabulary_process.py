@@ -18,7 +18,7 @@ class VocabularyProcess:
         self._path = path
         self._keys = keys
         self._worker: WorkerProcess | None = None
-        self._turn = threading.Lock()
+        self._lock = threading.Lock()
         self._closed = False
 
     def load(self) -> Message:
@@ -32,7 +32,7 @@ class VocabularyProcess:
         except BaseException as error:
             worker.close()
             if isinstance(error, PeerLost):
-                message = f"{self._path} has no usable tokenizer ({_what_happened(error)}); take another file of the model"
+                message = f"{self._path} has no usable tokenizer ({_cause_of(error)}); take another file of the model"
                 raise ModelNotFound(message) from error
             raise
         self._worker = worker
@@ -48,7 +48,7 @@ class VocabularyProcess:
             tokens: list[int] = reply.arrays[0].tolist()
             return tokens
 
-        with self._turn:
+        with self._lock:
             try:
                 return ask()
             except PeerLost:  # the worker may have died earlier, for example out of memory
@@ -56,7 +56,7 @@ class VocabularyProcess:
             try:
                 return ask()
             except PeerLost as error:
-                message = f"the text cannot be turned into tokens ({_what_happened(error)}); shorten it or leave out long runs"
+                message = f"the text cannot be turned into tokens ({_cause_of(error)}); shorten it or leave out long runs"
                 raise UsageError(message) from error
 
     def close(self) -> None:
@@ -72,6 +72,6 @@ class VocabularyProcess:
             self.load()
 
 
-def _what_happened(error: PeerLost) -> str:
+def _cause_of(error: PeerLost) -> str:
     """Return the cause in a worker's error message without the advice, which applies only to nodes."""
     return str(error).rpartition("; ")[0]

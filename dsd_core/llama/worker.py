@@ -1,11 +1,10 @@
 """The process that holds llama.cpp's library: `python -m dsd_core.llama.worker LIBRARY`, started by `process.py`.
 
-It reads a request from its standard input, answers it on its standard output, and reads the next (`messages.py`). It ends
-when its input does, so whoever started it leaves none behind, however it ends itself; also in the middle of an answer. What
-the library has to say, and its last words if an assert ends it, go to standard error.
+It reads requests from stdin and replies on stdout, one at a time (`messages.py`). It exits when stdin closes, even during a
+request, so it never outlives its parent. llama.cpp's errors and assertion messages go to stderr.
 
-What can be asked is in OFFERS: functions that take the open library and return answers by the kind of request. To add a kind
-write such a function, which may keep what it needs between requests, and put it into the tuple:
+`OFFERS` lists functions that take the loaded library and return handlers by request kind. To add a kind, write such a
+function, which may keep state between requests, and add it to the tuple:
 
     def answers(library: Library) -> dict[str, Answer]:
         vocabulary = LoadedVocabulary(library)

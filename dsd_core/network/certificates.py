@@ -1,4 +1,4 @@
-"""Mutual TLS between peers that know each other by id alone: no authority, nothing to announce.
+"""Mutual TLS between peers, authenticated by peer id alone, without a trusted authority or certificate distribution.
 
     client                                                    server
     root: made from the server's id          <---- leaf ----  issued by the server's identity
@@ -68,7 +68,7 @@ async def peer_id_at(address: Address, timeout_seconds: float = 5.0) -> PeerId:
     except (OSError, UnicodeError):  # UnicodeError: an invalid host name, such as "a..b".
         raise NoPeers(f"nothing answers at {address}; check the address, and that its dsd-node is running") from None
     except (ProtocolError, Refused):
-        raise ProtocolError(f"what listens on {address} is not one of us; check that it is a dsd-node") from None
+        raise ProtocolError(f"what listens on {address} is not a DSD peer; check that it is a dsd-node") from None
 
 
 async def _certificate_at(address: Address) -> bytes:

@@ -1,8 +1,8 @@
-"""What one peer hands to another, through people, so that it can join: whom to dial, and who will answer.
+"""Join tokens: pasteable strings with the addresses and ids of a swarm's seed peers.
 
     "dsd1" base64url( field* checksum )        field = kind (1 byte)  length (2 bytes)  value
 
-Later releases add fields. One of an odd kind may be skipped by who does not know it, one of an even kind may not.
+Later releases may add fields. A reader skips an unknown field of an odd kind, and refuses one of an even kind.
 """
 
 import base64
@@ -66,7 +66,7 @@ class JoinToken:
         fields = [(_SEED, public_bytes_of(peer) + str(address).encode()) for address, peer in self.seeds]
         fields += [(kind, value) for kind, value in ((_SWARM, self.swarm), (_SECRET, self.secret)) if value is not None]
         payload = b"".join(bytes([kind]) + len(value).to_bytes(2, "big") + value for kind, value in fields)
-        text = _spelt(payload + _checksum(payload))
+        text = _to_text(payload + _checksum(payload))
         if len(text) <= MAX_CHARACTERS:
             return text
         if len(self.seeds) == 1:
@@ -103,7 +103,7 @@ def _payload(text: str) -> bytes:
     except binascii.Error:
         whole = b""
     payload, checksum = whole[:-_CHECKSUM_BYTES], whole[-_CHECKSUM_BYTES:]
-    if checksum != _checksum(payload) or _spelt(whole) != text:
+    if checksum != _checksum(payload) or _to_text(whole) != text:
         raise UsageError("the join token is cut short or mistyped; copy the whole of it again")
     return payload
 
@@ -113,7 +113,7 @@ def _fields(payload: bytes) -> Iterator[tuple[int, bytes]]:
         length = int.from_bytes(payload[1:3], "big")
         value, rest = payload[3 : 3 + length], payload[3 + length :]
         if len(payload) < 3 + length:
-            raise UsageError("the join token holds half a field; ask for another")
+            raise UsageError("the join token has a truncated field; ask for another")
         yield payload[0], value
         payload = rest
 
@@ -122,14 +122,14 @@ def _seed(value: bytes) -> tuple[Address, PeerId]:
     try:
         return Address.parse(value[_KEY_BYTES:].decode("ascii")), peer_id_of(value[:_KEY_BYTES])
     except UnicodeDecodeError:
-        raise UsageError("the join token holds something else than an address; ask for another") from None
+        raise UsageError("the join token has an invalid address; ask for another") from None
 
 
 def _checksum(payload: bytes) -> bytes:
     return hashlib.sha256(b"dsd-join-v1:" + payload).digest()[:_CHECKSUM_BYTES]
 
 
-def _spelt(whole: bytes) -> str:
+def _to_text(whole: bytes) -> str:
     return _PREFIX + base64.urlsafe_b64encode(whole).decode().rstrip("=")
 
 

@@ -17,13 +17,13 @@ class KnownPeers:
     def __init__(self, data_dir: Path | None) -> None:
         """Store pins in `data_dir`, or only in memory if it is None."""
         self._directory = data_dir / DIRECTORY if data_dir else None
-        self._met: dict[str, PeerId] = {}
+        self._pinned: dict[str, PeerId] = {}
 
     def get(self, address: Address) -> PeerId | None:
         """Return the peer id pinned to an address, or None. Raises UsageError for a damaged file."""
         path = self._directory / _key(address) if self._directory else None
-        kept = private_file.read(path) if path else None
-        return self._met.get(_key(address)) if path is None or kept is None else _parse(kept, path)
+        content = private_file.read(path) if path else None
+        return self._pinned.get(_key(address)) if path is None or content is None else _parse(content, path)
 
     def pin(self, address: Address, peer: PeerId) -> bool:
         """Pin a peer id to an address, and return whether the pin is new.
@@ -34,19 +34,19 @@ class KnownPeers:
             return True
         known = self.get(address)
         if known != peer:
-            raise Refused(f"{address} is {peer} now, and was {known}: somebody may be posing as it. {self._cure(address)}")
+            raise Refused(f"{address} is {peer} now, and was {known}: somebody may be posing as it. {self._advice(address)}")
         return False
 
     def _remember(self, address: Address, peer: PeerId) -> bool:
-        if self._directory is not None and _key(address) not in self._met:
+        if self._directory is not None and _key(address) not in self._pinned:
             is_new = private_file.create_if_room(self._directory / _key(address), f"{peer}\n".encode())
             if is_new is not None:
                 return is_new
-        known = len(self._met)
-        self._met.setdefault(_key(address), peer)
-        return len(self._met) > known
+        known = len(self._pinned)
+        self._pinned.setdefault(_key(address), peer)
+        return len(self._pinned) > known
 
-    def _cure(self, address: Address) -> str:
+    def _advice(self, address: Address) -> str:
         if self._directory is None:
             return "If you know why, restart this program"
         return f"If you know why, delete {self._directory / _key(address)}"
@@ -57,8 +57,8 @@ def _key(address: Address) -> str:
     return quote(str(address).lower(), safe="")
 
 
-def _parse(kept: bytes, path: Path) -> PeerId:
+def _parse(content: bytes, path: Path) -> PeerId:
     try:
-        return parse_peer_id(kept.decode("ascii").removesuffix("\n"))
+        return parse_peer_id(content.decode("ascii").removesuffix("\n"))
     except (UnicodeDecodeError, UsageError):
-        raise UsageError(f"{path} is damaged; delete it to meet that peer anew") from None
+        raise UsageError(f"{path} is damaged; delete it to pin that peer again") from None

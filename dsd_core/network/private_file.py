@@ -65,7 +65,7 @@ def _write(path: Path, content: bytes, put: Callable[[str, Path], None]) -> bool
         return _put(path, content, put)
     except OSError as error:
         if error.errno in StorageFull.NUMBERS:
-            raise StorageFull(f"no room for {path}: {_reason(error)}; make room, or name another --data-dir") from None
+            raise StorageFull(f"no space for {path}: {_reason(error)}; free some, or name another --data-dir") from None
         raise UsageError(f"cannot write {path}: {_reason(error)}; name another directory with --data-dir") from None
 
 

@@ -25,7 +25,7 @@ class Seeds:
     @classmethod
     def parse(cls, join: Sequence[str]) -> "Seeds":
         """Parse HOST:PORT addresses and join tokens. Raises UsageError for other input, or tokens of different swarms."""
-        join = _whole(join)
+        join = _rejoin_tokens(join)
         tokens = [JoinToken.decode(text) for text in join if JoinToken.looks_like_one(text)]
         if len({(token.swarm, token.secret) for token in tokens}) > 1:
             raise UsageError("the join tokens are of different swarms; pass those of one")
@@ -60,7 +60,7 @@ class Seeds:
         return JoinToken(tuple(reversed(distinct.values()))[:MAX_SEEDS], self.swarm, self.secret)
 
 
-def _whole(join: Sequence[str]) -> list[str]:
+def _rejoin_tokens(join: Sequence[str]) -> list[str]:
     """Rejoin tokens that were split at whitespace, as happens when one is pasted into an environment variable.
 
     Text after an incomplete token continues it, unless it is an address or the start of another token.

@@ -70,24 +70,24 @@ class SharedChannels:
         use.
         """
         await self._may_open.wait()
-        there = address, peer
-        while there not in self._shared and len(self._shared) >= MAX_CHANNELS:
+        key = address, peer
+        while key not in self._shared and len(self._shared) >= MAX_CHANNELS:
             await self._take_unused().close()
-        shared = self._shared.pop(there, None) or SharedChannel(address, self._transport.channel(address, peer))
-        self._shared[there] = shared
+        shared = self._shared.pop(key, None) or SharedChannel(address, self._transport.channel(address, peer))
+        self._shared[key] = shared
         return shared
 
     def _take_unused(self) -> SharedChannel:
         """Remove and return the least recently requested idle channel. Raises OutOfCapacity if none is idle."""
-        for there, shared in self._shared.items():
+        for key, shared in self._shared.items():
             if not shared.is_used:
-                return self._shared.pop(there)
-        raise OutOfCapacity(f"{MAX_CHANNELS} other peers are talked to already; choose another node, or end a session")
+                return self._shared.pop(key)
+        raise OutOfCapacity(f"{MAX_CHANNELS} peer connections are already in use; choose another node, or end a session")
 
     async def hang_up(self, peer: PeerId) -> None:
         """Close all channels to a peer, including those in use."""
-        for there in [there for there in self._shared if there[1] == peer]:
-            await self._shared.pop(there).close()
+        for key in [key for key in self._shared if key[1] == peer]:
+            await self._shared.pop(key).close()
 
     async def close(self) -> None:
         """Close all channels, including those in use."""

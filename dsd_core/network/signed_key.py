@@ -35,7 +35,7 @@ def check(extension: bytes, certified: CertificatePublicKeyTypes) -> PeerId:
     """Return the peer id that signed the certified key. Raises ProtocolError for a malformed or invalid extension."""
     key, signature = extension[_KEY], extension[_SIGNATURE]
     if extension != _BEFORE_KEY + key + _BEFORE_SIGNATURE + signature:
-        raise ProtocolError("a certificate's identity has a shape of its own")
+        raise ProtocolError("a certificate's identity extension is malformed")
     try:
         peer = peer_id_of(key)
         Ed25519PublicKey.from_public_bytes(key).verify(signature, _PREFIX + _spki(certified))

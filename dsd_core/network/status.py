@@ -49,8 +49,8 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
 
     Errors that blame the caller become Refused, since another peer may accept the same request.
     """
-    said = dict(failure.trailing_metadata() or ())
-    kind = _CLASSES.get(str(said.get(ERROR_KEY)))
+    metadata = dict(failure.trailing_metadata() or ())
+    kind = _CLASSES.get(str(metadata.get(ERROR_KEY)))
     if kind is None:
         return _transport_error(failure, peer)
     details = failure.details() or "the peer gave no reason"
@@ -60,7 +60,7 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
         return loading
     error = (kind if kind.fault >= Fault.PEER else Refused)(details)
     if isinstance(error, OutOfCapacity):
-        error.retry_after = _seconds(said.get(RETRY_KEY))
+        error.retry_after = _seconds(metadata.get(RETRY_KEY))
     return error
 
 

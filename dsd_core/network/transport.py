@@ -77,7 +77,7 @@ class Secure:
     async def meet(self, address: Address) -> PeerId:
         peer = await peer_id_at(address)
         if self._known.pin(address, peer):
-            log.info("met %s at %s for the first time; from now on nobody else is believed there", peer, address)
+            log.info("met %s at %s for the first time; its id is now pinned to that address", peer, address)
         return peer
 
     def channel(self, address: Address, peer: PeerId) -> grpc.aio.Channel:

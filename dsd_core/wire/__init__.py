@@ -3,7 +3,7 @@
 from dsd_core.wire.versions import Versions
 
 PROTOCOL_VERSION = 2
-"""The newest version of the protocol, which we speak. 2 brought grammars, and penalties and biases that 1 has no word for."""
+"""The newest supported protocol version. Version 2 added grammars, min-p, logit bias and more penalties."""
 
 VERSIONS = Versions(oldest=1, newest=PROTOCOL_VERSION)
-"""What this release speaks."""
+"""The range of protocol versions that this release supports."""

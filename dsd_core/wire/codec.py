@@ -1,6 +1,6 @@
-"""Between the messages of the wire and the types of the core. Everything that comes in is checked here, once.
+"""Converts between stage protobuf messages and core types. All incoming data is validated here, once.
 
-Repeated fields are measured before they are walked: a small message can claim a large memory.
+Lengths of repeated fields are checked before iteration, because a small message can expand into a large allocation.
 """
 
 import math
@@ -16,19 +16,19 @@ from dsd_core.errors import ProtocolError, UsageError
 from dsd_core.wire.v1 import stage_pb2
 
 MAX_FRAME_NODES = 512
-"""The most nodes of a frame. A prompt comes in several: others have their turn at the engine between two of them."""
+"""Maximum rows per frame. Longer prompts use chunked prefill, and other sessions are scheduled between the chunks."""
 USUAL_TOP_COUNT = 8
-"""The most of the best tokens that protocol 1 reports."""
+"""Maximum top tokens per verdict in protocol 1."""
 MAX_BIASES = 1024
-"""The most tokens that a session may bias."""
+"""Maximum logit bias entries per session."""
 MAX_END_TOKENS = 64
-"""The most tokens that may end a grammar's text. Models have a handful."""
+"""Maximum end tokens per grammar. Models have only a handful."""
 SESSION_ID_BYTES = 16
-"""Bytes of a session's id. Peers refuse any other length."""
+"""Length of a session id in bytes. Peers refuse any other length."""
 SESSION_TIME_BYTES = 6
-"""Bytes of the time that an id begins with, in milliseconds from 1970 on."""
+"""Length in bytes of the timestamp (Unix milliseconds) at the start of a session id."""
 MAX_TAG_BYTES = 64
-"""The most bytes of a caller's tag: room for any usual HMAC."""
+"""Maximum length of a caller tag in bytes, enough for any common HMAC."""
 
 
 def session_id_from_wire(session_id: bytes) -> bytes:
@@ -49,9 +49,9 @@ def beginning_to_wire(tokens: Sequence[TokenId], *, is_expected: bool) -> stage_
 
 
 def beginning_from_wire(message: stage_pb2.Beginning) -> Beginning:
-    """Raises ProtocolError for hashes that are cut short, or more tokens behind them than a block has."""
+    """Decode prefix hashes. Raises ProtocolError for a truncated hash, or a remainder of a whole block or more."""
     if len(message.blocks) % HASH_BYTES or len(message.rest) >= BLOCK:
-        raise ProtocolError(f"a beginning has {HASH_BYTES} bytes for each block of {BLOCK} tokens, and the rest is shorter")
+        raise ProtocolError(f"a prefix has {HASH_BYTES} bytes for each block of {BLOCK} tokens, and the rest is shorter")
     blocks = tuple(message.blocks[start : start + HASH_BYTES] for start in range(0, len(message.blocks), HASH_BYTES))
     return Beginning(blocks, tuple(map(TokenId, message.rest)))
 
@@ -73,25 +73,25 @@ def frame_to_wire(
 
 
 def frame_from_wire(message: stage_pb2.Frame, *, vocab_size: int) -> Frame:
-    """Raises ProtocolError unless the columns agree, ids grow, and tokens are in the vocabulary."""
+    """Decode a frame. Raises ProtocolError unless column lengths match, ids increase and tokens are in the vocabulary."""
     rows = len(message.nodes)
     if rows > MAX_FRAME_NODES:
-        raise ProtocolError(f"a frame holds at most {MAX_FRAME_NODES} nodes, not {rows}")
+        raise ProtocolError(f"a frame holds at most {MAX_FRAME_NODES} rows, not {rows}")
     if not rows == len(message.parents) == len(message.tokens) == len(message.wants_verdict):
         raise ProtocolError("the columns of a frame differ in length")
     if sum(message.wants_verdict) > MAX_ASKED_NODES:
-        raise ProtocolError(f"at most {MAX_ASKED_NODES} nodes of a frame may want a verdict, not {sum(message.wants_verdict)}")
+        raise ProtocolError(f"at most {MAX_ASKED_NODES} rows of a frame may want a verdict, not {sum(message.wants_verdict)}")
     if rows and max(message.tokens) >= vocab_size:
         raise ProtocolError(f"token {max(message.tokens)} is not in the vocabulary of {vocab_size}")
     if rows and not (message.nodes[0] > 0 and all(node < next_ for node, next_ in pairwise(message.nodes))):
-        raise ProtocolError("the ids of a frame's nodes do not grow from above 0")
+        raise ProtocolError("the ids of a frame's rows do not grow from above 0")
     columns = zip(message.nodes, message.parents, message.tokens, message.wants_verdict, strict=True)
     nodes = tuple(FrameNode(NodeId(node), NodeId(parent), TokenId(token), wants) for node, parent, token, wants in columns)
     return Frame(nodes, NodeId(message.keep))
 
 
 def time_from_wire(message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) -> ComputeTime:
-    """Raises ProtocolError where one stage claims to have taken longer than all."""
+    """Decode a message's compute times. Raises ProtocolError if the slowest stage exceeds the total."""
     if message.slowest_micros > message.compute_micros:
         raise ProtocolError(f"one stage claims {message.slowest_micros} of {message.compute_micros} microseconds in all")
     return ComputeTime(message.compute_micros / 1e6, message.slowest_micros / 1e6)
@@ -112,12 +112,12 @@ def verdicts_to_wire(
 
 
 def verdicts_from_wire(message: stage_pb2.StreamVerdictsResponse, *, vocab_size: int) -> tuple[Verdict, ...]:
-    """Raises ProtocolError for columns that differ, tokens outside the vocabulary, and impossible statistics."""
+    """Decode verdicts. Raises ProtocolError for mismatched columns, out-of-vocabulary tokens or invalid statistics."""
     rows = len(message.nodes)
     if rows > MAX_FRAME_NODES or not rows == len(message.choices) == len(message.margins):
         raise ProtocolError("the columns of a verdict differ in length")
     if len(message.statistics) not in (0, rows):
-        raise ProtocolError("a verdict must have statistics for all of its nodes or for none")
+        raise ProtocolError("a verdict must have statistics for all of its rows or for none")
     if rows and max(message.choices) >= vocab_size:
         raise ProtocolError(f"choice {max(message.choices)} is not in the vocabulary of {vocab_size}")
     statistics: Sequence[stage_pb2.Statistics | None] = message.statistics or [None] * rows
@@ -127,7 +127,7 @@ def verdicts_from_wire(message: stage_pb2.StreamVerdictsResponse, *, vocab_size:
 
 def _verdict(node: int, choice: int, margin: float, statistics: stage_pb2.Statistics | None, vocab_size: int) -> Verdict:
     if not margin >= 0:
-        raise ProtocolError(f"a verdict claims a margin of {margin}; the best is never behind")
+        raise ProtocolError(f"a verdict claims a margin of {margin}; it must be at least 0")
     if statistics is None:
         return Verdict(NodeId(node), TokenId(choice), margin)
     top = _candidates(statistics, vocab_size)
@@ -163,7 +163,7 @@ def _statistics_to_wire(verdict: Verdict, entropy: float) -> stage_pb2.Statistic
 
 
 def protocol_of(rule: ChoiceRule) -> int:
-    """The oldest protocol that has words for all of a rule: an older stage would choose otherwise without a word."""
+    """Return the oldest protocol version that can express a sampling rule. An older stage would silently ignore parts."""
     params = rule.params
     is_new = rule.knows_the_answer or params.min_p or params.logit_bias or rule.top_count > USUAL_TOP_COUNT
     return 2 if is_new else 1
@@ -214,11 +214,11 @@ def rule_from_wire(message: stage_pb2.Sampling) -> ChoiceRule:
 
 
 def _grammar(message: stage_pb2.Grammar) -> Grammar:
-    """Measured alone: whether it is one, only llguidance can say."""
+    """Decode a grammar, checking only its size. llguidance validates the content later."""
     if len(message.text) > LONGEST_GRAMMAR:
         raise ProtocolError(f"a grammar has at most {LONGEST_GRAMMAR} characters, not {len(message.text)}")
     if not 0 < len(message.end_tokens) <= MAX_END_TOKENS:
-        raise ProtocolError(f"a grammar names 1 to {MAX_END_TOKENS} tokens that end an answer, not {len(message.end_tokens)}")
+        raise ProtocolError(f"a grammar names 1 to {MAX_END_TOKENS} end tokens, not {len(message.end_tokens)}")
     return Grammar(message.text, tuple(map(TokenId, message.end_tokens)))
 
 

@@ -1,4 +1,4 @@
-"""Between the messages of the drafter's wire and the types of the core. Everything that comes in is checked here, once."""
+"""Converts between drafter protobuf messages and core types. All incoming data is validated here, once."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -16,7 +16,7 @@ Item = TypeVar("Item")
 
 
 class TrunkSender:
-    """Says of a trunk what the other end does not know of it."""
+    """A delta encoder for draft requests, which sends only the committed tokens that the drafter does not have."""
 
     def __init__(self) -> None:
         self._sent: Sequence[TokenId] = ()
@@ -38,7 +38,7 @@ class TrunkSender:
 
 
 class TrunkReceiver:
-    """Puts the trunk of a session together again. `capacity` bounds it and each context."""
+    """A delta decoder that rebuilds a session's committed tokens. `capacity` limits each context's length in tokens."""
 
     def __init__(self, capacity: int, vocab_size: int) -> None:
         self._capacity = capacity
@@ -46,7 +46,7 @@ class TrunkReceiver:
         self._trunk: list[TokenId] = []
 
     def from_wire(self, message: drafter_pb2.DraftContexts) -> Contexts:
-        """Raises ProtocolError for what no honest client asks."""
+        """Apply a draft request's delta and return the full contexts. Raises ProtocolError for an invalid request."""
         self._check(message)
         self._trunk[message.keep :] = map(TokenId, message.trunk)
         tails = _runs(map(TokenId, message.tail_tokens), message.tail_lengths)
@@ -58,12 +58,12 @@ class TrunkReceiver:
         if not (1 <= message.steps <= MAX_STEPS and 1 <= message.candidates <= MAX_CANDIDATES):
             raise ProtocolError(f"drafts are 1 to {MAX_STEPS} steps deep and have 1 to {MAX_CANDIDATES} candidates")
         if not 0 <= message.least <= 1:
-            raise ProtocolError(f"runs are drafted while they are likely to be right, and {message.least} is no likelihood")
+            raise ProtocolError(f"the minimum draft confidence must be between 0 and 1, not {message.least}")
         if message.keep > len(self._trunk):
             raise ProtocolError(f"{message.keep} committed tokens are to be kept, and {len(self._trunk)} were sent")
         longest = message.keep + len(message.trunk) + max(message.tail_lengths)
         if longest > self._capacity or sum(message.tail_lengths) != len(message.tail_tokens):
-            raise ProtocolError(f"a context has {longest} tokens, or not those that it says; {self._capacity} were reserved")
+            raise ProtocolError(f"a context has {longest} tokens, or inconsistent lengths; {self._capacity} were reserved")
         _require_tokens([*message.trunk, *message.tail_tokens], self._vocab_size)
 
 
@@ -81,14 +81,14 @@ def proposals_to_wire(proposals: Sequence[Proposal]) -> drafter_pb2.StreamDrafts
 def proposals_from_wire(
     message: drafter_pb2.StreamDraftsResponse, *, contexts: int, steps: int, candidates: int, vocab_size: int
 ) -> tuple[Proposal, ...]:
-    """Raises ProtocolError for what was not asked for, tokens outside the vocabulary, and beliefs that are no probabilities."""
+    """Decode a drafter's proposals. Raises ProtocolError if they exceed the request or have invalid tokens or confidences."""
     if len(message.runs) != contexts or len(message.run_lengths) > contexts * candidates or max(message.runs) > candidates:
         raise ProtocolError(f"a drafter answers {len(message.runs)} contexts, not {contexts}, or with too many candidates")
     if not all(1 <= length <= steps for length in message.run_lengths):
         raise ProtocolError(f"a drafter's runs have 1 to {steps} tokens")
     tokens = sum(message.run_lengths)
     if sum(message.runs) != len(message.run_lengths) or not tokens == len(message.tokens) == len(message.confidences):
-        raise ProtocolError("the columns of a drafter's answer differ in length")
+        raise ProtocolError("the columns of a drafter's response differ in length")
     _require_tokens(message.tokens, vocab_size)
     if not all(math.isfinite(confidence) and 0 < confidence <= 1 for confidence in message.confidences):
         raise ProtocolError("a drafter's confidences are not above 0 and at most 1")

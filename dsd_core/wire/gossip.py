@@ -1,4 +1,4 @@
-"""Between the messages of an exchange and what the core makes of them. Counts are looked at before anything is walked."""
+"""Converts between gossip protobuf messages and core types. Counts are checked before any field is iterated."""
 
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -22,7 +22,7 @@ def request_to_wire(gossip: Gossip) -> peer_pb2.ExchangeRequest:
 
 
 def request_from_wire(message: peer_pb2.ExchangeRequest) -> Gossip:
-    """Raises ProtocolError. Nobody's signature is looked at."""
+    """Decode a gossip request without verifying signatures. Raises ProtocolError if it is malformed."""
     return Gossip(
         held=_held(message) if message.HasField("held") else None,
         records=_records(message.records),
@@ -39,9 +39,9 @@ def response_to_wire(gossip: Gossip) -> peer_pb2.ExchangeResponse:
 
 
 def response_from_wire(message: peer_pb2.ExchangeResponse) -> Gossip:
-    """Raises ProtocolError. Nobody's signature is looked at."""
+    """Decode a gossip response without verifying signatures. Raises ProtocolError if it is malformed."""
     if len(message.wanted) > MAX_RECORDS * HANDLE_BYTES:
-        raise ProtocolError(f"an answer asks for at most {MAX_RECORDS} records")
+        raise ProtocolError(f"a response asks for at most {MAX_RECORDS} records")
     return Gossip(
         records=_records(message.records),
         wanted=handles_from_wire(message.wanted),
@@ -65,7 +65,7 @@ def _known(messages: Iterable[peer_pb2.SignedRecord]) -> Iterable[Passed]:
     for message in messages:
         try:
             yield Passed(signed_from_wire(message), message.age_millis / 1e3)
-        except Refused:  # Of a newer release: whoever passes it on is not to blame, and others may make sense of it.
+        except Refused:  # The record is from a newer release, which is not the relaying peer's fault.
             continue
 
 

@@ -9,7 +9,7 @@ from dsd_core.wire.v1 import stage_pb2
 
 
 class DType(Enum):
-    """Number formats, by torch's names."""
+    """The floating-point types of hidden states, under their PyTorch names."""
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
@@ -30,7 +30,7 @@ _FROM_WIRE = {number: dtype for dtype, number in _TO_WIRE.items()}
 
 @dataclass(frozen=True, slots=True)
 class HiddenStates:
-    """A row of `width` numbers for each node, little-endian, in `data`."""
+    """A [rows, width] tensor of hidden states as little-endian bytes, with one row per tree token."""
 
     dtype: DType
     rows: int
@@ -38,7 +38,7 @@ class HiddenStates:
     data: bytes
 
     def only(self, rows: Sequence[int]) -> "HiddenStates":
-        """These rows, in this order."""
+        """Return the given subset of rows. If all rows are selected, the tensor is returned unchanged."""
         if len(rows) == self.rows:
             return self
         nbytes = self.width * self.dtype.itemsize
@@ -50,7 +50,7 @@ def dtype_to_wire(dtype: DType) -> stage_pb2.DataType.ValueType:
 
 
 def dtype_from_wire(number: int) -> DType:
-    """Raises ProtocolError for a number that names no type."""
+    """Decode a protobuf DataType value. Raises ProtocolError for an unknown one."""
     try:
         return _FROM_WIRE[stage_pb2.DataType.ValueType(number)]
     except KeyError:
@@ -62,7 +62,7 @@ def hidden_to_wire(hidden: HiddenStates) -> stage_pb2.Tensor:
 
 
 def hidden_from_wire(tensor: stage_pb2.Tensor, *, rows: int, width: int, dtype: DType) -> HiddenStates:
-    """Raises ProtocolError unless type, shape and length are exactly those expected."""
+    """Decode [rows, width] hidden states. Raises ProtocolError unless type, shape and byte length match exactly."""
     found = dtype_from_wire(tensor.dtype)
     if found is not dtype:
         raise ProtocolError(f"hidden states are {found.value}, this stage computes in {dtype.value}; use one type along a lane")

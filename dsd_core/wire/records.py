@@ -1,4 +1,4 @@
-"""Between peer records on the wire and the core's type. Sizes and counts are looked at before anything is walked."""
+"""Converts peer records to and from protobuf. Sizes and counts are checked before any field is iterated."""
 
 import math
 
@@ -11,8 +11,7 @@ from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, Sign
 from dsd_core.wire.hidden import DType, dtype_from_wire, dtype_to_wire
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 
-# The most that a peer may say of itself: everybody keeps it, and passes it on. The limits on each part keep the whole below the
-# first one.
+# Limits on a peer record, which every node stores and relays. The per-field limits keep it below MAX_RECORD_BYTES.
 MAX_RECORD_BYTES = 2048
 MAX_ADDRESSES = 3
 MAX_ADDRESS_CHARACTERS = 261
@@ -73,7 +72,7 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
 
 
 def signed_from_wire(message: peer_pb2.SignedRecord) -> SignedRecord:
-    """Raises as `record_from_wire` does. The signature is not looked at: it costs the most."""
+    """Decode a signed record without the costly signature check. Raises the same errors as `record_from_wire`."""
     if len(message.record) > MAX_RECORD_BYTES:
         raise ProtocolError(f"a peer record has at most {MAX_RECORD_BYTES} bytes, not {len(message.record)}")
     if len(message.signature) != SIGNATURE_BYTES:
@@ -81,7 +80,7 @@ def signed_from_wire(message: peer_pb2.SignedRecord) -> SignedRecord:
     try:
         said = peer_pb2.PeerRecord.FromString(message.record)
     except DecodeError:
-        raise ProtocolError("a peer record is no message of this protocol") from None
+        raise ProtocolError("a peer record is not a valid protobuf message") from None
     return SignedRecord(record_from_wire(said), message.record, message.signature)
 
 
@@ -91,7 +90,7 @@ def signed_to_wire(signed: SignedRecord, age_seconds: float) -> peer_pb2.SignedR
 
 
 def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
-    """Raises ProtocolError for what no peer says, Refused for what only a newer release may."""
+    """Decode a peer record. Raises ProtocolError if it is malformed, and Refused if it needs a newer release."""
     _require_counts(said)
     _require_known(said)
     try:
@@ -102,7 +101,7 @@ def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
     if any(address.port == 0 or address.is_unspecified for address in addresses):
         raise ProtocolError("a peer record names an address that cannot be dialled")
     if not (said.sequence and 1 <= said.ttl_seconds <= MAX_TTL_SECONDS and all(said.protocol_versions)):
-        raise ProtocolError("a peer record has no sequence, or lasts for ever, or names no protocol")
+        raise ProtocolError("a peer record has an invalid sequence number, TTL or protocol version")
     return PeerRecord(
         peer=peer,
         swarm=said.swarm,
@@ -119,7 +118,7 @@ def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
 
 
 def handles_from_wire(column: bytes) -> tuple[Handle, ...]:
-    """Raises ProtocolError for a column that is no whole number of handles, or holds one twice."""
+    """Split concatenated peer handles. Raises ProtocolError for a partial or duplicate handle."""
     if len(column) % HANDLE_BYTES:
         raise ProtocolError(f"a column of peers has {len(column)} bytes, no multiple of {HANDLE_BYTES}")
     cuts = range(0, len(column), HANDLE_BYTES)
@@ -131,7 +130,7 @@ def handles_from_wire(column: bytes) -> tuple[Handle, ...]:
 
 def _require_counts(said: peer_pb2.PeerRecord) -> None:
     if not 1 <= len(said.addresses) <= MAX_ADDRESSES or max(map(len, said.addresses)) > MAX_ADDRESS_CHARACTERS:
-        raise ProtocolError(f"a peer record names 1 to {MAX_ADDRESSES} addresses, none of them endless")
+        raise ProtocolError(f"a peer record names 1 to {MAX_ADDRESSES} addresses, each of limited length")
     if not 1 <= len(said.protocol_versions) <= MAX_VERSIONS:
         raise ProtocolError(f"a peer record names 1 to {MAX_VERSIONS} protocols, not {len(said.protocol_versions)}")
     if len(said.swarm) > MAX_SWARM_BYTES:
@@ -158,7 +157,7 @@ def _holding(said: peer_pb2.Holding) -> Holding:
         raise ProtocolError(f"a fingerprint has {HASH_BYTES} bytes, and a revision {COMMIT_BYTES}")
     has_layers = said.first_layer < said.end_layer <= said.num_layers
     if not (has_layers and said.hidden_size and said.vocab_size and said.max_positions):
-        raise ProtocolError("a peer record describes a span that cannot be")
+        raise ProtocolError("a peer record describes an invalid span")
     return Holding(
         model=said.model,
         manifest_hash=said.manifest_hash.hex(),
@@ -177,9 +176,9 @@ def _holding(said: peer_pb2.Holding) -> Holding:
 
 def _capacity(said: peer_pb2.Capacity) -> Capacity:
     if said.free_positions > said.total_positions:
-        raise ProtocolError("a peer record has more positions free than there are")
+        raise ProtocolError("a peer record has more free KV capacity than total capacity")
     if not (0 <= said.frame_micros < math.inf and 0 <= said.node_micros < math.inf):
-        raise ProtocolError("a peer record has a stage that takes no time that can be")
+        raise ProtocolError("a peer record has a negative or non-finite compute time")
     return Capacity(said.free_positions, said.total_positions, said.frame_micros / 1e6, said.node_micros / 1e6)
 
 

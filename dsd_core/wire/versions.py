@@ -1,4 +1,4 @@
-"""Which versions of the protocol two peers have in common, settled in their first exchange."""
+"""Protocol version negotiation, which takes place in the first exchange between two peers."""
 
 from dataclasses import dataclass
 
@@ -7,13 +7,13 @@ from dsd_core.errors import Refused
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """The protocols from `oldest` to `newest`, both included."""
+    """An inclusive range of protocol versions."""
 
     oldest: int
     newest: int
 
     def agree(self, theirs: "Versions", *, peer: str) -> None:
-        """Raises Refused where no version is spoken by both, saying who has to update."""
+        """Check that two version ranges overlap, or raise Refused naming the side that must update."""
         if min(self.newest, theirs.newest) >= max(self.oldest, theirs.oldest):
             return
         who = "this side" if self.newest < theirs.oldest else peer
@@ -24,5 +24,5 @@ class Versions:
 
 
 def versions_from_wire(newest: int, oldest: int) -> Versions:
-    """A peer that names no oldest version speaks one alone."""
+    """Decode a version range. A peer that sends no oldest version supports only its newest."""
     return Versions(min(oldest or newest, newest), newest)

@@ -50,14 +50,15 @@ class DraftServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def DescribeDrafter(self, request, context):
-        """What this peer drafts with.
+        """Describes this peer's draft model.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StreamDrafts(self, request_iterator, context):
-        """One session, opened by the first message. Every message has one answer, in order. Its memory goes back with the stream.
+        """One session, opened by the first message. Each request gets one response, in order. The session's KV
+        cache is freed when the stream ends.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

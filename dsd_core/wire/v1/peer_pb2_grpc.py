@@ -60,14 +60,14 @@ class PeerServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Exchange(self, request, context):
-        """One round of gossip, and a sign of life.
+        """One round of gossip, which also serves as a liveness probe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Probe(self, request, context):
-        """Asks this peer to try another, which the caller cannot reach.
+        """Asks this peer to probe another that the caller cannot reach.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -81,7 +81,7 @@ class PeerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DialBack(self, request, context):
-        """Asks this peer to dial the host that the call comes from, and to say whether the caller, by its key, answers there.
+        """Asks this peer to dial the caller's host and report whether the caller's identity is reachable there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -77,22 +77,22 @@ class StageServiceServicer(object):
     """
 
     def Describe(self, request, context):
-        """What this stage holds.
+        """Describes this stage's model, span and capabilities.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OpenSession(self, request, context):
-        """Promises memory for a session. It lives until CloseSession, the end of its frame stream, or its idle limit. The streams
-        that name it may come first: for ten seconds a stage lets them wait for it.
+        """Reserves KV cache for a session, which lasts until CloseSession, the end of its frame stream, or its idle
+        timeout. Its streams may arrive first, and then wait up to ten seconds for it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CloseSession(self, request, context):
-        """Gives the session's memory back at once.
+        """Ends a session and releases its KV cache reservation immediately.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -145,7 +145,7 @@ async def test_a_node_whose_data_directory_is_full_goes_on(target: TinyModel, sm
             log.seek(0)
             said = log.read().decode()
     print(said)
-    assert f"no room for {small_disk}/data/known_peers/" in said
+    assert f"no space for {small_disk}/data/known_peers/" in said
     assert "Traceback" not in said
 
 

@@ -1,4 +1,4 @@
-"""Which file is llama.cpp's library, and whether it is a release that we know."""
+"""Which file is llama.cpp's library, and whether it is a supported release."""
 
 import ctypes.util
 import subprocess
@@ -20,7 +20,7 @@ from dsd_core.llama.layouts import RELEASES
 def test_a_file_that_is_named_comes_first(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     named = tmp_path / "libllama.so"
     monkeypatch.setenv(library.VARIABLE, str(named))
-    with pytest.raises(UsageError, match="which is no file"):
+    with pytest.raises(UsageError, match="which is not a file"):
         library.find()
     named.touch()
     assert library.find() == named
@@ -36,10 +36,10 @@ def test_without_a_library_one_command_installs_it(monkeypatch: pytest.MonkeyPat
 def test_another_library_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     name = ctypes.util.find_library("m") or ctypes.util.find_library("c")
     monkeypatch.delenv(library.VARIABLE, raising=False)
-    with pytest.raises(UsageError, match="is not a release that we know; run pip install"):
+    with pytest.raises(UsageError, match="is not a supported release; run pip install"):
         library.open_library(Path(str(name)))
     monkeypatch.setenv(library.VARIABLE, str(name))
-    with pytest.raises(UsageError, match="is not a release that we know; unset DSD_LLAMA_LIBRARY and run pip install"):
+    with pytest.raises(UsageError, match="is not a supported release; unset DSD_LLAMA_LIBRARY and run pip install"):
         library.open_library(Path(str(name)))
 
 
@@ -59,7 +59,7 @@ class Claims:
 
 def test_releases_are_known_by_name() -> None:
     assert library._release_of(Claims("0.6.0-dev", "0.26.0")).ggml == "0.26.0"  # type: ignore[arg-type]
-    with pytest.raises(UsageError, match=r"llama\.cpp 7\.0\.0 with ggml 7\.1\.0 is not a release"):
+    with pytest.raises(UsageError, match=r"llama\.cpp 7\.0\.0 with ggml 7\.1\.0 is not a supported release"):
         library._release_of(Claims("7.0.0", "7.1.0"))  # type: ignore[arg-type]
 
 
@@ -73,7 +73,7 @@ def test_releases_without_a_version_are_known_by_their_commit(commit: str) -> No
     ("ggml", "commit"), [("0.12.0", "unknown"), ("0.12.0", "3c585b3-dirty"), ("0.12.0", "3c585"), ("0.12.1", "3c585b3")]
 )
 def test_neighbours_of_a_known_commit_are_refused(ggml: str, commit: str) -> None:
-    with pytest.raises(UsageError, match=f"llama.cpp {commit} with ggml {ggml} is not a release that we know"):
+    with pytest.raises(UsageError, match=f"llama.cpp {commit} with ggml {ggml} is not a supported release"):
         library._release_of(Claims(None, ggml, commit))  # type: ignore[arg-type]
 
 
@@ -128,7 +128,7 @@ def test_what_only_helps_is_no_device() -> None:
     assert [device.name for device in found] == ["vulkan", "cpu"]
     span = _Span(opened)
     span._device = found[1]
-    assert span._most_rows() < 32, "from there on BLAS would multiply"
+    assert span._max_rows() < 32, "from there on BLAS would multiply"
     for device, free in zip(found, (7, None), strict=True):
         span._device = device
         assert span._free_bytes() == free

@@ -64,7 +64,7 @@ def test_it_answers_until_something_ends_it_and_says_what(worker: WorkerProcess)
 
 def test_a_worker_that_was_killed_says_nothing_of_itself(worker: WorkerProcess) -> None:
     os.kill(worker.pid, signal.SIGKILL)
-    with pytest.raises(PeerLost, match="it was killed, perhaps for want of memory"):
+    with pytest.raises(PeerLost, match="it was killed, possibly out of memory"):
         worker.ask("devices")
 
 

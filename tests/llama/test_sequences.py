@@ -224,9 +224,9 @@ def test_what_nobody_remembers_is_the_sessions_loss() -> None:
 def test_nodes_that_cannot_be_added_are_refused() -> None:
     branches = Sequences(2, remembered=100).open(3)
     branches.check([1, 2, 3], [0, 1, 1])
-    with pytest.raises(OutOfCapacity, match="reserved 3 nodes"):
+    with pytest.raises(OutOfCapacity, match="reserved 3 tokens"):
         branches.check([1, 2, 3, 4], [0, 1, 2, 3])
     with pytest.raises(ProtocolError, match="only grow"):
         branches.check([2, 1], [0, 0])
-    with pytest.raises(ProtocolError, match="hangs off node 7"):
+    with pytest.raises(ProtocolError, match="has the parent 7"):
         branches.check([8], [7])

@@ -159,7 +159,7 @@ async def test_what_speaks_tls_and_is_not_one_of_us(chain: Callable[[], bytes]) 
     async with listening(grpc.ssl_server_credentials([(pem_of(KEY), chain())], roots, True)) as other:
         error = await failure_at(other.address)
     assert type(error) is ProtocolError
-    assert "is not one of us" in str(error)
+    assert "is not a DSD peer" in str(error)
 
 
 async def test_another_peers_leaf_without_its_key(tmp_path: Path) -> None:

@@ -59,12 +59,12 @@ def test_strikes_count_with_those_that_are_kept(tmp_path: Path, monkeypatch: pyt
 
 
 def _no_room(path: Path, content: bytes) -> bool:
-    raise StorageFull(f"no room for {path}")
+    raise StorageFull(f"no space for {path}")
 
 
 def test_a_key_or_a_swarm_that_cannot_be_kept_says_so(full: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    with pytest.raises(StorageFull, match=r"no room for .*; make room, or name another --data-dir"):
+    with pytest.raises(StorageFull, match=r"no space for .*; free some, or name another --data-dir"):
         Identity.load_or_create(tmp_path)
-    with pytest.raises(StorageFull, match="no room for"):
+    with pytest.raises(StorageFull, match="no space for"):
         LastSwarm(tmp_path).keep(JoinToken(((HERE, ALICE),)))
     assert list(tmp_path.iterdir()) == [], "nothing is left half written"

@@ -228,7 +228,7 @@ def test_a_damaged_or_foreign_file_is_refused_and_stays(tmp_path: Path, name: st
     path = tmp_path / KEY_FILE
     spoilt = FOREIGN[name](path.read_bytes())
     path.write_bytes(spoilt)
-    with pytest.raises(UsageError, match="is damaged, or is no key of ours; restore it, or move it away") as caught:
+    with pytest.raises(UsageError, match="is damaged, or is not a DSD key; restore it, or move it away") as caught:
         Identity.load_or_create(tmp_path)
     assert one_line(str(caught.value))
     assert path.read_bytes() == spoilt

@@ -189,7 +189,7 @@ def frame(**columns: Any) -> stage_pb2.Frame:
         (frame(nodes=[6, 5]), "ids of a frame"),
         (frame(nodes=[5, 5]), "ids of a frame"),
         (frame(nodes=[0, 1]), "ids of a frame"),
-        (frame(nodes=range(1, MAX_FRAME_NODES + 2)), "at most 512 nodes"),
+        (frame(nodes=range(1, MAX_FRAME_NODES + 2)), "at most 512 rows"),
     ],
 )
 def test_a_malformed_frame(message: stage_pb2.Frame, why: str) -> None:

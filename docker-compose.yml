@@ -2,15 +2,15 @@
 #
 #   DSD_API_KEY=... docker compose up --build
 #
-# Nodes believe whom they meet first at `seed`, and remember it in a volume of their own. The seed holds the first layers too,
-# so that stage-1 can be restarted while answers go on.
+# Nodes trust the key of `seed` on first use and store it in their own volume. The seed also serves the first layers,
+# so that stage-1 can be restarted while requests are running.
 
 x-node: &node
   build: .
   image: dsd
   restart: unless-stopped
   init: true
-  stop_grace_period: 40s  # a node that is told to stop hands its sessions over first
+  stop_grace_period: 40s  # on SIGTERM, a node drains its sessions before it exits
   security_opt: [no-new-privileges]
   cap_drop: [ALL]
   environment: &environment
@@ -59,7 +59,7 @@ services:
     command: dsd-client serve --join seed:4100 --drafter swarm --host 0.0.0.0 --port 4180
     environment:
       <<: *environment
-      # Without one the gateway ends, and says what to do. Were it demanded here, `down` and `logs` would want it too.
+      # Without a key the gateway exits with instructions. If it were required here, `down` and `logs` would need it too.
       DSD_API_KEY: ${DSD_API_KEY:-}
     ports: ["127.0.0.1:4180:4180"]
     volumes: [models:/home/dsd/.cache/huggingface, gateway:/home/dsd/.local/share/dsd]
@@ -71,7 +71,7 @@ services:
       drafter: {condition: service_healthy}
     healthcheck:
       <<: *health
-      # Ready is more than alive: the swarm has said a token.
+      # Readiness is stricter than liveness: the swarm has generated a token.
       test: [CMD, python, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:4180/ready', timeout=20)"]
       timeout: 25s
 

@@ -1,4 +1,4 @@
-"""Who will be back in a moment: sessions that were answered just now, and came back soon the last time."""
+"""The batch window: a short wait for sessions that are likely to send their next frame in time to join the batch."""
 
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -6,26 +6,29 @@ from dsd_core.decoding.stage_tree import StageTree
 
 
 class Absences:
-    """Of sessions between the answer to a frame and their next one. A session is known by its tree."""
+    """Tracks sessions between the result of one frame and the arrival of the next. A session is identified by its tree."""
 
     def __init__(self) -> None:
-        self._left: WeakKeyDictionary[StageTree, float] = WeakKeyDictionary()
-        """When each was answered that is away and not given up yet."""
-        self._quick: WeakSet[StageTree] = WeakSet()
+        self._responded_at: WeakKeyDictionary[StageTree, float] = WeakKeyDictionary()
+        """The time of the last result, for each session whose batch window is still open."""
+        self._returns_quickly: WeakSet[StageTree] = WeakSet()
 
     def left(self, session: StageTree, now: float) -> None:
-        self._left[session] = now
+        self._responded_at[session] = now
 
     def came(self, session: StageTree) -> None:
-        """Whoever is back before he is given up is quick."""
-        if self._left.pop(session, None) is None:
-            self._quick.discard(session)
+        """Record whether the session returned within the batch window."""
+        if self._responded_at.pop(session, None) is None:
+            self._returns_quickly.discard(session)
         else:
-            self._quick.add(session)
+            self._returns_quickly.add(session)
 
     def over(self, now: float, longest: float) -> float:
-        """When all who are quick are back, or given up: after `longest` seconds."""
-        for session, left in list(self._left.items()):
+        """Return the time at which the batch window closes, or `now` if no session is worth waiting for.
+
+        A session that last returned in time is awaited for up to `longest` seconds after its result.
+        """
+        for session, left in list(self._responded_at.items()):
             if left + longest <= now:
-                del self._left[session]
-        return max((left + longest for session, left in self._left.items() if session in self._quick), default=now)
+                del self._responded_at[session]
+        return max((left + longest for session, left in self._responded_at.items() if session in self._returns_quickly), default=now)

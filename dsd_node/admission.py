@@ -1,4 +1,4 @@
-"""What every call of every service goes through, first and last."""
+"""The gRPC interceptor that applies admission control, error mapping and metrics to every RPC."""
 
 import asyncio
 import inspect
@@ -31,9 +31,10 @@ _HANDLER_MAKERS = {
 
 
 class Admission(grpc.aio.ServerInterceptor):
-    """A call has a caller who is proven, is not banned, and has not too many calls under way.
+    """Admits an RPC only if its caller is authenticated, not banned, and within its quota of concurrent calls.
 
-    Our errors end it with their own status; others are our bugs, and are logged with their traceback."""
+    A DsdError ends the call with the matching gRPC status. Any other exception is a bug, and is logged with its traceback.
+    """
 
     def __init__(
         self, transport: Transport, quotas: Quotas, banned: BannedPeers, metrics: Metrics | None = None
@@ -51,7 +52,7 @@ class Admission(grpc.aio.ServerInterceptor):
         return None if handler is None else self._guarded(handler)
 
     async def watch_bans(self, *, every: float = 1.0) -> None:
-        """Runs as long as the node does: ends the calls of a peer that was banned in their midst, who may stream for hours."""
+        """Periodically cancel the running RPCs of newly banned peers, whose streams could otherwise last for hours."""
         while True:
             await asyncio.sleep(every)
             for peer in [peer for peer in self._calls if peer in self._banned]:
@@ -64,7 +65,7 @@ class Admission(grpc.aio.ServerInterceptor):
 
         streams = handler.request_streaming or handler.response_streaming
 
-        # A single request is parsed in here: gRPC would do it before anybody asked who calls, and log what it cannot parse.
+        # Unary requests are parsed here, because gRPC would parse them before authentication and log every failure.
         def parsed(request: Any) -> Any:
             return request if handler.request_streaming else parse(request)
 

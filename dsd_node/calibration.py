@@ -49,7 +49,7 @@ async def recalibrate_when_idle(engine: Engine) -> None:
         await asyncio.sleep(random.uniform(*IDLE_SECONDS))
     try:
         await calibrate(engine)
-    except DsdError as error:  # The health service reports a broken engine.
+    except DsdError as error:  # The health service reports a broken backend.
         log.debug("calibration failed: %s", error)
 
 

@@ -1,4 +1,7 @@
-"""One running node to a data directory: two with one key are one peer at two addresses, and the swarm believes neither."""
+"""A lock that allows one running node per data directory.
+
+Two nodes with the same key would appear as one peer at two addresses, and the swarm would trust neither.
+"""
 
 import logging
 import os
@@ -14,26 +17,28 @@ FILE = "node.lock"
 
 
 class DirectoryLock:
-    """Taken by whoever serves, and by nobody else: a doctor and clients use the directory beside it. It ends with the process,
-    however that ends."""
+    """An exclusive lock on a data directory, which is released however the process exits.
+
+    Only serving nodes take it, so `doctor` and clients can use the directory at the same time.
+    """
 
     def __init__(self, data_dir: Path | None) -> None:
-        """Without a directory there is nothing to lock."""
+        """Prepare a lock for `data_dir`. With None, locking does nothing."""
         self._path = data_dir / FILE if data_dir else None
         self._descriptor: int | None = None
 
     def take(self) -> None:
-        """Taking it again is harmless. Raises UsageError where another node has it."""
+        """Acquire the lock unless it is already ours. Raises UsageError if another node holds it."""
         if self._path is None or self._descriptor is not None:
             return
         try:
             descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
-        except FileNotFoundError:  # Nothing is kept there: without TLS a node has no key.
+        except FileNotFoundError:  # A node without TLS has no key, so the directory may not exist.
             return
         except OSError as error:  # A full disk is no reason not to serve.
             log.warning("cannot write %s (%s); start no other node with this directory", self._path, error.strerror)
             return
-        if not _is_ours(descriptor):
+        if not _try_lock(descriptor):
             os.close(descriptor)
             raise UsageError(f"another node is running with {self._path.parent}; give each a --data-dir of its own")
         self._descriptor = descriptor
@@ -49,8 +54,8 @@ class DirectoryLock:
             self._descriptor = None
 
 
-def _is_ours(descriptor: int) -> bool:
-    """Whether nobody else has locked the file. Some network disks know no locks: then nobody has."""
+def _try_lock(descriptor: int) -> bool:
+    """Try to lock the file, and return False if it is already locked. On file systems without locks, return True."""
     try:
         if sys.platform == "win32":
             import msvcrt

@@ -1,4 +1,4 @@
-"""`dsd-node doctor`: what would keep this machine from serving, and what to do. Only peers that were named are dialled."""
+"""`dsd-node doctor`: diagnose problems that would keep this machine from serving. It contacts only named or saved peers."""
 
 import asyncio
 import json
@@ -37,12 +37,12 @@ from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.revision_pin import read_pin
 
 CALL_SECONDS = 5.0
-"""Seconds that a peer may take to answer, in which it may have to dial this machine first."""
+"""The timeout in seconds for an RPC to a peer, which may have to dial this machine back first."""
 ASKED = 3
-"""Peers that are asked whether they reach this machine. More would say the same."""
+"""The maximum number of peers asked to dial this machine back. More would give the same result."""
 CLOCK_SECONDS = 30.0
-"""Seconds by which clocks may differ without a warning. Nothing here hangs on clocks; but logs are hard to compare when they
-are further apart, and other programs may mind."""
+"""The clock skew in seconds above which `doctor` warns. DSD works without synchronised clocks, but skew makes logs hard to
+compare and may affect other programs."""
 GIB = 1 << 30
 TESTED_RELEASES = "install the releases that we are tested with: in a checkout, pip install --constraint constraints.txt ."
 
@@ -58,20 +58,20 @@ class Finding:
     subject: str
     level: Level
     says: str
-    """What was found, and where it is not well what to do."""
+    """The result of the check and, if there is a problem, how to fix it."""
 
 
 async def doctor(config: NodeConfig) -> bool:
-    """Print what is found. Whether nothing is wrong."""
+    """Run all checks and print the findings. Return True if none of them is an error."""
     found = [*await _machine(config), *await _network(config)]
     if config.json:
-        print(json.dumps({"well": _is_well(found), "findings": list(map(asdict, found))}), flush=True)
+        print(json.dumps({"well": _has_no_errors(found), "findings": list(map(asdict, found))}), flush=True)
     else:
         _show(found)
-    return _is_well(found)
+    return _has_no_errors(found)
 
 
-def _is_well(found: Sequence[Finding]) -> bool:
+def _has_no_errors(found: Sequence[Finding]) -> bool:
     return all(finding.level is not Level.WRONG for finding in found)
 
 
@@ -100,7 +100,7 @@ async def _machine(config: NodeConfig) -> list[Finding]:
     except DsdError as error:
         return [*found, Finding("layers", Level.WRONG, str(error))]
     found += [_memory(plan, layers), _cache(plan, layers or plan.all_layers)]
-    return [*found, await _computing(plan)] if _is_well(found) else found
+    return [*found, await _computing(plan)] if _has_no_errors(found) else found
 
 
 def _libraries() -> Finding:
@@ -119,19 +119,19 @@ def _device(runtime: Runtime) -> Finding:
 
 
 def _named_layers(config: NodeConfig, plan: ServingPlan) -> range | None:
-    """Those of --layers, if it names any. Raises InvalidSpan."""
+    """Return the span given by --layers, or None for automatic placement. Raises InvalidSpan if it cannot be served."""
     if config.layers is None:
         return None
     layers, last = parse_layers(config.layers), plan.all_layers.stop
     if not layers or layers.stop > last:
         raise InvalidSpan(f"{plan.source.name} has the layers 0:{last}, not {config.layers}; choose among them")
     if layers in plan.size.refused:
-        plan.runtime.load(layers)  # raises at once, and says where the model may be cut
+        plan.runtime.load(layers)  # raises immediately, naming the valid split points
     return layers
 
 
 def _memory(plan: ServingPlan, named: range | None) -> Finding:
-    """Beside the weights there is to be room for sessions."""
+    """Check that the memory budget fits both the weights and the KV cache."""
     if named is not None:
         needed, span = plan.size.span_bytes(named), f"{named.start}:{named.stop}"
         says = f"{plan.memory / GIB:.1f} GiB; layers {span} and their sessions may take {needed / GIB:.1f}"
@@ -146,7 +146,7 @@ def _memory(plan: ServingPlan, named: range | None) -> Finding:
 
 
 def _cache(plan: ServingPlan, layers: range) -> Finding:
-    """Of models of the hub; another directory is there, or the model would not have been found."""
+    """Check that the hub cache has disk space for `layers`. A model in a local directory needs none."""
     cache = Path(constants.HF_HUB_CACHE)
     if Path(plan.source.name).is_dir():
         return Finding("model cache", Level.OK, "not needed: the model is a directory of this machine")
@@ -161,8 +161,8 @@ def _cache(plan: ServingPlan, layers: range) -> Finding:
 
 
 async def _computing(plan: ServingPlan) -> Finding:
-    """Whether a node would start: no list of libraries says so as surely as a token."""
-    part = _part_at_hand(plan)
+    """Run one token through a small span, which tests the backend more reliably than a check of library versions."""
+    part = _smallest_local_span(plan)
     if part is None:
         says = f"not tried: {plan.source.name} is not all on this machine; dsd-node start fetches the layers that it serves"
         return Finding("computing", Level.WARNING, says)
@@ -170,14 +170,14 @@ async def _computing(plan: ServingPlan) -> Finding:
         await _send_token(plan, part)
     except DsdError as error:
         return Finding("computing", Level.WRONG, str(error))
-    except Exception as error:  # other releases of what we stand on fail in ways of their own
+    except Exception as error:  # untested versions of our dependencies can raise anything
         says = f"layers {part.start}:{part.stop} fail ({type(error).__name__}: {one_line(error)}); {TESTED_RELEASES}"
         return Finding("computing", Level.WRONG, says)
     return Finding("computing", Level.OK, f"a token has gone through layers {part.start}:{part.stop}")
 
 
-def _part_at_hand(plan: ServingPlan) -> range | None:
-    """The smallest whose weights are on this machine, if any are: to try one, nobody wants to wait for gigabytes."""
+def _smallest_local_span(plan: ServingPlan) -> range | None:
+    """Return the smallest span whose weights are already on disk, or None. A check should not download gigabytes."""
     parts = plan.size.allowed or [range(layer, layer + 1) for layer in plan.all_layers]
     return next((part for part in sorted(parts, key=plan.size.span_bytes) if plan.runtime.is_at_hand(part)), None)
 
@@ -196,30 +196,33 @@ async def _send_token(plan: ServingPlan, part: range) -> None:
 async def _network(config: NodeConfig) -> list[Finding]:
     try:
         seeds = find_seeds(config.join, private=False, data_dir=config.data_dir)
-        ends = Secure.kept_in(config.data_dir, seeds.secret)
+        secure = Secure.kept_in(config.data_dir, seeds.secret)
     except DsdError as error:
         return [Finding("identity", Level.WRONG, str(error))]
-    found = [Finding("identity", Level.OK, ends.peer_id)]
-    async with _listening(config, ends) as (port, problem):
+    found = [Finding("identity", Level.OK, secure.peer_id)]
+    async with _listening(config, secure) as (port, problem):
         if port is None:
             return [*found, Finding("port", Level.WRONG, problem)]
-        found += [Finding("port", Level.OK, problem or f"{config.listen} is free"), await _tls(config, ends, port)]
-        others = [(address, peer) for address, peer in seeds.peers if peer != ends.peer_id]
+        found += [Finding("port", Level.OK, problem or f"{config.listen} is free"), await _tls(config, secure, port)]
+        others = [(address, peer) for address, peer in seeds.peers if peer != secure.peer_id]
         if not others:
             return [*found, Finding("reachable", Level.WARNING, "nobody was asked; name a peer with --join")]
         for address, peer in others[:ASKED]:
-            found += await _peer(config, ends, address, peer, port)
+            found += await _peer(config, secure, address, peer, port)
     return found
 
 
 @asynccontextmanager
-async def _listening(config: NodeConfig, ends: Secure) -> AsyncIterator[tuple[int | None, str]]:
-    """With our key something listens at our port: our node, if it runs, or else we. None, and why, if others do."""
+async def _listening(config: NodeConfig, secure: Secure) -> AsyncIterator[tuple[int | None, str]]:
+    """Ensure that a server with our key listens on the configured port: the running node, or else a temporary server.
+
+    Yield the port and a remark, or None and the error message if the port is unavailable.
+    """
     server = grpc.aio.server(options=SERVER_OPTIONS)
     try:
-        port = bind(server, ends, config.listen)
+        port = bind(server, secure, config.listen)
     except AddressInUse as error:
-        running = await _answers_with_our_key(config, ends)
+        running = await _answers_with_our_key(config, secure)
         yield (config.listen.port, f"your node is running at {config.listen}") if running else (None, str(error))
         return
     await server.start()
@@ -229,77 +232,77 @@ async def _listening(config: NodeConfig, ends: Secure) -> AsyncIterator[tuple[in
         await server.stop(None)
 
 
-async def _answers_with_our_key(config: NodeConfig, ends: Secure) -> bool:
+async def _answers_with_our_key(config: NodeConfig, secure: Secure) -> bool:
     try:
-        return await peer_id_at(_near(config, config.listen.port)) == ends.peer_id
+        return await peer_id_at(_local_address(config, config.listen.port)) == secure.peer_id
     except DsdError:
         return False
 
 
-def _near(config: NodeConfig, port: int) -> Address:
+def _local_address(config: NodeConfig, port: int) -> Address:
     return Address("127.0.0.1" if config.listen.is_unspecified else config.listen.host, port)
 
 
-async def _tls(config: NodeConfig, ends: Secure, port: int) -> Finding:
+async def _tls(config: NodeConfig, secure: Secure, port: int) -> Finding:
     try:
-        peer = await peer_id_at(_near(config, port))
+        peer = await peer_id_at(_local_address(config, port))
     except DsdError as error:
         return Finding("TLS", Level.WRONG, f"{error}; a firewall or a proxy of this machine may be in the way")
-    if peer != ends.peer_id:
+    if peer != secure.peer_id:
         return Finding("TLS", Level.WRONG, f"{peer} answers at our port; something on this machine takes our connections")
     return Finding("TLS", Level.OK, "1.3, with our key")
 
 
-async def _peer(config: NodeConfig, ends: Secure, address: Address, known: PeerId | None, port: int) -> list[Finding]:
-    """What one peer says of us: how far it is, whether it reaches us, and what time it is there."""
+async def _peer(config: NodeConfig, secure: Secure, address: Address, known: PeerId | None, port: int) -> list[Finding]:
+    """Check the RTT and the clock skew to one peer, and whether it can dial this machine back."""
     announced = config.announce or Address(config.listen.host, port)
     try:
-        peer = known or await ends.meet(address)
-        async with ends.channel(address, peer) as channel:
-            await _call(channel, address, 0)  # the first one also connects
+        peer = known or await secure.meet(address)
+        async with secure.channel(address, peer) as channel:
+            await _call(channel, address, 0)  # connect first, so that the RTT excludes the handshake
             asked_at = time.monotonic()
             empty = peer_pb2.ListPeersRequest(manifest_hash=b"\0" * 32)
             await peer_stub(channel).ListPeers(empty, timeout=CALL_SECONDS)
             round_trip = time.monotonic() - asked_at
-            said = await _call(channel, address, announced.port)
+            response = await _call(channel, address, announced.port)
     except grpc.aio.AioRpcError as failure:
         error = error_of(failure, f"the peer at {address}")
         return [Finding("peer", Level.WARNING if error.fault is Fault.LOAD else Level.WRONG, str(error))]
     except DsdError as error:
         return [Finding("peer", Level.WRONG, str(error))]
     far = Finding("round trip", Level.OK, f"{round_trip * 1000:.1f} ms to {address}")
-    return [far, _clock(said, address), await _reached(said, announced, address)]
+    return [far, _clock(response, address), await _reached(response, announced, address)]
 
 
 async def _call(channel: grpc.aio.Channel, address: Address, port: int) -> peer_pb2.DialBackResponse:
     return await peer_stub(channel).DialBack(peer_pb2.DialBackRequest(port=port), timeout=CALL_SECONDS)
 
 
-def _clock(said: peer_pb2.DialBackResponse, address: Address) -> Finding:
-    ahead = time.time() - said.unix_millis / 1000
+def _clock(response: peer_pb2.DialBackResponse, address: Address) -> Finding:
+    ahead = time.time() - response.unix_millis / 1000
     if abs(ahead) > CLOCK_SECONDS:
         says = f"{abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} {address}; one of you should set it by NTP"
         return Finding("clock", Level.WARNING, says)
     return Finding("clock", Level.OK, f"within {CLOCK_SECONDS:.0f} s of {address}")
 
 
-async def _reached(said: peer_pb2.DialBackResponse, announced: Address, address: Address) -> Finding:
-    """The peer has dialled the host that our call came from. That is the one to announce."""
-    seen = Address(said.host, announced.port)
-    if not said.reached:
+async def _reached(response: peer_pb2.DialBackResponse, announced: Address, address: Address) -> Finding:
+    """Check that the dial-back succeeded, and that the announced host matches the source address that the peer saw."""
+    seen = Address(response.host, announced.port)
+    if not response.reached:
         if announced.is_loopback and not address.is_loopback:
             says = f"{announced} is for this machine alone; listen on 0.0.0.0:{announced.port}"
         else:
-            says = f"{address} does not reach us ({said.reason}); open the port, or forward it in the router"
+            says = f"{address} does not reach us ({response.reason}); open the port, or forward it in the router"
         return Finding("reachable", Level.WRONG, says)
-    if said.host not in await _hosts(announced):
+    if response.host not in await _hosts(announced):
         says = f"at {seen}, but others would dial {announced}; start the node with --announce {seen}"
         return Finding("reachable", Level.WRONG, says)
     return Finding("reachable", Level.OK, f"{address} has dialled {seen} and found us")
 
 
 async def _hosts(announced: Address) -> set[str]:
-    """The numbers behind an address."""
+    """Resolve the announced host to its IP addresses."""
     if announced.is_unspecified:
         return {address.host for address in addresses_of_this_machine(announced.port)} | {"127.0.0.1"}
     try:

@@ -1,4 +1,4 @@
-"""The next stage of a session's lane, as this stage sees it."""
+"""The stream that forwards a session's frames to the next pipeline stage."""
 
 import asyncio
 from contextlib import ExitStack
@@ -18,10 +18,10 @@ WRITE_SECONDS = 30.0
 
 
 class Downstream:
-    """A stream of frames to the next stage. `send` in order; `watch` returns only by raising what ended the stream."""
+    """A stream of frames to the next stage. Call `send` in frame order; `watch` raises the error that ends the stream."""
 
     def __init__(self, address: Address, channel: SharedChannel, session_id: bytes) -> None:
-        """Close it."""
+        """Open a stream of frames on `channel`. The caller must `close` it."""
         self._address = address
         self._session_id = session_id
         self._using = ExitStack()
@@ -31,7 +31,7 @@ class Downstream:
         self._watchdog = WriteWatchdog(connection, session_id, WRITE_SECONDS)
 
     async def send(self, frame: stage_pb2.Frame) -> None:
-        """Raises the error that ended the stream. `watch_writes` enforces its deadline."""
+        """Send a frame, or raise the error that ended the stream. `watch_writes` enforces the deadline."""
         request = stage_pb2.StreamFramesRequest(frame=frame)
         if not self._opened:
             request.session_id = self._session_id
@@ -49,7 +49,7 @@ class Downstream:
         raise error
 
     def stuck(self, now: float) -> TimedOut | None:
-        """What to end the session with when the next stage has stopped reading."""
+        """Return a TimedOut error if the next stage has stopped reading, or else None."""
         if not self._watchdog.has_expired(now):
             return None
         return TimedOut(f"the stage at {self._address} has stopped reading; it may be frozen")
@@ -62,12 +62,12 @@ class Downstream:
         raise PeerLost(f"the stage at {self._address} ended the session")
 
     def close(self) -> None:
-        """The next stage closes its session when it notices."""
+        """Cancel the stream and release the channel, which makes the next stage close its session."""
         self._call.cancel()
         self._using.close()
 
     def _named(self, error: DsdError) -> DsdError:
-        """With all else that it says, such as when to come back."""
+        """Prefix the error's message with the stage's address, keeping its type and attributes such as `retry_after`."""
         if "stage at" not in str(error):
             error.args = (f"the stage at {self._address}: {error}",)
         return error

@@ -1,4 +1,4 @@
-"""The RPCs of a drafter: a small model that a peer runs for clients that have none."""
+"""The gRPC service of a drafter node, which runs a small draft model for clients that have none."""
 
 import asyncio
 import logging
@@ -31,15 +31,15 @@ from dsd_node.service import MAX_IDLE_SECONDS
 log = logging.getLogger(__name__)
 
 MAX_BRANCHES = 1024
-"""The most tokens that a session may reserve beyond the model's positions, for branches."""
+"""The maximum number of tokens beyond the context length that a session may reserve for branches of the draft tree."""
 
 
 Context: TypeAlias = Any
-"""gRPC's, which differs in type parameters from method to method."""
+"""The gRPC servicer context, whose type parameters differ between methods."""
 
 
 class DraftService(drafter_pb2_grpc.DraftServiceServicer):
-    """A session lives as long as its stream. Sessions take turns at the engine, a request each."""
+    """Serves draft requests. A session lasts as long as its stream, and the scheduler runs one request at a time."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         tokenizer = source.tokenizer()
         self._vocabulary = bytes.fromhex(vocabulary_hash(tokenizer))
         self._unpadded_size = max(tokenizer.get_vocab().values()) + 1
-        """Padding is never drafted: the client's target may have less of it."""
+        """The vocabulary size without padding ids. Those are never drafted, because the target model may have fewer."""
 
     async def DescribeDrafter(
         self, request: drafter_pb2.DescribeDrafterRequest, context: Context
@@ -103,7 +103,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
 
     @asynccontextmanager
     async def _session(self, owner: PeerId, request: drafter_pb2.OpenDrafts) -> AsyncIterator[Drafter]:
-        """The quota first: a peer that may not have the memory costs no work."""
+        """Open a drafting session and yield its drafter. The quota is checked first, so a refused peer costs no compute."""
         rule = rule_from_wire(request.sampling)
         capacity, most = request.capacity, self._source.shape.max_positions + MAX_BRANCHES
         if not 0 < capacity <= most:
@@ -132,7 +132,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
 async def _next(
     requests: AsyncIterator[drafter_pb2.StreamDraftsRequest], seconds: float
 ) -> drafter_pb2.StreamDraftsRequest | None:
-    """The next message of a stream; None at its end. Raises TimedOut."""
+    """Return the next message of a stream, or None at its end. Raises TimedOut after `seconds`."""
     try:
         async with asyncio.timeout(seconds):
             return await anext(requests, None)

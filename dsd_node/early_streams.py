@@ -1,4 +1,4 @@
-"""Streams that come before the session that they name."""
+"""Handling of streams that arrive before their session has been opened."""
 
 import asyncio
 from weakref import WeakValueDictionary
@@ -7,21 +7,21 @@ from dsd_core.membership.ids import PeerId
 from dsd_node.quotas import Pool
 
 MOST_BYTES = 64 << 20
-"""The most bytes of messages that wait for their sessions to open: whoever sends them has been promised no memory yet."""
+"""The maximum bytes of messages that wait for their sessions to open. No session's quota covers them yet."""
 MOST_OF_ONE_PEER = 0.5
-"""The share of these bytes that one peer may bring. It is large because the stage before this one brings the first frames of
-everybody's sessions, and below 1 to leave room for others."""
+"""The fraction of the early-stream budget that one peer may use. It is large because the previous stage forwards the first
+frames of all clients, and below 1 to leave capacity for other peers."""
 
 
 class EarlyStreams:
-    """Those who wait for a session, by its id, until it opens. What nobody waits for any more is forgotten."""
+    """Lets streams wait for a session to open. An entry disappears once no stream waits for it."""
 
     def __init__(self) -> None:
         self._awaited: WeakValueDictionary[bytes, asyncio.Event] = WeakValueDictionary()
-        self._room = Pool("bytes of frames that wait for their sessions", MOST_BYTES, MOST_OF_ONE_PEER)
+        self._budget = Pool("bytes of frames that wait for their sessions", MOST_BYTES, MOST_OF_ONE_PEER)
 
     def __contains__(self, session_id: bytes) -> bool:
-        """Whether somebody waits for it."""
+        """Return whether any stream is waiting for this session."""
         return session_id in self._awaited
 
     def happened(self, session_id: bytes) -> None:
@@ -30,10 +30,10 @@ class EarlyStreams:
             opened.set()
 
     async def next(self, session_id: bytes, peer: PeerId, holding: int = 0) -> None:
-        """Until a session of this id opens, for a peer's stream whose message takes so many bytes. Raises OutOfCapacity."""
-        held = self._room.claim(peer, holding, stranger=False)
+        """Wait until the session opens, charging `holding` bytes to `peer`. Raises OutOfCapacity if they exceed the budget."""
+        held = self._budget.claim(peer, holding, stranger=False)
         opened = self._awaited.setdefault(session_id, asyncio.Event())
         try:
             await opened.wait()
         finally:
-            self._room.give_back(held)
+            self._budget.give_back(held)

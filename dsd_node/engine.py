@@ -1,7 +1,7 @@
-"""The span and the thread that computes it. The event loop only waits here.
+"""The stage's scheduler: continuous batching and chunked prefill on one compute thread, off the event loop.
 
-Frames wait in one queue. Whoever waits when the span is free is computed together, a frame each, as far as the span's engine
-can do that. Nobody waits for a batch to fill, but for those who are back in a moment: see `_begin`.
+Frames wait in one queue. When the span is free, all queued frames, one per session, run together as far as the backend can
+batch them. The scheduler does not wait for a batch to fill, apart from a short batch window: see `_schedule`.
 """
 
 import asyncio
@@ -36,25 +36,28 @@ log = logging.getLogger(__name__)
 Result = TypeVar("Result")
 
 PART_SECONDS = 0.1
-"""Seconds that a part of a long frame should take. Others have their turn between two parts, so a prompt holds up their tokens
-for no longer."""
+"""The target duration of a prefill chunk, in seconds. Other sessions run between chunks, so this limits how long a prompt
+delays their tokens."""
 LEAST_PART = 16
-"""The fewest nodes of such a part. Fewer would cost a prompt more than they spare others."""
+"""The normal minimum of tokens per prefill chunk. Smaller chunks would slow the prefill more than they help other sessions."""
 SOLO_PART = 64
-"""The same for a session that has the engine to itself. llama.cpp's tiled attention needs this many rows."""
+"""The minimum tokens per prefill chunk when only one session is active. llama.cpp's tiled attention needs this many rows."""
 SOLO_SECONDS = 2.0
-"""A session has the engine to itself once no other has submitted a frame for this long."""
+"""A session counts as the only active one once no other has submitted a frame for this many seconds."""
 MAX_PART_SECONDS = 3.0
-"""The time that the rows of a part may take on a slow stage. Progress is reported, and sessions open, only between parts."""
+"""The time limit of a prefill chunk on a slow stage, in seconds. Progress is reported, and sessions open, only between
+chunks."""
 SLOW_PART = 4
-"""The fewest rows of a part on such a stage."""
+"""The minimum tokens per prefill chunk on a slow stage."""
 STALL_SECONDS = 10.0
-"""A pass has stalled when it has taken this much longer than four times its predicted time."""
+"""A forward pass has stalled when it exceeds four times its predicted duration by this many seconds."""
 
 SHARE_TO_WAIT = 0.1
-"""Share of a pass's time that frames wait at most for those of sessions that were answered just now. Without it, of sixteen
-sessions on the same machine half always come too late for the others' pass, and rows that are computed together cost less. With
-0.2 as many come along."""
+"""The length of the batch window, as a fraction of the mean duration of a forward pass.
+
+Without the window, half of sixteen sessions on one machine always miss the others' batch, and batched rows are cheaper. A value
+of 0.2 gives no larger batches.
+"""
 
 
 class _Closable(Protocol):
@@ -63,19 +66,19 @@ class _Closable(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Computed:
-    """What became of a frame. Its live nodes go on with hidden states, or end here with verdicts."""
+    """The result of a frame: hidden states for the next stage or, on the last stage, verdicts."""
 
     frame: Frame
-    """The frame with the nodes that were alive when its turn came."""
+    """The frame, reduced to the tree tokens that were still live when it was scheduled."""
     hidden: HiddenStates | None
     verdicts: tuple[Verdict, ...]
     seconds: float
-    """That it was in the span, with those that were computed beside it."""
+    """The duration of the batched forward pass, in seconds."""
 
 
 @dataclass(slots=True)
-class _Waiting:
-    """A frame before its turn. `result` is None if by then none of its nodes is alive."""
+class _QueuedFrame:
+    """A frame in the scheduler's queue. `result` resolves to None if all of its tokens are pruned before it runs."""
 
     tree: StageTree
     memory: SessionMemory
@@ -87,27 +90,29 @@ class _Waiting:
 
 
 @dataclass(frozen=True, slots=True)
-class _Turn:
-    """A frame whose turn has come."""
+class _BatchItem:
+    """A frame that has been scheduled into a batch, with its backend inputs."""
 
-    waiting: _Waiting
+    waiting: _QueuedFrame
     frame: Frame
-    """What is alive of it."""
+    """The queued frame without its pruned tokens."""
     rows: TreeRows
     histories: Sequence[NDArray[np.int64]]
 
 
 @dataclass(slots=True)
 class _Work:
-    """Anything else that wants the span for itself."""
+    """A queued job, other than a frame, that needs exclusive access to the span."""
 
     do: Callable[[], Any]
     result: "asyncio.Future[Any]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
 
 class Engine:
-    """Gives each session its turn. It asks for its next frame only when it has the last one, so all go on alike however long
-    their queues are."""
+    """Schedules the forward passes of one span with continuous batching.
+
+    Each session submits one frame at a time, so sessions advance fairly whatever their backlog.
+    """
 
     def __init__(self, span: Span, device: str = "cpu") -> None:
         self.span = span
@@ -118,25 +123,25 @@ class Engine:
         self.row_seconds = 0.0
         """The time per row of the latest probe or prefill pass."""
         self._thread = ComputeThread("engine")
-        self._queue: deque[_Waiting | _Work] = deque()
-        self._at_work = False
-        self._absences = Absences()
-        self._waking: asyncio.TimerHandle | None = None
+        self._queue: deque[_QueuedFrame | _Work] = deque()
+        self._is_busy = False
+        self._batch_window = Absences()
+        self._window_timer: asyncio.TimerHandle | None = None
         self._computed_at = -math.inf
         self._stalls_at = math.inf
         self._submitted_at: WeakKeyDictionary[StageTree, float] = WeakKeyDictionary()
         """When each open session last submitted a frame."""
         self.times = LineFit()
-        """Seconds that a pass through the span takes, by how many nodes it has."""
+        """A linear fit of the seconds per forward pass against its number of rows."""
 
     @old_keywords(slots="nodes")
     async def reserve(self, nodes: int) -> SessionMemory:
-        """Memory for a session. Raises OutOfCapacity."""
+        """Allocate a session's KV cache for `nodes` tokens. Raises OutOfCapacity if it does not fit."""
         reserved = self._thread.submit(lambda: self.span.reserve(nodes))
         try:
             return await asyncio.shield(reserved)
         except asyncio.CancelledError:
-            reserved.add_done_callback(self._return_unwanted)
+            reserved.add_done_callback(self._free_abandoned)
             raise
 
     async def compute(
@@ -148,34 +153,36 @@ class Engine:
         rule: ChoiceRule | None,
         matcher: Matcher | None = None,
     ) -> Computed | None:
-        """Compute a registered frame when its turn comes; None if by then none of its nodes is alive. Raises PeerLost if its
-        memory is not. `matcher` is that of the rule's grammar."""
-        waiting = _Waiting(tree, memory, frame, hidden, rule, matcher, asyncio.get_running_loop().create_future())
+        """Queue a frame that is registered in `tree` and return its result, or None if all of its tokens are pruned first.
+
+        `matcher` enforces the grammar of `rule`. Raises PeerLost if the session's KV cache has been lost.
+        """
+        waiting = _QueuedFrame(tree, memory, frame, hidden, rule, matcher, asyncio.get_running_loop().create_future())
         self.frames_submitted += 1
         self._submitted_at[tree] = asyncio.get_running_loop().time()
         self._enqueue(waiting)
         return await waiting.result
 
     async def run(self, work: Callable[[], Result]) -> Result:
-        """Other work on the span, when its turn comes; none for whoever is cancelled before that."""
+        """Queue `work` for the compute thread and return its result. It is skipped if the caller is cancelled first."""
         waiting = _Work(work)
         self._enqueue(waiting)
         result: Result = await waiting.result
         return result
 
     async def take(self, work: Callable[[], SessionMemory]) -> SessionMemory:
-        """Memory that work on the span brings, when its turn comes. For whoever leaves meanwhile it is given back."""
+        """Queue `work`, which produces a KV cache, and return that cache. It is freed if the caller is cancelled."""
         waiting = _Work(work)
         self._enqueue(waiting)
         try:
             memory: SessionMemory = await asyncio.shield(waiting.result)
             return memory
         except asyncio.CancelledError:
-            waiting.result.add_done_callback(self._return_unwanted)
+            waiting.result.add_done_callback(self._free_abandoned)
             raise
 
     async def release(self, *held: _Closable) -> None:
-        """Give memory of sessions back, once nothing is being computed for them, even if whoever asks for it leaves."""
+        """Free session resources on the compute thread, after all earlier jobs, even if the caller is cancelled."""
 
         def close() -> None:
             for each in held:
@@ -186,26 +193,26 @@ class Engine:
         await asyncio.shield(waiting.result)
 
     async def canary(self, *, unless_within: float = 0.0) -> None:
-        """One token through the span, in turn, as a session's would go; or nothing, if one has just gone.
+        """Run one token through the span as a health check, unless a pass finished in the last `unless_within` seconds.
 
-        Raises whatever keeps sessions from being served.
+        The token is queued like a session's, and any backend error propagates.
         """
         if asyncio.get_running_loop().time() - self._computed_at >= unless_within:
             seconds = await self.run(lambda: _time_synthetic_pass(self.span, 1))
-            self._note(1, seconds)
+            self._record_pass(1, seconds)
             self.costs.add_pass(1, seconds)
 
     async def probe(self, rows: int) -> float:
         """Time a synthetic decode pass, add it to the cost curve, and return its seconds. Raises OutOfCapacity."""
         seconds = await self.run(lambda: _time_synthetic_pass(self.span, rows))
-        self._note(rows, seconds)
+        self._record_pass(rows, seconds)
         self.costs.add_probe(rows, seconds)
         self.row_seconds = seconds / rows
         return seconds
 
     @property
     def part(self) -> int:
-        """How many nodes of a long frame are computed at a time."""
+        """The prefill chunk size in tokens, derived from measured forward passes."""
         slope = self.times.slope or self.row_seconds
         if not slope:
             return 1 << 20
@@ -213,7 +220,7 @@ class Engine:
         return min(max(LEAST_PART, rows), max(SLOW_PART, int(MAX_PART_SECONDS / slope)))
 
     def part_for(self, tree: StageTree) -> int:
-        """Return the rows of this session's next part: a multiple of SOLO_PART, unless that would delay other sessions."""
+        """Return this session's next prefill chunk size: a multiple of SOLO_PART, unless that would delay other sessions."""
         since = asyncio.get_running_loop().time() - SOLO_SECONDS
         is_alone = all(other is tree or at < since for other, at in self._submitted_at.items())
         if is_alone and SOLO_PART * (self.times.slope or self.row_seconds) <= MAX_PART_SECONDS:
@@ -223,150 +230,150 @@ class Engine:
     @property
     def has_stalled(self) -> bool:
         """Whether the compute thread has been on one job for far longer than predicted."""
-        return self._at_work and asyncio.get_running_loop().time() > self._stalls_at
+        return self._is_busy and asyncio.get_running_loop().time() > self._stalls_at
 
     def close(self) -> None:
-        """Nobody is computed for any more; the span is given back."""
+        """Cancel all queued jobs, stop the compute thread and unload the span."""
         for waiting in self._queue:
             waiting.result.cancel()
         self._queue.clear()
         self._thread.close()
         self.span.close()
 
-    # -- turns ---------------------------------------------------------------------------------------------------------
+    # -- scheduling ----------------------------------------------------------------------------------------------------
 
-    def _enqueue(self, waiting: _Waiting | _Work) -> None:
+    def _enqueue(self, waiting: _QueuedFrame | _Work) -> None:
         self._queue.append(waiting)
-        if isinstance(waiting, _Waiting):
-            self._absences.came(waiting.tree)
-        self._begin()
+        if isinstance(waiting, _QueuedFrame):
+            self._batch_window.came(waiting.tree)
+        self._schedule()
 
-    def _begin(self) -> None:
-        """The next turn; or, if others will be back in a moment, a little later, to take them along."""
-        if self._waking is not None:
-            self._waking.cancel()
-            self._waking = None
-        if self._at_work or not self._queue:
+    def _schedule(self) -> None:
+        """Start the next job if the span is free, delaying frames until the batch window closes."""
+        if self._window_timer is not None:
+            self._window_timer.cancel()
+            self._window_timer = None
+        if self._is_busy or not self._queue:
             return
         loop = asyncio.get_running_loop()
-        over = self._absences.over(loop.time(), SHARE_TO_WAIT * self.times.mean_y)
-        if over > loop.time() and isinstance(self._queue[0], _Waiting):
-            self._waking = loop.call_at(over, self._begin)
+        over = self._batch_window.over(loop.time(), SHARE_TO_WAIT * self.times.mean_y)
+        if over > loop.time() and isinstance(self._queue[0], _QueuedFrame):
+            self._window_timer = loop.call_at(over, self._schedule)
         else:
-            self._next_turn()
+            self._dispatch()
 
-    def _next_turn(self) -> None:
-        """What is first in the queue: work alone, or its frame and all others that wait."""
-        while self._queue and not self._at_work:
+    def _dispatch(self) -> None:
+        """Run the head of the queue: an exclusive job alone, or a frame batched with all other queued frames."""
+        while self._queue and not self._is_busy:
             if isinstance(self._queue[0], _Work):
-                self._begin_work(self._queue.popleft())  # type: ignore[arg-type]
+                self._start_work(self._queue.popleft())  # type: ignore[arg-type]
             else:
-                frames = [waiting for waiting in self._queue if isinstance(waiting, _Waiting)]
+                frames = [waiting for waiting in self._queue if isinstance(waiting, _QueuedFrame)]
                 self._queue = deque(waiting for waiting in self._queue if isinstance(waiting, _Work))
-                self._begin_turns([turn for waiting in frames if (turn := _take_turn(waiting)) is not None])
+                self._start_batch([item for waiting in frames if (item := _prepare_item(waiting)) is not None])
 
     def _occupy(self, rows: int) -> None:
-        self._at_work = True
+        self._is_busy = True
         self._stalls_at = asyncio.get_running_loop().time() + STALL_SECONDS + 4 * rows * self.row_seconds
 
-    def _begin_work(self, work: _Work) -> None:
+    def _start_work(self, work: _Work) -> None:
         if work.result.cancelled():
             return
         self._occupy(rows=0)
         done = self._thread.submit(work.do)
-        done.add_done_callback(partial(self._work_is_done, work.result))
+        done.add_done_callback(partial(self._on_work_done, work.result))
 
-    def _work_is_done(self, result: "asyncio.Future[Any]", done: "asyncio.Future[Any]") -> None:
-        _pass_on(done, result)
-        self._at_work = False
-        self._begin()
+    def _on_work_done(self, result: "asyncio.Future[Any]", done: "asyncio.Future[Any]") -> None:
+        _copy_outcome(done, result)
+        self._is_busy = False
+        self._schedule()
 
-    def _begin_turns(self, turns: Sequence[_Turn]) -> None:
-        if not turns:
+    def _start_batch(self, items: Sequence[_BatchItem]) -> None:
+        if not items:
             return
-        self._occupy(sum(len(turn.frame.nodes) for turn in turns))
-        done = self._thread.submit(partial(self._compute, turns, asyncio.get_running_loop()))
-        done.add_done_callback(partial(self._turns_are_over, turns))
+        self._occupy(sum(len(item.frame.nodes) for item in items))
+        done = self._thread.submit(partial(self._compute, items, asyncio.get_running_loop()))
+        done.add_done_callback(partial(self._on_batch_done, items))
 
-    def _turns_are_over(self, turns: Sequence[_Turn], done: "asyncio.Future[None]") -> None:
+    def _on_batch_done(self, items: Sequence[_BatchItem], done: "asyncio.Future[None]") -> None:
         if not done.cancelled() and (error := done.exception()):
             log.error("the engine failed, and every session with it: %s", error)
-        for turn in turns:
-            _pass_on(done, turn.waiting.result)  # if the span failed as a whole; else it has been told
-        self._at_work = False
-        self._begin()
+        for item in items:
+            _copy_outcome(done, item.waiting.result)  # still pending only if the whole batch failed
+        self._is_busy = False
+        self._schedule()
 
-    def _note(self, nodes: int, seconds: float) -> None:
+    def _record_pass(self, nodes: int, seconds: float) -> None:
         self.times.add(nodes, seconds)
         self._computed_at = asyncio.get_running_loop().time()
 
-    def _return_unwanted(self, reserved: "asyncio.Future[SessionMemory]") -> None:
+    def _free_abandoned(self, reserved: "asyncio.Future[SessionMemory]") -> None:
         if not reserved.cancelled() and reserved.exception() is None:
             self._thread.submit(reserved.result().close)
 
-    # -- in the thread -------------------------------------------------------------------------------------------------
+    # -- on the compute thread -----------------------------------------------------------------------------------------
 
-    def _compute(self, turns: Sequence[_Turn], loop: asyncio.AbstractEventLoop) -> None:
-        """Each is told as soon as its part is done."""
-        began, following = time.perf_counter(), iter(turns)
-        for outputs in self.span.compute([turn.rows for turn in turns]):
+    def _compute(self, items: Sequence[_BatchItem], loop: asyncio.AbstractEventLoop) -> None:
+        """Run a batch, and post the results of each forward pass to the event loop as soon as it finishes."""
+        began, following = time.perf_counter(), iter(items)
+        for outputs in self.span.compute([item.rows for item in items]):
             together = [next(following) for _ in outputs]
-            found = [self._judge(turn, output) for turn, output in zip(together, outputs, strict=True)]
+            found = [self._postprocess(item, output) for item, output in zip(together, outputs, strict=True)]
             ended = time.perf_counter()
-            loop.call_soon_threadsafe(self._tell, together, found, ended - began)
+            loop.call_soon_threadsafe(self._deliver, together, found, ended - began)
             began = ended
 
-    def _judge(self, turn: _Turn, output: Output | Exception) -> "tuple[Verdict, ...] | HiddenStates | Exception":
-        """Hidden states go on as they are. Where the model ends each node that wants a verdict gets one."""
+    def _postprocess(self, item: _BatchItem, output: Output | Exception) -> "tuple[Verdict, ...] | HiddenStates | Exception":
+        """Turn the last stage's logits into verdicts. Return hidden states and errors unchanged."""
         if isinstance(output, Exception):
             return output
-        rule = turn.waiting.rule
+        rule = item.waiting.rule
         if rule is None or output.scores is None:
             return output.hidden or ()
         try:
-            return self._verdicts(turn, output.scores, rule)
-        except DsdError as error:  # a grammar that has become too complex is its session's affair
+            return self._verdicts(item, output.scores, rule)
+        except DsdError as error:  # a grammar that has become too complex fails only its own session
             return error
 
-    def _verdicts(self, turn: _Turn, scores: NDArray[np.float32], rule: ChoiceRule) -> tuple[Verdict, ...]:
+    def _verdicts(self, item: _BatchItem, scores: NDArray[np.float32], rule: ChoiceRule) -> tuple[Verdict, ...]:
         found: list[Verdict] = []
-        for row, here, history in zip(turn.rows.asked, scores, turn.histories, strict=True):
-            node, position = turn.frame.nodes[row].id, int(turn.rows.positions[row]) + 1
-            allowed = _allowed(turn.waiting.matcher, history, rule.answer_at)
+        for row, here, history in zip(item.rows.asked, scores, item.histories, strict=True):
+            node, position = item.frame.nodes[row].id, int(item.rows.positions[row]) + 1
+            allowed = _allowed(item.waiting.matcher, history, rule.answer_at)
             found.append(verdict(node, here, rule, position=position, history=history, allowed=allowed))
         return tuple(found)
 
-    def _tell(
-        self, turns: Sequence[_Turn], found: Sequence[tuple[Verdict, ...] | HiddenStates | Exception], seconds: float
+    def _deliver(
+        self, items: Sequence[_BatchItem], found: Sequence[tuple[Verdict, ...] | HiddenStates | Exception], seconds: float
     ) -> None:
-        rows = sum(len(turn.frame.nodes) for turn in turns)
-        self._note(rows, seconds)
+        rows = sum(len(item.frame.nodes) for item in items)
+        self._record_pass(rows, seconds)
         if not any(isinstance(result, Exception) for result in found):
-            if rows == sum(len(turn.rows.asked) for turn in turns):
+            if rows == sum(len(item.rows.asked) for item in items):
                 self.costs.add_pass(rows, seconds)
             else:
                 self.row_seconds = seconds / rows
         now = asyncio.get_running_loop().time()
-        for turn, became in zip(turns, found, strict=True):
-            self._absences.left(turn.waiting.tree, now)
-            result = turn.waiting.result
+        for item, outcome in zip(items, found, strict=True):
+            self._batch_window.left(item.waiting.tree, now)
+            result = item.waiting.result
             if result.done():
                 continue
-            if isinstance(became, Exception):
-                result.set_exception(became)
-            elif isinstance(became, HiddenStates):
-                result.set_result(Computed(turn.frame, became, (), seconds))
+            if isinstance(outcome, Exception):
+                result.set_exception(outcome)
+            elif isinstance(outcome, HiddenStates):
+                result.set_result(Computed(item.frame, outcome, (), seconds))
             else:
-                result.set_result(Computed(turn.frame, None, became, seconds))
+                result.set_result(Computed(item.frame, None, outcome, seconds))
 
 
 def memory_lost() -> PeerLost:
-    """What becomes of a session whose memory was closed under it: an engine that ended has taken it along."""
+    """Return the error for a session whose KV cache was lost because the backend exited."""
     return PeerLost("the session's keys and values are gone; open it again")
 
 
-def _take_turn(waiting: _Waiting) -> _Turn | None:
-    """Only now do the nodes that are still alive take memory."""
+def _prepare_item(waiting: _QueuedFrame) -> _BatchItem | None:
+    """Place a frame's live tokens in the KV cache and return its batch item, or None if there is nothing to compute."""
     if waiting.result.cancelled():
         return None
     if waiting.memory.closed:
@@ -379,16 +386,19 @@ def _take_turn(waiting: _Waiting) -> _Turn | None:
     alive = Frame(tuple(waiting.frame.nodes[row] for row in placement.rows), placement.keep)
     hidden = waiting.hidden.only(placement.rows.tolist()) if waiting.hidden else None
     rows = TreeRows.placed(waiting.memory, alive, placement, hidden)
-    return _Turn(waiting, alive, rows, _histories(waiting.tree, alive, waiting.rule))
+    return _BatchItem(waiting, alive, rows, _histories(waiting.tree, alive, waiting.rule))
 
 
 def _allowed(matcher: Matcher | None, history: NDArray[np.int64], answer_at: int) -> NDArray[np.int64] | None:
-    """What may follow `history`; None for anything: where no grammar is, or not yet, and where nothing will be committed."""
+    """Return the token ids that the grammar allows after `history`, or None for no constraint.
+
+    There is no constraint without a grammar, before position `answer_at`, or on a branch that cannot be committed.
+    """
     return None if matcher is None or len(history) < answer_at else matcher.allowed(history[answer_at:])
 
 
-def _pass_on(done: "asyncio.Future[Any]", result: "asyncio.Future[Any]") -> None:
-    """What became of work, to who waits for it."""
+def _copy_outcome(done: "asyncio.Future[Any]", result: "asyncio.Future[Any]") -> None:
+    """Copy the value, exception or cancellation of `done` to `result`, unless that is already resolved."""
     if result.done():
         return
     if done.cancelled():
@@ -400,7 +410,7 @@ def _pass_on(done: "asyncio.Future[Any]", result: "asyncio.Future[Any]") -> None
 
 
 def _time_synthetic_pass(span: Span, rows: int) -> float:
-    """Return the seconds of a pass over a chain of `rows` tokens, with logits for each."""
+    """Return the seconds of a forward pass over a sequence of `rows` tokens, with logits for each."""
     positions = np.arange(rows, dtype=np.int64)
     hidden = None
     if not span.starts:
@@ -418,7 +428,7 @@ def _time_synthetic_pass(span: Span, rows: int) -> float:
 
 
 def _histories(tree: StageTree, frame: Frame, rule: ChoiceRule | None) -> list[NDArray[np.int64]]:
-    """For each node that wants a verdict, the tokens up to its own, where the rule looks at them."""
+    """Return the token history of each row that needs a verdict, or placeholders if the sampling rule uses no history."""
     wanted = [node.id for node in frame.nodes if node.wants_verdict]
     if rule is None or not rule.needs_history:
         return [NO_HISTORY] * len(wanted)

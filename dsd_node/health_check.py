@@ -1,4 +1,4 @@
-"""`dsd-node health`: what load balancers ask by the gRPC health service, over our own TLS."""
+"""`dsd-node health`: query a node's standard gRPC health service over DSD's TLS transport."""
 
 import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -9,14 +9,14 @@ from dsd_core.network.status import error_of, unreachable
 from dsd_core.network.transport import transport
 
 SECONDS = 5.0
-"""Seconds that the node may take to answer."""
+"""The timeout of a health check, in seconds."""
 
 
 async def require_healthy(peer: str, *, insecure_loopback: bool) -> None:
-    """`peer` is an address or a join token. Raises NoPeers, Refused or TimedOut unless that node serves."""
+    """Check that the node `peer`, an address or a join token, is serving. Raises NoPeers, Refused or TimedOut if not."""
     seeds = Seeds.parse([peer])
     address, expected = seeds.peers[0]
-    # As nobody in particular: whoever asks every few seconds should not take the place of a peer who works.
+    # Use a throwaway identity, so that frequent checks do not use up a real peer's quota.
     ends = transport(None, insecure_loopback=insecure_loopback, secret=seeds.secret)
     met = expected or await ends.meet(address)
     async with ends.channel(address, met) as channel:

@@ -1,4 +1,4 @@
-"""The standard gRPC health service, which tells load balancers and people whether this node serves."""
+"""The standard gRPC health service, which reports whether this node can serve requests."""
 
 import asyncio
 import logging
@@ -12,32 +12,29 @@ log = logging.getLogger(__name__)
 
 SERVICES = ("", "dsd.v1.StageService")
 CANARY_SECONDS = 30.0
-"""Seconds between two canaries, each of which is one token through the span. A node that has computed a frame meanwhile needs
-none."""
+"""Seconds between canary passes, which run one token through the span. A canary is skipped if a frame ran in that interval."""
 LIMIT_SECONDS = 10.0
-"""Seconds that a canary may take, its turn behind the frames of sessions included, before the node says that it does not
-serve."""
+"""Seconds that a canary pass may take, including queue time, before the node reports NOT_SERVING."""
 AGAIN_SECONDS = 1.0
-"""Seconds from a canary that did not pass to the next one. What ended an engine may be over with the next session, for which it
-starts anew."""
+"""Seconds before a failed canary pass is retried. A crashed backend restarts on its next use, so it may recover quickly."""
 
 
 class HealthService:
-    """SERVING as long as one token passes through the span: an open socket says nothing about the thread behind it."""
+    """Reports SERVING while canary passes succeed. An open socket alone does not prove that the compute thread works."""
 
     def __init__(self, engine: Engine) -> None:
         self.servicer = HealthServicer()
         self._engine = engine
 
     async def watch(self, *, every: float = CANARY_SECONDS, limit: float = LIMIT_SECONDS) -> None:
-        """Runs as long as the node does."""
-        await self._say(HealthCheckResponse.NOT_SERVING)  # gRPC's servicer says SERVING before anybody has looked
+        """Run a canary pass every `every` seconds and update the health status, until cancelled."""
+        await self._set_status(HealthCheckResponse.NOT_SERVING)  # gRPC's servicer defaults to SERVING
         while True:
-            # Computing cannot be cancelled, so a canary that is late is left alone, and the next one waits for it.
+            # A forward pass cannot be cancelled, so a late canary must finish before the next one starts.
             canary = asyncio.create_task(self._engine.canary(unless_within=every))
             try:
                 await asyncio.wait([canary], timeout=limit)
-                await self._say(HealthCheckResponse.SERVING if _passed(canary) else HealthCheckResponse.NOT_SERVING)
+                await self._set_status(HealthCheckResponse.SERVING if _passed(canary) else HealthCheckResponse.NOT_SERVING)
                 await asyncio.wait([canary])
                 has_passed = canary.exception() is None
             finally:
@@ -45,10 +42,10 @@ class HealthService:
             await asyncio.sleep(every if has_passed else min(every, AGAIN_SECONDS))
 
     async def drain(self) -> None:
-        """NOT_SERVING from now on."""
+        """Report NOT_SERVING from now on."""
         await self.servicer.enter_graceful_shutdown()
 
-    async def _say(self, status: "HealthCheckResponse.ServingStatus.ValueType") -> None:
+    async def _set_status(self, status: "HealthCheckResponse.ServingStatus.ValueType") -> None:
         for service in SERVICES:
             await self.servicer.set(service, status)
 

@@ -1,4 +1,4 @@
-"""A session's frames that wait for their turn."""
+"""The bounded queue of a session's incoming frames."""
 
 import asyncio
 from collections import deque
@@ -9,30 +9,30 @@ from dsd_core.decoding.frames import ComputeTime, Frame
 from dsd_core.wire.hidden import HiddenStates
 
 MOST_FRAMES = 64
-"""The most frames of a session that wait for their turn. Whoever brings more waits."""
+"""The maximum number of queued frames per session. Beyond it, the sender is blocked."""
 MOST_BYTES = 16 << 20
-"""The most bytes of their hidden states. A longer prompt waits where it comes from."""
+"""The maximum bytes of queued hidden states per session. The rest of a longer prompt waits at the sender."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arrived:
-    """A frame, and what came with it."""
+    """A received frame, with its hidden states and timing."""
 
     frame: Frame
     hidden: HiddenStates | None
     time: ComputeTime
     draining: bool
-    """A stage before this one will soon be gone."""
+    """Whether an earlier stage of the pipeline is draining."""
     at: float
     is_waiting: bool = False
-    """It brings no nodes: a stage before this one waits for room."""
+    """Whether this is a keepalive without tokens: an earlier stage is waiting for KV capacity or starting a slow prefill."""
 
     @property
     def nbytes(self) -> int:
         return len(self.hidden.data) if self.hidden is not None else 0
 
     def parts(self, most: int) -> "Iterator[Arrived]":
-        """The same in frames of at most so many nodes."""
+        """Split the frame and its hidden states into chunks of at most `most` tokens."""
         nodes = self.frame.nodes
         if len(nodes) <= most:
             yield self
@@ -44,19 +44,19 @@ class Arrived:
 
 
 class Inbox:
-    """A queue with room for so many frames, and so many bytes of them. Whoever brings more waits."""
+    """A queue of frames, bounded by count and by bytes. `put` blocks while it is full."""
 
     def __init__(self) -> None:
         self._frames: deque[Arrived] = deque()
         self._bytes = 0
         self._changed = asyncio.Condition()
 
-    def _has_room(self, nbytes: int) -> bool:
+    def _fits(self, nbytes: int) -> bool:
         return not self._frames or (len(self._frames) < MOST_FRAMES and self._bytes + nbytes <= MOST_BYTES)
 
     async def put(self, arrived: Arrived) -> None:
         async with self._changed:
-            await self._changed.wait_for(lambda: self._has_room(arrived.nbytes))
+            await self._changed.wait_for(lambda: self._fits(arrived.nbytes))
             self._frames.append(arrived)
             self._bytes += arrived.nbytes
             self._changed.notify_all()

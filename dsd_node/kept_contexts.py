@@ -1,8 +1,8 @@
-"""What sessions have read, kept after their end for the next one that begins with the same tokens.
+"""The prefix cache: KV caches of closed sessions, reused by later sessions that start with the same tokens.
 
-A context belongs to one caller: the peer that proved who it is, and the tag that it gave. Nobody else gets it, or can tell that
-it is there. All of it is free room and gives way to sessions: those of the same peer first, and of them the oldest of whoever
-keeps most, so that to begin a thousand talks costs others none.
+Each entry belongs to one caller, identified by its authenticated peer id and a tag. No other caller can use or detect it.
+Cached prefixes count as free KV capacity and are evicted when sessions need it. The requesting peer's entries go first, and
+among those the oldest of the caller that holds the most, so one caller's many conversations do not evict those of others.
 """
 
 from collections import Counter
@@ -14,12 +14,12 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.model.interface import SessionMemory
 
 MOST_CONTEXTS = 256
-"""The most texts that a node keeps, of all callers together. Whoever has most loses the oldest."""
+"""The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses its oldest."""
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who asked."""
+    """The owner of a cached prefix: a peer, and a tag that separates that peer's users."""
 
     peer: PeerId
     tag: bytes
@@ -27,26 +27,26 @@ class Caller:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class KeptContext:
-    """A line of nodes, numbered 1, 2, ... from the root down, and their keys and values."""
+    """A cached prefix: a token sequence and its KV cache, in which the tree tokens are numbered 1, 2, ... from the root."""
 
     caller: Caller
     text: KeptText
     memory: SessionMemory
     since: float
     nodes: Sequence[int] | None = None
-    """The ids of the nodes, if they belong to an open session and so have not been renumbered yet."""
+    """The ids of the tree tokens, if they belong to an open session and so have not been renumbered yet."""
 
 
 class KeptContexts:
-    """Of one node. What the methods return is no longer kept: whoever calls gives its memory back, or goes on with it."""
+    """A node's prefix cache. Methods that evict entries return them, and the calling code must free their KV caches."""
 
     def __init__(self, seconds: float) -> None:
-        """Nothing is kept longer than that; 0: nothing is kept."""
+        """Create a cache whose entries expire after `seconds`; 0 disables prefix caching."""
         self.seconds = seconds
         self._contexts: list[KeptContext] = []
-        """The oldest first."""
+        """The cached prefixes, oldest first."""
         self._taken: list[KeptContext] = []
-        """Sessions go on with these, and others may begin with a copy: the same question is often asked more than once."""
+        """Prefixes that open sessions have taken over. Others may still copy them, since prompts are often repeated."""
 
     def __len__(self) -> int:
         return len(self._contexts)
@@ -59,8 +59,8 @@ class KeptContexts:
         return sum(context.memory.nbytes for context in self._contexts)
 
     def add(self, context: KeptContext) -> list[KeptContext]:
-        """Keep one more. What it goes on from is not needed beside it."""
-        replaced = [earlier for earlier in self._of(context.caller, self._contexts) if context.text.goes_on_from(earlier.text)]
+        """Insert a prefix. Evict and return the caller's entries that it extends, and one entry if the cache is full."""
+        replaced = [earlier for earlier in self._owned_by(context.caller, self._contexts) if context.text.goes_on_from(earlier.text)]
         dropped = self._drop(replaced)
         self._contexts.append(context)
         if len(self._contexts) > MOST_CONTEXTS:
@@ -71,34 +71,39 @@ class KeptContexts:
     def best(
         self, caller: Caller, beginning: Beginning, open_prompts: Sequence[KeptContext] = ()
     ) -> tuple[KeptContext | None, int]:
-        """Return the caller's context with the longest prefix of `beginning`, and the length of that prefix. A context that
-        a session has taken, or one of `open_prompts`, can only be copied."""
-        contexts = self._of(caller, (*self._contexts, *self._taken, *open_prompts))
+        """Return the caller's entry that shares the longest prefix with `beginning`, and that length in tokens.
+
+        An entry that a session has taken over, or one of `open_prompts`, can only be copied.
+        """
+        contexts = self._owned_by(caller, (*self._contexts, *self._taken, *open_prompts))
         found = [(context.text.shared(beginning), context) for context in contexts]
         length, context = max(found, key=lambda each: each[0], default=(0, None))
         return (context, length) if length else (None, 0)
 
     def take(self, context: KeptContext, read: int) -> None:
-        """A session goes on with so many tokens of it, until `end`."""
+        """Hand an entry over to a session. Its first `read` tokens remain available for copying until `end` is called."""
         self._contexts.remove(context)
         self._taken.append(replace(context, text=KeptText(context.text.tokens[:read])))
 
     def end(self, memory: SessionMemory) -> None:
-        """Of a session, which may have begun with a context."""
+        """Stop offering copies of the prefix that the session with this KV cache took over, if any."""
         self._taken = [context for context in self._taken if context.memory is not memory]
 
     def put_back(self, context: KeptContext) -> None:
-        """No session goes on with it after all."""
+        """Reinsert an entry whose session failed to open."""
         self._contexts.append(context)
 
     def expired(self, now: float) -> list[KeptContext]:
-        """And what the engine has given back."""
+        """Remove and return the entries that have expired or whose KV cache the backend has freed."""
         return self._drop(
             [context for context in self._contexts if context.memory.closed or now - context.since >= self.seconds]
         )
 
     def make_room(self, nbytes: int, peer: PeerId | None = None, spared: KeptContext | None = None) -> list[KeptContext]:
-        """So many bytes, or all there are, for a session of `peer`. One is `spared`: the session begins with a copy of it."""
+        """Evict and return entries until `nbytes` are freed for a session of `peer`, or none are left.
+
+        `spared` is never evicted, because the session is about to copy it.
+        """
         if nbytes <= 0:
             return []
         found: list[KeptContext] = []
@@ -117,8 +122,8 @@ class KeptContexts:
         return self._drop(list(self._contexts))
 
     @staticmethod
-    def _of(caller: Caller, contexts: Sequence[KeptContext]) -> Iterator[KeptContext]:
-        """The engine may have given some back."""
+    def _owned_by(caller: Caller, contexts: Sequence[KeptContext]) -> Iterator[KeptContext]:
+        """Yield the caller's entries, skipping those whose KV cache the backend has freed."""
         return (context for context in contexts if context.caller == caller and not context.memory.closed)
 
     def _drop(self, contexts: Sequence[KeptContext]) -> list[KeptContext]:

@@ -1,4 +1,4 @@
-"""What a server answers before its layers are there, and the services that come with them."""
+"""Registration of gRPC services on a running server, once the node has loaded its layers."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -15,9 +15,9 @@ HEALTH_SERVICE = "/grpc.health.v1.Health/"
 
 
 class LateServices(grpc.GenericRpcHandler):
-    """Services may be added to it, as to a server, while its server runs: a server itself takes none then.
+    """An RPC handler that accepts new services after the server has started, which a gRPC server itself does not.
 
-    Until there is one for an `awaited` service its calls are refused, with the reason.
+    Calls to an `awaited` service are refused with a "loading" error until that service is added.
     """
 
     def __init__(self, *awaited: str) -> None:
@@ -28,7 +28,7 @@ class LateServices(grpc.GenericRpcHandler):
         self._handlers += generic_rpc_handlers
 
     def add_registered_method_handlers(self, service_name: str, method_handlers: Mapping[str, Any]) -> None:
-        """The same again in another form, which only a server at rest can use."""
+        """Ignore this duplicate registration by generated code, which is only usable before a server starts."""
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any] | None":
         handlers = (handler.service(handler_call_details) for handler in self._handlers)

@@ -1,4 +1,4 @@
-"""Libraries that a node, which strangers talk to, must not be started with."""
+"""A startup check for library versions that are unsafe to expose to untrusted peers."""
 
 import re
 from importlib.metadata import version
@@ -8,17 +8,17 @@ from google.protobuf.internal import api_implementation
 from dsd_core.errors import UnsoundLibrary
 
 OLDEST = {
-    "grpcio": (1, 85),  # below 1.82.3 a small compressed message takes half a GiB; 1.85 first shows the TLS version
+    "grpcio": (1, 85),  # before 1.82.3 a small compressed message can use 0.5 GiB; 1.85 exposes the TLS version
     "torch": (2, 6),  # CVE-2025-32434
 }
 
 
 def require_sound_libraries() -> None:
-    """Raises UnsoundLibrary."""
+    """Raise UnsoundLibrary if grpcio or torch is too old, or if protobuf does not use its upb implementation."""
     for name, oldest in OLDEST.items():
         if _numbers(found := version(name)) < oldest:
             raise UnsoundLibrary(f"{name} {found} is not safe for a node; run pip install -U '{name}>={oldest[0]}.{oldest[1]}'")
-    # CVE-2025-4565: the one in Python follows nested messages until its stack is gone.
+    # CVE-2025-4565: the pure Python implementation recurses without limit on nested messages.
     if (kind := api_implementation.Type()) != "upb":
         raise UnsoundLibrary(f"protobuf runs as {kind}; unset PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION, or install its wheel")
 

@@ -1,4 +1,4 @@
-"""Where a node listens, and where others reach it."""
+"""The listen address and the advertised addresses of a node."""
 
 import logging
 
@@ -13,7 +13,7 @@ log = logging.getLogger(__name__)
 
 
 def bind(server: grpc.aio.Server, ends: Transport, listen: Address) -> int:
-    """The port. Raises AddressInUse."""
+    """Bind `server` to `listen` and return the port. Raises AddressInUse if binding fails."""
     try:
         port = ends.listen(server, listen)
     except RuntimeError:
@@ -24,7 +24,7 @@ def bind(server: grpc.aio.Server, ends: Transport, listen: Address) -> int:
 
 
 def addresses_of(config: NodeConfig, port: int) -> tuple[Address, ...]:
-    """Where others reach us, the best first."""
+    """Return the addresses to advertise to peers, the preferred one first."""
     if config.announce:
         return (config.announce,)
     bound = Address(config.listen.host, port)

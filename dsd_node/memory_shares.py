@@ -1,31 +1,31 @@
-"""Who may take how much of a node's memory for sessions, so that all that were let in can end.
+"""The KV cache budget: admission control which guarantees that every admitted session can finish.
 
-A session holds some bytes, and was promised a most up to which it grows. Sessions have an order that is the same at all nodes:
-that of their ids, which begin with a time. The state of a node is safe if it has room for each session's most beside all that
-younger sessions hold:
+A session has `held` bytes allocated, and a reservation that lets it grow to `most` bytes. Sessions are ordered by their ids,
+which start with a timestamp, so the order is the same on all nodes. A node's state is safe if each session's reservation fits
+alongside the allocations of all younger sessions:
 
-    most[i] + held[i + 1] + held[i + 2] + ... <= total        for every session i, the eldest first
+    most[i] + held[i + 1] + held[i + 2] + ... <= total        for every session i, oldest first
 
-Then each can grow to its most with what is free and what those before it give back (the banker's algorithm with a fixed order).
-A session is let in, and grows, only into a safe state; else it is refused, or waits. When a session grows, only the sums of
-older ones become larger. So the eldest of all sessions waits at no stage of its chain; it ends, and the next one is the eldest.
+Each session can then reach its maximum from free memory and the memory that older sessions release (the banker's algorithm with
+a fixed order). A new session is refused, and a growing one waits, unless the resulting state is safe. Growth increases only the
+sums of older sessions. The oldest session therefore never waits at any stage of its pipeline, which rules out deadlock.
 
-However many promises there are, together they cost others no more than the largest. Shares are further limits on the same sums.
-They don't hold the eldest up either, so they may delay a session, but never keep it from ending:
+All reservations together cost other sessions no more than the largest one. Fairness quotas further limit the same sums. They
+never block the oldest session either, so they can delay a session but cannot keep it from finishing:
 
-    a peer's share    counts what is held. Whoever has reached his may go on, and open more, in a node that is smaller by
-                      `RESERVE`. A session that does not grow has to fit into the share: most of what it reserves is never used.
-    strangers         are safe among themselves in three quarters of the node, so that those who are known find the rest.
-    a promise         leaves `RESERVE`. Else one session that holds a byte could keep everybody out.
+    per-peer share    counts allocated bytes. A peer above its share may still grow and open sessions, within a budget reduced
+                      by `RESERVE`. A fixed-size session must fit in the share, since most of its allocation is never used.
+    unknown peers     must be safe among themselves within three quarters of the budget, which leaves the rest to known peers.
+    one reservation   leaves `RESERVE` free. Otherwise a session that holds one byte could lock out all others.
 
-A session is best opened with a few hundred positions, and grows for a long prompt too: whoever is in has a place in the order,
-while smaller sessions may always take the room for a large beginning. With less than a short answer needs, too many are let in,
-and wait. The time in its id is best that at which its chain is opened: a session that is older than others when it comes has to
-find room for its most beside all that they hold.
+Clients should open a session with a few hundred tokens and let it grow, even for a long prompt: an admitted session has a place
+in the order, whereas smaller sessions can starve a large initial allocation. With less than a short completion needs, too many
+sessions are admitted and then wait. The id's timestamp should be the time at which the pipeline is opened, because a session
+that arrives late must fit its reservation alongside all younger allocations.
 
-Who lies about the time, or has a clock that is behind, comes first until he ends. Whose clock is ahead waits for all that come
-in the meantime. What is kept of ended sessions is free room here. A session that makes no progress, whatever it sends, should
-count as quiet: `to_close` says which quiet ones have to go for one that waits.
+A session with a false early timestamp or a slow clock has priority until it ends. One with a fast clock yields to all that
+arrive in the meantime. The prefix cache counts as free memory here. A session that makes no progress should count as idle,
+whatever it sends; `to_close` selects the idle sessions to preempt for a waiting one.
 """
 
 from collections.abc import Collection, Sequence
@@ -35,43 +35,43 @@ from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.ids import PeerId
 
 STRANGERS_SHARE = 0.75
-"""The share of a node that all strangers may hold together. New identities cost nothing, so the rest is kept for known
-peers."""
+"""The fraction of a resource that all unknown peers may hold together. Identities are free to create, so the rest is reserved
+for known peers."""
 RESERVE = 1 / 8
-"""The share of a node that stays for others when a peer takes more than its own, or is promised much. Without it one session
-that holds a byte could keep everybody out."""
+"""The fraction of the KV budget left for others when a peer exceeds its share or makes a large reservation. Without it, a
+session that holds one byte could lock out all others."""
 
 
 def share_of(total: int, peer_share: float, *, stranger: bool) -> int:
-    """What one peer may hold of anything that a node has so much of."""
+    """Return one peer's quota of a resource of size `total`. An unknown peer gets half the usual share."""
     return int(total * peer_share * (0.5 if stranger else 1.0))
 
 
 @dataclass(slots=True)
 class Holding:
-    """What a session has of the memory, in bytes."""
+    """A session's KV cache allocation and reservation, in bytes."""
 
     owner: PeerId
     stranger: bool
-    """Whether its owner was one when it was opened."""
+    """Whether the owner was an unknown peer when the session was opened."""
     most: int
     grows: bool
     wanted: int
-    """To hold in all. More than `held` while it waits."""
+    """The total bytes that the session has requested. This exceeds `held` while it waits to grow."""
     held: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Full:
-    """Why there is no room now."""
+    """The reason why a KV cache allocation cannot be granted now."""
 
     why: str
     by_share: bool
-    """Because the caller has reached his share. There may be room for others."""
+    """Whether the allocation would exceed the caller's share. Other peers may still be admitted."""
 
 
 class MemoryShares:
-    """The node's memory for sessions, and what each of them holds and was promised of it."""
+    """A node's KV cache budget, with the allocation and reservation of each session."""
 
     def __init__(self, total: int, peer_share: float) -> None:
         self.total = total
@@ -84,19 +84,21 @@ class MemoryShares:
 
     @property
     def waiting(self) -> list[bytes]:
-        """Sessions that wait to grow, the eldest first."""
+        """The ids of the sessions that are waiting to grow, oldest first."""
         return sorted(session_id for session_id, holding in self._sessions.items() if holding.wanted > holding.held)
 
     def holds(self, peer: PeerId) -> int:
         return sum(holding.held for holding in self._sessions.values() if holding.owner == peer)
 
     def largest_promise(self, *, stranger: bool) -> int:
-        """The most bytes that one session may grow to."""
-        return max(share_of(self.total, self._peer_share, stranger=stranger), int(self._room(stranger) * (1 - RESERVE)))
+        """Return the maximum bytes that one session may reserve."""
+        return max(share_of(self.total, self._peer_share, stranger=stranger), int(self._capacity(stranger) * (1 - RESERVE)))
 
     def ask(self, owner: PeerId, first: int, most: int | None = None, *, stranger: bool) -> Holding:
-        """What a session would have that begins with `first` bytes and grows to `most`; without `most` it does not grow. Raises
-        OutOfCapacity for what there will never be room for."""
+        """Build the allocation request of a session that starts with `first` bytes and may grow to `most`.
+
+        Without `most`, its size is fixed. Raises OutOfCapacity if the request could never be granted.
+        """
         share = share_of(self.total, self._peer_share, stranger=stranger)
         limit = share if most is None else self.largest_promise(stranger=stranger)
         holding = Holding(owner, stranger, max(first, most or 0), grows=most is not None, wanted=first)
@@ -106,7 +108,7 @@ class MemoryShares:
         return holding
 
     def open(self, session_id: bytes, asked: Holding) -> Full | None:
-        """Let a session in, or say why not."""
+        """Admit a session and return None, or return the reason for refusing it."""
         full = self._obstacle(session_id, asked)
         if full is None:
             asked.held = asked.wanted
@@ -114,8 +116,10 @@ class MemoryShares:
         return full
 
     def grow(self, session_id: bytes, nbytes: int) -> bool:
-        """Whether the session holds so many bytes in all from now on. Else it waits, and `close` says when it has grown.
-        Raises OutOfCapacity for more than it was promised."""
+        """Try to grow a session's allocation to `nbytes` in total, and return whether that succeeded.
+
+        If not, the session waits until `close` reports that it has grown. Raises OutOfCapacity beyond its reservation.
+        """
         holding = self._sessions[session_id]
         if nbytes > holding.most:
             raise OutOfCapacity(f"the session was promised {holding.most} bytes, not {nbytes}; open a larger one")
@@ -127,13 +131,15 @@ class MemoryShares:
         holding.wanted = holding.held
 
     def close(self, session_id: bytes) -> list[bytes]:
-        """The session gives back what it holds. Returns those that had to wait and have grown, the eldest first."""
+        """Free a session's allocation. Return the waiting sessions that have grown as a result, oldest first."""
         del self._sessions[session_id]
         return [waiting for waiting in self.waiting if self._try_to_grow(waiting)]
 
     def to_close(self, quiet: Sequence[bytes], session_id: bytes, asked: Holding | None = None) -> list[bytes]:
-        """Which quiet sessions have to be closed, the first ones rather than the last, so that a session can grow as it waits
-        to, or can be opened with what it has `asked` for. None if it need not wait, or would have to wait nevertheless."""
+        """Return the idle sessions to preempt so that a waiting session can grow, or a new one (`asked`) can be admitted.
+
+        Earlier entries of `quiet` are preferred. The list is empty if preemption is unnecessary or would not be enough.
+        """
         holding = asked or self._sessions[session_id]
         closed = [other_id for other_id in quiet if other_id != session_id]
         if self._obstacle(session_id, holding) is None or self._obstacle(session_id, holding, without=closed) is not None:
@@ -152,7 +158,7 @@ class MemoryShares:
         return True
 
     def _obstacle(self, session_id: bytes, asking: Holding, *, without: Collection[bytes] = ()) -> Full | None:
-        """What keeps a session, which may be a new one, from holding what it wants. Some others are taken to be gone."""
+        """Return why a new or growing session cannot be granted its request, or None. Sessions in `without` are ignored."""
         more = asking.wanted - asking.held
         others = {other_id: holding for other_id, holding in self._sessions.items() if other_id not in without}
         own = sum(holding.held for holding in others.values() if holding.owner == asking.owner)
@@ -166,14 +172,17 @@ class MemoryShares:
             given = self.total - self.free
             return Full(f"the node has given out {given} of {self.total} bytes for sessions, and promised the rest", by_share)
         strangers = {other_id: holding for other_id, holding in others.items() if holding.stranger}
-        if asking.stranger and self._needed(strangers, session_id, asking) > self._room(stranger=True) * part:
+        if asking.stranger and self._needed(strangers, session_id, asking) > self._capacity(stranger=True) * part:
             held = sum(holding.held for holding in strangers.values())
             return Full(f"strangers hold {held} of {self.total} bytes for sessions; the rest is kept or promised", by_share)
         return None
 
     def _needed(self, others: dict[bytes, Holding], session_id: bytes, asking: Holding) -> int:
-        """The largest of the sums that become larger when a session holds what it wants: those of older ones, and its own if it
-        is new. 0 for the eldest, which need not ask."""
+        """Return the budget in bytes that keeps the state safe if the request is granted.
+
+        This is the largest affected sum: those of older sessions, and the session's own if it is new. It is 0 for the oldest
+        open session, which can always grow.
+        """
         needed, younger = 0, 0
         if session_id not in self._sessions:
             needed = asking.most + sum(holding.held for other_id, holding in others.items() if other_id > session_id)
@@ -183,5 +192,5 @@ class MemoryShares:
             younger += others[other_id].held
         return needed
 
-    def _room(self, stranger: bool) -> float:
+    def _capacity(self, stranger: bool) -> float:
         return self.total * (STRANGERS_SHARE if stranger else 1.0)

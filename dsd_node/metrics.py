@@ -1,4 +1,4 @@
-"""What Prometheus may ask of a node: counts and times, never who asked or what was said."""
+"""A node's Prometheus metrics. They contain counts and timings, never caller identities or text."""
 
 import asyncio
 import logging
@@ -18,32 +18,32 @@ log = logging.getLogger(__name__)
 SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Upper bounds of the histograms' buckets, in seconds."""
 GRACE_SECONDS = 1
-"""Seconds that a request for metrics may still take when the node stops."""
+"""The grace period for running scrapes at shutdown, in seconds."""
 
 
 class Metrics:
-    """Of one node, in a registry of its own. They go on when the node goes over to other layers."""
+    """The metrics of one node, in their own registry. They persist when the node switches to other layers."""
 
     def __init__(self) -> None:
         self._registry = registry = CollectorRegistry()
         ProcessCollector(registry=registry)
-        self._frames = Counter("dsd_node_frames", "Frames whose turn came, stale ones included.", registry=registry)
-        self._computed = Counter("dsd_node_computed_nodes", "Nodes of frames that were computed.", registry=registry)
-        self._stale = Counter("dsd_node_stale_nodes", "Nodes that were off the path when their turn came.", registry=registry)
+        self._frames = Counter("dsd_node_frames", "Frames scheduled, including stale ones.", registry=registry)
+        self._computed = Counter("dsd_node_computed_nodes", "Tree tokens computed.", registry=registry)
+        self._stale = Counter("dsd_node_stale_nodes", "Tree tokens pruned before their forward pass.", registry=registry)
         timing: dict[str, Any] = {"buckets": SECONDS, "registry": registry}
-        self._waiting = Histogram("dsd_node_wait_seconds", "From a frame's arrival to its turn.", **timing)
-        self._computing = Histogram("dsd_node_compute_seconds", "For a frame.", **timing)
-        self._drafting = Histogram("dsd_node_draft_seconds", "From a question to its drafts.", **timing)
+        self._waiting = Histogram("dsd_node_wait_seconds", "Queue time from a frame's arrival to its forward pass.", **timing)
+        self._computing = Histogram("dsd_node_compute_seconds", "Duration of the forward pass of a frame.", **timing)
+        self._drafting = Histogram("dsd_node_draft_seconds", "Latency of a draft request, including queue time.", **timing)
         self._failed = Counter("dsd_node_failed_calls", "Calls that ended in an error.", ["reason"], registry=registry)
-        nbytes = Counter("dsd_node_bytes", "Of messages, without framing and TLS.", ["direction"], registry=registry)
+        nbytes = Counter("dsd_node_bytes", "Message bytes, excluding framing and TLS.", ["direction"], registry=registry)
         self._sent, self._received = nbytes.labels("sent"), nbytes.labels("received")
         self._sessions = Gauge("dsd_node_sessions", "Sessions that are open.", registry=registry)
-        self._reserved = Gauge("dsd_node_reserved_kv_bytes", "Promised to sessions.", registry=registry)
-        self._free = Gauge("dsd_node_free_kv_bytes", "That may be promised to sessions.", registry=registry)
+        self._reserved = Gauge("dsd_node_reserved_kv_bytes", "KV cache bytes allocated to open sessions.", registry=registry)
+        self._free = Gauge("dsd_node_free_kv_bytes", "KV cache bytes that are free or evictable.", registry=registry)
         self._peers = Gauge("dsd_node_peers", "Members of the swarm, this one included.", ["state"], registry=registry)
 
     def watch(self, quotas: Quotas, records: Callable[[], Iterable[PeerRecord]]) -> None:
-        """Look there whenever somebody asks."""
+        """Make the gauges read `quotas` and `records` at every scrape."""
         self._sessions.set_function(lambda: quotas.sessions)
         self._reserved.set_function(lambda: quotas.total_bytes - quotas.free_bytes)
         self._free.set_function(lambda: quotas.free_bytes)
@@ -51,13 +51,16 @@ class Metrics:
             self._peers.labels(state.value).set_function(partial(_count, records, state))
 
     def exposition(self) -> bytes:
-        """In Prometheus' text format."""
+        """Return all metrics in the Prometheus text format."""
         return generate_latest(self._registry)
 
     @asynccontextmanager
     async def served(self, address: Address) -> AsyncIterator[str]:
-        """At the URL that it yields, in this event loop: what is looked at is never half changed. Raises AddressInUse."""
-        from dsd_core.network.http_server import HttpServer, listening  # most nodes serve none
+        """Serve the metrics over HTTP and yield their URL. Raises AddressInUse if `address` is taken.
+
+        The server runs in the node's event loop, so a scrape never sees a partial update.
+        """
+        from dsd_core.network.http_server import HttpServer, listening  # imported lazily: metrics are off by default
 
         with listening(address.host, address.port) as listeners:
             url = f"http://{Address(address.host, listeners[0].getsockname()[1])}/metrics"
@@ -70,10 +73,10 @@ class Metrics:
                 server.should_exit = True
                 await serving
 
-    # -- what happens ----------------------------------------------------------------------------------------------------
+    # -- events --------------------------------------------------------------------------------------------------------
 
     def on_turn(self, *, nodes: int, alive: int) -> None:
-        """A frame's turn came, and so many of its nodes were still alive."""
+        """Count a scheduled frame of `nodes` tree tokens, of which `alive` were computed and the rest were stale."""
         self._frames.inc()
         self._computed.inc(alive)
         self._stale.inc(nodes - alive)
@@ -86,7 +89,7 @@ class Metrics:
         self._drafting.observe(seconds)
 
     def on_failed_call(self, reason: str) -> None:
-        """`reason` is a gRPC status: there are few."""
+        """Count a failed RPC. `reason` is a gRPC status name, which keeps the label's cardinality low."""
         self._failed.labels(reason).inc()
 
     def on_received(self, nbytes: int) -> None:

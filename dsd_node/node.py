@@ -1,4 +1,4 @@
-"""One life of a node: it listens, chooses what to serve, loads that and serves it, and hands its sessions over."""
+"""The lifecycle of a node: listen, choose a model and layers, load and serve them, and drain."""
 
 import asyncio
 import gc
@@ -54,26 +54,26 @@ from dsd_node.service import StageService, session_bytes
 log = logging.getLogger(__name__)
 
 GRACE_SECONDS = 2.0
-"""Seconds that calls may still take when the server stops."""
+"""The grace period for running RPCs when the server stops, in seconds."""
 DRAIN_SECONDS = 30.0
-"""Seconds that clients have to move their sessions elsewhere, at most, before the node ends."""
+"""The maximum seconds that a draining node waits for clients to migrate their sessions."""
 SEED_ROUNDS = 30.0
-"""Rounds of gossip that a node waits for the peers that were named, which may say what to serve. They may still be starting."""
+"""Gossip rounds that a node waits to learn the swarm's model and layers from its seeds, which may still be starting."""
 LAN_ROUNDS = 3.0
-"""The same for peers on the LAN. There may be none, and then the first node of a swarm waits in vain."""
+"""Gossip rounds that a node waits to discover LAN peers. The wait is short because the first node of a swarm finds none."""
 REVISION_ROUNDS = 5.0
 """Rounds of gossip that a node waits for named peers if it needs only the model's revision from them."""
 
 Load: TypeAlias = Callable[[ServingPlan, range], Span]
-"""Gets the layers of a model. It runs in a thread."""
+"""A function that loads a span of a model's layers. It is called in a worker thread."""
 
 Life: TypeAlias = tuple[NodeConfig, Seeds]
-"""What a node begins with, and what it goes on with when it takes other layers."""
+"""The configuration and seeds with which a node starts, or restarts to serve other layers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """Layers of a model, and what answers for them."""
+    """The plan, scheduler and services of a loaded span."""
 
     plan: ServingPlan
     engine: Engine
@@ -82,13 +82,13 @@ class Loaded:
 
 
 class Node:
-    """Serves one span of one model. For other layers there is another one, at the same address and with the same key."""
+    """Serves one span of one model. Rebalancing replaces it with a new Node that has the same address and key."""
 
     def __init__(self, config: NodeConfig, seeds: Seeds, ends: Transport, metrics: Metrics) -> None:
         self._config = config
-        self._ends = ends
+        self._transport = ends
         self._metrics = metrics
-        # Without TLS nobody is known, and records of nobody are worth nothing.
+        # Without TLS peers have no identity, so there are no signed records and no gossip.
         self._membership = (
             SwarmMembership(ends, seeds, config.data_dir, config.round_seconds) if isinstance(ends, Secure) else None
         )
@@ -98,45 +98,45 @@ class Node:
         self._late = LateServices(DRAFT_SERVICE if config.role is Role.DRAFTER else STAGE_SERVICE, HEALTH_SERVICE)
         self._port = 0
         self._addresses: tuple[Address, ...] = ()
-        """Where others reach us, the best first."""
-        self._in_swarm: asyncio.Task[None] | None = None
-        """Runs as long as we are a member."""
+        """The addresses advertised to peers, the preferred one first."""
+        self._membership_task: asyncio.Task[None] | None = None
+        """The background task that runs gossip and peer discovery."""
 
     async def run(self, load: Load, lock: DirectoryLock) -> Life | None:
-        """Returns with what to go on, for other layers of the model; or None when told to stop."""
-        async with AsyncExitStack() as ending:
-            await self._listen(lock, ending)
+        """Load and serve one span. Return the settings to restart with for rebalancing, or None after a stop signal."""
+        async with AsyncExitStack() as cleanup:
+            await self._listen(lock, cleanup)
             plan, layers = await self._choose()
-            loaded = await self._answer_for(plan, await asyncio.to_thread(load, plan, layers), ending)
+            loaded = await self._start_services(plan, await asyncio.to_thread(load, plan, layers), cleanup)
             return await self._serve(loaded)
 
     # -- listen --------------------------------------------------------------------------------------------------------
 
-    async def _listen(self, lock: DirectoryLock, ending: AsyncExitStack) -> None:
-        """Before the layers are there: others are to hear that they will be."""
+    async def _listen(self, lock: DirectoryLock, cleanup: AsyncExitStack) -> None:
+        """Start the gRPC server and gossip. This precedes loading, so that peers learn which layers the node will serve."""
         # On loopback the whole swarm is on this machine.
         os.environ.setdefault(SPIN_VARIABLE, SPIN_SHARED if self._config.listen.is_loopback else SPIN_ALONE)
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=[self._admission])
         server.add_generic_rpc_handlers((self._late,))
         if self._membership:
             peer_pb2_grpc.add_PeerServiceServicer_to_server(PeerService(self._membership.gossiper), server)
-        self._port = bind(server, self._ends, self._config.listen)
+        self._port = bind(server, self._transport, self._config.listen)
         lock.take()
         self._addresses = addresses_of(self._config, self._port)
         await server.start()
-        ending.push_async_callback(server.stop, GRACE_SECONDS)
+        cleanup.push_async_callback(server.stop, GRACE_SECONDS)
         if self._membership:
-            self._in_swarm = asyncio.create_task(self._membership.run(self._addresses[0], on_lan=self._config.lan))
-            ending.push_async_callback(cancel_all, [self._in_swarm])
+            self._membership_task = asyncio.create_task(self._membership.run(self._addresses[0], on_lan=self._config.lan))
+            cleanup.push_async_callback(cancel_all, [self._membership_task])
 
     # -- choose --------------------------------------------------------------------------------------------------------
 
     async def _choose(self) -> tuple[ServingPlan, range]:
-        """What the options name; what they leave open, as the swarm needs it."""
+        """Return the model and layers to serve: as configured, or else as the swarm needs them."""
         config, membership = self._config, self._membership
         if config.role is Role.DRAFTER:
             return await self._choose_drafter()
-        records = await membership.layer_choice.look_about(self._patience(membership)) if membership else []
+        records = await membership.layer_choice.look_about(self._discovery_rounds(membership)) if membership else []
         model = config.model or (membership.model if membership and wanted_model(records) is None else None)
         if config.join and model is None and not records:
             raise NoPeers("nobody that --join names answers and says what to serve; check that they run, or name a --model")
@@ -147,14 +147,14 @@ class Node:
         if config.layers is not None:
             layers = parse_layers(config.layers)
         else:
-            layers = await membership.layer_choice.settle(plan, claim) if membership else plan.layers(self._ends.peer_id)
+            layers = await membership.layer_choice.settle(plan, claim) if membership else plan.layers(self._transport.peer_id)
         if membership:
             membership.model = plan.source.name
             membership.gossiper.say(partial(claim, layers))
         return plan, layers
 
     async def _choose_drafter(self) -> tuple[ServingPlan, range]:
-        """A whole model, whatever the swarm serves. Raises InvalidSpan for a part of one."""
+        """Return the draft model and all of its layers. Raises InvalidSpan if --layers selects only some."""
         config = self._config
         model = config.model or embedded.DRAFTER_NAME
         plan = await asyncio.to_thread(self._plan, model, [])
@@ -171,51 +171,51 @@ class Node:
         write_pin(config.data_dir, plan.source.name, plan.source.revision)
         return plan
 
-    def _patience(self, membership: SwarmMembership) -> float:
-        """Rounds of gossip to wait for others before we go on alone."""
+    def _discovery_rounds(self, membership: SwarmMembership) -> float:
+        """Return how many gossip rounds to wait for peers before starting alone."""
         config = self._config
         is_configured = config.model is not None and config.layers is not None
         if is_configured and not pinnable(config.model or ""):
-            return 0.0  # nothing hangs on them
+            return 0.0  # no choice depends on other peers
         if membership.has_seeds:
             return REVISION_ROUNDS if is_configured else SEED_ROUNDS
         return LAN_ROUNDS if config.lan and not config.listen.is_loopback else 0.0
 
     # -- serve ---------------------------------------------------------------------------------------------------------
 
-    async def _answer_for(self, plan: ServingPlan, span: Span, ending: AsyncExitStack) -> Loaded:
-        """Share out the memory that the layers leave, and open the services that need them."""
+    async def _start_services(self, plan: ServingPlan, span: Span, cleanup: AsyncExitStack) -> Loaded:
+        """Calibrate the loaded span, assign the remaining memory to the KV cache, and register the gRPC services."""
         engine = Engine(span, plan.runtime.device)
-        ending.callback(engine.close)
+        cleanup.callback(engine.close)
         await engine.canary()  # The first pass pages the weights in, so it says little about speed.
         await calibrate(engine)
         free, limit = session_bytes(span, plan.source), self._config.memory
         self._quotas.grant(free if limit is None else max(0, min(free, limit - span.weight_bytes)))
-        given = plan.source, engine, self._ends, self._quotas, self._metrics
+        given = plan.source, engine, self._transport, self._quotas, self._metrics
         service = StageService(*given, keep_seconds=self._config.keep_seconds)
-        ending.push_async_callback(service.close)
+        cleanup.push_async_callback(service.close)
         health = HealthService(engine)
-        ending.push_async_callback(health.drain)
+        cleanup.push_async_callback(health.drain)
         if self._config.role is Role.DRAFTER:
             drafts = await asyncio.to_thread(DraftService, *given)
             drafter_pb2_grpc.add_DraftServiceServicer_to_server(drafts, self._late)  # type: ignore[arg-type]
         else:
-            # It calls two methods of a server, which are there.
+            # LateServices implements the two server methods that this calls.
             stage_pb2_grpc.add_StageServiceServicer_to_server(service, self._late)  # type: ignore[arg-type]
         health_pb2_grpc.add_HealthServicer_to_server(health.servicer, self._late)
-        gc.freeze()  # what is loaded by now stays; looking through it again and again would only cost pauses
+        gc.freeze()  # these objects are long-lived, so scanning them would only add GC pauses
         return Loaded(plan, engine, service, health)
 
     async def _serve(self, loaded: Loaded) -> Life | None:
-        """Until we are told to stop, or the swarm needs other layers of us."""
+        """Serve until a stop signal or rebalancing, and then drain. Return the settings to restart with, or None to exit."""
         needed: range | None = None
         try:
-            token = self._tell_the_swarm(loaded)
-            _say_ready(self._config, loaded.plan.source, loaded.engine.span, self._addresses[0], self._ends.peer_id, token)
+            token = self._announce_serving(loaded)
+            _print_ready(self._config, loaded.plan.source, loaded.engine.span, self._addresses[0], self._transport.peer_id, token)
             async with asyncio.TaskGroup() as tasks:
                 jobs = [loaded.service.close_idle(), loaded.service.tidy(), self._admission.watch_bans(), loaded.health.watch()]
                 jobs.append(recalibrate_when_idle(loaded.engine))
-                jobs += [_end_of(self._in_swarm)] if self._in_swarm else []
+                jobs += [_end_of(self._membership_task)] if self._membership_task else []
                 watching = [tasks.create_task(job) for job in jobs]
                 stop = stop_signal()
                 needed = await self._stopped_or_needed(stop, loaded)
@@ -227,16 +227,16 @@ class Node:
                 await self._membership.gossiper.leave()
         if self._membership is None or needed is None or stop.is_set():
             return None
-        stop.set()  # Told to stop while the next layers load, we end at once.
+        stop.set()  # A SIGTERM while the next span loads should end the process immediately.
         here = Address(self._config.listen.host, self._port)
         seeds = Seeds.of(self._membership.token(self._addresses[0]))
         return replace(self._config, model=loaded.plan.source.name, listen=here), seeds
 
-    def _tell_the_swarm(self, loaded: Loaded) -> JoinToken:
-        """That we serve. Returns the token with which others join."""
+    def _announce_serving(self, loaded: Loaded) -> JoinToken:
+        """Announce to the swarm that this node is serving, and return its join token."""
         config, addresses, quotas = self._config, self._addresses, self._quotas
         if self._membership is None:
-            return JoinToken(((addresses[0], self._ends.peer_id),))
+            return JoinToken(((addresses[0], self._transport.peer_id),))
         source, engine, service = loaded.plan.source, loaded.engine, loaded.service
         membership = self._membership
 
@@ -248,7 +248,7 @@ class Node:
         return self._membership.token(addresses[0])
 
     async def _stopped_or_needed(self, stop: asyncio.Event, loaded: Loaded) -> range | None:
-        """Returns when we are told to stop, or else the layers that the swarm needs of us instead of these."""
+        """Wait for a stop signal and return None, or for a rebalancing decision and return the new span."""
         may_move = self._config.layers is None and self._config.role is Role.TARGET
         if self._membership is None or not may_move:
             await stop.wait()
@@ -261,13 +261,13 @@ class Node:
     # -- hand over -----------------------------------------------------------------------------------------------------
 
     async def _hand_over(self, loaded: Loaded, needed: range | None) -> None:
-        """Our sessions to others, and with `needed` what we say of ourselves to those layers."""
+        """Announce that this node is leaving, or switching to the `needed` layers, and drain its sessions."""
         if self._membership and needed is not None:
             self._membership.gossiper.say(
                 partial(joining_record, self._config.role, self._addresses, loaded.plan, needed)
             )
         elif self._membership:
-            await self._membership.gossiper.leave()  # Others come to fill the gap while sessions still move.
+            await self._membership.gossiper.leave()  # Peers can fill the gap while sessions are migrating.
         await drain(loaded.service, loaded.health)
 
 
@@ -279,10 +279,10 @@ async def _end_of(task: "asyncio.Task[None]") -> None:
     await task
 
 
-def _say_ready(
+def _print_ready(
     config: NodeConfig, source: Model, span: Span, address: Address, peer: PeerId, join: JoinToken
 ) -> None:
-    """On one line, with what others need to join: the address, and a token that says who must answer there."""
+    """Print the ready message, with the node's address and a join token that pins its key."""
     token = join.encode()
     layers = [span.layers.start, span.layers.stop]
     if config.json:
@@ -296,7 +296,7 @@ def _say_ready(
 
 
 def stop_signal() -> asyncio.Event:
-    """Set at SIGTERM. A second one cancels the task that calls this, as the first does for every other command."""
+    """Return an event that is set by the first SIGTERM. A second SIGTERM cancels the calling task."""
     told, task = asyncio.Event(), asyncio.current_task()
     assert task is not None
     if sys.platform != "win32":
@@ -305,7 +305,7 @@ def stop_signal() -> asyncio.Event:
 
 
 async def drain(service: StageService, health: HealthService) -> None:
-    """Take no more sessions, and wait until the others have moved elsewhere, but not for ever."""
+    """Stop admitting sessions, and wait up to DRAIN_SECONDS for the active ones to migrate."""
     log.info("serving ends; sessions that are open have %.0f s to move elsewhere", DRAIN_SECONDS)
     await health.drain()
     try:

@@ -1,4 +1,4 @@
-"""What a node is told when it starts."""
+"""The startup configuration of a node."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,12 +13,12 @@ from dsd_core.wire.records import MAX_MODEL_CHARACTERS
 from dsd_node.quotas import PEER_SHARE
 
 LONGEST_KEEP_SECONDS = 1800.0
-"""The most seconds that a text is kept for its caller. After as long clients forget what a node said that it keeps."""
+"""The maximum lifetime of a cached prefix, in seconds. Clients forget a node's cached prefixes after the same time."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """What a node serves, and where."""
+    """The settings of a node: its model and layers, network addresses and resource limits."""
 
     model: str | None
     """A directory or hub id; None for the model that the swarm serves, or else the embedded one."""
@@ -26,31 +26,31 @@ class NodeConfig:
     """A:B for the layers [A, B); None for those that fit and that the swarm lacks most."""
     listen: Address
     announce: Address | None = None
-    """The address that others dial, where it is not the one listened on."""
+    """The address advertised to peers, if it differs from `listen`."""
     device: str = "auto"
     dtype: str = "auto"
     json: bool = False
     data_dir: Path | None = None
-    """Where the node's key is kept; with None it has one for this run alone."""
+    """The directory for the node's key and known peers; None uses a temporary identity."""
     insecure_loopback: bool = False
-    """Without TLS, for programs of this machine."""
+    """Whether to disable TLS, which is allowed only on a loopback address."""
     memory: int | None = None
-    """Bytes that weights and sessions may take; None for what is free, with headroom."""
+    """The memory budget for weights and KV cache, in bytes; None uses the free memory, less some headroom."""
     peer_share: float = PEER_SHARE
-    """The most that one peer may hold of the node's memory, sessions and calls."""
+    """One peer's quota, as a fraction of the node's KV cache, sessions and concurrent RPCs."""
     keep_seconds: float = LONGEST_KEEP_SECONDS
-    """What was read for a caller stays here for so long after the answer, so that the next question reads only what is new."""
+    """The prefix cache lifetime in seconds, counted from the end of a session; 0 disables prefix caching."""
     join: Sequence[str] = ()
-    """Addresses or tokens of peers; with none, whom the node knew last, or nobody."""
+    """Addresses or join tokens of seed peers. If it is empty, the peers saved by the last run are used."""
     private: bool = False
-    """In a swarm for holders of its token alone."""
+    """Whether the swarm admits only holders of its join token."""
     lan: bool = True
-    """To be found on the LAN, and to find others there, unless the node listens on loopback."""
+    """Whether to use mDNS discovery on the LAN. It is always off for a node that listens on loopback."""
     round_seconds: float = 1.0
-    """Of gossip."""
+    """The duration of a gossip round, in seconds."""
     role: Role = Role.TARGET
     metrics: Address | None = None
-    """Where Prometheus may ask, if it may."""
+    """The address of the Prometheus endpoint; None disables it."""
     deterministic: bool = False
     """Compute with batch-invariant kernels. Drafters ignore it, since drafts do not change the text."""
     recommend_drafter: str | None = None
@@ -73,7 +73,7 @@ def _require_hub_model(drafter: str) -> None:
 
 
 def parse_layers(layers: str) -> range:
-    """`A:B` as the layers [A, B). Raises InvalidSpan."""
+    """Parse `A:B` into the layer range [A, B). Raises InvalidSpan if the text is malformed."""
     first, separator, end = layers.partition(":")
     if not separator or not (layers.isascii() and first.isdigit() and end.isdigit()):
         raise InvalidSpan(f"{layers!r} names no layers; write A:B for the layers from A up to, not including, B")

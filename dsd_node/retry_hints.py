@@ -1,4 +1,4 @@
-"""When callers that were refused are told to come again."""
+"""Retry-after hints for callers that an overloaded node refuses."""
 
 import math
 import time
@@ -9,40 +9,38 @@ from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.ids import PeerId
 
 RETRY_SECONDS = 2.0
-"""The fewest seconds after which a refused caller is told to come again."""
+"""The minimum retry delay for a refused caller, in seconds."""
 CALLERS = 2.0
-"""Callers that are told to come for each place that becomes free: some will have gone elsewhere."""
+"""The number of retries scheduled per freed slot. It exceeds 1 because some callers go to another node."""
 UNKNOWN_SECONDS, SMOOTHING = 0.5, 1 / 8
-"""Seconds from one free place to the next before any was timed, and the weight of the latest time in their average."""
+"""The initial estimate of the seconds between freed slots, and the weight of each new sample in its moving average."""
 CLOSEST_SECONDS, WIDEST_SECONDS = 0.02, 0.5
-"""The least and the most seconds from one caller to the next. Closer together they would be a crowd again; further apart, free
-places would wait for them."""
+"""The minimum and maximum seconds between scheduled retries. Closer ones would form a burst; sparser ones would leave slots
+idle."""
 LONGEST_SECONDS = 15.0
-"""The most seconds after which a caller is told to come. Where more wait than have a time of their own by then, the last come
-together."""
+"""The maximum retry delay in seconds. Callers that cannot be spaced out within it all get this delay."""
 
 
 @dataclass(slots=True)
 class RetryHints:
-    """When callers that were refused are told to come again.
+    """Spaces out the retries of refused callers, at about the rate at which slots become free.
 
-    One after the other, about as fast as places become free. Else refusing takes the more of what the node could do for
-    those whom it serves, the more there are, and a crowd that comes at once is refused at once, and comes at once again.
+    Otherwise a burst of callers would return as a burst, and refusing them would take ever more time from admitted sessions.
     """
 
     _latest: float = -math.inf
     _freed_at: float | None = None
     _between: float = UNKNOWN_SECONDS
-    """Seconds from one place that becomes free to the next, smoothed."""
+    """The moving average of the seconds between freed slots."""
 
     def freed(self, now: float) -> None:
-        """A place has become free."""
+        """Record that a slot became free at time `now`."""
         if self._freed_at is not None:
             self._between += SMOOTHING * (now - self._freed_at - self._between)
         self._freed_at = now
 
     def make(self, now: float, soonest: float) -> float:
-        """In how many seconds the next one is, at least `soonest`."""
+        """Schedule the next retry and return its delay in seconds, which is at least `soonest`."""
         spacing = min(max(CLOSEST_SECONDS, self._between / CALLERS), WIDEST_SECONDS)
         seconds = min(max(soonest, self._latest + spacing - now), max(soonest, LONGEST_SECONDS))
         self._latest = now + seconds
@@ -50,12 +48,12 @@ class RetryHints:
 
 
 class Refusals:
-    """When those come again who were refused a part of one thing."""
+    """Builds the OutOfCapacity errors of one resource, with staggered retry hints."""
 
     def __init__(self) -> None:
         self._hints = RetryHints()
         self._own_hints: defaultdict[PeerId, RetryHints] = defaultdict(RetryHints)
-        """Of those who hold their share: however often they ask, nobody else waits longer for it."""
+        """Separate schedules for peers that are at their quota, so that their retries do not delay other peers."""
 
     def later(self, why: str, holds_share: PeerId | None = None) -> OutOfCapacity:
         hints = self._hints if holds_share is None else self._own_hints[holds_share]
@@ -63,7 +61,7 @@ class Refusals:
         return OutOfCapacity(f"{why}; try again later, or another node", retry_after=retry_after)
 
     def freed(self, peer: PeerId, *, holds_more: bool) -> None:
-        """A peer has given something back."""
+        """Record that `peer` released some of the resource, and drop its retry schedule if it holds no more."""
         self._hints.freed(time.monotonic())
         if peer in self._own_hints:
             self._own_hints[peer].freed(time.monotonic())

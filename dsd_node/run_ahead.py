@@ -1,7 +1,7 @@
-"""The next token of plain decoding, computed before the client asks for it.
+"""Run-ahead for non-speculative decoding: compute the next token before the client requests it.
 
-A node that holds the whole model knows what a client without drafts will send next: the choice that it has just been told. So
-the way there and back costs nothing, as long as it is shorter than a pass. The client notices nothing but speed.
+A node that serves the whole model knows that a client without drafts will send back the token that was just sampled. Starting
+on it early hides any round trip that is shorter than a forward pass, and does not change the output.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from dsd_node.engine import Computed, Engine
 
 
 class RunAhead:
-    """One session's. It is a frame ahead at most, and only of a client that has just sent what was expected."""
+    """Computes at most one frame ahead for a session, and only if its previous frame was predicted correctly."""
 
     def __init__(self, engine: Engine, memory: SessionMemory, rule: ChoiceRule | None, matcher: Matcher | None) -> None:
         self._engine = engine
@@ -28,10 +28,10 @@ class RunAhead:
         self._expected: FrameNode | None = None
         self._computing: asyncio.Task[Computed | None] | None = None
         self._is_unconfirmed = False
-        """No frame has come since that began."""
+        """Whether no frame has arrived since the run-ahead pass was submitted."""
 
     def begin(self, tree: StageTree, frame: Frame, verdicts: Sequence[Verdict]) -> None:
-        """With what follows a frame that has just been judged."""
+        """Predict the next frame from the verdicts of `frame`, and start computing it if the last prediction was right."""
         was_expected = frame.nodes == (self._expected,)
         self._expected = None
         if not self._engine.span.starts or len(frame.nodes) != 1 or frame.keep != frame.nodes[0].id or not verdicts:
@@ -46,14 +46,16 @@ class RunAhead:
             self._is_unconfirmed = True
 
     def arrived(self, frame: Frame) -> None:
-        """Give up at once if the next frame is not the expected one. It reuses the foreseen node's id, so an engine that got to
-        ours now would compute that node twice."""
+        """Cancel the run-ahead pass if `frame` is not the predicted one.
+
+        The frame reuses the predicted tree token's id, so the scheduler would otherwise compute that token twice.
+        """
         if self._is_unconfirmed and self._computing is not None and frame.nodes != (self._expected,):
             self._computing.cancel()
         self._is_unconfirmed = False
 
     async def take(self, frame: Frame) -> "asyncio.Task[Computed | None] | None":
-        """What is computed, or was, for this very frame."""
+        """Return the run-ahead task if it was started for `frame`. Otherwise cancel it and return None."""
         computing, self._computing = self._computing, None
         if computing is None or frame.nodes == (self._expected,):
             return computing

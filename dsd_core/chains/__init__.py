@@ -1,1 +1,1 @@
-"""Which peers hold which layers, and which of them a session goes through."""
+"""Planning for pipeline parallelism: placing layers on peers, and routing sessions through them."""

@@ -1,4 +1,4 @@
-"""What the records of a swarm say to who would serve in it, or ask it: which model, and who holds which part."""
+"""Queries over peer records: the models that a swarm serves, and the layers that each peer holds."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,8 +10,7 @@ from dsd_core.chains.placement import LayerClaim, uncovered_layers
 from dsd_core.membership.record import Holding, PeerRecord, Role, State, is_same_model
 
 LAYER_SECONDS = 0.001
-"""Seconds that a frame is taken to need in a layer, as long as nobody has measured it. Only how it compares with others
-matters."""
+"""The assumed seconds per frame and layer until a peer has measured them. Only its ratio to other costs matters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,25 +19,27 @@ class WantedModel:
 
     manifest_hash: str
     names: tuple[str, ...]
-    """What its peers call it, the most frequent first; some may be paths of their own machines."""
+    """The names that peers use for the model, most frequent first. Some may be local paths on those peers."""
     dtype: str
-    """That most peers compute in. It must be equal along a lane."""
+    """The compute dtype of most peers. All stages of a lane must use the same one."""
     fingerprint: str = ""
-    """Empty if none of its peers states one."""
+    """The model's fingerprint, or "" if no peer advertises one."""
     revisions: Mapping[str, str] = field(default_factory=dict, hash=False)
     """For each name of a hub model, the commit that most peers serve under it."""
 
 
 def wanted_model(records: Iterable[PeerRecord]) -> WantedModel | None:
-    """The target model that most peers hold, or are loading. None if there is no such peer."""
+    """Return the target model that the most peers serve or are loading, or None if there is none."""
     return next(iter(held_models(records)), None)
 
 
 def served_models(records: Sequence[PeerRecord]) -> list[WantedModel]:
-    """The target models that can be asked, that of most peers first: those whose layers are all held, or will be. Where there
-    is none, all that peers hold a part of."""
+    """Return the target models whose layers are all served or being loaded, the one with the most peers first.
+
+    If no model is fully covered, return the partly covered ones.
+    """
     found = held_models(records)
-    return [model for model in found if _is_whole(model, records)] or found
+    return [model for model in found if _is_covered(model, records)] or found
 
 
 def held_models(records: Iterable[PeerRecord]) -> list[WantedModel]:
@@ -47,7 +48,7 @@ def held_models(records: Iterable[PeerRecord]) -> list[WantedModel]:
     Peers without a fingerprint are counted with the most common fingerprint of their manifest.
     """
     by_manifest: defaultdict[str, list[Holding]] = defaultdict(list)
-    for record in filter(_stays, records):
+    for record in filter(_is_active_target, records):
         by_manifest[record.holding.manifest_hash].append(record.holding)
     groups: defaultdict[tuple[str, str], list[Holding]] = defaultdict(list)
     for manifest_hash, holdings in by_manifest.items():
@@ -67,7 +68,7 @@ def _summary(manifest_hash: str, fingerprint: str, holdings: Sequence[Holding]) 
     return WantedModel(manifest_hash, names, _most_frequent(holding.dtype for holding in holdings)[0], fingerprint, revisions)
 
 
-def _is_whole(model: WantedModel, records: Sequence[PeerRecord]) -> bool:
+def _is_covered(model: WantedModel, records: Sequence[PeerRecord]) -> bool:
     records = [record for record in records if is_same_model(record.holding, model)]
     lengths = {record.holding.num_layers for record in records}
     held = {length: [claim.held for claim in claims(records, model.manifest_hash, length)] for length in lengths}
@@ -75,11 +76,11 @@ def _is_whole(model: WantedModel, records: Sequence[PeerRecord]) -> bool:
 
 
 def claims(records: Iterable[PeerRecord], manifest_hash: str, num_layers: int) -> list[LayerClaim]:
-    """Who holds, or is about to hold, which layers of a model. Who leaves does not count."""
-    of_it = [record for record in records if _stays(record) and _is_of(record.holding, manifest_hash, num_layers)]
-    usual = layer_seconds(of_it)
+    """Return the span and throughput of each peer that serves or is loading the model, except draining peers."""
+    matching = [record for record in records if _is_active_target(record) and _matches_manifest(record.holding, manifest_hash, num_layers)]
+    usual = layer_seconds(matching)
     found = []
-    for record in of_it:
+    for record in matching:
         span = record.holding.span
         frame_seconds = _stated_seconds(record) or usual * len(span)
         found.append(LayerClaim(record.peer, HeldSpan(span, 1 / frame_seconds), record.state is State.JOINING))
@@ -87,25 +88,25 @@ def claims(records: Iterable[PeerRecord], manifest_hash: str, num_layers: int) -
 
 
 def layer_seconds(records: Iterable[PeerRecord]) -> float:
-    """What a frame takes in one layer at the middlemost of the peers that have measured it."""
+    """Return the median seconds per frame and layer over the peers that have measured it, or else LAYER_SECONDS."""
     measured = [_stated_seconds(record) / len(record.holding.span) for record in records if _stated_seconds(record)]
     return median(measured) if measured else LAYER_SECONDS
 
 
-def _stays(record: PeerRecord) -> bool:
+def _is_active_target(record: PeerRecord) -> bool:
     return record.role is Role.TARGET and record.state is not State.DRAINING
 
 
-def _is_of(holding: Holding, manifest_hash: str, num_layers: int) -> bool:
-    """A record of the same manifest that counts other layers is a lie, and serves nobody."""
+def _matches_manifest(holding: Holding, manifest_hash: str, num_layers: int) -> bool:
+    """Return whether `holding` has this manifest and layer count. A record with the wrong layer count is unusable."""
     return holding.manifest_hash == manifest_hash and holding.num_layers == num_layers
 
 
 def _stated_seconds(record: PeerRecord) -> float:
-    """Of a frame of one node; 0 as long as the peer has not measured it."""
+    """Return the peer's advertised seconds for a one-token frame, or 0 if it has not measured them yet."""
     return record.capacity.frame_seconds + record.capacity.node_seconds
 
 
 def _most_frequent(names: Iterable[str]) -> tuple[str, ...]:
-    """The most frequent first; among equals by name, so that everybody comes to the same."""
+    """Return the distinct names, most frequent first. Ties are sorted by name, so that all peers agree."""
     return tuple(name for name, _ in sorted(Counter(names).items(), key=lambda item: (-item[1], item[0])))

@@ -1,13 +1,13 @@
-"""Which layers a machine should hold: as many as fit, where the swarm lacks them most.
+"""Layer placement: a machine loads as many layers as fit, where the swarm needs them most.
 
-A session enters a stage at its first layer and leaves it after its last. So a swarm is a graph over layer boundaries, and a
-stage that holds [a, b) is an edge from a to b, as wide as the frames a second that it carries:
+A session enters a stage at its first layer and leaves after its last. A swarm is therefore a graph over layer boundaries, in
+which a stage that serves [a, b) is an edge from a to b, with its frames per second as the capacity:
 
-    what the swarm can do     the greatest flow from boundary 0 to the last: the max-min of throughput, over chains
-    what it lacks most        the fewest new layers over which more could flow. While a layer is uncovered nothing flows,
-                              so uncovered layers come first
+    throughput    the maximum flow from boundary 0 to the last boundary
+    bottleneck    the fewest new layers that would increase the flow. The flow is zero while any layer is uncovered,
+                  so uncovered layers come first
 
-Layers alone would be the wrong measure: a span that no other joins covers layers and serves nobody.
+Counting replicas per layer would be wrong: a span that connects to no other covers layers but is part of no pipeline.
 """
 
 import hashlib
@@ -18,21 +18,21 @@ from dsd_core.chains.flow import Flow, HeldSpan
 from dsd_core.errors import OutOfCapacity
 
 GAIN_TO_MOVE = 4 / 3
-"""The least gain for which a serving machine moves, as a multiple of what the swarm can do now: a move costs every session that
-it holds."""
+"""The factor by which swarm throughput must improve for a serving machine to change layers. Rebalancing displaces all of its
+sessions."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelSize:
-    """Bytes that a machine needs for parts of a model, what it promises to sessions included."""
+    """The memory in bytes that each part of a model needs, including its KV cache."""
 
     layers: tuple[int, ...]
     embedding: int = 0
-    """For a span that starts the model."""
+    """Extra bytes for a span that includes the first layer."""
     head: int = 0
-    """For a span that ends it."""
+    """Extra bytes for a span that includes the last layer."""
     is_tied: bool = False
-    """Whether the head is the embedding, so that a span which starts and ends the model holds it once."""
+    """Whether the LM head shares the embedding's weights, so that a span with both stores them once."""
     refused: frozenset[range] = frozenset()
     """Spans that cannot be served alone, however much memory there is: some models can only be cut between certain layers."""
 
@@ -49,14 +49,14 @@ class ModelSize:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """What a machine has for the swarm."""
+    """The resources that a machine offers to the swarm."""
 
     peer: str
-    """Its id. Machines with equal choices choose differently by it."""
+    """The machine's peer id, which breaks ties between equally good spans."""
     memory: int
-    """Bytes that it may use."""
+    """The machine's memory budget in bytes."""
     layer_seconds: float
-    """What a frame takes in one layer."""
+    """The compute time per frame and layer, in seconds."""
 
     def holding(self, span: range) -> HeldSpan:
         return HeldSpan(span, 1 / (self.layer_seconds * len(span)))
@@ -64,7 +64,7 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class LayerClaim:
-    """What a peer says that it holds, or, while it is joining, is about to."""
+    """The span that a peer advertises: the one it serves or, while it is joining, the one it will load."""
 
     peer: str
     held: HeldSpan
@@ -72,10 +72,10 @@ class LayerClaim:
 
 
 def binding(claims: Iterable[LayerClaim], peer: str, elders: frozenset[str] = frozenset()) -> list[HeldSpan]:
-    """The spans that a joining peer takes as given: those served, and those that joiners before it claim.
+    """Return the spans that a joining peer treats as fixed: those being served, and those claimed with higher priority.
 
-    Before it are its elders, who had claimed when it came, and of those who choose at the same time the ones with lower
-    ids. So the first keeps its choice, the next goes round it, and after as many rounds as there are joiners all stand still.
+    Priority goes to `elders`, which had made their claims when `peer` arrived, and then to lower peer ids. The first peer keeps
+    its choice and the next one adapts, so the placement converges in as many rounds as there are joining peers.
     """
     return [
         claim.held
@@ -85,18 +85,18 @@ def binding(claims: Iterable[LayerClaim], peer: str, elders: frozenset[str] = fr
 
 
 def choose_span(machine: Machine, size: ModelSize, held: Sequence[HeldSpan]) -> range:
-    """The layers that a machine should load. Raises OutOfCapacity if not even one fits.
+    """Return the layers that a machine should load. Raises OutOfCapacity if no span fits.
 
-    It brings the swarm closest to carrying more; where it carries more at once, the most more. Of equals it takes the widest,
-    which makes chains short, and then one by its id.
+    Spans are ranked by the layers that would still be missing for more throughput, then by the throughput they add, then by
+    width (wide spans make short pipelines), and finally by a hash of the peer id.
     """
     swarm, allowed = Flow(len(size.layers), held), size.allowed
     before, after = swarm.holes(allowed), swarm.holes(allowed, backward=True)
 
-    def worth(span: range) -> tuple[int, float, int, bytes]:
+    def rank(span: range) -> tuple[int, float, int, bytes]:
         holes = min(before[len(size.layers)], before[span.start] + after[span.stop])
         gain = swarm.gain(machine.holding(span)) if holes == 0 else 0.0
-        return holes, -round(gain, 9), -len(span), _lot(machine.peer, span)
+        return holes, -round(gain, 9), -len(span), _tie_breaker(machine.peer, span)
 
     spans = list(_all_spans(len(size.layers))) if allowed is None else allowed
     fitting = {span for span in spans if size.span_bytes(span) <= machine.memory}
@@ -107,13 +107,13 @@ def choose_span(machine: Machine, size: ModelSize, held: Sequence[HeldSpan]) -> 
             f"{what} of the model needs {needed} bytes of memory and {machine.memory} can be used; serve a smaller model"
         )
     completable = {span for span in fitting if before[span.start] + after[span.stop] <= len(size.layers)} or fitting
-    return min(list(_joining_spans(completable, len(size.layers), held)) or completable, key=worth)
+    return min(list(_adjacent_spans(completable, len(size.layers), held)) or completable, key=rank)
 
 
 def better_span(machine: Machine, size: ModelSize, current: HeldSpan, others: Sequence[HeldSpan]) -> range | None:
-    """The layers that a serving machine should go over to, or None as long as it does well enough where it is.
+    """Return the span that a serving machine should switch to, or None if it should keep its current one.
 
-    A move uncovers no layer, and either covers one or lets the swarm do much more; so a swarm that is left alone comes to rest.
+    A move must leave fewer layers uncovered or raise throughput by the factor GAIN_TO_MOVE, so an undisturbed swarm converges.
     """
     span = choose_span(machine, size, others)
     stay, move = [*others, current], [*others, machine.holding(span)]
@@ -125,21 +125,21 @@ def better_span(machine: Machine, size: ModelSize, current: HeldSpan, others: Se
 
 
 def throughput(num_layers: int, held: Iterable[HeldSpan]) -> float:
-    """Frames a second that all chains of a swarm carry together."""
+    """Return the combined frames per second of all pipelines in a swarm."""
     return Flow(num_layers, held).rate
 
 
 def uncovered_layers(num_layers: int, held: Iterable[HeldSpan], allowed: Iterable[range] | None = None) -> int:
-    """How few layers would have to be added for a whole chain, in spans that are allowed."""
+    """Return the fewest layers that must be added, in `allowed` spans, to complete a pipeline."""
     flow = Flow(num_layers, held)
     return 0 if flow.rate else flow.holes(allowed)[num_layers]
 
 
-def _joining_spans(fitting: Set[range], num_layers: int, held: Sequence[HeldSpan]) -> Iterator[range]:
-    """Of the spans that fit, those that join on to what is there: with both ends, or with one and as wide as memory allows.
+def _adjacent_spans(fitting: Set[range], num_layers: int, held: Sequence[HeldSpan]) -> Iterator[range]:
+    """Yield the fitting spans that connect to existing ones at both ends, or at one end with the greatest possible width.
 
-    Growing from what is there leaves no crumbs between spans, each of which would take a machine of its own. There are none
-    where only middle layers fit, and nobody holds what is before or behind them.
+    Extending existing spans avoids small gaps, each of which would need its own machine. Nothing is yielded if only middle
+    layers fit and no peer serves their neighbours.
     """
     arrivals = {0, *(one.span.stop for one in held)}
     departures = {num_layers, *(one.span.start for one in held)}
@@ -158,6 +158,6 @@ def _all_spans(num_layers: int) -> Iterator[range]:
     return (range(start, stop) for start in range(num_layers) for stop in range(start + 1, num_layers + 1))
 
 
-def _lot(peer: str, span: range) -> bytes:
-    """Chance that everybody draws alike."""
+def _tie_breaker(peer: str, span: range) -> bytes:
+    """Return a pseudorandom sort key for a peer and a span that is the same on every machine."""
     return hashlib.sha256(f"{peer} {span.start}:{span.stop}".encode()).digest()

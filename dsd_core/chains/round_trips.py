@@ -1,4 +1,4 @@
-"""How far peers are, from the answers that they gave."""
+"""Estimates of the round-trip time (RTT) to each peer, from recent responses."""
 
 from collections import defaultdict, deque
 from collections.abc import Hashable, Mapping
@@ -7,11 +7,11 @@ from typing import Generic, TypeVar
 Peer = TypeVar("Peer", bound=Hashable)
 
 REMEMBERED = 4
-"""Round trips to a peer that are remembered: few enough that a link which became longer is soon known to be."""
+"""The number of RTT samples kept per peer. It is small so that a link that slows down is noticed quickly."""
 
 
 class RoundTrips(Generic[Peer]):
-    """Of each peer the least of its last few round trips: the link's own time, without a busy moment at either end."""
+    """Estimates each peer's RTT as the minimum of its recent samples, which filters out brief load at either end."""
 
     def __init__(self) -> None:
         self._seconds: defaultdict[Peer, deque[float]] = defaultdict(lambda: deque(maxlen=REMEMBERED))

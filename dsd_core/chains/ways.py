@@ -1,4 +1,4 @@
-"""What records say of the ways through a swarm."""
+"""Routing inputs taken from peer records: round-trip times, compute times and free KV capacity."""
 
 from collections.abc import Hashable, Mapping
 from typing import TypeVar
@@ -9,11 +9,11 @@ from dsd_core.membership.record import PeerRecord
 Place = TypeVar("Place", bound=Hashable)
 
 FRAME_NODES = 4
-"""Nodes of a frame as conversations send them."""
+"""The number of tree tokens in a typical frame."""
 
 
 def stated_round_trips(records: Mapping[Place, PeerRecord]) -> dict[tuple[Place, Place], float]:
-    """Seconds between the places where these peers live, as far as the one that comes first in the pair has measured them."""
+    """Return the advertised RTT in seconds for pairs of keys of `records`, as measured by the first peer of each pair."""
     places = {handle_of(record.peer): place for place, record in records.items()}
     return {
         (place, places[handle]): seconds
@@ -24,10 +24,10 @@ def stated_round_trips(records: Mapping[Place, PeerRecord]) -> dict[tuple[Place,
 
 
 def stage_seconds(record: PeerRecord) -> float:
-    """What a frame takes there; 0 as long as the peer has not measured it."""
+    """Return the peer's compute time for a typical frame in seconds, or 0 if it has not measured it yet."""
     return record.capacity.frame_seconds + FRAME_NODES * record.capacity.node_seconds
 
 
 def has_room(record: PeerRecord) -> bool:
-    """For one more session, by what the peer said last."""
+    """Return whether the peer's record advertises any free KV capacity."""
     return record.capacity.free_positions > 0

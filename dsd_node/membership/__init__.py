@@ -1,1 +1,1 @@
-"""A node's part in the swarm: whom it knows, what it says of itself, which layers it takes."""
+"""A node's swarm membership: peer discovery, gossip, its own peer record and its choice of layers."""

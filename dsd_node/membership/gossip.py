@@ -1,4 +1,4 @@
-"""Gossip, done: the clock, the chance, the calls and the keys that `Membership` decides without."""
+"""The I/O shell of the gossip protocol: timers, randomness, RPCs and signatures for the pure `Membership` state machine."""
 
 import asyncio
 import logging
@@ -48,13 +48,14 @@ from dsd_node.membership.own_record import OwnRecord
 log = logging.getLogger(__name__)
 
 MAX_TASKS = 64
-"""The most calls under way. Only peers that hang let them pile up, and what is left out then is said in the next rounds."""
+"""The maximum number of concurrent gossip calls. Only unresponsive peers fill it, and later rounds make up for skipped
+calls."""
 CALL_ROUNDS = 3.0
-"""Rounds of gossip that a peer may take to answer."""
+"""The timeout of a gossip RPC, in gossip rounds."""
 
 
 class Gossiper:
-    """Keeps a node's place in the swarm. `run` it as long as the node lives; what others send goes to `answer`."""
+    """Runs the gossip protocol for one node. Keep `run` going while the node is up, and pass incoming gossip to `answer`."""
 
     def __init__(self, transport: Secure, config: MembershipConfig) -> None:
         self._transport = transport
@@ -67,47 +68,47 @@ class Gossiper:
         self._tasks = TaskSet()
         self._is_closed = False
         self.has_met = asyncio.Event()
-        """Set once a peer has answered us, and told whom it knows."""
+        """Set after the first successful gossip exchange that this node started."""
 
     @property
     def records(self) -> list[SignedRecord]:
-        """Of all members that seem to be alive, ourselves among them."""
+        """The records of all members that are believed to be alive, including this node."""
         return self._membership.records(_now())
 
     @property
     def suspected(self) -> list[SignedRecord]:
-        """Of all members that seem not to be, and may yet refute it."""
+        """The records of members that are suspected to have failed, but may still refute it."""
         return self._membership.suspected(_now())
 
     @old_keywords(statement="own_record")
     def say(self, own_record: Callable[[], OwnRecord]) -> None:
-        """Tell the swarm at once; from then on `own_record` is asked whenever our record is signed anew."""
+        """Publish this node's record now, and call `own_record` again whenever the record is renewed."""
         self._own_record = own_record
         self._publish(Publish(self._sequence, self._config.ttl_seconds(len(self._membership.table) + 1)))
 
     async def leave(self) -> None:
-        """Tell some of the others that we go. They learn it anyway, but later."""
+        """Announce that this node is draining, so that peers need not wait for failure detection."""
         if self._own_record is not None:
-            said = replace(self._own_record(), state=State.DRAINING)
-            self.say(lambda: said)
+            own = replace(self._own_record(), state=State.DRAINING)
+            self.say(lambda: own)
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=self._config.round_seconds)
 
     def introduce(self, peer: PeerId, addresses: tuple[Address, ...]) -> None:
-        """Somebody is said to be a member, and to live there."""
-        self._happens(Introduced(peer, addresses))
+        """Add a peer at `addresses` as a candidate for gossip."""
+        self._handle(Introduced(peer, addresses))
 
     async def run(self) -> None:
-        """Runs as long as the node does."""
+        """Run gossip rounds until cancelled, and then close all channels."""
         try:
             while True:
-                self._happens(Tick())
+                self._handle(Tick())
                 await asyncio.sleep(self._config.round_seconds)
         finally:
             await self._close()
 
     async def answer(self, gossip: Gossip) -> Gossip:
-        """What to say to a peer that asks. Raises ProtocolError if it brings a forgery; then nothing of it is believed."""
+        """Merge a peer's gossip and return the reply. A bad signature raises ProtocolError, and nothing is merged."""
         *actions, reply = self._membership.step(Asked(await self._verified(gossip)), _now())
         for action in actions:
             self._perform(action)
@@ -115,7 +116,7 @@ class Gossiper:
         return reply.gossip
 
     async def is_alive(self, peer: PeerId) -> bool:
-        """Whether a member answers us."""
+        """Probe a member and return whether it responds."""
         member = self._membership.table.get(handle_of(peer))
         if member is None:
             return False
@@ -125,9 +126,9 @@ class Gossiper:
             return False
         return True
 
-    # -- what the core wants done --------------------------------------------------------------------------------------
+    # -- actions of the state machine ----------------------------------------------------------------------------------
 
-    def _happens(self, event: Event) -> None:
+    def _handle(self, event: Event) -> None:
         for action in self._membership.step(event, _now()):
             self._perform(action)
 
@@ -143,14 +144,14 @@ class Gossiper:
                 log.info("%s is in the swarm", peer)
             case Lost(peer, is_dead):
                 log.info("%s %s", peer, "does not answer, and is out of the swarm" if is_dead else "is out of the swarm")
-                self._start(self._hang_up(peer))
+                self._start(self._disconnect(peer))
             case Usurped(addresses):
                 log.error("a node at %s uses this node's key; give each a --data-dir of its own", addresses[0])
             case Reply():
                 raise AssertionError("a reply goes to whoever asked")
 
     def _start(self, work: Coroutine[object, object, None]) -> None:
-        # Peers that hang, one round after the other; the next rounds are as good.
+        # Unresponsive peers make calls pile up. Skipping one is safe, because later rounds repeat it.
         if self._is_closed or len(self._tasks) >= MAX_TASKS:
             work.close()
             return
@@ -162,15 +163,15 @@ class Gossiper:
             gossip = await self._verified(await self._call(exchange.peer, exchange.addresses, exchange.gossip))
         except DsdError as error:
             log.debug("no gossip with %s: %s", exchange.peer, error)
-            self._happens(Unanswered(exchange.peer))
+            self._handle(Unanswered(exchange.peer))
         else:
             self._round_trips.add(handle_of(exchange.peer), _now() - asked_at)
-            self._happens(Answered(exchange.peer, gossip))
+            self._handle(Answered(exchange.peer, gossip))
             self.has_met.set()
 
     async def _probe_through(self, helpers: tuple[PeerId, ...], peer: PeerId) -> None:
         answers = await asyncio.gather(*(self._probe(helper, peer) for helper in helpers))
-        self._happens(Vouched(peer, any(answers)))
+        self._handle(Vouched(peer, any(answers)))
 
     async def _probe(self, helper: PeerId, peer: PeerId) -> bool:
         member = self._membership.table.get(handle_of(helper))
@@ -186,12 +187,12 @@ class Gossiper:
     def _publish(self, publish: Publish) -> None:
         if self._own_record is None:
             return
-        # Milliseconds, so that a later life begins above an earlier one. They are compared with no other peer's.
+        # Wall-clock milliseconds keep the sequence increasing across restarts. It is never compared between peers.
         self._sequence = max(publish.above + 1, int(time.time() * 1000))
         record = self._record(self._own_record(), publish.ttl_seconds)
-        self._happens(Published(sign(self._transport.identity, record)))
+        self._handle(Published(sign(self._transport.identity, record)))
 
-    def _record(self, said: OwnRecord, ttl_seconds: int) -> PeerRecord:
+    def _record(self, own: OwnRecord, ttl_seconds: int) -> PeerRecord:
         nearest = sorted(self._round_trips.seconds().items(), key=lambda measured: measured[1])
         return PeerRecord(
             peer=self._transport.peer_id,
@@ -199,11 +200,11 @@ class Gossiper:
             sequence=self._sequence,
             ttl_seconds=ttl_seconds,
             protocol_versions=tuple(range(VERSIONS.oldest, VERSIONS.newest + 1)),
-            addresses=said.addresses,
-            role=said.role,
-            state=said.state,
-            holding=said.holding,
-            capacity=said.capacity,
+            addresses=own.addresses,
+            role=own.role,
+            state=own.state,
+            holding=own.holding,
+            capacity=own.capacity,
             round_trips=dict(nearest[:MAX_ROUND_TRIPS]),
         )
 
@@ -214,7 +215,7 @@ class Gossiper:
         return CALL_ROUNDS * self._config.round_seconds
 
     async def _call(self, peer: PeerId, addresses: Iterable[Address], gossip: Gossip) -> Gossip:
-        """At the first of the addresses that answers. Raises DsdError."""
+        """Exchange gossip at the first of `addresses` that responds. Raises the first DsdError if none does."""
         failures, request = [], request_to_wire(gossip)
         for address in addresses:
             try:
@@ -227,13 +228,16 @@ class Gossiper:
         raise failures[0]
 
     async def _verified(self, gossip: Gossip) -> Gossip:
-        """Without what is no news. Raises ProtocolError for a forgery. Signatures are checked in a thread, after all else."""
-        news = tuple(passed for passed in gossip.records if self._is_news(passed.signed))
+        """Return `gossip` with only its new, valid records. Raises ProtocolError for a bad signature.
+
+        Signatures are verified in a thread, after the cheaper checks.
+        """
+        news = tuple(passed for passed in gossip.records if self._is_new(passed.signed))
         if news:
             await asyncio.to_thread(_require_signatures, [passed.signed for passed in news])
         return Gossip(gossip.held, news, gossip.wanted, gossip.suspected)
 
-    def _is_news(self, signed: SignedRecord) -> bool:
+    def _is_new(self, signed: SignedRecord) -> bool:
         try:
             self._membership.table.check(signed, _now())
         except DsdError as refusal:
@@ -241,7 +245,7 @@ class Gossiper:
             return False
         return True
 
-    async def _hang_up(self, peer: PeerId) -> None:
+    async def _disconnect(self, peer: PeerId) -> None:
         self._round_trips.forget(handle_of(peer))
         await self._channels.hang_up(peer)
 

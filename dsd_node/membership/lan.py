@@ -1,4 +1,4 @@
-"""Nodes of one swarm that find each other on a LAN, by multicast DNS: nobody has to be named."""
+"""Automatic discovery of a swarm's nodes on the LAN, by multicast DNS (mDNS)."""
 
 import asyncio
 import ipaddress
@@ -21,17 +21,16 @@ log = logging.getLogger(__name__)
 SERVICE = "_dsd._tcp.local."
 PEER, SWARM = b"peer", b"swarm"
 ASK_MILLIS = 3000
-"""Milliseconds that it may take to look up a name. Names are looked up one after the other, so one that nobody answers for
-holds up the others for so long."""
+"""The timeout of an mDNS lookup, in milliseconds. Lookups are sequential, so an unanswered one delays the rest by this long."""
 MAX_NAMES = 256
-"""The most names that wait to be looked up. Anybody on the LAN can announce any number; those beyond it are ignored."""
+"""The maximum number of queued mDNS lookups. Any host on the LAN can announce any number of names; the excess is ignored."""
 
 Introduce = Callable[[PeerId, tuple[Address, ...]], None]
 Interfaces = list[str | int | tuple[tuple[str, int, int], int]] | InterfaceChoice
 
 
 def addresses_of_this_machine(port: int) -> tuple[Address, ...]:
-    """Where others on the LAN may reach a port that listens on all interfaces; loopback, where there is no LAN."""
+    """Return this machine's non-loopback IPv4 addresses with `port`, or the loopback address if it has none."""
     found = [ip.ip for adapter in ifaddr.get_adapters() for ip in adapter.ips if isinstance(ip.ip, str)]
     usable = [ip for ip in found if not ipaddress.ip_address(ip).is_loopback]
     return tuple(Address(ip, port) for ip in usable[:MAX_ADDRESSES]) or (Address("127.0.0.1", port),)
@@ -41,17 +40,16 @@ def addresses_of_this_machine(port: int) -> tuple[Address, ...]:
 async def lan(
     peer: PeerId, swarm: bytes, address: Address, introduce: Introduce, interfaces: Interfaces = InterfaceChoice.All
 ) -> AsyncIterator[None]:
-    """As long as it is open, we are to be found on the LAN, and `introduce` is called for the others of our swarm.
+    """Advertise this node by mDNS while the context is open, and call `introduce` for each discovered peer of its swarm.
 
-    What a stranger claims there is no more than a hint whom to dial: who answers has to prove that it is that peer.
-    Raises OSError where there is no multicast.
+    Announcements are untrusted hints: a peer must still authenticate when it is dialled. Raises OSError without multicast.
     """
     zeroconf = AsyncZeroconf(interfaces=interfaces, ip_version=IPVersion.V4Only)
     finder = _Finder(peer, swarm, introduce)
     looking = asyncio.create_task(finder.look_up(zeroconf.zeroconf))
     browser = AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[finder.on_change])
     try:
-        # A name that is taken, by an earlier life of ours or by whoever wants it, gets a number.
+        # If an earlier run or another host has taken the name, zeroconf appends a number.
         await zeroconf.async_register_service(_announcement(peer, swarm, address), allow_name_change=True)
         yield
     finally:
@@ -62,7 +60,7 @@ async def lan(
 
 
 class _Finder:
-    """Announcements come as names, which are looked up one after the other."""
+    """Resolves announced mDNS names one at a time, and introduces the peers that belong to this swarm."""
 
     def __init__(self, peer: PeerId, swarm: bytes, introduce: Introduce) -> None:
         self._peer = peer

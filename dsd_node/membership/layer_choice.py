@@ -1,4 +1,4 @@
-"""Which layers a node serves in its swarm: when it comes, and when others are needed more."""
+"""Automatic layer placement: the span that a node chooses when it joins, and rebalancing later."""
 
 import asyncio
 import hashlib
@@ -18,15 +18,15 @@ from dsd_node.membership.serving_plan import ServingPlan
 log = logging.getLogger(__name__)
 
 MAX_CLAIMS = 8
-"""The most spans that a newcomer claims in turn, each time because another claim clashes. Then it loads the last one, and the
-swarm holds something twice."""
+"""The maximum number of attempts to claim a span without a conflict. After that a joining node loads its last choice, even if
+this duplicates layers."""
 LOOK_ROUNDS = 60.0
-"""Rounds of gossip between two looks at where a node is needed, at least; by lot up to twice as many. Two looks have to agree
-before a node moves, so with fewer it would also move for peers that are soon back."""
+"""The minimum gossip rounds between rebalancing checks; jitter can double it. Two consecutive checks must agree, so a shorter
+interval would move nodes to replace peers that are only briefly away."""
 
 
 class LayerChoice:
-    """Of a node that comes: it looks about, claims layers before it loads them, and gives way to who was first."""
+    """Chooses a joining node's layers. It claims them by gossip before loading them, and defers to earlier claims."""
 
     def __init__(self, peer: PeerId, gossiper: Gossiper, round_seconds: float) -> None:
         self.peer = peer
@@ -35,28 +35,28 @@ class LayerChoice:
 
     @property
     def records(self) -> list[PeerRecord]:
-        """Of the others."""
+        """The records of all live members except this node."""
         records = (signed.record for signed in self._gossiper.records)
         return [record for record in records if record.peer != self.peer]
 
     async def look_about(self, rounds: float) -> list[PeerRecord]:
-        """Whom the first to answer knows; nobody, if nobody answers for so long, or says what it serves."""
+        """Wait up to `rounds` gossip rounds to learn of other peers, and return their records, if any."""
         with suppress(TimeoutError):
             async with asyncio.timeout(rounds * self.round_seconds):
                 await self._gossiper.has_met.wait()
-                while not self.records:  # noqa: ASYNC110 - who was started a moment ago may still be choosing
+                while not self.records:  # noqa: ASYNC110 - a peer that has just started may have no record yet
                     await asyncio.sleep(self.round_seconds / 2)
         return self.records
 
     @old_keywords(place="plan")
     async def settle(self, plan: ServingPlan, claim: Callable[[range], OwnRecord]) -> range:
-        """Claim layers, hear what others claim, and choose anew until the choice stands. Raises OutOfCapacity."""
+        """Claim a span, revise it against other claims until it is stable, and return it. Raises OutOfCapacity if none fits."""
         elders = frozenset(record.peer for record in self.records)
         layers = await asyncio.to_thread(plan.layers, self.peer, self.records, elders)
         for _ in range(MAX_CLAIMS):
             self._gossiper.say(partial(claim, layers))
             if not self._gossiper.has_met.is_set() or layers == plan.all_layers:
-                break  # There is nobody whose choice would clash with ours.
+                break  # No other claim can conflict with ours.
             await asyncio.sleep(self.round_seconds * (math.log2(len(self.records) + 2) + 1))
             chosen = await asyncio.to_thread(plan.layers, self.peer, self.records, elders)
             if chosen == layers:
@@ -67,8 +67,8 @@ class LayerChoice:
 
 @old_keywords(newcomer="choice", place="plan")
 async def needed_elsewhere(choice: LayerChoice, plan: ServingPlan, layers: range) -> range:
-    """Returns the layers to go over to, once two looks on end have found that the swarm would do much better so."""
-    pause = choice.round_seconds * LOOK_ROUNDS * (1 + _lot(choice.peer))
+    """Wait until two consecutive rebalancing checks recommend the same new span, and return it."""
+    pause = choice.round_seconds * LOOK_ROUNDS * (1 + _jitter(choice.peer))
     found: range | None = None
     while True:
         await asyncio.sleep(pause)
@@ -79,6 +79,6 @@ async def needed_elsewhere(choice: LayerChoice, plan: ServingPlan, layers: range
             return found
 
 
-def _lot(peer: str) -> float:
-    """From 0 to 1, by which peers look at different times: who looks later sees that another has gone."""
+def _jitter(peer: str) -> float:
+    """Hash a peer id to [0, 1). This staggers rebalancing checks, so that later peers see the moves of earlier ones."""
     return int.from_bytes(hashlib.sha256(peer.encode()).digest()[:4], "big") / 2**32

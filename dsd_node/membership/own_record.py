@@ -1,4 +1,4 @@
-"""What a node says of itself."""
+"""The peer record that a node advertises about itself."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
@@ -19,7 +19,7 @@ from dsd_node.quotas import Quotas
 
 @dataclass(frozen=True, slots=True)
 class OwnRecord:
-    """At the moment; the rest of a record is who says it, and when."""
+    """A node's current status. The gossiper adds the identity, sequence number and lifetime to make a peer record."""
 
     addresses: tuple[Address, ...]
     role: Role
@@ -36,7 +36,7 @@ class OwnRecord:
 def serving_record(
     role: Role, addresses: tuple[Address, ...], state: State, source: Model, engine: Engine, quotas: Quotas
 ) -> OwnRecord:
-    """Of a node that serves a span, which is a whole model where it drafts."""
+    """Build the record of a node that has loaded its span. A drafter's span is a whole model."""
     span = engine.span
     holding = _holding(source, span.layers, span.states)
     return OwnRecord(addresses, role, state, holding, _capacity(engine, quotas))
@@ -44,7 +44,7 @@ def serving_record(
 
 @old_keywords(place="plan")
 def joining_record(role: Role, addresses: tuple[Address, ...], plan: ServingPlan, layers: range) -> OwnRecord:
-    """Of a node that is about to load these layers."""
+    """Build the record of a node that is about to load `layers`."""
     holding = _holding(plan.source, layers, plan.runtime.dtype)
     return OwnRecord(addresses, role, State.JOINING, holding, Capacity(0, 0))
 
@@ -67,7 +67,7 @@ def _holding(source: Model, layers: range, dtype: DType) -> Holding:
 
 def _capacity(engine: Engine, quotas: Quotas) -> Capacity:
     position_bytes = engine.span.kv_bytes(1)
-    # Records have room only for a line: the one through the costs of a single token and of a typical frame.
+    # Records carry only a linear cost model: the line through the costs of a single token and of a typical frame.
     curve = engine.costs.curve()
     single, typical = (curve.seconds(1), curve.seconds(FRAME_NODES)) if curve else (0.0, 0.0)
     per_row = min(single, max(0.0, typical - single) / (FRAME_NODES - 1))

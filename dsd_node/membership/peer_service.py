@@ -1,4 +1,4 @@
-"""The RPCs by which peers find each other."""
+"""The gRPC service for gossip, peer discovery and reachability checks."""
 
 import asyncio
 import time
@@ -19,13 +19,13 @@ from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc
 from dsd_node.membership.gossip import Gossiper
 
 Context: TypeAlias = Any
-"""gRPC's, which differs in type parameters from method to method."""
+"""The gRPC servicer context, whose type parameters differ between methods."""
 
 MAX_PORT = 65535
 
 
 class PeerService(peer_pb2_grpc.PeerServiceServicer):
-    """Lets other peers reach the gossiper. Who calls is known and admitted already (admission.py)."""
+    """Exposes the gossiper to other peers. The interceptor has already authenticated and admitted each caller."""
 
     def __init__(self, gossiper: Gossiper) -> None:
         self._gossiper = gossiper
@@ -64,41 +64,40 @@ def _holders(records: Sequence[SignedRecord], manifest_hash: str) -> list[peer_p
 
 
 DIAL_SECONDS = 3.0
-"""Seconds that a caller's address may take to answer: less than the caller waits for ours."""
+"""The timeout of a dial-back in seconds, which is shorter than the caller's own RPC timeout."""
 PAUSE_SECONDS = 1.0
-"""Seconds between two calls to one host, at least."""
+"""The minimum interval between dial-backs to one host, in seconds."""
 MAX_AT_ONCE = 8
-"""The most calls under way."""
+"""The maximum number of concurrent dial-backs."""
 MAX_HOSTS = 1024
-"""The most hosts whose last call is remembered. The one that was called longest ago makes room."""
+"""The maximum number of hosts tracked for rate limiting. The least recently dialled one is evicted."""
 
 
 class DialBack:
-    """Dials callers back who want to know whether others reach them: a few at once, and each host now and then.
+    """Tests whether a caller is reachable by dialling it back, with a concurrency limit and a rate limit per host.
 
-    Nobody else can be probed this way: what is dialled is the host that the call came from, of a peer that has proven its key,
-    and the answer says no more than whether that key answers there.
+    Third parties cannot be probed this way: only the source host of an authenticated call is dialled, to check for its key.
     """
 
     def __init__(self) -> None:
-        self._under_way = 0
+        self._in_flight = 0
         self._dialled_at: OrderedDict[str, float] = OrderedDict()
 
     async def reaches(self, caller: PeerId, address: Address) -> str:
-        """Why `caller` does not answer at `address`, or "" if it does. Raises OutOfCapacity for now."""
-        self._take_turn(address.host, asyncio.get_running_loop().time())
-        self._under_way += 1
+        """Return "" if `caller` is reachable at `address`, or else the reason. Raises OutOfCapacity when rate limited."""
+        self._check_rate_limit(address.host, asyncio.get_running_loop().time())
+        self._in_flight += 1
         try:
             found = await peer_id_at(address, DIAL_SECONDS)
         except DsdError as error:
             return str(error)
         finally:
-            self._under_way -= 1
+            self._in_flight -= 1
         return "" if found == caller else f"another peer, {found}, answers at {address}"
 
-    def _take_turn(self, host: str, now: float) -> None:
+    def _check_rate_limit(self, host: str, now: float) -> None:
         wait = self._dialled_at.get(host, now - PAUSE_SECONDS) + PAUSE_SECONDS - now
-        if wait > 0 or self._under_way >= MAX_AT_ONCE:
+        if wait > 0 or self._in_flight >= MAX_AT_ONCE:
             raise OutOfCapacity("this node dials back only now and then; ask again in a moment", retry_after=max(wait, 0.5))
         self._dialled_at[host] = now
         self._dialled_at.move_to_end(host)
@@ -107,7 +106,10 @@ class DialBack:
 
 
 def calling_host(peer: str) -> str:
-    """The host in what gRPC says of a caller, as in ipv4:127.0.0.1:4100 or ipv6:%5B::1%5D:4100. Raises ProtocolError."""
+    """Return the host of a gRPC peer string such as ipv4:127.0.0.1:4100 or ipv6:%5B::1%5D:4100.
+
+    Raises ProtocolError if it is not a TCP address.
+    """
     family, _, where = unquote(peer).partition(":")
     host = where.rpartition(":")[0].strip("[]").removeprefix("::ffff:")
     if family not in ("ipv4", "ipv6") or not host:

@@ -1,4 +1,4 @@
-"""What a node is to serve: the model that its swarm serves, and of that the layers which the swarm lacks."""
+"""Selection of the model and the layers that a node serves, from its memory budget and the swarm's needs."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -13,19 +13,19 @@ from dsd_core.model.interface import Model, Runtime
 
 SESSIONS = 4
 SESSION_POSITIONS = 4096
-"""Sessions, and positions of each, that a span leaves memory for beside its weights. With more, a node that is short of memory
-would take fewer layers."""
+"""Layer placement leaves KV capacity for SESSIONS sessions of this many tokens. With more, a node that is short of memory would
+load fewer layers."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServingPlan:
-    """A model, and what this machine has for it."""
+    """A model, with the runtime and the memory budget that this machine has for it."""
 
     source: Model
     runtime: Runtime
     size: ModelSize
     memory: int
-    """Bytes."""
+    """The memory budget for weights and KV cache, in bytes."""
 
     @property
     def all_layers(self) -> range:
@@ -34,35 +34,37 @@ class ServingPlan:
     def layers(
         self, peer: PeerId, records: Iterable[PeerRecord] = (), elders: frozenset[PeerId] = frozenset()
     ) -> range:
-        """The layers that the swarm of these records needs of us, `peer`. Raises OutOfCapacity if no layer fits."""
-        of_it = self._of_it(records)
-        return choose_span(self._machine(peer, of_it), self.size, binding(self._claims(of_it), peer, elders))
+        """Return the span that `peer` should load, given the swarm's `records`. Raises OutOfCapacity if no layer fits."""
+        matching = self._same_model(records)
+        return choose_span(self._machine(peer, matching), self.size, binding(self._claims(matching), peer, elders))
 
     def better_layers(self, peer: PeerId, layers: range, records: Iterable[PeerRecord]) -> range | None:
-        """The layers that a swarm needs of us much more than those which we serve, if there are any."""
-        of_it = self._of_it(records)
-        others = [claim.held for claim in self._claims(of_it) if claim.peer != peer]
-        machine = self._machine(peer, of_it)
+        """Return a span that the swarm needs much more than the current `layers`, or None."""
+        matching = self._same_model(records)
+        others = [claim.held for claim in self._claims(matching) if claim.peer != peer]
+        machine = self._machine(peer, matching)
         return better_span(machine, self.size, machine.holding(layers), others)
 
-    def _of_it(self, records: Iterable[PeerRecord]) -> list[PeerRecord]:
+    def _same_model(self, records: Iterable[PeerRecord]) -> list[PeerRecord]:
         return [record for record in records if is_same_model(record.holding, self.source.shape)]
 
     def _claims(self, records: Iterable[PeerRecord]) -> list[LayerClaim]:
         return claims(records, self.source.shape.manifest_hash, self.source.shape.num_layers)
 
     def _machine(self, peer: PeerId, records: Iterable[PeerRecord]) -> Machine:
-        """As fast as the others: only who is far from them would choose otherwise."""
+        """Describe this machine with the swarm's median speed. Only a large difference would change the placement."""
         return Machine(peer, self.memory, layer_seconds(records))
 
 
 def plan_serving(
     model: str | None, device: str, dtype: str, memory: int | None, records: Iterable[PeerRecord], last_commit: str = ""
 ) -> ServingPlan:
-    """`model` of None is the one that the swarm serves, or the embedded one; `memory` of None is what is free, with headroom.
-    `last_commit` is the hub commit at which this node served `model` before.
+    """Resolve the model, runtime and memory budget of a node. This downloads headers but no weights.
 
-    Downloads headers, no weights. Raises ModelNotFound, UnsupportedModel, InvalidWeights or UsageError.
+    `model=None` selects the swarm's model, or else the embedded one. `memory=None` uses the free memory, less some headroom.
+    `last_commit` is the hub commit at which this node last served `model`.
+
+    Raises ModelNotFound, UnsupportedModel, InvalidWeights or UsageError.
     """
     held = held_models(records)
     wanted = held[0] if held else None

@@ -1,4 +1,4 @@
-"""A node as a member of its swarm: how it came in, who knows it, and whom it will ask when it comes back."""
+"""Joining a swarm through seed peers or the LAN, and saving known peers for the next start."""
 
 import asyncio
 import logging
@@ -22,20 +22,21 @@ from dsd_node.membership.layer_choice import LayerChoice
 log = logging.getLogger(__name__)
 
 PAUSE_ROUNDS = 5.0
-"""Rounds of gossip between two looks at who is to be remembered, and at most between two calls to a seed that is not there."""
+"""The longest interval, in gossip rounds, between checks for new peers to save and between retries of an unreachable seed."""
 FIRST_PAUSE_ROUNDS = 0.25
-"""Rounds of gossip between the first two calls to a seed that is not there: it may have been started together with us."""
+"""Gossip rounds before the first retry of an unreachable seed. The delay is short because the seed may just be starting."""
 
 
 def find_seeds(join: Sequence[str], *, private: bool, data_dir: Path | None) -> Seeds:
-    """Of the swarm that `--join` names, else of the last one, else of a new one. Raises UsageError.
+    """Return the seeds of the swarm in `join`, or else of the last swarm, or else of a new one.
 
-    Whom `--join` names may have left for good since: where that is the last swarm, all whom we knew there are asked.
+    If `join` refers to the last swarm, its saved peers are added, since the named ones may have left. Raises UsageError for
+    invalid seeds, or if `private` is combined with joining a public swarm.
     """
     last = LastSwarm(data_dir)
     seeds = last.seeds(join)
     if join:
-        with suppress(UsageError):  # whom a damaged file names is lost, and --join is what to do about it
+        with suppress(UsageError):  # --join is the remedy for a damaged file of saved peers, so it must still work ----
             seeds = seeds.beside(last.seeds(()))
     if not private or seeds.secret is not None:
         return seeds
@@ -46,7 +47,7 @@ def find_seeds(join: Sequence[str], *, private: bool, data_dir: Path | None) -> 
 
 
 class SwarmMembership:
-    """One node in one swarm."""
+    """Keeps a node in its swarm: runs gossip, contacts the seeds, discovers LAN peers and saves known peers."""
 
     def __init__(self, transport: Secure, seeds: Seeds, data_dir: Path | None, round_seconds: float = 1.0) -> None:
         config = MembershipConfig(round_seconds=round_seconds, swarm=seeds.swarm or b"")
@@ -55,53 +56,55 @@ class SwarmMembership:
         self._transport = transport
         self._seeds = seeds
         self.model = seeds.model if self.has_seeds else None
-        """What we serve in this swarm, or served last."""
+        """The name of the model that this node serves, or last served, in this swarm."""
         self._last = LastSwarm(data_dir)
         self._round_seconds = round_seconds
         self._pause_seconds = PAUSE_ROUNDS * round_seconds
 
     @property
     def has_seeds(self) -> bool:
-        """Whether there is anybody to be met. A node that was alone remembers itself alone."""
+        """Whether there is any seed besides this node. A node that ran alone has saved only itself."""
         return any(peer != self._transport.peer_id for _, peer in self._seeds.peers)
 
     async def run(self, address: Address, *, on_lan: bool) -> None:
-        """Runs as long as the node does; it is known by what `gossiper.say` is given."""
+        """Run the membership tasks until cancelled. The node's own record is published separately, through `gossiper`."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.gossiper.run())
-            tasks.create_task(self._remember(address))
+            tasks.create_task(self._persist_peers(address))
             for seed, peer in self._seeds.peers:
                 tasks.create_task(self._introduce(seed, peer))
             if on_lan and not address.is_loopback and address.is_ipv4:
-                tasks.create_task(self._meet_neighbours(address))
+                tasks.create_task(self._discover_on_lan(address))
 
     def token(self, address: Address) -> JoinToken:
-        """With which others join: we, who live at `address`, and whom we know."""
+        """Return a join token that lists this node at `address`, followed by its known peers."""
         records = [signed.record for signed in self.gossiper.records if signed.record.peer != self._transport.peer_id]
         others = [(record.addresses[0], record.peer) for record in records]
         return self._seeds.token([(address, self._transport.peer_id), *others])
 
-    async def _remember(self, address: Address) -> None:
-        """Keep on disk whom we know, and knew: a seed is needed only once. At first every round, as we or the seed may be gone
-        soon."""
+    async def _persist_peers(self, address: Address) -> None:
+        """Save current and former peers to disk whenever they change, so that a seed is needed only once.
+
+        The check starts at once per round and then backs off, because this node or its seed may exit early.
+        """
         kept: tuple[JoinToken, str | None] | None = None
         pause = self._round_seconds
         while True:
             token = self.token(address)
             if kept != (token, self.model):
                 kept, self._seeds = (token, self.model), Seeds.of(token)
-                await self._keep(*kept)
+                await self._save(*kept)
             await asyncio.sleep(pause)
             pause = min(1.5 * pause, self._pause_seconds)
 
-    async def _keep(self, token: JoinToken, model: str | None) -> None:
+    async def _save(self, token: JoinToken, model: str | None) -> None:
         try:
             await asyncio.to_thread(self._last.keep, token, model)
-        except (StorageFull, UsageError) as error:  # No reason to stop.
+        except (StorageFull, UsageError) as error:  # The node can serve without this file.
             log.warning("%s", error)
 
-    async def _meet_neighbours(self, address: Address) -> None:
-        from dsd_node.membership.lan import lan  # of no use to those who stay on their machine
+    async def _discover_on_lan(self, address: Address) -> None:
+        from dsd_node.membership.lan import lan  # imported lazily: loopback nodes do not need it
 
         try:
             async with lan(self._transport.peer_id, self._seeds.swarm or b"", address, self.gossiper.introduce):

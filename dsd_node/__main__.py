@@ -1,4 +1,4 @@
-"""The command line of a node. Nothing heavy is imported before there is something to do."""
+"""The `dsd-node` command line. Heavy imports are deferred until a command needs them."""
 
 from pathlib import Path
 
@@ -10,6 +10,8 @@ from dsd_core.settings import NodeProgram, config
 
 PROGRAM = "dsd-node"
 GIB = 1 << 30
+MEMORY_HELP = "Memory budget for weights and KV cache. [default: the free memory]"
+DTYPES = click.Choice(["auto", "fp32", "bf16", "fp16"])
 
 
 @click.group(cls=NodeProgram, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
@@ -30,55 +32,61 @@ def cli() -> None:
 @click.option(
     "--model",
     metavar=MODEL_NAME,
-    help=f"{MODEL_NAMES} [default: the swarm's, or the embedded one; a drafter's: the embedded drafter]",
+    help=f"{MODEL_NAMES} [default: the swarm's model, or else the embedded one; for --role drafter, the embedded drafter]",
 )
-@click.option("--layers", metavar="A:B|auto", help="The layers from A up to, not including, B. [default: auto]")
-@click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help="Use no more. [default: what is free]")
+@click.option("--layers", metavar="A:B|auto", help="Layers to serve, from A up to but excluding B. [default: auto]")
+@click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help=MEMORY_HELP)
 @click.option(
-    "--role", type=click.Choice(["target", "drafter"]), default="target", show_default=True, help="Verify, or draft for others."
+    "--role",
+    type=click.Choice(["target", "drafter"]),
+    default="target",
+    show_default=True,
+    help="Serve layers of the target model, or run a draft model for clients.",
 )
 @click.option(
     "--listen",
     metavar="HOST:PORT",
     default="127.0.0.1:4100",
     show_default=True,
-    help="0.0.0.0:PORT makes it reachable from other machines; port 0 is any free one.",
+    help="Address to listen on. Use 0.0.0.0:PORT to accept other machines, or port 0 for any free port.",
 )
-@click.option("--announce", metavar="HOST:PORT", help="The address that others dial, if another. [default: --listen's]")
+@click.option("--announce", metavar="HOST:PORT", help="Address to advertise to peers. [default: the --listen address]")
 @click.option("--join", multiple=True, metavar="ADDRESS|TOKEN", help="A peer of the swarm to join. [default: the last swarm]")
 @click.option(
     "--recommend-drafter",
     metavar="ID|none",
     help="The hub model that clients' --drafter auto should use. [default: what the swarm recommends]",
 )
-@click.option("--private", is_flag=True, help="Start a swarm for those alone who hold its token.")
-@click.option("--no-lan", is_flag=True, help="Neither look for peers on the LAN nor be found there.")
+@click.option("--private", is_flag=True, help="Start a private swarm, which admits only holders of its join token.")
+@click.option("--no-lan", is_flag=True, help="Disable mDNS discovery and announcements on the LAN.")
 @click.option(
     "--data-dir",
     type=UserPath(),
     metavar="DIR",
-    help="Where its key is kept, and whom it knows. [default: the user's own; none for port 0]",
+    help="Directory for the node's key and known peers. [default: the user's data directory; none for port 0]",
 )
 @click.option(
     "--peer-share",
     type=float,
     default=0.25,
     show_default=True,
-    help="The most that one peer may hold of memory, sessions and calls.",
+    help="Quota of one peer, as a fraction of the node's KV cache, sessions and concurrent RPCs.",
 )
 @click.option(
     "--keep",
+    "--prefix-cache-minutes",
+    "keep",
     type=click.FloatRange(0, 30),
     default=30,
     show_default=True,
     metavar="MINUTES",
-    help="How long what was read for a caller stays in memory for his next question, where there is room; 0: not at all.",
+    help="Prefix cache lifetime; 0 disables it. Cached prefixes are evicted earlier if sessions need the memory.",
 )
-@click.option("--insecure-loopback", is_flag=True, help="No TLS; for programs of this machine alone.")
-@click.option("--device", default="auto", show_default=True, help="cpu, cuda, cuda:1, ...")
-@click.option("--dtype", type=click.Choice(["auto", "fp32", "bf16", "fp16"]), default="auto", show_default=True)
+@click.option("--insecure-loopback", is_flag=True, help="Disable TLS. Allowed only on a loopback address.")
+@click.option("--device", default="auto", show_default=True, help="Device to compute on: cpu, cuda, cuda:1, ...")
+@click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
 @click.option("--deterministic", is_flag=True, help="Same logits in every mode and batch; slower prefill. GGUF on a CPU only.")
-@click.option("--metrics", metavar="HOST:PORT", help="Answer Prometheus there, over plain HTTP. [default: nowhere]")
+@click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over plain HTTP. [default: off]")
 @click.option("--json", "as_json", is_flag=True, help="Print one line of JSON when ready.")
 @with_log_options
 def start(
@@ -102,10 +110,10 @@ def start(
     metrics: str | None,
     as_json: bool,
 ) -> None:
-    """Load the layers, listen, and serve until Ctrl-C.
+    """Load a span of layers and serve it until Ctrl-C.
 
-    The ready line has a join token, for --join of other nodes and of dsd-client: addresses and keys of this node and of those
-    it knows. Whoever is joined once need not be named again.
+    When ready, the node prints a join token with the addresses and keys of itself and its known peers. Pass it to --join of
+    other nodes and of dsd-client. Peers are saved, so --join is needed only once.
     """
     from dsd_core import command, data_dirs
     from dsd_core.address import Address
@@ -118,7 +126,7 @@ def start(
     there = Address.parse(announce) if announce else None
     watched = Address.parse(metrics) if metrics else None
     from dsd_node.node_config import NodeConfig
-    from dsd_node.start import serve  # torch, transformers and grpc: seconds
+    from dsd_node.start import serve  # importing torch, transformers and grpc takes seconds
 
     node = NodeConfig(
         model=model,
@@ -146,15 +154,15 @@ def start(
 
 @cli.command()
 @click.option("--model", metavar=MODEL_NAME, help=f"{MODEL_NAMES} [default: the embedded one]")
-@click.option("--layers", metavar="A:B|auto", help="As for `start`.")
-@click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help="Use no more. [default: what is free]")
-@click.option("--listen", metavar="HOST:PORT", default="127.0.0.1:4100", show_default=True, help="As for `start`.")
-@click.option("--announce", metavar="HOST:PORT", help="The address that others dial, if another. [default: --listen's]")
-@click.option("--join", multiple=True, metavar="ADDRESS|TOKEN", help="Peers to ask. [default: the last swarm]")
-@click.option("--data-dir", type=UserPath(), metavar="DIR", help="As for `start`.")
-@click.option("--device", default="auto", show_default=True, help="cpu, cuda, cuda:1, ...")
-@click.option("--dtype", type=click.Choice(["auto", "fp32", "bf16", "fp16"]), default="auto", show_default=True)
-@click.option("--json", "as_json", is_flag=True, help="Print one object.")
+@click.option("--layers", metavar="A:B|auto", help="Layers to check, from A up to but excluding B. [default: auto]")
+@click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help=MEMORY_HELP)
+@click.option("--listen", metavar="HOST:PORT", default="127.0.0.1:4100", show_default=True, help="Listen address to check.")
+@click.option("--announce", metavar="HOST:PORT", help="Address to advertise to peers. [default: the --listen address]")
+@click.option("--join", multiple=True, metavar="ADDRESS|TOKEN", help="Peer to test the network with. [default: the last swarm]")
+@click.option("--data-dir", type=UserPath(), metavar="DIR", help="Directory with the node's key and known peers.")
+@click.option("--device", default="auto", show_default=True, help="Device to compute on: cpu, cuda, cuda:1, ...")
+@click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
+@click.option("--json", "as_json", is_flag=True, help="Print the findings as one JSON object.")
 @with_log_options
 @click.pass_context
 def doctor(
@@ -170,16 +178,16 @@ def doctor(
     dtype: str,
     as_json: bool,
 ) -> None:
-    """Say what would keep `start`, with the options that both have, from serving, and what to do about it.
+    """Check whether `start` would work with the same options, and suggest fixes.
 
-    Peers that are known are asked to dial us back. Leaves with 1 if something is wrong.
+    Known peers are asked to dial this machine back. Exits with 1 if a check fails.
     """
     from dsd_core import command, data_dirs
     from dsd_core.address import Address
 
     here = Address.parse(listen)
     there = Address.parse(announce) if announce else None
-    from dsd_node.doctor import doctor  # torch, transformers and grpc: seconds
+    from dsd_node.doctor import doctor  # importing torch, transformers and grpc takes seconds
     from dsd_node.node_config import NodeConfig
 
     node = NodeConfig(
@@ -200,11 +208,11 @@ def doctor(
 
 @cli.command()
 @click.argument("peer", metavar="[ADDRESS|TOKEN]", default="127.0.0.1:4100")
-@click.option("--insecure-loopback", is_flag=True, help="No TLS; for nodes that were started so.")
+@click.option("--insecure-loopback", is_flag=True, help="Connect without TLS, to a node that was started with this flag.")
 def health(peer: str, insecure_loopback: bool) -> None:
-    """Ask a node whether it serves; 127.0.0.1:4100 unless another is named. Leaves with 0 if it does.
+    """Check whether a node is serving, and exit with 0 if it is.
 
-    A private swarm's node answers only to a token.
+    The default address is 127.0.0.1:4100. A node of a private swarm requires its join token.
     """
     from dsd_core import command
     from dsd_node.health_check import require_healthy
@@ -216,10 +224,10 @@ cli.add_command(config)
 
 
 def main() -> None:
-    """The `dsd-node` command."""
+    """Run the `dsd-node` command."""
     from dsd_core import command
 
-    command.main(cli, PROGRAM, terminated=0)  # to be told to stop is how a node ends
+    command.main(cli, PROGRAM, terminated=0)  # SIGTERM is the normal way to stop a node
 
 
 if __name__ == "__main__":

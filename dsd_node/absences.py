@@ -31,4 +31,5 @@ class Absences:
         for session, left in list(self._responded_at.items()):
             if left + longest <= now:
                 del self._responded_at[session]
-        return max((left + longest for session, left in self._responded_at.items() if session in self._returns_quickly), default=now)
+        deadlines = (left + longest for session, left in self._responded_at.items() if session in self._returns_quickly)
+        return max(deadlines, default=now)

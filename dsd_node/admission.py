@@ -112,7 +112,7 @@ class Admission(grpc.aio.ServerInterceptor):
         except grpc.aio.AbortError:
             raise
         except Exception:
-            log.exception("a call failed for a reason nobody foresaw")
+            log.exception("an RPC failed with an unexpected error")
             await abort(context, Refused("the node failed on this call; its log says why"))
         finally:
             self._quotas.end_call(claim)
@@ -130,7 +130,7 @@ class Admission(grpc.aio.ServerInterceptor):
             try:
                 return deserializer(content) if deserializer else content
             except DecodeError:
-                raise ProtocolError("this is no message of the protocol; run the same release of DSD on both ends") from None
+                raise ProtocolError("malformed protocol message; run the same release of DSD on both ends") from None
 
         return parse
 
@@ -144,4 +144,4 @@ class Admission(grpc.aio.ServerInterceptor):
 
 
 def _banned() -> Refused:
-    return Refused("this node has banned you; its owner knows why. Choose another")
+    return Refused("this node has banned you; ask its operator, or use another node")

@@ -44,7 +44,7 @@ CLOCK_SECONDS = 30.0
 """The clock skew in seconds above which `doctor` warns. DSD works without synchronised clocks, but skew makes logs hard to
 compare and may affect other programs."""
 GIB = 1 << 30
-TESTED_RELEASES = "install the releases that we are tested with: in a checkout, pip install --constraint constraints.txt ."
+TESTED_RELEASES = "install the tested dependency versions: in a checkout, pip install --constraint constraints.txt ."
 
 
 class Level(StrEnum):
@@ -108,13 +108,13 @@ def _libraries() -> Finding:
         require_sound_libraries()
     except DsdError as error:
         return Finding("libraries", Level.WRONG, str(error))
-    return Finding("libraries", Level.OK, "fit to be exposed to strangers")
+    return Finding("libraries", Level.OK, "no version that is known to be unsafe")
 
 
 def _device(runtime: Runtime) -> Finding:
     says = f"{runtime.device}, {runtime.dtype.value}"
     if runtime.other_devices:
-        says += f"; --device has also {', '.join(runtime.other_devices)}"
+        says += f"; --device also accepts {', '.join(runtime.other_devices)}"
     return Finding("device", Level.OK, says)
 
 
@@ -134,9 +134,9 @@ def _memory(plan: ServingPlan, named: range | None) -> Finding:
     """Check that the memory budget fits both the weights and the KV cache."""
     if named is not None:
         needed, span = plan.size.span_bytes(named), f"{named.start}:{named.stop}"
-        says = f"{plan.memory / GIB:.1f} GiB; layers {span} and their sessions may take {needed / GIB:.1f}"
+        says = f"{plan.memory / GIB:.1f} GiB; layers {span} and their KV cache may take {needed / GIB:.1f}"
         if needed > plan.memory:
-            return Finding("memory", Level.WARNING, f"{says}: name fewer with --layers")
+            return Finding("memory", Level.WARNING, f"{says}: select fewer with --layers")
         return Finding("memory", Level.OK, says)
     try:
         layers = len(plan.layers(PeerId("")))
@@ -154,7 +154,7 @@ def _cache(plan: ServingPlan, layers: range) -> Finding:
     free, needed = shutil.disk_usage(existing).free, plan.size.span_bytes(layers)
     says = f"{cache} has {free / GIB:.1f} GiB free"
     if free < needed:
-        advice = "make room, set HF_HOME, or name fewer with --layers"
+        advice = "free disk space, set HF_HOME, or select fewer with --layers"
         says += f"; layers {layers.start}:{layers.stop} may take {needed / GIB:.1f}: {advice}"
         return Finding("model cache", Level.WARNING, says)
     return Finding("model cache", Level.OK, says)
@@ -206,7 +206,7 @@ async def _network(config: NodeConfig) -> list[Finding]:
         found += [Finding("port", Level.OK, problem or f"{config.listen} is free"), await _tls(config, secure, port)]
         others = [(address, peer) for address, peer in seeds.peers if peer != secure.peer_id]
         if not others:
-            return [*found, Finding("reachable", Level.WARNING, "nobody was asked; name a peer with --join")]
+            return [*found, Finding("reachable", Level.WARNING, "not checked; name a peer with --join")]
         for address, peer in others[:ASKED]:
             found += await _peer(config, secure, address, peer, port)
     return found
@@ -249,7 +249,7 @@ async def _tls(config: NodeConfig, secure: Secure, port: int) -> Finding:
     except DsdError as error:
         return Finding("TLS", Level.WRONG, f"{error}; a firewall or a proxy of this machine may be in the way")
     if peer != secure.peer_id:
-        return Finding("TLS", Level.WRONG, f"{peer} answers at our port; something on this machine takes our connections")
+        return Finding("TLS", Level.WRONG, f"{peer} answers at our port; something on this machine intercepts connections")
     return Finding("TLS", Level.OK, "1.3, with our key")
 
 
@@ -281,7 +281,7 @@ async def _call(channel: grpc.aio.Channel, address: Address, port: int) -> peer_
 def _clock(response: peer_pb2.DialBackResponse, address: Address) -> Finding:
     ahead = time.time() - response.unix_millis / 1000
     if abs(ahead) > CLOCK_SECONDS:
-        says = f"{abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} {address}; one of you should set it by NTP"
+        says = f"{abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} {address}; synchronise both clocks with NTP"
         return Finding("clock", Level.WARNING, says)
     return Finding("clock", Level.OK, f"within {CLOCK_SECONDS:.0f} s of {address}")
 
@@ -291,7 +291,7 @@ async def _reached(response: peer_pb2.DialBackResponse, announced: Address, addr
     seen = Address(response.host, announced.port)
     if not response.reached:
         if announced.is_loopback and not address.is_loopback:
-            says = f"{announced} is for this machine alone; listen on 0.0.0.0:{announced.port}"
+            says = f"{announced} is a loopback address; listen on 0.0.0.0:{announced.port}"
         else:
             says = f"{address} does not reach us ({response.reason}); open the port, or forward it in the router"
         return Finding("reachable", Level.WRONG, says)

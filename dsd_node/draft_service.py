@@ -80,7 +80,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         owner = self._transport.caller(context)
         first = await _next(request_iterator, MAX_IDLE_SECONDS)
         if first is None or not first.HasField("open"):
-            raise ProtocolError("a stream of drafts begins with how its session is to be opened")
+            raise ProtocolError("the first message of a draft stream must open its session")
         idle_seconds = min(first.open.idle_seconds or MAX_IDLE_SECONDS, MAX_IDLE_SECONDS)
         async with self._session(owner, first.open) as drafter:
             yield drafter_pb2.StreamDraftsResponse()
@@ -107,7 +107,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         rule = rule_from_wire(request.sampling)
         capacity, most = request.capacity, self._source.shape.max_positions + MAX_BRANCHES
         if not 0 < capacity <= most:
-            raise Refused(f"the drafter has room for 1 to {most} tokens, not {capacity}; ask for fewer")
+            raise Refused(f"the drafter supports 1 to {most} tokens, not {capacity}; ask for fewer")
         session_id = secrets.token_bytes(SESSION_ID_BYTES)
         self._quotas.open_session(session_id, owner, self._engine.span.kv_bytes(capacity))
         try:

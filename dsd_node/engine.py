@@ -297,7 +297,7 @@ class Engine:
 
     def _on_batch_done(self, items: Sequence[_BatchItem], done: "asyncio.Future[None]") -> None:
         if not done.cancelled() and (error := done.exception()):
-            log.error("the engine failed, and every session with it: %s", error)
+            log.error("the backend failed, ending every session in the batch: %s", error)
         for item in items:
             _copy_outcome(done, item.waiting.result)  # still pending only if the whole batch failed
         self._is_busy = False
@@ -369,7 +369,7 @@ class Engine:
 
 def memory_lost() -> PeerLost:
     """Return the error for a session whose KV cache was lost because the backend exited."""
-    return PeerLost("the session's keys and values are gone; open it again")
+    return PeerLost("the session's KV cache was lost; open it again")
 
 
 def _prepare_item(waiting: _QueuedFrame) -> _BatchItem | None:

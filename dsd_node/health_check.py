@@ -25,4 +25,4 @@ async def require_healthy(peer: str, *, insecure_loopback: bool) -> None:
         except grpc.aio.AioRpcError as failure:
             raise unreachable(error_of(failure, f"the node at {address}")) from None
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
-        raise Refused(f"the node at {address} does not serve right now: it drains, or does not compute; its log says which")
+        raise Refused(f"the node at {address} is not serving: it is draining, or its backend has failed; see its log")

@@ -52,8 +52,8 @@ class HealthService:
 
 def _passed(canary: "asyncio.Task[None]") -> bool:
     if not canary.done():
-        log.error("a single token has not passed through the span in time; new sessions should go elsewhere")
+        log.error("the health check's forward pass timed out; new sessions should go elsewhere")
         return False
     if error := canary.exception():
-        log.error("a single token did not pass through the span: %s", error)
+        log.error("the health check's forward pass failed: %s", error)
     return error is None

@@ -60,7 +60,7 @@ class KeptContexts:
 
     def add(self, context: KeptContext) -> list[KeptContext]:
         """Insert a prefix. Evict and return the caller's entries that it extends, and one entry if the cache is full."""
-        replaced = [earlier for earlier in self._owned_by(context.caller, self._contexts) if context.text.goes_on_from(earlier.text)]
+        replaced = [old for old in self._owned_by(context.caller, self._contexts) if context.text.goes_on_from(old.text)]
         dropped = self._drop(replaced)
         self._contexts.append(context)
         if len(self._contexts) > MOST_CONTEXTS:

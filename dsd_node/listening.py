@@ -19,7 +19,7 @@ def bind(server: grpc.aio.Server, ends: Transport, listen: Address) -> int:
     except RuntimeError:
         port = 0
     if port == 0:
-        raise AddressInUse(f"cannot listen on {listen}; another program does, or it is not this machine's: try another")
+        raise AddressInUse(f"cannot listen on {listen}; the port is in use or the host is not local: try another address")
     return port
 
 
@@ -33,5 +33,5 @@ def addresses_of(config: NodeConfig, port: int) -> tuple[Address, ...]:
     from dsd_node.membership.lan import addresses_of_this_machine
 
     found = addresses_of_this_machine(port)
-    log.warning("others dial %s; if they reach this machine by another address, name it with --announce", found[0])
+    log.warning("advertising %s; if peers reach this machine at another address, set it with --announce", found[0])
     return found

@@ -104,7 +104,7 @@ class MemoryShares:
         holding = Holding(owner, stranger, max(first, most or 0), grows=most is not None, wanted=first)
         if holding.most > limit:
             asked = f"{holding.most}; ask for less, or another node"
-            raise OutOfCapacity(f"you may hold {limit} bytes for sessions here, not {asked}")
+            raise OutOfCapacity(f"you may hold {limit} bytes of KV cache here, not {asked}")
         return holding
 
     def open(self, session_id: bytes, asked: Holding) -> Full | None:
@@ -122,7 +122,7 @@ class MemoryShares:
         """
         holding = self._sessions[session_id]
         if nbytes > holding.most:
-            raise OutOfCapacity(f"the session was promised {holding.most} bytes, not {nbytes}; open a larger one")
+            raise OutOfCapacity(f"the session reserved {holding.most} bytes, not {nbytes}; open a larger one")
         holding.wanted = max(nbytes, holding.held)
         return self._try_to_grow(session_id)
 
@@ -165,16 +165,16 @@ class MemoryShares:
         share = share_of(self.total, self._peer_share, stranger=asking.stranger)
         by_share = own + more > share
         if by_share and not asking.grows:
-            return Full(f"you hold {own} bytes for sessions here, and may hold {share}", by_share)
+            return Full(f"you hold {own} bytes of KV cache here, and may hold {share}", by_share)
 
         part = 1 - RESERVE if by_share else 1.0
         if self._needed(others, session_id, asking) > self.total * part:
             given = self.total - self.free
-            return Full(f"the node has given out {given} of {self.total} bytes for sessions, and promised the rest", by_share)
+            return Full(f"the node has allocated {given} of {self.total} bytes of KV cache, and reserved the rest", by_share)
         strangers = {other_id: holding for other_id, holding in others.items() if holding.stranger}
         if asking.stranger and self._needed(strangers, session_id, asking) > self._capacity(stranger=True) * part:
             held = sum(holding.held for holding in strangers.values())
-            return Full(f"strangers hold {held} of {self.total} bytes for sessions; the rest is kept or promised", by_share)
+            return Full(f"unknown peers hold {held} of {self.total} bytes of KV cache; the rest is reserved", by_share)
         return None
 
     def _needed(self, others: dict[bytes, Holding], session_id: bytes, asking: Holding) -> int:

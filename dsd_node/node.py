@@ -139,7 +139,7 @@ class Node:
         records = await membership.layer_choice.look_about(self._discovery_rounds(membership)) if membership else []
         model = config.model or (membership.model if membership and wanted_model(records) is None else None)
         if config.join and model is None and not records:
-            raise NoPeers("nobody that --join names answers and says what to serve; check that they run, or name a --model")
+            raise NoPeers("no peer given by --join responded with a model; check that they are running, or pass --model")
         plan = await asyncio.to_thread(self._plan, model, records)
         if config.deterministic:
             plan = replace(plan, runtime=plan.runtime.deterministic())
@@ -211,7 +211,8 @@ class Node:
         needed: range | None = None
         try:
             token = self._announce_serving(loaded)
-            _print_ready(self._config, loaded.plan.source, loaded.engine.span, self._addresses[0], self._transport.peer_id, token)
+            peer = self._transport.peer_id
+            _print_ready(self._config, loaded.plan.source, loaded.engine.span, self._addresses[0], peer, token)
             async with asyncio.TaskGroup() as tasks:
                 jobs = [loaded.service.close_idle(), loaded.service.tidy(), self._admission.watch_bans(), loaded.health.watch()]
                 jobs.append(recalibrate_when_idle(loaded.engine))
@@ -306,10 +307,10 @@ def stop_signal() -> asyncio.Event:
 
 async def drain(service: StageService, health: HealthService) -> None:
     """Stop admitting sessions, and wait up to DRAIN_SECONDS for the active ones to migrate."""
-    log.info("serving ends; sessions that are open have %.0f s to move elsewhere", DRAIN_SECONDS)
+    log.info("draining; open sessions have %.0f s to migrate", DRAIN_SECONDS)
     await health.drain()
     try:
         async with asyncio.timeout(DRAIN_SECONDS):
             await service.drain()
     except TimeoutError:
-        log.warning("some sessions have not moved; they end now")
+        log.warning("draining timed out; closing the remaining sessions")

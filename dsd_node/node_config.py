@@ -39,7 +39,7 @@ class NodeConfig:
     peer_share: float = PEER_SHARE
     """One peer's quota, as a fraction of the node's KV cache, sessions and concurrent RPCs."""
     keep_seconds: float = LONGEST_KEEP_SECONDS
-    """The prefix cache lifetime in seconds, counted from the end of a session; 0 disables prefix caching."""
+    """The prefix cache lifetime in seconds, counted from a session's last frame; 0 disables prefix caching."""
     join: Sequence[str] = ()
     """Addresses or join tokens of seed peers. If it is empty, the peers saved by the last run are used."""
     private: bool = False
@@ -76,5 +76,5 @@ def parse_layers(layers: str) -> range:
     """Parse `A:B` into the layer range [A, B). Raises InvalidSpan if the text is malformed."""
     first, separator, end = layers.partition(":")
     if not separator or not (layers.isascii() and first.isdigit() and end.isdigit()):
-        raise InvalidSpan(f"{layers!r} names no layers; write A:B for the layers from A up to, not including, B")
+        raise InvalidSpan(f"{layers!r} is not a layer range; write A:B for the layers from A up to, not including, B")
     return range(int(first), int(end))

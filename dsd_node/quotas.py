@@ -82,9 +82,11 @@ class Pool:
         if self._held[peer] + amount > share:
             raise self._refusals.later(f"you hold {self._held[peer]} {self._unit} here, and may hold {share}", peer)
         if self._in_use + amount > self.total:
-            raise self._refusals.later(f"the node has given out {self._in_use} of {self.total} {self._unit}")
+            raise self._refusals.later(f"the node has allocated {self._in_use} of {self.total} {self._unit}")
         if stranger and self._held_by_unknown + amount > self.total * STRANGERS_SHARE:
-            raise self._refusals.later(f"strangers hold {self._held_by_unknown} of {self.total} {self._unit}; the rest is kept")
+            raise self._refusals.later(
+                f"unknown peers hold {self._held_by_unknown} of {self.total} {self._unit}; the rest is reserved"
+            )
         self._account(claim := Claim(peer, amount, stranger, self), +1)
         return claim
 

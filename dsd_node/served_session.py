@@ -1,8 +1,8 @@
-"""One session on this stage: frames come in, take their turn, and go on.
+"""One session on a pipeline stage: its frames are received, scheduled and forwarded.
 
-    upstream --read--> tree, inbox --take turns--> engine --> downstream, or verdicts to the client
+    upstream --> tree, inbox --> scheduler --> downstream, or verdicts to the client
 
-The session lives as long as its stream of frames: whoever breaks that gives the memory back all the way down the lane.
+A session lasts as long as its stream of frames. Closing that stream closes the session on all later stages of the lane.
 """
 
 import asyncio
@@ -35,22 +35,22 @@ from dsd_node.metrics import Metrics
 from dsd_node.run_ahead import RunAhead
 
 VERDICT_BATCHES = 256
-"""The most batches of verdicts that wait for the client to read them. Beyond them the session's frames wait too."""
+"""The maximum number of verdict batches queued for the client. A full queue pauses the session's frames."""
 FIRST_FRAME_SECONDS = 60.0
-"""Seconds that memory waits for a session's first frame: who asked for it may have vanished before anything tied it to a
-stream."""
+"""Seconds that a new session keeps its KV cache without a first frame. Until a stream is attached, only this timeout detects a
+client that has gone."""
 
 
 WAITING_SECONDS = 1.0
-"""Seconds between two signs of life of a session that waits for room."""
+"""Seconds between the keepalives of a session that is waiting for KV capacity."""
 Grow = Callable[[int], Coroutine[Any, Any, None]]
-"""Returns when the session's memory has room for so many nodes."""
+"""A coroutine function that grows a session's KV cache to hold at least the given number of tokens."""
 END_SECONDS = 1.0
-"""Seconds that it may take from the end of a session's frames to its owner's word on how far they counted."""
+"""Seconds to wait, after a session's stream ends, for its owner to report the last committed token."""
 
 
 class ServedSession:
-    """A session's tree, its memory, and the tasks that move its frames. Exactly one of `downstream` and `rule` is set."""
+    """A session's token tree, KV cache and frame-processing tasks. Exactly one of `downstream` and `rule` is set."""
 
     def __init__(
         self,
@@ -71,53 +71,56 @@ class ServedSession:
         grow: Grow | None = None,
         reports_prefill: bool = False,
     ) -> None:
-        """What it reads is kept for `caller`; for None it is not. It begins with tokens that were `read` before. Its memory may
-        grow to `most` positions, by `grow`; without them it does not."""
+        """Create a session whose KV cache already contains the tokens `read`.
+
+        When it closes, its prefix is cached for `caller`, unless that is None. `grow` extends the KV cache up to `most` tokens;
+        without these two arguments its size is fixed.
+        """
         self.owner = owner
-        """Who opened it: nobody else reads its verdicts or closes it."""
+        """The peer that opened the session. Only this peer may read its verdicts or close it."""
         self.upstream = upstream
-        """Who sends its frames: nobody else may."""
+        """The only peer that may send frames to this session."""
         self.caller = caller
         self.draining = False
-        """This stage will soon be gone: said with all that is passed on."""
+        """Whether this stage is draining. The flag is attached to all outgoing frames and verdicts."""
         self.idle_seconds = idle_seconds
         self.last_frame_at = now
-        """When one came, or was done with."""
+        """The event loop time at which a frame last arrived or finished."""
         self.progress_at = now
-        """When more of the text was committed last, or a stage before this one waited for room."""
+        """The event loop time of the last commit, or of the last keepalive from an earlier stage."""
         self.frames_here = 0
-        """That wait for their turn, or have it."""
+        """The number of this session's frames that are queued or running."""
         self.has_computed = False
-        """Whether any frame came out at the other end."""
+        """Whether this stage has computed at least one of the session's frames."""
         self.goes_on = len(read) > 0
-        """It began with what an earlier session had read, which is worth keeping even if nothing came after it."""
+        """Whether the session started from a cached prefix, which is worth caching again even if nothing was added."""
         self._engine = engine
         self.memory = memory
         self._downstream = downstream
         self._rule = rule
         self._matcher = matcher
-        """Of the rule's grammar. The engine's thread has it."""
+        """The matcher for constrained decoding. Only the compute thread uses it."""
         self._metrics = metrics
         self._tree = StageTree(most or memory.capacity, read)
         self._grow = grow
-        self._kept_to = NodeId(len(read))
+        self._committed_to = NodeId(len(read))
         self._end: asyncio.Future[NodeId | None] = asyncio.get_running_loop().create_future()
-        """The last node that the owner has committed, once it has said so."""
-        self._read_to: NodeId | None = None
-        """The last node that came out at the other end."""
+        """Resolves to the id of the last committed tree token when the owner reports it."""
+        self._computed_to: NodeId | None = None
+        """The id of the last tree token that this stage computed."""
         self._reports_prefill = reports_prefill
         self._prefilled_to = NodeId(len(read))
-        """The last node that was cached, or computed without a verdict."""
+        """The id of the last tree token that was cached, or computed without a verdict."""
         self._prompt: KeptContext | None = None
-        """The path to that node, built when another session first looks for it."""
+        """The prefilled prompt as a prefix cache entry, built when another session first looks for it."""
         self._served = asyncio.Event()
-        """Nobody serves it, or will."""
+        """Set whenever no stream of frames is being served for this session."""
         self._served.set()
         self._ahead = RunAhead(engine, memory, rule, matcher)
         self._inbox = Inbox()
         self._verdicts: asyncio.Queue[stage_pb2.StreamVerdictsResponse | DsdError] = asyncio.Queue(VERDICT_BATCHES)
         self._attached = False
-        self._heard = False
+        self._has_verdict_reader = False
         self._closed: asyncio.Future[DsdError] = asyncio.get_running_loop().create_future()
 
     def attach(self) -> None:
@@ -128,7 +131,7 @@ class ServedSession:
         self._served.clear()
 
     async def serve(self, requests: AsyncIterator[stage_pb2.StreamFramesRequest], first: stage_pb2.StreamFramesRequest) -> None:
-        """Serve the attached session until its stream ends. Raises what else ended it."""
+        """Process the attached stream's frames until it ends. If the session ends first, raise the reason."""
         jobs = [self._read(requests, first), self._compute(), self.until_closed()]
         if self._downstream is not None:
             jobs += [self._downstream.watch(), self._downstream.watch_writes()]
@@ -141,12 +144,12 @@ class ServedSession:
             self._served.set()
 
     async def verdicts(self) -> AsyncIterator[stage_pb2.StreamVerdictsResponse]:
-        """For the client. Ends by raising what ended the session."""
+        """Yield batches of verdicts for the client, and finally raise the error that ended the session."""
         if self._rule is None:
             raise Refused("this stage is not the last of the session's lane, so it gives no verdicts")
-        if self._heard:
+        if self._has_verdict_reader:
             raise Refused("the session's verdicts are being read already; open a session of your own")
-        self._heard = True
+        self._has_verdict_reader = True
         while True:
             batch = await self._verdicts.get()
             if isinstance(batch, DsdError):
@@ -156,7 +159,7 @@ class ServedSession:
     def prune(self, nodes: Sequence[int]) -> None:
         """Skip these refuted drafts unless their pass has begun. Raises ProtocolError if there are too many."""
         if len(nodes) > MAX_FRAME_NODES:
-            raise ProtocolError(f"a message prunes at most {MAX_FRAME_NODES} nodes, not {len(nodes)}")
+            raise ProtocolError(f"a message prunes at most {MAX_FRAME_NODES} tree tokens, not {len(nodes)}")
         self._tree.prune(map(NodeId, nodes))
 
     @property
@@ -174,27 +177,29 @@ class ServedSession:
         return self._prompt
 
     def ends_at(self, node: NodeId) -> None:
-        """The owner has committed what leads to this node, and closes the session."""
+        """Record the last tree token that the owner committed before closing the session."""
         if not self._end.done():
             self._end.set_result(node or None)
 
     async def read(self) -> tuple[list[NodeId], NDArray[np.int64]]:
-        """The committed line of a closed session, nodes and tokens, as far as there are keys and values for it. Whoever sends
-        the frames may have gone before the owner says where it ends, so he is waited for a moment. If nothing is committed yet,
-        it is what was read of the prompt: who gave up on a long one will ask again."""
+        """Return the ids and tokens of a closed session's committed path, as far as it is in the KV cache.
+
+        The stream may end before the owner reports the last committed token, so wait up to END_SECONDS for that. Without it,
+        return the path computed so far: a client that gave up during a long prefill is likely to retry.
+        """
         await self._served.wait()
         with suppress(TimeoutError):
             async with asyncio.timeout(END_SECONDS):
                 if end := await self._end:
                     return self._tree.line(end)
-        return self._tree.line(self._read_to)
+        return self._tree.line(self._computed_to)
 
     def forget(self) -> None:
-        """gRPC keeps the traceback of how a stream ended, and with it this session, until another ends."""
+        """Drop the token tree to free its memory. gRPC keeps this session alive in a traceback until another stream ends."""
         self._tree, self._prompt = StageTree(0), None
 
     async def close(self, reason: DsdError) -> None:
-        """Stop all work. Twice does no harm. The memory is still there."""
+        """Stop all of the session's work, without freeing its KV cache. Repeated calls have no effect."""
         if self._closed.done():
             return
         self._closed.set_result(reason)
@@ -205,7 +210,7 @@ class ServedSession:
         self._verdicts.put_nowait(reason)
 
     def overdue(self, now: float) -> DsdError | None:
-        """What to close the session with, if it gets no frames or has lost what it computed."""
+        """Return the error to close the session with if it has idled too long or lost its KV cache, or else None."""
         if self.memory.closed:
             return memory_lost()
         limit = self.idle_seconds if self._attached else min(self.idle_seconds, FIRST_FRAME_SECONDS)
@@ -215,7 +220,7 @@ class ServedSession:
 
     async def until_closed(self) -> None:
         """Raise the reason for closing the session, once there is one."""
-        raise await asyncio.shield(self._closed)  # else to cancel this job would be to cancel the future
+        raise await asyncio.shield(self._closed)  # cancelling this job must not cancel the shared future
 
     # -- in ------------------------------------------------------------------------------------------------------------
 
@@ -236,8 +241,8 @@ class ServedSession:
             return await self._inbox.put(Arrived(Frame((), ROOT), None, NO_TIME, message.draining, 0.0, is_waiting=True))
         frame = frame_from_wire(message, vocab_size=span.vocab_size)
         hidden = self._hidden(message, len(frame.nodes))
-        if frame.keep > self._kept_to:
-            self._kept_to, self.progress_at = frame.keep, self.last_frame_at
+        if frame.keep > self._committed_to:
+            self._committed_to, self.progress_at = frame.keep, self.last_frame_at
         self._ahead.arrived(frame)
         self._tree.register(frame)
         now = time.perf_counter()  # a loop's own clock may tick in whole milliseconds
@@ -246,7 +251,7 @@ class ServedSession:
     def _hidden(self, message: stage_pb2.Frame, rows: int) -> HiddenStates | None:
         span = self._engine.span
         if message.HasField("hidden") == span.starts:
-            raise ProtocolError("the first stage takes no hidden states, and every other stage takes nothing else")
+            raise ProtocolError("the first stage takes no hidden states, and every other stage requires them")
         if span.starts:
             return None
         return hidden_from_wire(message.hidden, rows=rows, width=span.hidden_size, dtype=span.states)
@@ -257,20 +262,20 @@ class ServedSession:
         while True:
             arrived = await self._inbox.get()
             if arrived.is_waiting:
-                await self._say_that_it_waits(arrived)
+                await self._send_keepalive(arrived)
             elif ahead := await self._ahead.take(arrived.frame):
-                await self._go_on(await ahead, arrived)
+                await self._on_computed(await ahead, arrived)
             else:
                 await self._announce_slow_start(arrived)
-                for part in self._parts(arrived):
-                    await self._have_room(part)
+                for part in self._chunks(arrived):
+                    await self._ensure_capacity(part)
                     given = part.frame, part.hidden, self._rule, self._matcher
-                    await self._go_on(await self._engine.compute(self._tree, self.memory, *given), part)
+                    await self._on_computed(await self._engine.compute(self._tree, self.memory, *given), part)
             self.frames_here -= 1
             self.last_frame_at = asyncio.get_running_loop().time()
 
-    def _parts(self, arrived: Arrived) -> Iterator[Arrived]:
-        """Split a long frame, so that the next stage begins soon. Parts are resized as other sessions come and go."""
+    def _chunks(self, arrived: Arrived) -> Iterator[Arrived]:
+        """Split a long frame into prefill chunks, so that the next stage starts early. Their size adapts to other sessions."""
         if len(arrived.frame.nodes) <= SLOW_PART:
             yield arrived
             return
@@ -281,47 +286,46 @@ class ServedSession:
         """Keep later stages from closing the session while its first frame is still on the way."""
         is_understood = self._grow is not None  # Sessions grow only where every peer knows the `waiting` field.
         if is_understood and not self.has_computed and len(arrived.frame.nodes) * self._engine.row_seconds > WAITING_SECONDS:
-            await self._say_that_it_waits(arrived)
+            await self._send_keepalive(arrived)
 
-    async def _go_on(self, computed: Computed | None, arrived: Arrived) -> None:
+    async def _on_computed(self, computed: Computed | None, arrived: Arrived) -> None:
         self._metrics.on_turn(nodes=len(arrived.frame.nodes), alive=len(computed.frame.nodes) if computed else 0)
         if computed is not None:
-            self.has_computed, self._read_to = True, computed.frame.nodes[-1].id
+            self.has_computed, self._computed_to = True, computed.frame.nodes[-1].id
             self.last_frame_at = asyncio.get_running_loop().time()
             if prefilled := [node.id for node in computed.frame.nodes if not node.wants_verdict]:
                 self._prefilled_to, self._prompt = prefilled[-1], None
             self._ahead.begin(self._tree, arrived.frame, computed.verdicts)
             since = time.perf_counter() - arrived.at
-            seconds = min(since, computed.seconds)  # what was computed ahead had begun before
+            seconds = min(since, computed.seconds)  # a run-ahead pass starts before its frame arrives
             self._metrics.on_computed(waited_seconds=since - seconds, seconds=seconds)
-            await self._pass_on(computed, arrived, seconds)
+            await self._forward(computed, arrived, seconds)
 
-    async def _have_room(self, arrived: Arrived) -> None:
-        """The session's memory grows with it. While others have the room, whoever is behind hears every second that this stage
-        lives."""
+    async def _ensure_capacity(self, arrived: Arrived) -> None:
+        """Grow the KV cache to fit a frame, sending keepalives down the lane while waiting for capacity."""
         needed = self._tree.held + sum(node.id in self._tree for node in arrived.frame.nodes)
         if needed <= self.memory.capacity or self._grow is None:
             return
         growing = asyncio.create_task(self._grow(needed))
         try:
             while not (await asyncio.wait([growing], timeout=WAITING_SECONDS))[0]:
-                await self._say_that_it_waits(arrived)
+                await self._send_keepalive(arrived)
         finally:
             await cancel_all([growing])
         growing.result()
 
-    async def _say_that_it_waits(self, arrived: Arrived) -> None:
+    async def _send_keepalive(self, arrived: Arrived) -> None:
         draining = arrived.draining or self.draining
         if self._downstream is not None:
             await self._downstream.send(stage_pb2.Frame(waiting=True, draining=draining))
         else:
             await self._verdicts.put(stage_pb2.StreamVerdictsResponse(waiting=True, draining=draining))
 
-    async def _pass_on(self, computed: Computed, arrived: Arrived, seconds: float) -> None:
+    async def _forward(self, computed: Computed, arrived: Arrived, seconds: float) -> None:
         spent, draining = arrived.time.plus(seconds), arrived.draining or self.draining
         if computed.hidden is not None and self._downstream is not None:
             hidden = hidden_to_wire(computed.hidden)
-            self._metrics.on_sent(len(hidden.data))  # not all of the message: to learn its size costs as much as to write it
+            self._metrics.on_sent(len(hidden.data))  # payload only: sizing the message costs as much as serializing it
             await self._downstream.send(frame_to_wire(computed.frame, spent, hidden, draining=draining))
         elif computed.verdicts:
             await self._verdicts.put(verdicts_to_wire(computed.verdicts, spent, draining=draining))
@@ -330,5 +334,5 @@ class ServedSession:
 
 
 def session_ended() -> PeerLost:
-    """What a client hears when the upstream side of a session has gone."""
+    """Return the error that a client receives when the upstream side of its session has closed."""
     return PeerLost("the session was closed")

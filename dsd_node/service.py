@@ -1,4 +1,4 @@
-"""The RPCs of a stage."""
+"""The gRPC service of a pipeline stage."""
 
 import asyncio
 import logging
@@ -40,25 +40,24 @@ from dsd_node.session_memories import MemoryClaim, SessionMemories, Wanted
 log = logging.getLogger(__name__)
 
 MAX_IDLE_SECONDS = 1800
-"""The most seconds that a session may stay without a frame, whatever its client asks for. Till then it keeps its memory."""
+"""The upper limit on a session's idle timeout, in seconds, whatever its client requests. Idle sessions hold KV cache."""
 DRAIN_LOOK_SECONDS = 0.05
-"""Seconds between two looks at whether a draining node still answers anybody."""
+"""The interval in seconds at which a draining node checks for active sessions."""
 QUIET_SECONDS = 10.0
-"""Seconds without a frame after which a session counts as between two questions. A draining node does not wait for it, and a
-full one may close it."""
+"""Seconds without a frame after which a session counts as idle between requests. A draining node does not wait for such a
+session, and a full node may preempt it."""
 OPENING_SECONDS = 10.0
-"""Seconds that a stream may come before its session. The request to open it goes another way, and may wait for its turn
-there."""
+"""Seconds that a stream may wait for its session to open. The OpenSession call takes another route and may be queued."""
 KV_MEMORY = 0.8
-"""The share of what is left once the span is loaded that is promised to sessions."""
+"""The fraction of the free memory, after the weights are loaded, that is budgeted for the KV cache."""
 
 Request = TypeVar("Request")
 Context: TypeAlias = Any
-"""gRPC's, which differs in type parameters from method to method."""
+"""The gRPC servicer context, whose type parameters differ between methods."""
 
 
 class StageService(stage_pb2_grpc.StageServiceServicer):
-    """Opens sessions, and lets each RPC reach the one that it names."""
+    """Opens and closes the sessions of a stage, and dispatches each RPC to its session."""
 
     def __init__(
         self,
@@ -69,7 +68,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         metrics: Metrics | None = None,
         keep_seconds: float = 0.0,
     ) -> None:
-        """What sessions have read is kept for so long after their end."""
+        """Create the service. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
         self._source = source
         self._engine = engine
         self._transport = transport
@@ -80,10 +79,10 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._sessions: dict[bytes, ServedSession] = {}
         self._memories = SessionMemories(engine, quotas, keep_seconds)
         self._closing: dict[bytes, tuple[ServedSession, asyncio.Task[int]]] = {}
-        """Each returns how many tokens are kept."""
+        """The sessions that are closing, each with a task that returns the number of tokens cached."""
         self._early_streams = EarlyStreams()
-        self._untidy = False
-        """A session was closed since `tidy` last gave back what it had used."""
+        self._needs_trim = False
+        """Whether a session has closed since free heap memory was last returned to the operating system."""
         self._draining = False
 
     async def Describe(self, request: stage_pb2.DescribeRequest, context: Context) -> stage_pb2.DescribeResponse:
@@ -121,9 +120,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         rule = self._rule(request)
         upstream = _peer(request.upstream_peer) if request.upstream_peer else owner
         next_stage = _next_stage(request)
-        wanted = self._wanted(owner, request)
+        wanted = self._kv_request(owner, request)
         await self._await_cached_prefix(wanted)
-        self._check_room(session_id, wanted.most or wanted.first)
+        self._check_admissible(session_id, wanted.most or wanted.first)
         claim, memory, downstream, matcher = await self._reserve(session_id, wanted, next_stage, rule)
         self._sessions[session_id] = ServedSession(
             self._engine,
@@ -148,7 +147,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         return stage_pb2.OpenSessionResponse(reserved_bytes=memory.nbytes, kept=claim.read)
 
     async def CloseSession(self, request: stage_pb2.CloseSessionRequest, context: Context) -> stage_pb2.CloseSessionResponse:
-        """Whoever sends the session's frames may have ended it before its owner says where it ends."""
+        """Close a session and report how many tokens were cached. Its stream may already have started closing it."""
         session_id = bytes(request.session_id)
         session = self._sessions.get(session_id) or self._closing.get(session_id, (None,))[0]
         if session is None or session.owner != self._transport.caller(context):
@@ -206,7 +205,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         return stage_pb2.CheckProgressResponse(advancing=session.is_advancing)
 
     async def close_idle(self, *, every: float = 1.0) -> None:
-        """Runs as long as the node does: closes sessions that get no frames."""
+        """Periodically close timed-out sessions, expire cached prefixes, and preempt idle sessions that block others."""
         while True:
             await asyncio.sleep(every)
             now = asyncio.get_running_loop().time()
@@ -214,14 +213,14 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
                 if reason := session.overdue(now):
                     await self._end(session_id, reason)
             await self._memories.drop_expired(now)
-            await self._close_quiet(self._quotas.to_close(self._quiet_sessions()))
+            await self._preempt(self._quotas.to_close(self._idle_sessions()))
 
     async def tidy(self, *, every: float = 1.0) -> None:
-        """Runs as long as the node does: gives back what frames were computed in once the last session has been closed."""
+        """Return free heap memory to the operating system whenever the last session has closed. Runs until cancelled."""
         while True:
             await asyncio.sleep(every)
-            if self._untidy and not (self._sessions or self._closing):
-                self._untidy = False
+            if self._needs_trim and not (self._sessions or self._closing):
+                self._needs_trim = False
                 await self._engine.run(give_back)
 
     @property
@@ -229,9 +228,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         return State.DRAINING if self._draining else State.SERVING
 
     async def drain(self) -> None:
-        """Refuse new sessions and tell the owners of the others to move them; returns when nobody is answered any more."""
+        """Refuse new sessions, ask clients to migrate the open ones, and wait until none is active."""
         self._draining = True
-        self._keep_nothing()
+        self._disable_prefix_caching()
         await self._memories.drop_all()
         now = asyncio.get_running_loop().time
         while any(one.frames_here or now() - one.last_frame_at < QUIET_SECONDS for one in self._sessions.values()):
@@ -241,7 +240,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
 
     async def close(self) -> None:
         """End every session and every channel."""
-        self._keep_nothing()
+        self._disable_prefix_caching()
         for session_id in list(self._sessions):
             await self._close(session_id, session_ended())
         await asyncio.gather(*(task for _, task in self._closing.values()))
@@ -249,14 +248,14 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         await self._channels.close()
 
     def _rule(self, request: stage_pb2.OpenSessionRequest) -> ChoiceRule | None:
-        """How tokens are chosen, where the model ends; elsewhere frames go on to a named peer."""
+        """Return the sampling rule on the last stage, or None on other stages, where the request must name the next peer."""
         ends = self._engine.span.ends
         if ends != request.HasField("sampling") or ends == bool(request.downstream and request.downstream_peer):
-            raise ProtocolError("a session names a downstream stage, or, where the model ends, how tokens are chosen")
+            raise ProtocolError("a session needs sampling parameters on the last stage, and a downstream stage on any other")
         return rule_from_wire(request.sampling) if ends else None
 
-    def _wanted(self, owner: PeerId, request: stage_pb2.OpenSessionRequest) -> Wanted:
-        """Of memory. Where nobody proves who he is, the tag alone tells callers apart."""
+    def _kv_request(self, owner: PeerId, request: stage_pb2.OpenSessionRequest) -> Wanted:
+        """Build the KV cache request of a new session. Without authentication, only the tag separates callers' prefixes."""
         has_name = owner != EVERYBODY or request.caller_tag
         keeps = request.keep and has_name and not self._draining and self._memories.kept.seconds > 0
         caller = Caller(owner, caller_tag_from_wire(request.caller_tag)) if keeps else None
@@ -291,8 +290,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     async def _reserve(
         self, session_id: bytes, wanted: Wanted, next_stage: tuple[Address, PeerId] | None, rule: ChoiceRule | None
     ) -> tuple[MemoryClaim, SessionMemory, Downstream | None, Matcher | None]:
-        """The books first: a peer that may not have the memory costs no work, and nobody is dialled for it."""
-        await self._close_quiet(self._memories.in_the_way_of(session_id, wanted, self._quiet_sessions()))
+        """Acquire a new session's resources. The quota comes first, so a refused peer causes no compute and no connection."""
+        await self._preempt(self._memories.in_the_way_of(session_id, wanted, self._idle_sessions()))
         claim = self._memories.claim(session_id, wanted, self._open_prompts(wanted))
         with ExitStack() as undo:
             undo.callback(self._memories.give_up, claim)
@@ -305,8 +304,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             undo.pop_all()
         return claim, memory, downstream, matcher
 
-    def _quiet_sessions(self) -> list[bytes]:
-        """Those that are between two questions, the quietest first. They are kept, and go on when they are asked."""
+    def _idle_sessions(self) -> list[bytes]:
+        """Return the preemptible sessions, longest idle first. Their prefixes get cached, so a later request can resume."""
         now = asyncio.get_running_loop().time()
         quiet = [
             (session.progress_at, session_id)
@@ -315,28 +314,30 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         ]
         return [session_id for _, session_id in sorted(quiet)]
 
-    async def _close_quiet(self, sessions: Sequence[bytes]) -> None:
+    async def _preempt(self, sessions: Sequence[bytes]) -> None:
         for session_id in sessions:
-            await self._end(session_id, PeerLost("others needed the room of a session that was not asked; open it again"))
+            await self._end(session_id, PeerLost("the idle session was preempted to free KV cache; open it again"))
 
-    def _keep_nothing(self) -> None:
-        """Of sessions that still run."""
+    def _disable_prefix_caching(self) -> None:
+        """Prevent the open sessions from entering the prefix cache when they close."""
         for session in self._sessions.values():
             session.caller = None
 
-    def _check_room(self, session_id: bytes, capacity: int) -> None:
+    def _check_admissible(self, session_id: bytes, capacity: int) -> None:
         if self._draining:
             raise Refused("the node is being shut down and takes no more sessions; open this one at another")
         if session_id in self._quotas:
-            raise Refused("there is a session of this id; draw another")
+            raise Refused("this session id is already in use; generate another")
         if not 0 < capacity <= self._source.shape.max_positions:
             raise Refused(f"the model serves 1 to {self._source.shape.max_positions} positions, not {capacity}; ask for fewer")
 
     async def _session(
         self, session_id: bytes, caller: PeerId, entitled: Callable[[ServedSession], PeerId], holding: int = 0
     ) -> ServedSession:
-        """The session, once it is open, for who is entitled; others learn no more than if there were none. The caller's
-        message, of so many bytes, waits with him."""
+        """Wait until the session is open and return it, if `caller` is the `entitled` peer.
+
+        Any other caller is refused as if the session did not exist. `holding` is the size in bytes of the waiting message.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(OPENING_SECONDS):
                 while True:
@@ -347,11 +348,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         raise Refused("there is no such session here; it may have been closed as idle. Open a new one")
 
     async def _close(self, session_id: bytes, reason: DsdError) -> int:
-        """Returns how many of the session's tokens are kept."""
+        """Close a session and return the number of its tokens that entered the prefix cache."""
         session = self._sessions.pop(session_id, None)
         if session is not None:
-            # Its caller may leave while the engine still computes a frame of it; all is given back nevertheless.
-            closing = asyncio.create_task(self._give_back(session_id, session, reason))
+            # A separate task frees the resources even if this RPC is cancelled during the session's last forward pass.
+            closing = asyncio.create_task(self._release(session_id, session, reason))
             self._closing[session_id] = session, closing
             closing.add_done_callback(lambda _: self._closing.pop(session_id))
         if session_id not in self._closing:
@@ -359,16 +360,16 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         return await asyncio.shield(self._closing[session_id][1])
 
     async def _end(self, session_id: bytes, reason: DsdError) -> None:
-        """Close a session that its owner has not closed, and will not."""
+        """Close a session on the node's initiative, without waiting for its owner to report the last committed token."""
         if session := self._sessions.get(session_id):
             session.ends_at(ROOT)
         await self._close(session_id, reason)
 
-    async def _give_back(self, session_id: bytes, session: ServedSession, reason: DsdError) -> int:
+    async def _release(self, session_id: bytes, session: ServedSession, reason: DsdError) -> int:
         await session.close(reason)
         kept = await self._memories.end(session_id, session)
         session.forget()
-        self._untidy = True
+        self._needs_trim = True
         if session.has_computed:
             self._quotas.remember(session.owner)
             self._quotas.remember(session.upstream)
@@ -377,13 +378,13 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
 
 
 def session_bytes(span: Span, source: Model) -> int:
-    """What a node with this span has for sessions."""
+    """Return the KV cache budget in bytes for a node that has loaded `span`."""
     most, available = span.kv_bytes(source.shape.max_positions) * MAX_SESSIONS, span.room()
     return most if available is None else min(most, int(available * KV_MEMORY))
 
 
 async def _first(requests: AsyncIterator[Request], empty: Request) -> Request:
-    """What a stream begins with. Raises TimedOut: before that, no session's idle limit ends it."""
+    """Return a stream's first message, or `empty`. Raises TimedOut, since no session's idle timeout applies yet."""
     try:
         async with asyncio.timeout(MAX_IDLE_SECONDS):
             return await anext(requests, empty)
@@ -392,7 +393,7 @@ async def _first(requests: AsyncIterator[Request], empty: Request) -> Request:
 
 
 def _next_stage(request: stage_pb2.OpenSessionRequest) -> tuple[Address, PeerId] | None:
-    """Raises ProtocolError for what is no address, or nobody's key."""
+    """Return the address and peer id of the next stage, or None. Raises ProtocolError if either is malformed."""
     if not request.downstream:
         return None
     peer = _peer(request.downstream_peer)
@@ -403,7 +404,7 @@ def _next_stage(request: stage_pb2.OpenSessionRequest) -> tuple[Address, PeerId]
 
 
 def _peer(public_key: bytes) -> PeerId:
-    """Raises ProtocolError for bytes that are nobody's key."""
+    """Return the peer id of a public key. Raises ProtocolError if the key is malformed."""
     try:
         return peer_id_of(public_key)
     except UsageError as error:

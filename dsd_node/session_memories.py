@@ -1,9 +1,9 @@
-"""The memory of a node's sessions: claimed when they open, grown as they write, and kept for their callers when they end.
+"""The KV cache allocator: a session's cache is allocated when it opens, grows with it, and becomes a cached prefix at its end.
 
-    claim --open--> held --grow--> held --end--> kept, or given back
-      \\--give_up--> as before
+    claim --> allocated --> grown --> cached or freed
+      \\--> cancelled
 
-What is kept takes only what sessions leave free, so the books (`quotas.py`) know nothing of it.
+The prefix cache uses only memory that sessions leave free, so `Quotas` does not account for it.
 """
 
 import asyncio
@@ -25,69 +25,72 @@ from dsd_node.served_session import ServedSession
 log = logging.getLogger(__name__)
 
 GROWTH = 256
-"""Positions beyond those needed that a session is given whenever its memory grows. With fewer it would grow, and perhaps wait,
-more often; with more it would hold what others could have."""
+"""The headroom in tokens that is added whenever a KV cache grows. With less, a session would grow and possibly wait more often;
+with more, it would hold capacity that others could use."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What a session is opened with."""
+    """A new session's request for KV cache."""
 
     owner: PeerId
     first: int
-    """Positions that it takes at once ..."""
+    """The KV capacity to allocate immediately, in tokens."""
     most: int | None
-    """... and that it may grow to; None if it does not grow."""
+    """The KV capacity that the session may grow to, in tokens; None for a fixed size."""
     caller: Caller | None = None
-    """Whom its text is kept for; None if it is not."""
+    """The caller whose prefix cache entries the session uses; None disables prefix caching for it."""
     beginning: Beginning = Beginning()  # noqa: RUF009  # frozen
-    """Of its text the caller's earlier sessions may have read some."""
+    """The prefix hashes of the prompt, to look up in the prefix cache."""
     is_expected: bool = False
-    """They have to have read all of the beginning."""
+    """Whether opening must fail unless the whole prefix is cached."""
 
 
 @dataclass(slots=True)
 class MemoryClaim:
-    """Room that is booked for a session. Open it, or give it up."""
+    """KV capacity that is reserved for a new session. It must be either allocated or cancelled."""
 
     session_id: bytes
     wanted: Wanted
     first: int
-    """Positions that are booked."""
+    """The initial KV capacity that is reserved, in tokens."""
     context: KeptContext | None
-    """What the session goes on from ..."""
+    """The cached prefix that the session starts from, or None on a cache miss."""
     read: int
-    """... and how many tokens of it."""
+    """The number of prompt tokens found in the prefix cache."""
     takes_context: bool
-    """Rather than a copy of its first tokens."""
+    """Whether the session takes over the cached prefix instead of copying it."""
     is_lost: bool = False
-    """Whoever asked left while the engine made the context the session's, and the engine gives it back."""
+    """Whether the request was cancelled while taking over the cached prefix, in which case the scheduler frees it."""
     numbering: int = 0
-    """How often the context's nodes had been renumbered at the time of the claim."""
+    """The number of times that the cached prefix's tree tokens had been renumbered when the claim was made."""
 
     @property
     def tokens(self) -> Sequence[int]:
-        """That were read before."""
+        """The prompt tokens found in the prefix cache."""
         return self.context.text.tokens[: self.read].tolist() if self.context else ()
 
 
 class SessionMemories:
-    """Of one node."""
+    """Allocates, grows and frees the KV caches of a node's sessions, and owns its prefix cache."""
 
     def __init__(self, engine: Engine, quotas: Quotas, keep_seconds: float) -> None:
-        """What sessions have read is kept for so long after their end; 0: not at all."""
+        """Create the allocator. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
         self._engine = engine
         self._quotas = quotas
         self.kept = KeptContexts(keep_seconds)
         self._renumberings: WeakKeyDictionary[SessionMemory, int] = WeakKeyDictionary()
-        """How often the nodes of each memory were renumbered. That invalidates a copy that was planned earlier."""
+        """The number of times that each KV cache's tree tokens were renumbered. Renumbering invalidates a planned copy."""
 
     def claim(self, session_id: bytes, wanted: Wanted, open_prompts: Sequence[KeptContext] = ()) -> MemoryClaim:
-        """Raises OutOfCapacity, or PeerLost where what is expected to be kept is not."""
+        """Look up the prefix cache and reserve KV capacity for a new session.
+
+        Raises OutOfCapacity if it does not fit, or PeerLost if a required prefix is no longer cached.
+        """
         context, read = self.kept.best(wanted.caller, wanted.beginning, open_prompts) if wanted.caller else (None, 0)
         if wanted.is_expected and read < len(wanted.beginning):
-            raise _text_gone()
-        first = self._first(wanted, read, context)
+            raise _prefix_evicted()
+        first = self._initial_tokens(wanted, read, context)
         self._quotas.open_session(session_id, wanted.owner, *self._nbytes(first, wanted.most))
         takes_context = context is not None and context in self.kept and self._may_take(context, read)
         if takes_context and context is not None:
@@ -96,20 +99,23 @@ class SessionMemories:
         return MemoryClaim(session_id, wanted, first, context, read, takes_context, numbering=numbering)
 
     def _may_take(self, context: KeptContext, read: int) -> bool:
-        """Rather than copy what was read of it: who has an answer written anew, or edits a question, may go on from the earlier
-        one later. Only where there is no room for both, the end of a text is given up."""
+        """Return whether a session may take over a cached prefix instead of copying its first `read` tokens.
+
+        A user who regenerates a completion or edits a message may return to the original. An unmatched suffix is therefore
+        discarded only if it is shorter than a block and there is no capacity for both versions.
+        """
         rest = len(context.text) - read
         return rest == 0 or (rest < BLOCK and context.memory.nbytes > self._quotas.free_bytes)
 
     def in_the_way_of(self, session_id: bytes, wanted: Wanted, quiet: Sequence[bytes]) -> Sequence[bytes]:
-        """Which of the quiet sessions would have to be closed for a new one."""
-        nbytes = self._nbytes(self._first(wanted, 0), wanted.most)
+        """Return the idle sessions in `quiet` that must be preempted to admit a new session."""
+        nbytes = self._nbytes(self._initial_tokens(wanted, 0), wanted.most)
         return self._quotas.to_close_for(quiet, session_id, wanted.owner, *nbytes)
 
     async def open(self, claim: MemoryClaim) -> SessionMemory:
-        """What was claimed. Raises DsdError; the claim stands then, and has to be given up."""
+        """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
         span, context = self._engine.span, claim.context
-        await self._make_room(claim.wanted.owner, spared=context)
+        await self._evict_to_fit(claim.wanted.owner, spared=context)
         if context is None:
             return await self._engine.reserve(claim.first)
 
@@ -119,11 +125,11 @@ class SessionMemories:
                 with suppress(DsdError):
                     return span.copy(context.memory, line, claim.first)
             if claim.wanted.is_expected:
-                raise _text_gone()
+                raise _prefix_evicted()
             claim.context, claim.read = None, 0
             return span.reserve(claim.first)
 
-        if not claim.takes_context:  # and others may have needed its room, or have changed it
+        if not claim.takes_context:  # the prefix may be evicted or changed before the copy runs
             return await self._engine.take(copy)
 
         def resume() -> SessionMemory:
@@ -144,32 +150,32 @@ class SessionMemories:
                 self.kept.put_back(claim.context)
 
     async def grow(self, claim: MemoryClaim, memory: SessionMemory, needed: int) -> None:
-        """Returns when an open session has room for the nodes that it needs, and some more: others may have to end before."""
+        """Grow a session's KV cache to `needed` tokens plus headroom, waiting for other sessions to finish if necessary."""
         assert claim.wanted.most is not None, "only sessions that grow ask for it"
         nodes, span = min(claim.wanted.most, needed + GROWTH), self._engine.span
         await self._quotas.grow(claim.session_id, span.kv_bytes(nodes))
-        await self._make_room(claim.wanted.owner)
+        await self._evict_to_fit(claim.wanted.owner)
         await self._engine.run(lambda: span.grow(memory, nodes))
 
     async def end(self, session_id: bytes, session: ServedSession) -> int:
-        """Keep what a closed session has read, or give its memory back. Returns how many tokens are kept."""
+        """Move a closed session's KV cache into the prefix cache, or free it. Return the number of tokens cached."""
         self.kept.end(session.memory)
-        kept = await self._keep(session)
+        kept = await self._cache_prefix(session)
         if not kept:
             await self._engine.release(session.memory)
         self._quotas.close_session(session_id)
-        await self._make_room(session.owner)
+        await self._evict_to_fit(session.owner)
         return kept
 
     async def drop_expired(self, now: float) -> None:
-        """And what a session began with a copy of, where there is no room for both."""
-        await self._drop(self.kept.expired(now))
-        await self._make_room()
+        """Evict expired prefixes, and any that exceed the free capacity, such as one that was spared to be copied."""
+        await self._free(self.kept.expired(now))
+        await self._evict_to_fit()
 
     async def drop_all(self) -> None:
-        await self._drop(self.kept.clear())
+        await self._free(self.kept.clear())
 
-    async def _keep(self, session: ServedSession) -> int:
+    async def _cache_prefix(self, session: ServedSession) -> int:
         caller, memory = session.caller, session.memory
         if caller is None or memory.closed or not (session.has_computed or session.goes_on):
             return 0
@@ -184,33 +190,35 @@ class SessionMemories:
         try:
             await self._engine.run(keep)
         except DsdError as error:
-            log.info("a session's text is not kept: %s", error)
+            log.info("a session's prefix was not cached: %s", error)
             return 0
-        if memory.closed or session.caller is None:  # the engine had no room for it, or the node is being shut down
+        if memory.closed or session.caller is None:  # the backend could not retain it, or the node is draining
             return 0
-        await self._drop(self.kept.add(KeptContext(caller, KeptText(tokens), memory, session.last_frame_at)))
+        await self._free(self.kept.add(KeptContext(caller, KeptText(tokens), memory, session.last_frame_at)))
         return len(line)
 
-    def _first(self, wanted: Wanted, read: int, context: KeptContext | None = None) -> int:
-        """What a session begins with has to fit, and its first frame. To give a long text more room than it has may be to move
-        it, so that waits until the room is needed."""
+    def _initial_tokens(self, wanted: Wanted, read: int, context: KeptContext | None = None) -> int:
+        """Return a session's initial KV capacity in tokens: enough for its cached prefix and its first frame.
+
+        Enlarging a long cached prefix may move it in memory, so that is deferred until the capacity is needed.
+        """
         if wanted.most is None:
             return wanted.first
         held, needed = context.memory.capacity if context else 0, read + GROWTH
         return min(wanted.most, max(wanted.first, min(held, needed) if held >= read + BLOCK else needed))
 
     def _nbytes(self, first: int, most: int | None) -> tuple[int, int | None]:
-        """What the first and the most positions of a session take."""
+        """Convert a session's initial and maximum KV capacity from tokens to bytes."""
         kv_bytes = self._engine.span.kv_bytes
         return kv_bytes(first), kv_bytes(most) if most else None
 
-    async def _make_room(self, peer: PeerId | None = None, spared: KeptContext | None = None) -> None:
-        await self._drop(self.kept.make_room(self.kept.nbytes - self._quotas.free_bytes, peer, spared))
+    async def _evict_to_fit(self, peer: PeerId | None = None, spared: KeptContext | None = None) -> None:
+        await self._free(self.kept.make_room(self.kept.nbytes - self._quotas.free_bytes, peer, spared))
 
-    async def _drop(self, contexts: Sequence[KeptContext]) -> None:
-        if contexts:  # all in one step: who waits here may leave, and nobody else knows of them
+    async def _free(self, contexts: Sequence[KeptContext]) -> None:
+        if contexts:  # one job for all: the entries are untracked now, so a cancellation in between would leak them
             await self._engine.release(*(context.memory for context in contexts))
 
 
-def _text_gone() -> PeerLost:
-    return PeerLost("what was kept of this text is gone; open the session without it")
+def _prefix_evicted() -> PeerLost:
+    return PeerLost("the cached prefix was evicted; open the session without it")

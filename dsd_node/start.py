@@ -1,4 +1,4 @@
-"""`dsd-node start`: load a span, listen, say so, serve until told to stop."""
+"""`dsd-node start`: listen, load a span, print the ready message, and serve until stopped."""
 
 import gc
 from contextlib import nullcontext
@@ -22,15 +22,15 @@ from dsd_node.node_config import parse_layers as parse_layers
 
 
 async def serve(config: NodeConfig, load: Load | None = None) -> None:
-    """Serve until told to stop. Raises DsdError for whatever keeps the node from starting.
+    """Run a node until it is stopped. Raises DsdError if it cannot start.
 
-    Where the choice of layers is ours, go over to others when the swarm needs them much more.
+    With automatic layer placement, the node switches to other layers when the swarm needs them much more.
     """
     require_sound_libraries()
     seeds = find_seeds(config.join, private=config.private, data_dir=config.data_dir)
     ends = transport(config.data_dir, insecure_loopback=config.insecure_loopback, secret=seeds.secret)
     if config.join and not isinstance(ends, Secure):
-        raise UsageError("nodes without TLS do not find each other; leave out --join, and name each to the client")
+        raise UsageError("nodes without TLS cannot gossip; leave out --join, and give the client each node's address")
     metrics = Metrics()
     life: Life | None = (config, seeds)
     async with metrics.served(config.metrics) if config.metrics else nullcontext():

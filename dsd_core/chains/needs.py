@@ -77,7 +77,9 @@ def _is_covered(model: WantedModel, records: Sequence[PeerRecord]) -> bool:
 
 def claims(records: Iterable[PeerRecord], manifest_hash: str, num_layers: int) -> list[LayerClaim]:
     """Return the span and throughput of each peer that serves or is loading the model, except draining peers."""
-    matching = [record for record in records if _is_active_target(record) and _matches_manifest(record.holding, manifest_hash, num_layers)]
+    matching = [
+        record for record in records if _is_active_target(record) and _matches_model(record.holding, manifest_hash, num_layers)
+    ]
     usual = layer_seconds(matching)
     found = []
     for record in matching:
@@ -97,7 +99,7 @@ def _is_active_target(record: PeerRecord) -> bool:
     return record.role is Role.TARGET and record.state is not State.DRAINING
 
 
-def _matches_manifest(holding: Holding, manifest_hash: str, num_layers: int) -> bool:
+def _matches_model(holding: Holding, manifest_hash: str, num_layers: int) -> bool:
     """Return whether `holding` has this manifest and layer count. A record with the wrong layer count is unusable."""
     return holding.manifest_hash == manifest_hash and holding.num_layers == num_layers
 

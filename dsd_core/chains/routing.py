@@ -79,7 +79,7 @@ def chain(offers: Mapping[Peer, Offer], num_layers: int, links: Links[Peer]) -> 
     if not routes[num_layers]:
         furthest = max((boundary for boundary, found in routes.items() if found), default=0)
         raise NotCovered(
-            f"no peer goes on from layer {furthest} of {num_layers}; start a node with --layers {furthest}:{num_layers}"
+            f"no peer continues from layer {furthest} of {num_layers}; start a node with --layers {furthest}:{num_layers}"
         )
     return min(routes[num_layers], key=lambda route: route.seconds + links.to(route.peers[-1]) / 2).peers
 
@@ -104,7 +104,9 @@ def _route_to(peer: Peer, boundary: int, routes: Mapping[int, list[_Route[Peer]]
     """Return the fastest route that reaches `peer` at layer `boundary`, or None if there is none."""
     if boundary == 0:
         return _Route(links.to(peer) / 2, ())
-    arrivals = [_Route(route.seconds + links.between(route.peers[-1], peer) / 2, route.peers) for route in routes.get(boundary, ())]
+    arrivals = [
+        _Route(route.seconds + links.between(route.peers[-1], peer) / 2, route.peers) for route in routes.get(boundary, ())
+    ]
     return min(arrivals, key=lambda route: route.seconds, default=None)
 
 

@@ -148,7 +148,7 @@ class Gossiper:
             case Usurped(addresses):
                 log.error("a node at %s uses this node's key; give each a --data-dir of its own", addresses[0])
             case Reply():
-                raise AssertionError("a reply goes to whoever asked")
+                raise AssertionError("a Reply must be returned to the caller")
 
     def _start(self, work: Coroutine[object, object, None]) -> None:
         # Unresponsive peers make calls pile up. Skipping one is safe, because later rounds repeat it.

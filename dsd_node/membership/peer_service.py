@@ -49,7 +49,7 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
 
     async def DialBack(self, request: peer_pb2.DialBackRequest, context: Context) -> peer_pb2.DialBackResponse:
         if request.port > MAX_PORT:
-            raise ProtocolError(f"{request.port} is no port")
+            raise ProtocolError(f"{request.port} is not a valid port")
         host = calling_host(context.peer())
         response = peer_pb2.DialBackResponse(host=host, unix_millis=int(time.time() * 1000))
         if request.port:
@@ -98,7 +98,7 @@ class DialBack:
     def _check_rate_limit(self, host: str, now: float) -> None:
         wait = self._dialled_at.get(host, now - PAUSE_SECONDS) + PAUSE_SECONDS - now
         if wait > 0 or self._in_flight >= MAX_AT_ONCE:
-            raise OutOfCapacity("this node dials back only now and then; ask again in a moment", retry_after=max(wait, 0.5))
+            raise OutOfCapacity("dial-backs are rate limited; try again in a moment", retry_after=max(wait, 0.5))
         self._dialled_at[host] = now
         self._dialled_at.move_to_end(host)
         if len(self._dialled_at) > MAX_HOSTS:

@@ -41,7 +41,7 @@ def find_seeds(join: Sequence[str], *, private: bool, data_dir: Path | None) -> 
     if not private or seeds.secret is not None:
         return seeds
     if join:
-        raise UsageError("what --join names is no private swarm; leave out --private, or --join to start one of your own")
+        raise UsageError("the swarm given by --join is not private; leave out --private, or --join to start one of your own")
     secret = secrets.token_bytes(SECRET_BYTES)
     return Seeds((), swarm_id(secret), secret)
 
@@ -110,7 +110,7 @@ class SwarmMembership:
             async with lan(self._transport.peer_id, self._seeds.swarm or b"", address, self.gossiper.introduce):
                 await asyncio.Event().wait()
         except OSError as error:
-            log.warning("no multicast here, so nobody is found on the LAN: %s", error)
+            log.warning("multicast is unavailable, so LAN discovery is off: %s", error)
 
     async def _introduce(self, seed: Address, peer: PeerId | None) -> None:
         pause = FIRST_PAUSE_ROUNDS * self._round_seconds

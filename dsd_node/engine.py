@@ -369,7 +369,7 @@ class Engine:
 
 def memory_lost() -> PeerLost:
     """Return the error for a session whose KV cache was lost because the backend exited."""
-    return PeerLost("the session's KV cache was lost; open it again")
+    return PeerLost("the session's KV cache is gone; open it again")
 
 
 def _prepare_item(waiting: _QueuedFrame) -> _BatchItem | None:

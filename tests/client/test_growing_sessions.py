@@ -49,14 +49,14 @@ async def test_an_answer_takes_what_it_writes_and_not_what_it_might(
 
 async def test_crowds_wait_for_each_other_and_all_end(small: InProcessSwarm, target: TinyModel, prompt: list[int]) -> None:
     waited = 0
-    say = served_session.ServedSession._say_that_it_waits
+    say = served_session.ServedSession._send_keepalive
 
     async def count(*given: Any) -> None:
         nonlocal waited
         waited += 1
         await say(*given)
 
-    served_session.ServedSession._say_that_it_waits = count  # type: ignore[method-assign]
+    served_session.ServedSession._send_keepalive = count  # type: ignore[method-assign]
     try:
         async with Client(small.addresses, str(target), "none", timeout=60) as client:
             questions = [[*prompt, token] for token in prompt[:8]]
@@ -64,7 +64,7 @@ async def test_crowds_wait_for_each_other_and_all_end(small: InProcessSwarm, tar
                 *(client.generate(question, max_new_tokens=90, speculation="off") for question in questions)
             )
     finally:
-        served_session.ServedSession._say_that_it_waits = say  # type: ignore[method-assign]
+        served_session.ServedSession._send_keepalive = say  # type: ignore[method-assign]
     for question, answer in zip(questions, answers, strict=True):
         target.greedy(question, 90).assert_same(answer.token_ids)
     assert waited, "eight answers need twice the room that there is"
@@ -76,8 +76,8 @@ async def test_an_answer_without_a_limit_is_promised_the_room_that_there_is(
 ) -> None:
     """At the first try, from Python and over HTTP."""
     long = save(build_model("qwen3", len(target.tokenizer), max_position_embeddings=40_000), target.tokenizer, tmp_path)
-    asked, wanted = [], service.StageService._wanted
-    monkeypatch.setattr(service.StageService, "_wanted", lambda *given: asked.append(given[2].most_capacity) or wanted(*given))
+    asked, wanted = [], service.StageService._kv_request
+    monkeypatch.setattr(service.StageService, "_kv_request", lambda *args: asked.append(args[2].most_capacity) or wanted(*args))
     hello: Any = [{"role": "user", "content": "hello"}]
     async with swarm_of(long, 1) as swarm:
         swarm.nodes[0].service._quotas.grant(swarm.nodes[0].engine.span.kv_bytes(room))

@@ -120,7 +120,7 @@ async def test_a_prompt_that_was_given_up_is_read_on_from_there(
 ) -> None:
     """Who waited too long for the first token asks the same again."""
     monkeypatch.setattr(lane_source, "WORTH_ASKING", 100)
-    long, have_room = (prompt * 20)[:200], ServedSession._have_room
+    long, have_room = (prompt * 20)[:200], ServedSession._ensure_capacity
 
     async def have_room_for_the_beginning(session: ServedSession, part: Arrived) -> None:
         if part.frame.nodes[0].id > 64:
@@ -131,7 +131,7 @@ async def test_a_prompt_that_was_given_up_is_read_on_from_there(
     async with Client(keeping.addresses, str(target), "none") as client:
         with monkeypatch.context() as patched:
             patched.setattr(Engine, "part_for", lambda *_: 16)
-            patched.setattr(ServedSession, "_have_room", have_room_for_the_beginning)
+            patched.setattr(ServedSession, "_ensure_capacity", have_room_for_the_beginning)
             asking = asyncio.create_task(ask(client, long, on_prefill=lambda done, _: reported.append(done)))
             await eventually(lambda: 64 in reported)
             asking.cancel()
@@ -330,7 +330,7 @@ async def test_what_is_kept_gives_way_to_sessions(target: TinyModel, prompt: lis
         async with client.conversation(positions=room):
             assert kept(swarm) == [3], "there is room beside them"
             service._quotas.grant(span.kv_bytes(3 * room))
-            await service._memories._make_room()
+            await service._memories._evict_to_fit()
             assert kept(swarm) == [2], "what a session has is not theirs"
 
 

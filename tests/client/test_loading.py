@@ -126,7 +126,7 @@ async def test_nodes_that_have_not_met_yet_are_waited_for(
     await serves(first)
     with caplog.at_level(logging.INFO, "dsd_client"):
         asking = asyncio.create_task(ask(target, first))
-        await eventually(lambda: "no peer goes on from layer 2 of 4; waiting for one that may be coming" in caplog.text)
+        await eventually(lambda: "no peer continues from layer 2 of 4; waiting for one that may be coming" in caplog.text)
     last = loading("2:4", port=port)
     last.may_load.set()
     assert await asking == 3

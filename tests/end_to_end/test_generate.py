@@ -153,7 +153,7 @@ def test_layers_that_nobody_holds(commands: Commands, nodes: LocalSwarm, target:
     found = commands.run("dsd-client", "generate", "--join", nodes.joins[0], "--model", str(target), "x")
     waiting, message = found.err.splitlines()
     assert found.code == 9
-    assert "no peer goes on from layer 2 of 4; waiting for one that may be coming, 3 s at most" in waiting
+    assert "no peer continues from layer 2 of 4; waiting for one that may be coming, 3 s at most" in waiting
     assert "2:4" in message
 
 

@@ -47,7 +47,7 @@ async def test_answers_begin_again_on_the_same_node(
         target.greedy([*PROMPT[:2], *said, 9], 10).assert_same(idle.result.token_ids)
     await new_swarm.is_free()
     [told] = [record.getMessage() for record in caplog.records if record.name == "dsd_node.engine"]
-    assert told.startswith("the engine failed, and every session with it: llama.cpp ended (it was killed, ")
+    assert told.startswith("the backend failed, ending every session in the batch: llama.cpp ended (it was killed, ")
 
 
 async def test_a_session_that_waits_gives_its_share_back(new_swarm: InProcessSwarm, target: Twin) -> None:
@@ -75,7 +75,7 @@ async def test_health_is_back_with_the_next_process(new_swarm: InProcessSwarm, t
     async def note(status: int) -> None:
         said.append(status)
 
-    health._say = note  # type: ignore[method-assign]
+    health._set_status = note  # type: ignore[method-assign]
     watching = asyncio.create_task(health.watch(every=0.05))
     await eventually(lambda: said[-1:] == [1])
     kill(node)

@@ -371,5 +371,5 @@ async def test_a_record_of_another_swarm_is_not_taken(start: Start) -> None:
 async def test_what_cannot_be_private(tmp_path: Path, start: Start) -> None:
     public = await start()
     for join in (public.token, str(public.address)):
-        with pytest.raises(UsageError, match="no private swarm"):
+        with pytest.raises(UsageError, match="is not private"):
             await start(join, private=True)

@@ -65,7 +65,7 @@ async def test_all_is_well(config: NodeConfig, capsys: pytest.CaptureFixture[str
 def test_other_devices_are_listed() -> None:
     model: Any = None
     runtime = GgufRuntime(Device("vulkan", "", GPU, 1, 0, 0), model, model, model, ["vulkan:1", "cpu"])
-    assert _device(runtime).says == "vulkan, float32; --device has also vulkan:1, cpu"
+    assert _device(runtime).says == "vulkan, float32; --device also accepts vulkan:1, cpu"
 
 
 async def test_a_port_that_others_do_not_reach(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
@@ -86,7 +86,7 @@ async def test_a_port_that_is_taken(config: NodeConfig, capsys: pytest.CaptureFi
     with socket.create_server((config.listen.host, config.listen.port)):
         findings = await found(config, capsys)
     assert findings["port"][0] == "wrong"
-    assert "another program" in findings["port"][1]
+    assert "the port is in use" in findings["port"][1]
 
 
 async def test_a_peer_that_is_not_there(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
@@ -183,14 +183,14 @@ async def test_it_must_be_the_callers_own_key_that_answers(peer: GossipNode) -> 
 async def test_a_host_is_dialled_only_now_and_then(peer: GossipNode) -> None:
     dial_back = DialBack()
     await dial_back.reaches(peer.peer, peer.address)
-    with pytest.raises(OutOfCapacity, match="only now and then") as refused:
+    with pytest.raises(OutOfCapacity, match="rate limited") as refused:
         await dial_back.reaches(Identity.ephemeral().peer_id, replace(peer.address, port=1))
     assert refused.value.retry_after is not None
 
 
 async def test_a_port_that_is_none(peer: GossipNode) -> None:
     async with Secure.kept_in(None).channel(peer.address, peer.peer) as channel:
-        with pytest.raises(grpc.aio.AioRpcError, match="no port"):
+        with pytest.raises(grpc.aio.AioRpcError, match="not a valid port"):
             await peer_stub(channel).DialBack(peer_pb2.DialBackRequest(port=70000), timeout=5)
 
 

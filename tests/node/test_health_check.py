@@ -68,6 +68,6 @@ async def test_a_node_that_drains_is_not_healthy(one_stage: InProcessSwarm) -> N
     await server.start()
     await require_healthy(f"127.0.0.1:{port}", insecure_loopback=False)
     await health.drain()
-    with pytest.raises(Refused, match="does not serve right now"):
+    with pytest.raises(Refused, match="is not serving"):
         await require_healthy(f"127.0.0.1:{port}", insecure_loopback=False)
     await server.stop(None)

@@ -125,7 +125,7 @@ async def test_newcomers_that_come_at_once_share_out_what_is_lacking(target: Tin
 
 
 async def test_who_joins_nobody_has_to_name_a_model() -> None:
-    with pytest.raises(NoPeers, match="name a --model"):
+    with pytest.raises(NoPeers, match="pass --model"):
         await serve(config(["127.0.0.1:9"]))
 
 

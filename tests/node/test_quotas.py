@@ -60,7 +60,7 @@ def test_strangers_together_leave_a_quarter_to_those_who_are_known() -> None:
     quotas = Quotas(LIMITS)
     for number in range(6):
         quotas.open_session(bytes([number]), PeerId(f"stranger {number}"), 1000)
-    assert "strangers hold" in str(refusal(quotas, ALICE))
+    assert "unknown peers hold" in str(refusal(quotas, ALICE))
     quotas.remember(ALICE)
     quotas.open_session(b"a", ALICE, 2000)
 
@@ -71,7 +71,7 @@ def test_a_full_node_is_full_for_everybody() -> None:
         quotas.remember(PeerId(name))
         quotas.open_session(name.encode(), PeerId(name), 2000)
     quotas.remember(BOB)
-    assert "given out 8000 of 8000" in str(refusal(quotas, BOB))
+    assert "allocated 8000 of 8000" in str(refusal(quotas, BOB))
 
 
 def test_a_peer_that_becomes_known_gives_back_what_it_held_as_a_stranger() -> None:
@@ -99,7 +99,7 @@ def test_strangers_that_hold_all_their_streams_leave_other_calls_alone() -> None
     quotas = Quotas(LIMITS)
     for number in range(24):
         quotas.begin_call(PeerId(f"stranger {number % 6}"), streams=True)
-    with pytest.raises(OutOfCapacity, match="strangers hold"):
+    with pytest.raises(OutOfCapacity, match="unknown peers hold"):
         quotas.begin_call(ALICE, streams=True)
     quotas.begin_call(ALICE, streams=False)
 

@@ -98,7 +98,7 @@ async def test_what_waits_for_a_session_is_bounded(one_stage: InProcessSwarm, mo
     """Nobody was promised memory for it; and who opens the session first is served meanwhile."""
     node, frame = one_stage.nodes[0], stage_pb2.Frame(tokens=[2**32 - 1] * 20_000)
     floods = [stage_pb2.StreamFramesRequest(session_id=secrets.token_bytes(16), frame=frame) for _ in range(5)]
-    room = node.service._early_streams._room
+    room = node.service._early_streams._budget
     monkeypatch.setattr(room, "total", 9 * floods[0].ByteSize())
     async with dial(node) as channel:
         waiting = [stage_stub(channel).StreamFrames() for _ in floods]

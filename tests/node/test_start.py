@@ -29,7 +29,7 @@ def test_layers(text: str, layers: range) -> None:
 
 @pytest.mark.parametrize("text", ["", ":", "1", "1:", ":2", "a:b", "-1:2", "1:2:3", "1-2", "1:²", " 1:2"])
 def test_what_names_no_layers(text: str) -> None:
-    with pytest.raises(InvalidSpan, match="names no layers"):
+    with pytest.raises(InvalidSpan, match="not a layer range"):
         parse_layers(text)
 
 

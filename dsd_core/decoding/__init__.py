@@ -1,1 +1,1 @@
-"""The decisions of a session, pure: no clock, no chance, no sockets, no tensors."""
+"""The pure decision logic of speculative decoding. It uses no clock, randomness, sockets or tensors."""

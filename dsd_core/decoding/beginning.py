@@ -1,4 +1,4 @@
-"""How a text begins, told in short: enough for a stage to see how much of it some session has read before."""
+"""Block hashes of a prompt, with which a stage finds the longest match in its prefix cache."""
 
 import hashlib
 from collections.abc import Sequence
@@ -10,14 +10,14 @@ from numpy.typing import NDArray
 from dsd_core.decoding.ids import TokenId
 
 BLOCK = 64
-"""Tokens that one hash stands for. A text that parts from a kept one within a block reads all of that block again."""
+"""Tokens per hashed block. A prompt that diverges from a cached prefix within a block prefills that whole block again."""
 HASH_BYTES = 16
-"""Bytes of a block's hash: too many for two texts to share one by chance."""
+"""The size of a block hash in bytes, large enough to rule out accidental collisions."""
 
 
 @dataclass(frozen=True, slots=True)
 class Beginning:
-    """Some first tokens of a text: a hash for each whole block, which covers the blocks before it, and the rest as it is."""
+    """A token prefix, described by one chained hash per full block and the remaining tokens verbatim."""
 
     blocks: tuple[bytes, ...] = ()
     rest: tuple[TokenId, ...] = ()
@@ -32,7 +32,7 @@ class Beginning:
 
 
 class KeptText:
-    """The tokens that a session has read, to be compared with how others begin."""
+    """The tokens of a cached prefix and their block hashes, for matching against new prompts."""
 
     def __init__(self, tokens: NDArray[np.int64]) -> None:
         self.tokens = tokens
@@ -42,11 +42,11 @@ class KeptText:
         return len(self.tokens)
 
     def goes_on_from(self, earlier: "KeptText") -> bool:
-        """It has all of the other's tokens, and perhaps more."""
+        """Return whether `earlier` is a prefix of these tokens."""
         return np.array_equal(self.tokens[: len(earlier)], earlier.tokens)
 
     def shared(self, beginning: Beginning) -> int:
-        """How many first tokens both have for certain. Behind the first block that differs nothing can be told."""
+        """Return the number of leading tokens known to match. A hashed block matches entirely or not at all."""
         blocks = _common(self._blocks, beginning.blocks)
         if blocks < len(beginning.blocks):
             return blocks * BLOCK
@@ -54,13 +54,13 @@ class KeptText:
 
 
 def _common(one: Sequence[object], other: Sequence[object]) -> int:
-    """How many first items are the same."""
+    """Return the length of the common prefix of two sequences."""
     length = min(len(one), len(other))
     return next((index for index in range(length) if one[index] != other[index]), length)
 
 
 def block_hashes(tokens: NDArray[np.int64]) -> tuple[bytes, ...]:
-    """For each whole block the first bytes of a SHA-256 over the hash before it and its tokens."""
+    """Return one hash per full block: the truncated SHA-256 of the previous hash and the block's tokens."""
     hashes: list[bytes] = []
     before = b""
     for start in range(0, len(tokens) - BLOCK + 1, BLOCK):

@@ -36,7 +36,7 @@ class CostCurve:
 
 @dataclass(frozen=True, slots=True)
 class PipelineCosts:
-    """What a client knows about a pipeline before it sends a frame. It is a prior, which measurements correct."""
+    """The costs of a pipeline as known before the first frame is sent. They are a prior, which measurements correct."""
 
     stages: tuple[CostCurve | None, ...] = ()
     """One curve per stage, in order; None for a stage that advertises none."""

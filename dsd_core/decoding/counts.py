@@ -1,4 +1,4 @@
-"""What a session counts, for the figures of its answers."""
+"""A session's counters, from which request statistics are computed."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -10,36 +10,36 @@ from dsd_core.decoding.tree import TreeNode
 
 @dataclass(slots=True)
 class Counts:
-    """What a session has done."""
+    """Counters of a session's tokens, frames and failovers."""
 
     prompt_tokens: int = 0
     cached_tokens: int = 0
-    """Of the prompt, those that no stage had to read for this answer: every lane that led it had them."""
+    """Prompt tokens that needed no prefill, because every lane that led this request had them cached."""
     drafted: int = 0
     frames: int = 0
-    """Prompts excluded."""
+    """The number of frames sent, excluding prefill frames."""
     wasted: int = 0
     """Draft tokens that the stages were sent and that were not committed."""
     near_ties: int = 0
     network_seconds: float = 0.0
-    """Of the rounds' time, what the stages did not compute. Rounds that overlap count each for itself."""
+    """Round-trip time minus the stages' compute time, summed over all rounds, even those that overlap."""
     reroutes: int = 0
-    """How often another lane had to go on, because the leading one was lost, overdue or draining."""
+    """The number of failovers caused by a lost, overdue or draining leading lane."""
 
     judged: Counter[DraftKind] = field(default_factory=Counter)
-    """First candidates that were decided on, by what they came from. These three are replaced, never changed ..."""
+    """Verified first candidates by draft source. The three counters are replaced, never mutated, so copies stay valid."""
     right: Counter[DraftKind] = field(default_factory=Counter)
-    """... those of them that the target chose ..."""
+    """Committed first candidates by draft source."""
     brought: Counter[DraftKind] = field(default_factory=Counter)
-    """... and all drafts that were committed."""
+    """Committed drafts of any rank by draft source."""
 
     def since(self, before: "Counts") -> "Counts":
-        """What was counted after `before` was taken; the prompt is the latest."""
+        """Return the counts since the snapshot `before`. Prompt and cached tokens are those of the latest request."""
         changes = {name: getattr(self, name) - getattr(before, name) for name in self.__slots__}
         return Counts(**changes | {"prompt_tokens": self.prompt_tokens, "cached_tokens": self.cached_tokens})
 
     def decide(self, drafts: Sequence[TreeNode], committed: TreeNode) -> None:
-        """One of the candidates for a position was committed, or none was."""
+        """Record which of the drafts for one position, if any, was committed."""
         first = min(drafts, key=lambda draft: draft.rank)
         self.judged = self.judged + Counter((first.kind,))
         if first is committed:

@@ -1,4 +1,4 @@
-"""What happens to a session, and what it then wants done."""
+"""The events that drive the session state machine, and the actions that it returns."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,33 +15,33 @@ class Origin(Enum):
     ACCEPTED = "accepted"
     """The drafter's first candidate was right."""
     RELAXED = "relaxed"
-    """A draft that the target did not choose, and adaptive acceptance let stand."""
+    """A draft that differs from the target's choice and was committed by relaxed acceptance."""
     RECOVERED = "recovered"
-    """The first candidate was wrong: the target's correction, found in another branch or not."""
+    """The target's correction of a wrong first candidate, whether or not another branch had drafted it."""
     BONUS = "bonus"
     """The target's token where nothing was drafted: after a fully accepted frame, and always in plain decoding."""
 
 
 class DraftKind(Enum):
-    """What a draft comes from."""
+    """The source of a draft token."""
 
     MODEL = "model"
-    """A smaller one, of this process or of a peer."""
+    """A draft model, running in this process or on a peer."""
     MEMORY = "memory"
-    """What the target last thought could follow the same tokens."""
+    """The draft cache: the target's latest top tokens after the same context."""
     COPY = "copy"
-    """A text that goes on after the same tokens."""
+    """Prompt lookup: the continuation of the same n-gram in earlier text."""
 
 
 class FinishReason(Enum):
-    """Why an answer ended."""
+    """The reason why a completion ended."""
 
     STOP = "stop"
-    """The target ended it, or a stop text appeared."""
+    """The target generated an end token, or a stop string appeared."""
     LENGTH = "length"
-    """As many tokens as were asked for."""
+    """The completion reached its token limit."""
     CANCELLED = "cancelled"
-    """The reader went away."""
+    """The caller cancelled the request or stopped reading."""
 
 
 # -- events ------------------------------------------------------------------------------------------------------------
@@ -49,7 +49,7 @@ class FinishReason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """A prompt: all tokens from the first. What is already committed of it is not sent again."""
+    """Start a request. `tokens` is the whole prompt; a prefix that is already committed is not sent again."""
 
     tokens: tuple[TokenId, ...]
     max_new_tokens: int
@@ -58,7 +58,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class DraftedToken:
-    """A proposal, and the drafter's belief that the target chooses it given the ones before."""
+    """A draft token, with the drafter's estimated probability that the target chooses it after the preceding tokens."""
 
     token: TokenId
     confidence: float
@@ -67,7 +67,7 @@ class DraftedToken:
 
 @dataclass(frozen=True, slots=True)
 class Branch:
-    """Consecutive proposals, the first of which follows `parent`. `rank` is its place among the candidates there."""
+    """Consecutive draft tokens after `parent`. `rank` orders the branches of one parent, with 0 the best."""
 
     parent: NodeId
     tokens: tuple[DraftedToken, ...]
@@ -76,7 +76,7 @@ class Branch:
 
 @dataclass(frozen=True, slots=True)
 class Drafted:
-    """The drafter's answer to a request; no branches when it has nothing to propose."""
+    """The drafter's response to a Draft action. It has no branches if the drafter has nothing to propose."""
 
     request: DraftId
     branches: tuple[Branch, ...]
@@ -84,37 +84,37 @@ class Drafted:
 
 @dataclass(frozen=True, slots=True)
 class LaneOpened:
-    """A lane is there. Its id was never used before."""
+    """A lane has opened, with an id that the session has not used before."""
 
     lane: LaneId
     held: Sequence[TokenId] = ()
-    """Tokens of an earlier session that all of its stages have kept: they number them 1, 2, ... from the root down. What of
-    them is in the prompt is not sent again."""
+    """The prefix that all of the lane's stages have cached, numbered 1, 2, ... from the root. The part that matches the
+    prompt is not sent again."""
     highest: NodeId = ROOT
-    """The highest number that any of its stages has given: some have kept more than others."""
+    """The highest tree token id in use on any of the lane's stages, whose cached prefixes may differ in length."""
     capacity: int | None = None
-    """Positions that its stages have for the session, where that may be less than it needs. Another lane takes over then."""
+    """The lane's KV capacity in tokens, if it may be less than the session needs. Another lane takes over when it fills."""
     costs: PipelineCosts = UNKNOWN_COSTS
     """The cost curves that its stages advertise, and which processes share cores."""
 
 
 @dataclass(frozen=True, slots=True)
 class LaneLost:
-    """A lane is gone, with all that it had been sent."""
+    """A lane has failed, and everything sent to it is lost."""
 
     lane: LaneId
 
 
 @dataclass(frozen=True, slots=True)
 class LaneDraining:
-    """A lane serves on, but will soon be gone."""
+    """A lane still serves but will shut down soon."""
 
     lane: LaneId
 
 
 @dataclass(frozen=True, slots=True)
 class LaneWaiting:
-    """A stage of the lane waits for room. It lives, and will go on."""
+    """A stage of the lane is alive but waiting for KV capacity."""
 
     lane: LaneId
 
@@ -129,25 +129,24 @@ class LanePrefilled:
 
 @dataclass(frozen=True, slots=True)
 class VerdictsArrived:
-    """The target's choices, in any order; twice does no harm. Nodes are numbered by the lane. What a lost lane still says
-    is ignored."""
+    """Verdicts have arrived, with lane-local ids. Any order and duplicates are allowed; those of a lost lane are ignored."""
 
     lane: LaneId
     verdicts: tuple[Verdict, ...]
     time: ComputeTime = NO_TIME
-    """What the stages spent on the frame."""
+    """The stages' compute time for the frame."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """The answer is to end here."""
+    """End the current completion now."""
 
     reason: FinishReason
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Time has passed."""
+    """A timer event, on which the session checks its deadlines."""
 
 
 Event = Ask | Drafted | LaneOpened | LaneLost | LaneDraining | LaneWaiting | LanePrefilled | VerdictsArrived | Stop | Tick
@@ -157,10 +156,10 @@ Event = Ask | Drafted | LaneOpened | LaneLost | LaneDraining | LaneWaiting | Lan
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """Propose up to `candidates` branches of up to `steps` tokens after each of `parents`, and answer with Drafted.
+    """Draft up to `candidates` branches of up to `steps` tokens after each of `parents`, and respond with Drafted.
 
-    Branches of one parent differ in their first token and are ranked from 0. All parents make one batch. What is less likely
-    than `least` to be right as a whole need not go on.
+    Branches of one parent differ in their first token and are ranked from 0. All parents form one batch. A branch may end
+    once its joint probability is below `least`.
     """
 
     request: DraftId
@@ -170,7 +169,7 @@ class Draft:
     least: float = 0.0
 
     def answered(self, proposals: Sequence[Sequence[tuple[DraftedToken, ...]]]) -> Drafted:
-        """What the drafter says: for each parent the runs that may follow, best first."""
+        """Build the Drafted event from the drafter's branches for each parent, best first."""
         branches = (
             Branch(parent, run, rank)
             for parent, proposal in zip(self.parents, proposals, strict=True)
@@ -197,7 +196,7 @@ class Prune:
 
 @dataclass(frozen=True, slots=True)
 class CommittedToken:
-    """A token of the answer, with the verdict that made it so."""
+    """A completion token, with the verdict that committed it."""
 
     token: TokenId
     origin: Origin
@@ -205,21 +204,21 @@ class CommittedToken:
     judge: LaneId | None
     """The lane that gave the verdict."""
     drift: float = 0.0
-    """How far it lies behind the verdict's own choice, in nats of perturbed score."""
+    """The token's gap to the target's choice, in nats of perturbed score; 0 under exact acceptance."""
 
 
 @dataclass(frozen=True, slots=True)
 class Emit:
-    """Tokens that will never change."""
+    """Deliver committed tokens to the caller. They are never retracted."""
 
     tokens: tuple[CommittedToken, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class OpenLane:
-    """One more lane is wanted. Look for it until it is found, and report LaneOpened, or give up.
+    """Open one more lane. Keep searching until LaneOpened can be reported, or give up.
 
-    A replica is to serve beside others, and is of use only if it shares no stage with them.
+    A replica serves alongside other lanes, and is useful only if it shares no stage with them.
     """
 
     replica: bool = False
@@ -227,14 +226,14 @@ class OpenLane:
 
 @dataclass(frozen=True, slots=True)
 class CloseLane:
-    """A lane is no longer wanted. Nothing is sent to it any more, and nothing that it says is heard."""
+    """Close a lane. The session sends it nothing more and ignores its verdicts."""
 
     lane: LaneId
 
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """The answer is complete. The session can be asked again."""
+    """The completion has ended, and the session is ready for another request."""
 
     reason: FinishReason
 

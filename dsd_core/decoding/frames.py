@@ -1,4 +1,4 @@
-"""What travels between a client and the stages: frames of tree nodes one way, verdicts the other."""
+"""The messages between a client and the stages: frames of tree tokens go out, and verdicts come back."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -7,16 +7,16 @@ from typing import TypeVar
 from dsd_core.decoding.ids import NodeId, TokenId
 
 MAX_ASKED_NODES = 128
-"""The most nodes of a frame that want a verdict: each takes scores for a whole vocabulary."""
+"""The maximum number of rows per frame that request a verdict. Each needs logits for the whole vocabulary."""
 MAX_TOP_COUNT = 20
-"""The most of the best tokens that a verdict reports."""
+"""The maximum number of top tokens that a verdict reports."""
 
 Node = TypeVar("Node")
 
 
 @dataclass(frozen=True, slots=True)
 class FrameNode:
-    """One token of the tree, on its way to the stages."""
+    """One row of a frame: a tree token, its parent, and whether a verdict is requested for it."""
 
     id: NodeId
     parent: NodeId
@@ -26,14 +26,14 @@ class FrameNode:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A few nodes sent together. `keep` is the deepest committed node, and may be one of the frame's own."""
+    """Tree tokens that are sent together. `keep` is the deepest committed tree token, which may be in this frame."""
 
     nodes: tuple[FrameNode, ...]
     keep: NodeId
 
 
 def in_frames(nodes: Sequence[Node], asked: int, chunk: int) -> list[Sequence[Node]]:
-    """What each frame holds where one has at most `chunk` nodes. The last `asked` of all want a verdict."""
+    """Split rows into frames of at most `chunk` rows, or smaller ones if the last `asked` rows request too many verdicts."""
     most = chunk if asked <= MAX_ASKED_NODES else min(chunk, MAX_ASKED_NODES)
     return [nodes[start : start + most] for start in range(0, len(nodes), most)]
 
@@ -64,7 +64,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class ComputeTime:
-    """What the stages have spent on a frame so far: in all, and at the slowest. Seconds."""
+    """The seconds that the stages have spent computing a frame so far: in total, and at the slowest stage."""
 
     total: float = 0.0
     slowest: float = 0.0

@@ -1,17 +1,17 @@
-"""The numbers that name things."""
+"""Integer id types for vocabulary tokens, tree tokens, draft requests and lanes."""
 
 from typing import NewType
 
 TokenId = NewType("TokenId", int)
-"""A row of the target's vocabulary."""
+"""An index into the target's vocabulary."""
 
 NodeId = NewType("NodeId", int)
-"""A token of a session's tree, numbered in growing order. 0 is the root: the empty prefix, which holds no token."""
+"""The id of a token in a session's tree. Ids only increase; 0 is the root, which stands for the empty prefix."""
 
 DraftId = NewType("DraftId", int)
-"""A request to the drafter, so that a late answer is known for what it is."""
+"""The id of a draft request, used to recognise stale responses."""
 
 LaneId = NewType("LaneId", int)
-"""A lane of a session, numbered in the order of opening. No number is used twice, so what a lost lane still says is known."""
+"""The id of a session's lane, in order of opening. Ids are never reused, so messages from a lost lane can be ignored."""
 
 ROOT = NodeId(0)

@@ -1,4 +1,4 @@
-"""One chain of stages, and what it has seen of a session's tree."""
+"""A lane: one pipeline of stages, and the part of a session's token tree that it has received."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
@@ -10,47 +10,50 @@ from dsd_core.decoding.tree import TokenTree, TreeNode
 from dsd_core.errors import ProtocolError
 
 FEED_LAG = 16
-"""Committed tokens that a lane which stands by may lack before it is fed: fewer, and it works as hard as one that serves."""
+"""The lag in committed tokens at which a standby lane is updated. With less, it would work as hard as a serving lane."""
 
 
 class Lane:
-    """Nodes in the order in which this lane got them: stages want ids that only grow, and each lane is sent its own subset.
+    """Tracks which tree tokens one pipeline has received, and whether it responds in time.
 
-    So a node has one id in the session's tree and another, its number, in each lane.
+    Stages require increasing ids, and each lane receives its own subset of the tree. A tree token therefore has one id in
+    the session's tree and a lane-local id, its number, in each lane.
     """
 
     def __init__(
         self, lane: LaneId, clock: RoundClock, held: Sequence[TokenId] = (), highest: NodeId = ROOT, capacity: int | None = None
     ) -> None:
-        """Its stages hold some tokens already, and have given no number above `highest`: see LaneOpened."""
+        """Create a lane whose stages have cached the prefix `held` and use no id above `highest` (see LaneOpened)."""
         self.id = lane
         self.clock = clock
         self._held = held
         self.capacity = capacity
         self._latest = ROOT
-        """The youngest of the committed nodes that a verdict has come for."""
+        """The lane-local id of the latest committed token for which a verdict has arrived."""
         self.read_before = 0
-        """Tokens of the committed path that its stages had when it was opened, or asked last."""
+        """The number of committed tokens that the stages had cached when the lane opened or the latest request began."""
         self.refuted: list[NodeId] = []
-        """The numbers of refuted drafts in flight that its stages have not been told of."""
+        """The lane-local ids of refuted drafts in flight that have not been pruned yet."""
         self._prefilled = ROOT
-        """The number of the latest node that its stages reported as prefilled."""
+        """The lane-local id of the latest token that the stages reported as prefilled."""
         self.draining = False
         self.overdue = False
         self.fed: NodeId | None = None
-        """The end of what it was sent to keep up and has not answered for."""
+        """The last token of the catch-up frame in flight, or None if there is none."""
         self._numbers: dict[NodeId, NodeId] = {ROOT: ROOT}
         self._nodes: dict[NodeId, NodeId] = {ROOT: ROOT}
         self._next = NodeId(max(highest, len(held)) + 1)
 
     @property
     def answered(self) -> bool:
-        """A verdict has come from it."""
+        """Whether the lane has returned a verdict for a committed token."""
         return self._latest > ROOT
 
     def hear(self, committed: Iterable[NodeId]) -> bool:
-        """Whether its verdicts, for these committed nodes by its own numbers, go further than those before: to repeat itself,
-        say nothing, or speak of drafts while the tip waits keeps no lane alive."""
+        """Record verdicts for committed tokens, by lane-local id, and return whether the lane has made progress.
+
+        Repeated verdicts, empty responses and verdicts for drafts alone do not keep a lane alive.
+        """
         before = self._latest
         self._latest = max([before, *committed])
         return self._latest > before
@@ -76,18 +79,18 @@ class Lane:
 
     @property
     def leaves(self) -> bool:
-        """Another is to take its place."""
+        """Whether the lane is draining or overdue, and so needs a replacement."""
         return self.draining or self.overdue
 
     def has_room(self, tree: TokenTree, ahead: int = 0) -> bool:
-        """For the committed path, and so many tokens more."""
+        """Return whether the committed path and `ahead` more tokens fit into the lane's KV capacity."""
         return self.capacity is None or len(tree.path) + ahead <= self.capacity
 
     def has_seen(self, node: NodeId) -> bool:
         return node in self._numbers
 
     def recognise(self, tree: TokenTree) -> None:
-        """Find what its stages hold in the committed path. The tip is always sent: its verdict is wanted."""
+        """Match the stages' cached prefix against the committed path, excluding the tip, whose verdict is needed."""
         for number, (node, token) in enumerate(zip(tree.path, self._held, strict=False), 1):
             if tree[node].token != token or node == tree.tip.id:
                 break
@@ -97,24 +100,24 @@ class Lane:
         self.read_before = len(tree.path) - len(self.missing_path(tree))
 
     def number(self, node: NodeId) -> NodeId | None:
-        """What this lane calls a node; None if it was not sent it."""
+        """Return the lane-local id of a tree token, or None if it was not sent to this lane."""
         return self._numbers.get(node)
 
     def drafts(self, tree: TokenTree) -> Iterator[NodeId]:
-        """Those of the tree that it has seen. What hangs below the tip was sent after it."""
+        """Iterate over the tree's drafts that this lane has received. All of them were sent after the tip."""
         tip = tree.tip.id
         if not self.has_seen(tip):
             return iter(())
         return filter(tree.__contains__, takewhile(tip.__ne__, reversed(self._numbers)))
 
     def node(self, number: NodeId) -> NodeId | None:
-        """The tree's id of a node that this lane knows by `number`; None once it is forgotten."""
+        """Return the tree's id for the lane-local id `number`, or None if that token has been dropped."""
         if number >= self._next:
             raise ProtocolError(f"a verdict came for node {number}, which was never sent")
         return self._nodes.get(number)
 
     def missing_path(self, tree: TokenTree) -> list[TreeNode]:
-        """The end of the committed path that this lane has not seen, first to last."""
+        """Return the committed tokens that this lane has not received, in order."""
         missing: list[TreeNode] = []
         for node in tree.path_back():
             if self.has_seen(node.id):
@@ -123,7 +126,7 @@ class Lane:
         return missing[::-1]
 
     def missing_drafts(self, tree: TokenTree, drafts: Iterable[NodeId]) -> list[TreeNode]:
-        """Of the drafts and of those that lead to them, what this lane has not seen, parents first."""
+        """Return the given drafts and their uncommitted ancestors that this lane has not received, parents first."""
         missing: dict[NodeId, TreeNode] = {}
         for draft in drafts:
             branch: list[TreeNode] = []
@@ -135,20 +138,20 @@ class Lane:
         return list(missing.values())
 
     def is_warm(self, tree: TokenTree) -> bool:
-        """It has answered and keeps up: its next frame takes no longer than any other."""
+        """Return whether the lane has responded and is caught up, so that its next frame takes the usual time."""
         return self.answered and self.has_seen(tree.above_tip(FEED_LAG - 1))
 
     def hungers(self, tree: TokenTree) -> bool:
-        """It lacks enough to be fed. What it was fed last paces the next: it is answered for first."""
+        """Return whether the lane lags enough to need a catch-up frame, and has none in flight."""
         enough = FEED_LAG - 1 if self.answered else 0
         return self.fed is None and not self.has_seen(tree.above_tip(enough))
 
     def owes(self, tree: TokenTree) -> bool:
-        """An answer of it is awaited: what follows the tip, or that it has digested what it was fed."""
+        """Return whether a verdict is pending from this lane, for the tip or for a catch-up frame."""
         return self.fed is not None or self.has_seen(tree.tip.id)
 
     def frame(self, nodes: Iterable[tuple[TreeNode, bool]], keep: TreeNode) -> Frame:
-        """Number the nodes, each with whether a verdict is wanted, and send them; parents come before children."""
+        """Build a frame from (tree token, wants verdict) pairs, parents first, and assign their lane-local ids."""
         numbered = tuple(
             FrameNode(self._number(node.id), self._numbers[node.parent], node.token, wants_verdict)
             for node, wants_verdict in nodes
@@ -156,7 +159,7 @@ class Lane:
         return Frame(numbered, keep=self._numbers[keep.id])
 
     def forget_dropped(self, tree: TokenTree) -> None:
-        """Let go of nodes that the tree has dropped, once they are most of what is remembered."""
+        """Discard the ids of tokens that the tree has dropped, once they make up most of the mapping."""
         if len(self._numbers) <= 2 * len(tree) + 64:
             return
         self._numbers = {node: number for node, number in self._numbers.items() if node in tree}

@@ -1,11 +1,11 @@
-"""The lanes of a session: replicas, stand-ins and their changing of places, all one mechanism.
+"""The lanes of a session. Replicas, standby lanes and failover share one mechanism.
 
     LaneOpened --> cold --(has answered, keeps up)--> warm --LaneLost, CloseLane--> gone
                      \\                                /
                       draining, or overdue: served or heard until another lane is warm
 
-The lanes are ranked, and the first `serving` of those that are warm serve; the others stand by. So when one is lost the next
-in rank serves at once, and whoever opens a lane need not know what for.
+Lanes are ranked. The first `serving` warm lanes serve, and the others stand by. When one is lost, the next in rank serves at
+once, so the code that opens a lane need not know its role.
 """
 
 from collections.abc import Iterable, Sequence
@@ -17,11 +17,11 @@ from dsd_core.decoding.round_clock import RoundClock
 from dsd_core.decoding.tree import TokenTree, TreeNode
 
 ROOM_TO_MOVE = 64
-"""Tokens of room below which a lane counts as nearly full. It may commit as many while another one reads the text."""
+"""The free KV tokens below which a lane counts as nearly full. It can commit that many while its replacement prefills."""
 
 
 class Lanes:
-    """All open lanes of one session. `wanted` is how many it likes to have, `serving` how many of them may serve."""
+    """The open lanes of one session: up to `serving` lanes that verify drafts, and `standby` more kept warm for failover."""
 
     def __init__(self, tree: TokenTree, *, serving: int, standby: int, round_seconds: float) -> None:
         self._tree = tree
@@ -37,7 +37,7 @@ class Lanes:
 
     @property
     def deadline(self) -> float | None:
-        """When the first of them is overdue."""
+        """The earliest time at which a lane becomes overdue, or None if no verdict is pending."""
         return min((lane.clock.deadline for lane in self._owing()), default=None)
 
     def get(self, lane: LaneId) -> Lane | None:
@@ -85,29 +85,29 @@ class Lanes:
             lane.clock.forget_flights()
 
     def ranked(self) -> list[Lane]:
-        """Whoever answers comes first, whoever keeps up before whoever does not, the older before the younger."""
+        """Return the lanes by preference: responsive before overdue, warm before cold, staying before draining, then oldest."""
         return sorted(self._lanes.values(), key=lambda lane: (lane.overdue, not lane.is_warm(self._tree), lane.draining))
 
     def serving(self) -> tuple[Lane, ...]:
-        """Those that serve, the leading one first. Where none is warm, one serves that will be."""
+        """Return the serving lanes, the leading one first. If none is warm, the best cold lane serves."""
         able = [lane for lane in self.ranked() if not lane.overdue and lane.has_room(self._tree)]
         warm = [lane for lane in able if lane.is_warm(self._tree)]
         return tuple(warm[: self._serving] or able[:1])
 
     def hungry(self) -> list[Lane]:
-        """Those that are to be fed. The leading lane gets what it lacks with its next frame."""
+        """Return the lanes that need a catch-up frame. The leading lane catches up with its next regular frame instead."""
         return [lane for lane in self.ranked()[1:] if not lane.leaves and lane.hungers(self._tree)]
 
     def have_seen(self, node: NodeId) -> bool:
-        """One of them was sent it."""
+        """Return whether a tree token has been sent to any lane."""
         return any(lane.has_seen(node) for lane in self._lanes.values())
 
     def are_asked(self, node: NodeId) -> bool:
-        """What follows it will be heard from a lane that serves and stays, or that lane will be found overdue."""
+        """Return whether a tree token has been sent to a serving lane that is neither draining nor overdue."""
         return any(lane.has_seen(node) for lane in self.serving() if not lane.leaves)
 
     def mark_overdue(self, now: float) -> list[Action]:
-        """A lane that is overdue may only be slow: it is heard until another is warm, or overdue as well."""
+        """Mark lanes that missed their deadline. Each may only be slow, so it stays open until another is warm or overdue."""
         late = [lane for lane in self._owing() if lane.clock.is_overdue(now)]
         closing = [lane for lane in self._lanes.values() if lane.overdue] if late else []
         for lane in late:
@@ -115,8 +115,10 @@ class Lanes:
         return self._close(closing)
 
     def changes(self, remaining: int) -> list[Action]:
-        """Which lanes to close, and how many to open, where so many tokens may still come. A lane that is nearly full leaves
-        while it has room to go on meanwhile."""
+        """Return the actions that close and open lanes, given that up to `remaining` tokens are still to be generated.
+
+        A nearly full lane starts draining while it has enough KV capacity to serve until its replacement is ready.
+        """
         for lane in self._lanes.values():
             lane.draining |= not lane.has_room(self._tree, min(ROOM_TO_MOVE, remaining))
         staying = [lane for lane in self.ranked() if not lane.leaves]
@@ -126,7 +128,7 @@ class Lanes:
         there = len(staying) + self._opening
         places = range(there, max(there, self._wanted))
         self._opening += len(places)
-        # Where none stays, the first takes what there is, be it of those that leave.
+        # If no lane stays, the first new one may use any stages, even those of the lanes that it replaces.
         opening = [OpenLane(replica=place < self._serving and (place > there or bool(staying))) for place in places]
         return [*self._close(closing), *opening]
 

@@ -1,4 +1,4 @@
-"""What two token sequences have in common from the start: what need not be sent, or computed, again."""
+"""Common prefixes of token sequences, which need not be sent or computed again."""
 
 from collections.abc import Iterator, Sequence
 from typing import overload
@@ -7,20 +7,20 @@ from dsd_core.decoding.ids import TokenId
 
 
 class Trunk(Sequence[TokenId]):
-    """The first tokens of a list that only ever grows: a text as it was at one moment, without a copy of it.
+    """A zero-copy snapshot of an append-only token list.
 
-    Two of the same list have in common what the shorter one holds, and nobody needs to compare them.
+    The common prefix of two snapshots of one list is the shorter snapshot, so it is found without comparing tokens.
     """
 
     __slots__ = ("_length", "_tokens")
 
     def __init__(self, tokens: list[TokenId]) -> None:
-        """All that are there now. Nobody may change or remove them."""
+        """Snapshot the current contents of `tokens`, which may only be appended to afterwards."""
         self._tokens = tokens
         self._length = len(tokens)
 
     def is_of(self, other: "Trunk") -> bool:
-        """Both were taken from one list."""
+        """Return whether both snapshots were taken from the same list."""
         return self._tokens is other._tokens
 
     def __len__(self) -> int:
@@ -54,7 +54,7 @@ class Trunk(Sequence[TokenId]):
 
 
 def common_prefix(first: Sequence[TokenId], second: Sequence[TokenId]) -> int:
-    """How many tokens are shared from the start. Mostly one goes on where the other ends, and slices compare fast."""
+    """Return the length of the common prefix, with a fast path for the usual case that one sequence extends the other."""
     shorter = min(len(first), len(second))
     if isinstance(first, Trunk) and isinstance(second, Trunk) and first.is_of(second):
         return shorter

@@ -1,19 +1,19 @@
-"""How long a lane's rounds take, and when one has taken too long."""
+"""Round-trip timing and adaptive timeouts for a lane."""
 
 from dataclasses import dataclass, field
 
 from dsd_core.decoding.ids import NodeId
 
 SHORTEST_PATIENCE_SECONDS = 2.0
-"""The fewest seconds that a lane has to answer. A pause of the network or of a machine's scheduler is no reason to leave it."""
+"""The minimum adaptive timeout of a lane, in seconds. A brief network or OS pause should not cause a failover."""
 PATIENT_ROUNDS = 8
-"""Usual round trips that a lane has to answer, if that is longer."""
+"""A lane's timeout, as a multiple of its smoothed round-trip time."""
 OWN_PAUSE_SECONDS = 0.25
-"""Seconds after a deadline from which it is whoever looks that stood still: a loop that runs is on time within some ms."""
+"""A deadline noticed this many seconds late means that the client itself was paused: a running loop is late by milliseconds."""
 LONGEST_WAIT_SECONDS = 900.0
-"""The most seconds that a stage may say that it waits for room. Whoever is before us has ended by then, or will not."""
+"""The maximum number of seconds for which a stage may extend its deadline by reporting that it waits for KV capacity."""
 SMOOTHING = 1 / 8
-"""The weight of the latest round trip in their average, as in TCP (RFC 6298)."""
+"""The weight of the latest sample in the smoothed round-trip time, as in TCP (RFC 6298)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,50 +24,50 @@ class _Flight:
 
 @dataclass(slots=True)
 class RoundClock:
-    """Of one lane. `longest` bounds the patience with a round in seconds, and is the patience while nothing is known."""
+    """The adaptive timeout of one lane. `longest` is the maximum in seconds, and applies until a round trip is measured."""
 
     longest: float
     deadline: float = 0.0
-    """When what is awaited of the lane is overdue; of no meaning while nothing is."""
-    _patience: float = 0.0
+    """The time at which the pending verdict is overdue; meaningless while none is pending."""
+    _timeout: float = 0.0
     _smoothed: float | None = None
     _waits_since: float | None = None
-    """When a stage said first that it waits for room; None once it has answered."""
-    _spared: bool = False
-    """What is awaited was given its time once more."""
+    """The time at which a stage first reported waiting for KV capacity; None once a verdict has arrived."""
+    _extended: bool = False
+    """Whether the current deadline has already been extended for a pause of the client."""
     _flights: dict[NodeId, _Flight] = field(default_factory=dict)
-    """Frames under way that take no longer than a round may, by the last of their nodes."""
+    """The timed frames in flight, keyed by the id of their last row."""
 
     def sent(self, node: NodeId, now: float, *, is_round: bool = True) -> None:
-        """A frame of which `node` is the last. Not a round is what only keeps a lane warm: its time bounds that of one."""
+        """Start timing the frame that ends with `node`. A catch-up frame is not a round, but its time bounds that of one."""
         self._flights[node] = _Flight(now, is_round)
 
     def wait(self, now: float, *, frames_to_catch_up: int = 0) -> None:
-        """From now on an answer is awaited. A prompt of many frames may take as many of the longest rounds."""
-        self._patience = self.longest * frames_to_catch_up or self._usual_patience()
-        self.deadline = now + self._patience
-        self._spared = False
+        """Set the deadline for a verdict. A prefill gets the maximum timeout for each of its `frames_to_catch_up` chunks."""
+        self._timeout = self.longest * frames_to_catch_up or self._usual_timeout()
+        self.deadline = now + self._timeout
+        self._extended = False
 
     def is_overdue(self, now: float) -> bool:
-        """Whether what is awaited has taken too long. Whoever slept could not hear it: it waits as long again, once."""
-        if now - self.deadline > OWN_PAUSE_SECONDS and not self._spared:
-            self._spared = True
+        """Return whether the deadline has passed. If the client itself was paused, restart the timeout once."""
+        if now - self.deadline > OWN_PAUSE_SECONDS and not self._extended:
+            self._extended = True
             self.heard(now)
         return now >= self.deadline
 
     def heard(self, now: float) -> None:
-        """A sign of life."""
-        self.deadline = now + self._patience
+        """Restart the timeout, because the lane has shown that it is alive."""
+        self.deadline = now + self._timeout
 
     def wait_for_room(self, now: float) -> None:
-        """A stage says that it waits until others have ended. That is believed for so long, and then it has to answer."""
+        """Restart the timeout while a stage waits for KV capacity, for at most LONGEST_WAIT_SECONDS in total."""
         if self._waits_since is None:
             self._waits_since = now
         if now - self._waits_since < LONGEST_WAIT_SECONDS:
             self.heard(now)
 
     def measure(self, node: NodeId, now: float) -> float | None:
-        """Seconds of the round whose frame ended with `node`; None if there was none."""
+        """Record the verdict for `node`, and return the seconds of the round whose frame it ended, or None if it ended none."""
         self._waits_since = None
         flight = self._flights.pop(node, None)
         if flight is None:
@@ -79,7 +79,7 @@ class RoundClock:
     def forget_flights(self) -> None:
         self._flights.clear()
 
-    def _usual_patience(self) -> float:
+    def _usual_timeout(self) -> float:
         if self._smoothed is None:
             return self.longest
         return min(self.longest, max(SHORTEST_PATIENCE_SECONDS, PATIENT_ROUNDS * self._smoothed))

@@ -1,4 +1,4 @@
-"""The session: a machine that is told what happened and answers with what to do.
+"""The session state machine of speculative decoding: it consumes events and returns actions.
 
               Ask                         Finish
     idle ------------> answering --------------------> idle        every Ask may name a longer, or another, prompt
@@ -7,13 +7,13 @@
                         v     |
                      without a lane
 
-Laws:
-1. A draft token commits if and only if it equals the target's own choice at its position, or the session's rule of
-   acceptance, which is the exact one unless another was asked for, forgives that it does not. A late rule makes the tip
-   wait for verdicts below it: nothing is committed meanwhile, so nothing is ever taken back.
+Invariants:
+1. A draft token commits if and only if it equals the target's own choice at its position, or relaxed acceptance,
+   which is opt-in, tolerates the difference. The late rule makes the tip
+   wait for verdicts below it: nothing is committed meanwhile, so nothing is ever retracted.
 2. Verdicts may arrive in any order, from any lane and more than once; tokens commit in order.
 3. The tip, once unsent, goes out with the next frame. A policy may delay it only to put drafts behind it.
-   A lane that was sent the tip, or a draft, was asked what follows it: any lane left can take the session further.
+   The tip and every draft request a verdict from each lane that receives them, so any remaining lane can continue.
 4. For the same state, the same event gives the same actions. Nothing here reads a clock, draws a number or logs.
 """
 
@@ -61,31 +61,31 @@ from dsd_core.errors import PromptTooLong, UsageError
 
 @dataclass(frozen=True, slots=True)
 class SessionConfig:
-    """What is fixed when a session opens."""
+    """The settings that are fixed when a session opens."""
 
     capacity: int
-    """Positions reserved at every stage, the slack for drafts included."""
+    """The KV capacity reserved at every stage, in tokens, including `draft_slack`."""
     draft_slack: int = 0
-    """How many of them are there for drafts alone."""
+    """The part of the KV capacity that is reserved for drafts, in tokens."""
     chunk: int = 512
-    """Nodes of the longest frame, for prompts."""
+    """The maximum number of rows per frame, which is the chunk size of chunked prefill."""
     round_seconds: float = 60.0
-    """How long a verdict may take at most."""
+    """The maximum time to wait for a verdict, in seconds."""
     lanes: int = 1
-    """How many may serve at once."""
+    """The maximum number of lanes that serve at once."""
     standby: int = 0
-    """How many more are kept warm."""
+    """The number of additional lanes that are kept warm for failover."""
     feed: int = 64
-    """Nodes of the longest frame for a lane that does not serve yet: work of others may wait for it in a stage's queue."""
+    """The maximum number of rows per catch-up frame. It is small because other sessions may queue behind such a frame."""
     asks_drafter: bool = True
-    """Whether there is one to be asked. Else the session drafts what it has at hand."""
+    """Whether the session has a drafter. Without one, drafts come from the draft cache, prompt lookup and the grammar."""
     near_tie_nats: float = 1e-4
-    """A choice with less margin than this might fall otherwise under another order of summation."""
+    """The margin below which a choice counts as a near tie, which another summation order might decide differently."""
 
 
 @dataclass(slots=True)
-class _Request:
-    """What the drafter is at work on."""
+class _DraftRequest:
+    """A draft request in progress."""
 
     id: DraftId
     parents: tuple[NodeId, ...]
@@ -93,23 +93,23 @@ class _Request:
     candidates: int
     asked_at: float
     is_prompt: bool
-    """The drafter has a prompt to read first, so its time says nothing of drafting."""
+    """Whether the request includes the drafter's prefill, so that its duration says nothing about draft steps."""
 
 
 @dataclass(slots=True)
-class _Answer:
-    """The answer under way."""
+class _Completion:
+    """The state of the completion being generated."""
 
     remaining: int
     end_tokens: frozenset[TokenId]
     cached: int
-    """Tokens of its prompt that each lane which led when some of it came had read before."""
+    """The minimum number of cached prompt tokens among the lanes that led while tokens were emitted."""
     begun: bool = False
-    """A token of it has been committed."""
-    lenient: LateRule | None = None
-    """What may let drafts stand that the target did not choose; none in the exact mode."""
+    """Whether the first completion token has been committed."""
+    relaxed: LateRule | None = None
+    """The state of relaxed acceptance; None in exact mode."""
     emitted: list[CommittedToken] = field(default_factory=list)
-    """Committed during this step."""
+    """The tokens committed during the current step."""
 
 
 class Session:
@@ -126,8 +126,11 @@ class Session:
         recall: Recall | None = None,
         guide: Guide | None = None,
     ) -> None:
-        """`recall` learns from all that is heard. Where no drafter is asked, what it remembers is drafted at once, wherever the
-        policy wants to know what is likely. With a `guide` so is what must follow, and nothing is drafted that cannot."""
+        """Create an idle session.
+
+        `recall` learns from every verdict and, if there is no drafter, supplies drafts synchronously. `guide` drafts the
+        tokens that a grammar forces and filters out drafts that it forbids.
+        """
         self.config = config
         self.tree = TokenTree()
         self.counts = Counts()
@@ -138,24 +141,24 @@ class Session:
         self._guide = guide
         self._lanes = Lanes(self.tree, serving=config.lanes, standby=config.standby, round_seconds=config.round_seconds)
         self._leading: Lane | None = None
-        self._drafting: _Request | None = None
+        self._drafting: _DraftRequest | None = None
         self._next_draft = DraftId(1)
-        self._answer: _Answer | None = None
+        self._completion: _Completion | None = None
         self._wake_at: float | None = None
-        """When the policy is to be asked again at the latest."""
+        """The latest time at which the policy must be called again."""
 
     @property
     def answering(self) -> bool:
-        return self._answer is not None
+        return self._completion is not None
 
     @property
     def leading(self) -> LaneId | None:
-        """The lane that serves before all others, or did last."""
+        """The id of the current or most recent leading lane."""
         return self._leading.id if self._leading is not None else None
 
     @property
     def lanes_serving(self) -> int:
-        """How many lanes serve now; none while all are lost or overdue."""
+        """The number of lanes that are serving; 0 while all are lost or overdue."""
         return len(self._lanes.serving())
 
     @property
@@ -165,28 +168,28 @@ class Session:
         return min((time for time in (self._lanes.deadline, self._wake_at) if time is not None), default=None)
 
     def read_by(self, lane_id: LaneId) -> tuple[NodeId, Sequence[TokenId]]:
-        """The committed tokens that a lane's stages have read for certain, and the last one's node by the lane's own number."""
+        """Return the committed prefix that is known to be in a lane's KV caches, as (lane-local id of its end, tokens)."""
         lane = self._lanes.get(lane_id)
         return lane.computed_prefix(self.tree) if lane is not None else (ROOT, ())
 
     def prefilled_tokens(self) -> int | None:
         """Return how many tokens of the prompt the furthest lane has prefilled, or None outside a prefill."""
-        if self._answer is None or self._answer.begun:
+        if self._completion is None or self._completion.begun:
             return None
         return max((lane.prefilled_tokens(self.tree) for lane in self._lanes.all), default=0)
 
     def report(self) -> Mapping[str, float]:
-        """What the policy has found out: statistics that say why."""
+        """Return the policy's estimates and plan, for a request's statistics."""
         return self._policy.report()
 
     def step(self, event: Event, now: float) -> list[Action]:
-        """Take note of an event and return what to do. Raises PromptTooLong, UsageError or ProtocolError."""
+        """Apply an event and return the actions to perform. Raises PromptTooLong, UsageError or ProtocolError."""
         actions: list[Action] = []
         match event:
             case Ask():
                 self._ask(event)
             case Drafted():
-                self._graft(event, now)
+                self._add_drafts(event, now)
             case VerdictsArrived():
                 self._take_verdicts(event, now)
             case LaneOpened():
@@ -210,14 +213,14 @@ class Session:
     # -- events --------------------------------------------------------------------------------------------------------
 
     def _ask(self, ask: Ask) -> None:
-        if self._answer is not None:
+        if self._completion is not None:
             raise UsageError("the session is still answering; wait for its end or stop it first")
         if not ask.tokens:
             raise UsageError("the prompt is empty; write at least one token")
         if ask.max_new_tokens < 0:
             raise UsageError(f"max_new_tokens is {ask.max_new_tokens}; it must be at least 0")
-        self._check_room(len(ask.tokens), ask.max_new_tokens)
-        # The last token is always a new node, so that its verdict is asked for.
+        self._check_capacity(len(ask.tokens), ask.max_new_tokens)
+        # The last prompt token is always added anew, so that its verdict is requested.
         shared = min(common_prefix(self.tree.tokens, ask.tokens), len(ask.tokens) - 1)
         self.tree.rewind(shared)
         for token in ask.tokens[shared:]:
@@ -230,18 +233,18 @@ class Session:
         for lane in self._lanes.all:
             lane.recognise(self.tree)
         self._lanes.await_nothing()
-        self._answer = _Answer(ask.max_new_tokens, ask.end_tokens, cached=len(ask.tokens))
+        self._completion = _Completion(ask.max_new_tokens, ask.end_tokens, cached=len(ask.tokens))
         if self._acceptance is not None:
-            self._answer.lenient = LateRule(
+            self._completion.relaxed = LateRule(
                 self._acceptance,
                 self.tree,
-                # Nothing is drafted for the last token: the verdict that the answer ends with brings it.
+                # The last token is never drafted: the final verdict supplies it.
                 is_last=lambda node: node.token in ask.end_tokens or self._is_last(node),
                 is_awaited=self._lanes.are_asked,
                 may_branch=self.config.draft_slack > 0,
             )
 
-    def _check_room(self, prompt: int, new: int) -> None:
+    def _check_capacity(self, prompt: int, new: int) -> None:
         room = self.config.capacity - self.config.draft_slack
         if prompt + new > room:
             raise PromptTooLong(
@@ -249,10 +252,10 @@ class Session:
                 "shorten the prompt, or ask for fewer tokens"
             )
 
-    def _graft(self, drafted: Drafted, now: float) -> None:
+    def _add_drafts(self, drafted: Drafted, now: float) -> None:
         request = self._drafting
         if request is None or drafted.request != request.id:
-            return  # Asked for before the lane's answer made it pointless; the drafter could not know.
+            return  # A stale response: the request became obsolete while the drafter worked on it.
         self._drafting = None
         asked_for = (branch for branch in drafted.branches if branch.parent in request.parents)
         tokens = sum(self._add_branch(branch, request.steps) for branch in asked_for if branch.rank < request.candidates)
@@ -264,8 +267,10 @@ class Session:
             self._policy.on_drafted(tokens, now - request.asked_at)
 
     def _add_branch(self, branch: Branch, steps: int) -> int:
-        """Hang a branch where it belongs, `steps` deep at most: no more was reserved. What was decided while the drafter
-        was at work is compared, not added."""
+        """Add a branch to the tree, up to the reserved depth of `steps`, and return the number of new tokens.
+
+        Positions that were committed while the drafter ran are compared instead of added.
+        """
         if branch.parent not in self.tree:
             return 0
         parent, added = self.tree[branch.parent], 0
@@ -292,7 +297,7 @@ class Session:
         self._policy.on_verdicts(lane.id, nodes, arrived.time, now)
         for verdict, node_id in zip(arrived.verdicts, nodes, strict=True):
             if node_id is None:
-                continue  # The place was decided otherwise while the verdict was on its way.
+                continue  # The draft was dropped while its verdict was in flight.
             if lane.fed == node_id:
                 lane.fed = None
             round_trip = lane.clock.measure(node_id, now)
@@ -304,9 +309,9 @@ class Session:
                     self._recall.learn(self.tree, self.tree[node_id], verdict)
 
     def _finish(self, reason: FinishReason) -> list[Action]:
-        if self._answer is None:
+        if self._completion is None:
             return []
-        self._answer = None
+        self._completion = None
         self._drafting = None
         if self._recall is not None:
             self._recall.end(self.tree.tokens)
@@ -317,29 +322,29 @@ class Session:
     # -- consequences --------------------------------------------------------------------------------------------------
 
     def _proceed(self, now: float) -> list[Action]:
-        """Commit what can be committed, then let the policy move."""
-        if self._answer is None:
+        """Commit all verified tokens, then run the speculation policy."""
+        if self._completion is None:
             return []
-        reason = self._commit_decided(self._answer)
+        reason = self._commit_decided(self._completion)
         actions: list[Action] = []
-        if self._answer.emitted:
-            actions.append(Emit(tuple(self._answer.emitted)))
-            self._answer.emitted.clear()
-            self._count_cached(self._answer)
+        if self._completion.emitted:
+            actions.append(Emit(tuple(self._completion.emitted)))
+            self._completion.emitted.clear()
+            self._count_cached(self._completion)
         if reason is not None:
             return actions + self._finish(reason)
-        actions += self._lanes.changes(self._answer.remaining)
-        actions += self._move(self._answer, now)
-        return actions + self._feed(now) + self._lanes.prunes()
+        actions += self._lanes.changes(self._completion.remaining)
+        actions += self._move(self._completion, now)
+        return actions + self._catch_up(now) + self._lanes.prunes()
 
-    def _commit_decided(self, answer: _Answer) -> FinishReason | None:
+    def _commit_decided(self, answer: _Completion) -> FinishReason | None:
         """Follow the verdicts down from the tip: the cascade of DSI's Algorithm 1, line 13."""
-        lenient = answer.lenient
+        relaxed = answer.relaxed
         while (verdict := self.tree.tip.verdict) is not None and answer.remaining > 0:
-            correction = lenient.correction if lenient is not None else None
+            correction = relaxed.correction if relaxed is not None else None
             drafts = [self.tree[child] for child in self.tree.tip.children if child != correction]
             hit = next((draft for draft in drafts if draft.token == verdict.choice), None)
-            forgiven = lenient.forgive(verdict, drafts) if lenient is not None and self._gain.pays else None
+            forgiven = relaxed.forgive(verdict, drafts) if relaxed is not None and self._gain.pays else None
             if forgiven is After.AWAITED:
                 return None
             self._commit(answer, verdict, drafts, hit, forgiven)
@@ -349,7 +354,7 @@ class Session:
 
     def _commit(
         self,
-        answer: _Answer,
+        answer: _Completion,
         verdict: Verdict,
         drafts: Sequence[TreeNode],
         hit: TreeNode | None,
@@ -365,7 +370,7 @@ class Session:
         own = self.tree.child(tip.id, verdict.choice)
         node = forgiven.node if forgiven else own or self.tree.add(tip.id, verdict.choice)
         drift = forgiven.drift if forgiven else 0.0
-        if answer.lenient is not None:
+        if answer.relaxed is not None:
             self._gain.committed(forgiven=forgiven is not None, missed=not self._lanes.are_asked(node.id))
         if drafts:
             self._policy.on_judged(drafts, node.token)
@@ -382,11 +387,11 @@ class Session:
         answer.begun = True
         answer.emitted.append(CommittedToken(node.token, origin, verdict, tip.judge, drift))
 
-    def _count_cached(self, answer: _Answer) -> None:
+    def _count_cached(self, answer: _Completion) -> None:
         if self._leading is not None:
             self.counts.cached_tokens = answer.cached = min(answer.cached, self._leading.read_before)
 
-    def _move(self, answer: _Answer, now: float) -> list[Action]:
+    def _move(self, answer: _Completion, now: float) -> list[Action]:
         lanes, actions = self._lanes.serving(), list[Action]()
         self._wake_at = None
         if not lanes:
@@ -403,7 +408,7 @@ class Session:
             now=now,
             capacity=min([self.config.capacity, *(lane.capacity for lane in lanes if lane.capacity is not None)]),
             chunk=self.config.chunk,
-            draft_after=self._draft_at_hand if self._guide or not self.config.asks_drafter else None,
+            draft_after=self._draft_locally if self._guide or not self.config.asks_drafter else None,
             asks=self.config.asks_drafter,
         )
         for move in self._policy.moves(view):
@@ -415,12 +420,12 @@ class Session:
         self._wake_at = self._policy.wake_at
         return actions
 
-    def _draft_at_hand(self, parent: TreeNode) -> None:
-        """Nothing follows the last position whose verdict can be of use."""
+    def _draft_locally(self, parent: TreeNode) -> None:
+        """Add grammar and lookup drafts after `parent`, unless their verdicts would fall beyond the token limit."""
         if parent.is_led or self._is_last(parent):
             return
         if self._guide is not None and (forced := self._guide.forced(self.tree, parent)):
-            return self._lead(parent, forced)
+            return self._add_forced(parent, forced)
         if self._guide is not None and (likely := self._guide.likely(self.tree, parent)):
             candidates = [likely]
         elif self._recall is None or self.config.asks_drafter:
@@ -432,8 +437,8 @@ class Session:
                 self.tree.add(parent.id, drafted.token, rank=rank, confidence=drafted.confidence, kind=drafted.kind)
                 self.counts.drafted += 1
 
-    def _lead(self, node: TreeNode, forced: Sequence[TokenId]) -> None:
-        """Draft what must follow a node: nobody need be asked for it."""
+    def _add_forced(self, node: TreeNode, forced: Sequence[TokenId]) -> None:
+        """Add grammar-forced tokens after a tree token as drafts, without calling the drafter."""
         for token in forced:
             if self._is_last(node):
                 return
@@ -443,21 +448,21 @@ class Session:
             node = known or self.tree.add(node.id, token)
 
     def _is_last(self, node: TreeNode) -> bool:
-        """No verdict after its children can be of use."""
-        assert self._answer is not None
-        return node.position + 1 >= self.tree.tip.position + self._answer.remaining
+        """Return whether the verdicts for this tree token's children would fall beyond the token limit."""
+        assert self._completion is not None
+        return node.position + 1 >= self.tree.tip.position + self._completion.remaining
 
     def _may_follow(self, node: TreeNode, token: TokenId) -> bool:
         return self._guide is None or self._guide.allows(self.tree, node, token)
 
     def _draft(self, move: Propose, now: float, *, is_prompt: bool) -> Draft:
-        request = _Request(self._next_draft, move.parents, move.steps, move.candidates, now, is_prompt)
+        request = _DraftRequest(self._next_draft, move.parents, move.steps, move.candidates, now, is_prompt)
         self._next_draft = DraftId(request.id + 1)
         self._drafting = request
         return Draft(request.id, move.parents, move.steps, move.candidates, move.least)
 
     def _send(self, move: Verify, now: float, *, is_prompt: bool) -> list[Action]:
-        """Frames for what the lane lacks of the path, the drafts in the last one. Only the tip and drafts want verdicts."""
+        """Send the committed tokens that the lane lacks, followed by the drafts. Only the tip and drafts request verdicts."""
         lane, tip = self._lanes.get(move.lane), self.tree.tip
         assert lane is not None, "a policy sends to a lane that it was shown"
         path, drafts = lane.missing_path(self.tree), lane.missing_drafts(self.tree, move.drafts)
@@ -467,21 +472,21 @@ class Session:
         frames: list[Frame] = []
         for part in in_frames(nodes, 1 + len(drafts), self.config.chunk):
             committed = [node for node, _ in part if node.position <= tip.position]
-            # Kept is the deepest committed node that the lane knows once it has this part.
+            # `keep` is the deepest committed token that the lane has after this chunk.
             frames.append(lane.frame(part, keep=committed[-1] if committed else tip))
         if path:
             lane.clock.wait(now, frames_to_catch_up=len(frames) if is_prompt or len(path) >= FEED_LAG else 0)
-        # A prompt's time, or that of what a lane lacks, says nothing of a round's.
+        # Prefill and catch-up times say nothing about a decode round.
         is_round = not is_prompt and len(path) <= 1
         if is_round:
             lane.clock.sent(nodes[-1][0].id, now)
-        # Drafts may leave while the prompt is read: they are frames, but their time is the prompt's.
+        # Drafts sent during the prefill count as frames, but are not timed as rounds.
         self.counts.frames += is_round or not path
         return [Send(lane.id, frame) for frame in frames]
 
-    def _feed(self, now: float) -> list[Action]:
-        """Committed tokens for lanes that stand by or catch up. The last wants a verdict: it paces what they are fed, and
-        shows that they live."""
+    def _catch_up(self, now: float) -> list[Action]:
+        """Send committed tokens to standby and lagging lanes. The last row's verdict provides flow control and a liveness
+        check."""
         actions: list[Action] = []
         for lane in self._lanes.hungry():
             part = lane.missing_path(self.tree)[: min(self.config.feed, self.config.chunk)]

@@ -1,16 +1,16 @@
-"""What one stage remembers of a session's tree: which nodes are alive, and which of them have keys and values.
+"""A stage's view of a session's token tree: which tree tokens are alive, and which are in the KV cache.
 
-    registered (queued) --place--> placed (takes memory) --keep--> freed
+    registered (queued) --place--> placed (uses KV slot) --keep--> freed
              \\______________________keep______________________________/
 
-Laws:
-1. A frame's nodes are registered first, then its `keep` is applied, both at arrival; memory is taken when it is computed.
-2. `keep` frees every node that is neither its ancestor nor its descendant. A queued node that hangs off a freed one is skipped.
+Invariants:
+1. A frame's tokens are registered first, then its `keep` is applied, both at arrival; KV slots are used when it is computed.
+2. `keep` frees every token that is neither its ancestor nor its descendant. A queued token below a freed one is skipped.
 3. An unknown parent not above the highest id seen is stale, and its child is dropped; above it is a protocol error.
-4. One node may be foreseen, and placed before it comes. Any other frame than that node alone frees it.
-5. A pruned node and its descendants are never placed. Pruning may precede a node's arrival, and frees nothing: `keep` does.
+4. One token may be predicted, and placed before it arrives. Any frame other than that token alone frees it.
+5. A pruned token and its descendants are never placed. Pruning may precede a token's arrival, and frees nothing: `keep` does.
 
-How an engine keeps the nodes' keys and values is its own affair: it is told which are new, and which were freed.
+The backend decides how to store the KV cache. It is only told which tree tokens are new and which were freed.
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,7 +26,7 @@ from dsd_core.decoding.ids import ROOT, NodeId, TokenId
 from dsd_core.errors import OutOfCapacity, ProtocolError
 
 MAX_EARLY_PRUNES = 1024
-"""The most pruned nodes that are remembered before they arrive. Any more are computed in vain."""
+"""The maximum number of pruned tree tokens that are remembered before they arrive. Any others are computed needlessly."""
 
 
 @dataclass(slots=True)
@@ -42,53 +42,53 @@ class _Node:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The nodes of a frame that are still alive when it is computed, and what was freed since the one before."""
+    """The rows of a frame that are still alive when it is computed, and the tree tokens freed since the previous frame."""
 
     rows: NDArray[np.int64]
-    """[nodes] which of the frame's nodes are alive."""
+    """[rows] The indices of the live rows within the frame."""
     nodes: NDArray[np.int64]
-    """[nodes] their ids."""
+    """[rows] The tree token id of each live row."""
     parents: NDArray[np.int64]
-    """[nodes]"""
+    """[rows] The id of each live row's parent."""
     positions: NDArray[np.int64]
-    """[nodes] depth in the tree."""
+    """[rows] The position of each live row, which is its depth in the tree."""
     freed: tuple[NodeId, ...]
-    """Of those that were placed before."""
+    """The previously placed tree tokens whose KV cache entries can be freed."""
     keep: NodeId
-    """What to tell the next stage: the frame's own keep, or, if that is gone by now, what is committed of what it knows."""
+    """The `keep` for the next stage: the frame's own or, if that was freed, the deepest committed token that stage knows."""
 
 
 class StageTree:
-    """The nodes of one session on one stage. Memory for `capacity` of them is promised, and never exceeded."""
+    """The tree tokens of one session on one stage, limited to the reserved KV capacity of `capacity` tokens."""
 
     def __init__(self, capacity: int, read: Sequence[int] = ()) -> None:
-        """Tokens that were `read` before are there: committed, with keys and values, as nodes 1, 2, ... in a line."""
+        """Start from the cached prefix `read`, whose tokens are committed, placed and numbered 1, 2, ..."""
         self.capacity = capacity
         self._nodes: dict[NodeId, _Node] = {ROOT: _Node(ROOT, ROOT, TokenId(0), position=-1, committed=True)}
         ids, tokens = cast(Sequence[NodeId], range(len(read) + 1)), cast(Sequence[TokenId], read)
-        line = map(_Node, ids[1:], ids, tokens, ids, repeat(True), repeat(True))  # a turn's first token waits for this
+        line = map(_Node, ids[1:], ids, tokens, ids, repeat(True), repeat(True))  # must be fast: it adds to TTFT
         self._nodes.update(zip(ids[1:], line, strict=True))
         self._speculative: dict[NodeId, _Node] = {}
         self._highest = NodeId(len(read))
         self._keep = self._highest
         self._trunk = np.empty(0, dtype=np.int64)
-        """Tokens down to the node that was kept when a path was last asked for ..."""
+        """The committed tokens as of the latest call of `paths`."""
         self._trunk_end = ROOT
-        """... and that node."""
+        """The id of the last tree token in `_trunk`."""
         self._freed: list[NodeId] = []
-        """That were placed, and that no placement has told of yet."""
+        """Freed tree tokens that had KV cache entries and have not been reported in a placement yet."""
         self._foreseen: FrameNode | None = None
         self._pruned_early: set[NodeId] = set()
-        """Pruned nodes that have not arrived yet."""
+        """Pruned tree tokens that have not arrived yet."""
         self.held = len(read)
-        """Nodes that are placed and alive."""
+        """The number of live tree tokens in the KV cache."""
 
     def __contains__(self, node: NodeId) -> bool:
-        """It was registered, and no `keep` has freed it."""
+        """Return whether a tree token has been registered and not freed."""
         return node in self._nodes
 
     def register(self, frame: Frame) -> None:
-        """Take note of an arriving frame. Raises ProtocolError or OutOfCapacity, and is then of no further use."""
+        """Add an arriving frame's rows and apply its `keep`. After ProtocolError or OutOfCapacity the tree is unusable."""
         foreseen = self._take_foreseen(frame)
         for node in frame.nodes:
             self._check_id(node.id)
@@ -106,7 +106,7 @@ class StageTree:
             raise OutOfCapacity(f"the session reserved {self.capacity} positions and needs more; reserve more when opening it")
 
     def prune(self, nodes: Iterable[NodeId]) -> None:
-        """Skip these refuted drafts when their frames are placed. Committed and freed nodes are ignored."""
+        """Skip these refuted drafts when their frames are placed. Committed and freed tokens are ignored."""
         for node in nodes:
             if node <= self._highest and node in self._speculative:
                 self._speculative[node].pruned = True
@@ -114,7 +114,7 @@ class StageTree:
                 self._pruned_early.add(node)
 
     def foresee(self, node: FrameNode) -> bool:
-        """This node alone will be the next frame. False if it cannot be, or has no room."""
+        """Register a row that is predicted to be the whole next frame. Return False if it is invalid or does not fit."""
         parent = self._nodes.get(node.parent)
         if parent is None or node.id <= self._highest or len(self._nodes) > self.capacity:
             return False
@@ -123,7 +123,7 @@ class StageTree:
         return True
 
     def place(self, frame: Frame) -> Placement:
-        """The nodes of a registered frame that are still alive (none: all were dropped), which hold memory from now on."""
+        """Mark the live rows of a registered frame as occupying the KV cache, and return them. There may be none."""
         rows, nodes = list[int](), list[_Node]()
         for row, sent in enumerate(frame.nodes):
             if (node := self._nodes.get(sent.id)) is None:
@@ -134,7 +134,7 @@ class StageTree:
                 rows.append(row)
                 nodes.append(node)
         self.held += len(nodes)
-        freed = tuple(self._freed) if rows else ()  # else nobody would hear of them
+        freed = tuple(self._freed) if rows else ()  # an empty placement never reaches the backend
         del self._freed[: len(freed)]
         return Placement(
             rows=np.array(rows, dtype=np.int64),
@@ -146,8 +146,7 @@ class StageTree:
         )
 
     def line(self, end: NodeId | None = None) -> tuple[list[NodeId], NDArray[np.int64]]:
-        """What there are keys and values for on the way to `end`, or to the kept node: nodes from the root's child on, and
-        their tokens."""
+        """Return the ids and tokens that are in the KV cache on the path from the root to `end` (by default, to `keep`)."""
         node = self._nodes.get(self._keep if end is None else end, self._nodes[self._keep])
         line: list[_Node] = []
         while node.id != ROOT:
@@ -157,7 +156,7 @@ class StageTree:
         return [node.id for node in placed], np.array([node.token for node in placed], dtype=np.int64)
 
     def path(self, node: NodeId) -> NDArray[np.int64]:
-        """Token ids from the first to `node`'s own, for penalties on repetition."""
+        """Return the token ids from the root to `node` inclusive, for repetition penalties."""
         tokens: list[int] = []
         while node != ROOT:
             tokens.append(self._nodes[node].token)
@@ -165,13 +164,12 @@ class StageTree:
         return np.array(tokens[::-1], dtype=np.int64)
 
     def paths(self, nodes: Sequence[NodeId]) -> list[NDArray[np.int64]]:
-        """The same for each of `nodes`. The committed tokens, which they share, are walked once: while they only grow, so are
-        those of the frames before."""
+        """Return the token ids from the root to each of `nodes`. Their committed prefix is cached between calls."""
         trunk = self._committed()
         return [self._from(trunk, node) for node in nodes]
 
     def _committed(self) -> NDArray[np.int64]:
-        """Down to the kept node."""
+        """Return the committed tokens, extending the cached array where possible."""
         new: list[int] = []
         node = self._keep
         while node not in (ROOT, self._trunk_end):
@@ -196,7 +194,7 @@ class StageTree:
         return node.id
 
     def _take_foreseen(self, frame: Frame) -> FrameNode | None:
-        """The frame's only node, if that was foreseen."""
+        """Return the frame's only row if it is the predicted one. Otherwise free the prediction and return None."""
         foreseen, self._foreseen = self._foreseen, None
         if foreseen is None:
             return None
@@ -219,7 +217,7 @@ class StageTree:
             if keep > self._highest:
                 raise ProtocolError(f"keep names node {keep}, which has not been sent")
             raise ProtocolError(f"keep names node {keep}, which an earlier keep had freed")
-        if keep == self._keep:  # what was there is related to it, so only what has come may not be
+        if keep == self._keep:  # only the new rows can be unrelated to an unchanged `keep`
             return self._free_unrelated([node.id for node in frame.nodes if node.id in self._speculative])
         self._commit_down_to(keep)
         self._keep = keep
@@ -239,7 +237,7 @@ class StageTree:
             tail = self._nodes[tail.parent]
 
     def _free_unrelated(self, speculative: Iterable[NodeId]) -> None:
-        """Of these, parents before children, all that do not descend from the kept node."""
+        """Free the given tree tokens that do not descend from `keep`. Parents must precede their children."""
         for node_id in speculative:
             node = self._speculative[node_id]
             if node.parent != self._keep and node.parent not in self._speculative:

@@ -1,8 +1,8 @@
-"""The client's side of a session's tree: the committed path, and the drafts that hang off its tip.
+"""The client's token tree for a session: the committed path, and the drafts below its tip.
 
     root -> prompt ... -> committed ... -> tip -> drafts, in branches
 
-Only the path is certain. Everything below the tip is a guess; everything that is neither is forgotten.
+Only the path is final. Tokens below the tip are speculative, and all other branches are discarded.
 """
 
 import itertools
@@ -18,7 +18,7 @@ from dsd_core.decoding.prefix import Trunk
 
 @dataclass(slots=True)
 class TreeNode:
-    """A token with a place. `rank` is its place among the candidates for its position: 0 is the drafter's first choice."""
+    """A token in the tree. `rank` orders the candidates for its position: 0 is the drafter's first choice."""
 
     id: NodeId
     parent: NodeId
@@ -26,21 +26,21 @@ class TreeNode:
     position: int
     rank: int = 0
     confidence: float = 1.0
-    """What the drafter believes that the target will choose this token, given that it chose the ones before."""
+    """The drafter's estimated probability that the target chooses this token, given that it chose its ancestors."""
     kind: DraftKind = DraftKind.MODEL
-    """What it comes from, if it is a draft."""
+    """The source of the token, if it is a draft."""
     verdict: Verdict | None = None
     judge: LaneId | None = None
-    """Who gave the verdict."""
+    """The lane that returned the verdict."""
     expanded: bool = False
-    """The drafter has said all that it has to say about the position after this one."""
+    """Whether drafting for the next position is complete."""
     is_led: bool = False
-    """What follows is certain: its one child."""
+    """Whether the grammar forces the next token, which is then the only child."""
     children: list[NodeId] = field(default_factory=list)
 
 
 class TokenTree:
-    """Nodes by id, numbered in growing order. The tip is the deepest committed node."""
+    """A session's tree tokens, indexed by increasing ids. The tip is the deepest committed token."""
 
     def __init__(self) -> None:
         self._nodes: dict[NodeId, TreeNode] = {ROOT: TreeNode(ROOT, ROOT, TokenId(0), position=-1)}
@@ -67,7 +67,7 @@ class TokenTree:
         return node in self._nodes
 
     def has_committed(self, node: NodeId | None) -> bool:
-        """It is on the path."""
+        """Return whether a tree token is on the committed path."""
         return node in self._nodes and self._nodes[node].position <= self.tip.position
 
     def add(
@@ -79,7 +79,7 @@ class TokenTree:
         confidence: float = 1.0,
         kind: DraftKind = DraftKind.MODEL,
     ) -> TreeNode:
-        """Hang a new node under `parent`."""
+        """Add a token as a child of `parent`, and return it."""
         above = self._nodes[parent]
         node = TreeNode(self._next_id, parent, token, above.position + 1, rank, confidence, kind)
         self._next_id = NodeId(self._next_id + 1)
@@ -88,14 +88,14 @@ class TokenTree:
         return node
 
     def child(self, parent: NodeId, token: TokenId) -> TreeNode | None:
-        """The child of `parent` that holds `token`."""
+        """Return the child of `parent` that holds `token`, or None."""
         for child in self._nodes[parent].children:
             if self._nodes[child].token == token:
                 return self._nodes[child]
         return None
 
     def commit(self, node: TreeNode) -> None:
-        """Move the tip to one of its children, and forget the child's siblings with all that hangs off them."""
+        """Move the tip to one of its children, and discard the subtrees of the others."""
         assert node.parent == self.tip.id, "tokens commit in order"
         above = self.tip
         self._forget([child for child in above.children if child != node.id])
@@ -104,16 +104,15 @@ class TokenTree:
         self._tokens.append(node.token)
 
     def rewind(self, length: int) -> None:
-        """Shorten the committed path to `length` tokens and forget all below it."""
+        """Truncate the committed path to `length` tokens and discard everything below it."""
         del self._path[length:]
         if length < len(self._tokens):
-            self._tokens = self._tokens[:length]  # what drafters hold of the old ones stays as it is
+            self._tokens = self._tokens[:length]  # a copy, so that drafters' snapshots stay valid
         self._forget_children(self.tip.id)
         self.tip.expanded = False
 
     def drafts(self, beside: NodeId | None = None) -> Iterator[TreeNode]:
-        """Every node below the tip, parents before children, first candidates first. With `beside`, a child of the tip,
-        only those that are neither that node nor below it."""
+        """Yield the drafts below the tip breadth-first, leaving out the subtree of the tip's child `beside` if given."""
         queue = [child for child in self.tip.children if child != beside]
         while queue:
             node = self._nodes[queue.pop(0)]
@@ -121,33 +120,33 @@ class TokenTree:
             queue.extend(node.children)
 
     def since(self, latest: NodeId) -> Iterable[TreeNode]:
-        """The nodes that were added after `latest`, in that order."""
+        """Return the tree tokens added after `latest`, oldest first."""
         younger = itertools.takewhile(lambda node: node.id > latest, reversed(self._nodes.values()))
         return reversed(list(younger))
 
     @property
     def path(self) -> Sequence[NodeId]:
-        """The committed nodes, first to last. Not a copy."""
+        """The ids of the committed tree tokens, in order. The list is not a copy."""
         return self._path
 
     def path_back(self) -> Iterator[TreeNode]:
-        """The committed nodes, last to first."""
+        """Iterate over the committed tree tokens, from the tip backwards."""
         return (self._nodes[node] for node in reversed(self._path))
 
     def above_tip(self, tokens: int) -> NodeId:
-        """The committed node so many tokens above the tip; the root beyond the first."""
+        """Return the id of the committed token `tokens` positions before the tip, or the root if the path is too short."""
         return self._path[-1 - tokens] if tokens < len(self._path) else ROOT
 
     def contexts(self, nodes: Sequence[NodeId]) -> Contexts:
-        """What leads to each of `nodes`, which are the tip or hang below it."""
+        """Return the drafter's context for each of `nodes`, which must be the tip or its descendants."""
         return Contexts(Trunk(self._tokens), tuple(map(self._tail, nodes)))
 
     def last_tokens(self, node: NodeId, count: int) -> list[TokenId]:
-        """The `count` tokens that end with the node's own, fewer at the beginning. The node is the tip or hangs below it."""
+        """Return up to `count` tokens that end with `node`, which must be the tip or one of its descendants."""
         return [*self._tokens[-count:], *self._tail(node)][-count:]
 
     def _tail(self, node: NodeId) -> tuple[TokenId, ...]:
-        """The drafts from the tip to `node`."""
+        """Return the draft tokens on the path from the tip to `node`."""
         tail: list[TokenId] = []
         below = self._nodes[node]
         while below.position > self.tip.position:

@@ -113,7 +113,7 @@ class Lane:
     def node(self, number: NodeId) -> NodeId | None:
         """Return the tree's id for the lane-local id `number`, or None if that token has been dropped."""
         if number >= self._next:
-            raise ProtocolError(f"a verdict came for node {number}, which was never sent")
+            raise ProtocolError(f"a verdict came for tree token {number}, which was never sent")
         return self._nodes.get(number)
 
     def missing_path(self, tree: TokenTree) -> list[TreeNode]:

@@ -245,10 +245,10 @@ class Session:
             )
 
     def _check_capacity(self, prompt: int, new: int) -> None:
-        room = self.config.capacity - self.config.draft_slack
-        if prompt + new > room:
+        limit = self.config.capacity - self.config.draft_slack
+        if prompt + new > limit:
             raise PromptTooLong(
-                f"the prompt has {prompt} tokens and the answer may have {new}, but there is room for {room} in all; "
+                f"the prompt has {prompt} tokens and the completion may have {new}, but the context length is {limit}; "
                 "shorten the prompt, or ask for fewer tokens"
             )
 

@@ -99,7 +99,7 @@ class StageTree:
             if parent is not None:
                 self._add(_Node(node.id, node.parent, node.token, parent.position + 1, pruned=node.id in self._pruned_early))
             elif node.parent >= node.id:
-                raise ProtocolError(f"node {node.id} names a parent, {node.parent}, that has not been sent")
+                raise ProtocolError(f"tree token {node.id} names a parent, {node.parent}, that has not been sent")
         self._pruned_early = {node for node in self._pruned_early if node > self._highest}
         self._apply_keep(frame)
         if len(self._nodes) - 1 > self.capacity:
@@ -205,7 +205,7 @@ class StageTree:
 
     def _check_id(self, node: NodeId) -> None:
         if node <= self._highest:
-            raise ProtocolError(f"node {node} comes after node {self._highest}; the ids of a session only grow")
+            raise ProtocolError(f"tree token {node} comes after tree token {self._highest}; the ids of a session only grow")
 
     def _add(self, node: _Node) -> None:
         self._nodes[node.id] = node
@@ -215,8 +215,8 @@ class StageTree:
         keep = frame.keep
         if keep not in self._nodes:
             if keep > self._highest:
-                raise ProtocolError(f"keep names node {keep}, which has not been sent")
-            raise ProtocolError(f"keep names node {keep}, which an earlier keep had freed")
+                raise ProtocolError(f"keep names tree token {keep}, which has not been sent")
+            raise ProtocolError(f"keep names tree token {keep}, which an earlier keep had freed")
         if keep == self._keep:  # only the new rows can be unrelated to an unchanged `keep`
             return self._free_unrelated([node.id for node in frame.nodes if node.id in self._speculative])
         self._commit_down_to(keep)

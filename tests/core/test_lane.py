@@ -69,7 +69,7 @@ def test_only_the_end_of_the_path_is_missing_after_a_rewind() -> None:
 
 
 def test_a_verdict_for_what_was_never_sent_is_the_peers_fault() -> None:
-    with pytest.raises(ProtocolError, match="node 1, which was never sent"):
+    with pytest.raises(ProtocolError, match="tree token 1, which was never sent"):
         a_lane().node(1)
 
 

@@ -32,14 +32,14 @@ def test_a_model_that_pads_its_vocabulary_otherwise_takes_it() -> None:
 
 
 def test_a_memory_of_other_tokens_is_refused() -> None:
-    with pytest.raises(VocabularyMismatch, match="numbers its tokens otherwise"):
+    with pytest.raises(VocabularyMismatch, match="different vocabulary"):
         from_bytes(remembered(500)[1], "theirs", 500, "it")
 
 
 def test_a_memory_that_is_not_whole_is_refused() -> None:
     content = remembered(500)[1]
     for length in (0, 1, 40, len(content) // 2, len(content) - 1):
-        with pytest.raises(UsageError, match="not whole"):
+        with pytest.raises(UsageError, match="truncated"):
             from_bytes(content[:length], "ours", 500, "it")
 
 

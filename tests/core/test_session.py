@@ -267,7 +267,7 @@ def test_more_branches_than_asked_for_or_elsewhere_are_not_taken() -> None:
 
 
 def test_a_verdict_for_what_was_never_sent_is_a_protocol_error() -> None:
-    with pytest.raises(ProtocolError, match="node 8"):
+    with pytest.raises(ProtocolError, match="tree token 8"):
         a_round_of_three().step(verdicts((8, 1)), 1.0)
 
 
@@ -492,7 +492,7 @@ def test_no_empty_prompt() -> None:
 
 def test_the_reservation_is_exact() -> None:
     session = Session(Plain(), SessionConfig(capacity=10, draft_slack=2))
-    with pytest.raises(PromptTooLong, match="3 tokens and the answer may have 6, but there is room for 8"):
+    with pytest.raises(PromptTooLong, match="3 tokens and the completion may have 6, but the context length is 8"):
         session.step(Ask(PROMPT, 6), 0.0)
     assert not session.answering
     assert session.step(Ask(PROMPT, 5), 0.0) == [OpenLane()]

@@ -228,14 +228,14 @@ def test_keep_goes_back_to_an_ancestor_and_onto_another_branch() -> None:
 @pytest.mark.parametrize(
     ("arriving", "message"),
     [
-        (frame(0, (2, 0)), "node 2 comes after node 2; the ids of a session only grow"),
-        (frame(0, (1, 0)), "node 1 comes after node 2"),
-        (frame(0, (3, 0), (3, 0)), "node 3 comes after node 3"),
-        (frame(0, (3, 3)), "node 3 names a parent, 3, that has not been sent"),
-        (frame(0, (3, 4), (4, 0)), "node 3 names a parent, 4, that has not been sent"),
-        (frame(3), "keep names node 3, which has not been sent"),
-        (frame(1), "keep names node 1, which an earlier keep had freed"),
-        (frame(3, (3, 1)), "keep names node 3, which an earlier keep had freed"),
+        (frame(0, (2, 0)), "tree token 2 comes after tree token 2; the ids of a session only grow"),
+        (frame(0, (1, 0)), "tree token 1 comes after tree token 2"),
+        (frame(0, (3, 0), (3, 0)), "tree token 3 comes after tree token 3"),
+        (frame(0, (3, 3)), "tree token 3 names a parent, 3, that has not been sent"),
+        (frame(0, (3, 4), (4, 0)), "tree token 3 names a parent, 4, that has not been sent"),
+        (frame(3), "keep names tree token 3, which has not been sent"),
+        (frame(1), "keep names tree token 1, which an earlier keep had freed"),
+        (frame(3, (3, 1)), "keep names tree token 3, which an earlier keep had freed"),
     ],
 )
 def test_the_peers_mistakes_are_named(arriving: Frame, message: str) -> None:

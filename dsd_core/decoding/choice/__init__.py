@@ -1,1 +1,1 @@
-"""What a session's target chooses at a position, and what may stand beside it."""
+"""Token selection: sampling, the target's verdicts, relaxed acceptance and audits."""

@@ -1,15 +1,15 @@
-"""When a draft that is not the target's own choice may stand. Lossy, so it is opt-in.
+"""Relaxed acceptance: rules for committing a draft that is not the target's choice. It is lossy, so it is opt-in.
 
     tolerance = most · (1 - importance) · λ            0 for key tokens; λ is 0 where there is no latency to hide
-    the draft x stands against the choice y   ⇔   x = y, or  tolerance > 0  and  s(y) - s(x) <= tolerance
-                                                   and the answer's drift budget has room for s(y) - s(x)
+    draft x is accepted given the choice y    ⇔   x = y, or  tolerance > 0  and  s(y) - s(x) <= tolerance
+                                                   and the remaining drift budget covers s(y) - s(x)
 
-s is the perturbed score: at temperature 0 the log-probability, above it what the choice was made by. A rule
-on log-probabilities would let an x stand at tolerance 0 whenever a less likely y was drawn. With `most` = 0, or every token
-key, nothing is ever forgiven, at any temperature: that is the exact mode.
+s is the perturbed score: the log-probability at temperature 0, plus Gumbel noise above it. A rule on plain log-probabilities
+would accept x at tolerance 0 whenever a less likely y was sampled. With `most` = 0, or if every token is a key token,
+acceptance is exact at any temperature.
 
-With a window the rule is late (FLy, arXiv 2511.22972): what would be forgiven waits, and stands only when so many of the
-positions after it match. In a pipeline the drafts there are being verified already, so the evidence costs no traversal.
+A window gives the late rule (FLy, arXiv 2511.22972): a tolerated draft is committed only once that many following positions
+match. Their drafts are already in the pipeline, so the check costs no extra round trip.
 """
 
 import math
@@ -24,21 +24,21 @@ from dsd_core.decoding.tree import TreeNode
 from dsd_core.errors import UsageError
 
 TOLERANCE_NATS = 2.0
-"""The most nats that a forgiven draft may give away, unless the user says otherwise. On 2,000 made-up problems 2 lost a tenth
-of a point of right answers, and 1 half of that; 2 is by prediction 3 to 7 % faster."""
+"""The default tolerance of relaxed acceptance, in nats. On 2,000 synthetic problems, 2 nats cost 0.1 points of accuracy and
+1 nat half of that; 2 nats are predicted to be 3 to 7 % faster."""
 LATE_WINDOW = 3
-"""Positions behind a forgiven draft that must match before the late rule lets it stand. With more it forgives less."""
+"""The number of following positions that must match before the late rule accepts a draft. A larger window accepts fewer."""
 STRICT_BELOW = 2.0
-"""Draft steps in the network's share of a round trip up to which nothing is forgiven. On a LAN there are fewer."""
+"""The network round-trip time, in draft steps, up to which acceptance stays exact. A LAN is below it."""
 LAX_ABOVE = 8.0
-"""Draft steps in the network's share of a round trip from which on the tolerance is whole. Here, with five drafts of six right,
-to forgive a third of the misses makes a token a fifth sooner. With 8 and 24 for the two, slow machines forgive nothing, however
-long their links."""
+"""The network round-trip time, in draft steps, from which the full tolerance applies. At this point, with five of six drafts
+right, accepting a third of the misses saves a fifth of the time per token. With thresholds of 8 and 24, slow machines would
+never relax acceptance, even on long links."""
 
 
 @dataclass(frozen=True, slots=True)
 class Forgiven:
-    """A draft that stands though the target chose otherwise, and what that gives away: s(y) - s(x), in nats."""
+    """A draft accepted in place of the target's choice. `drift` is the gap between their perturbed scores, in nats."""
 
     node: TreeNode
     drift: float
@@ -49,16 +49,16 @@ class Acceptance(Protocol):
 
     @property
     def window(self) -> int:
-        """Positions after a forgiven draft that must match before it stands; 0: it stands at once."""
+        """The number of following positions that must match before a tolerated draft is committed; 0 commits it at once."""
         ...
 
     def forgive(self, verdict: Verdict, drafts: Sequence[TreeNode], drifted: float) -> Forgiven | None:
-        """Which of the drafts after the verdict's node stands; `drifted` nats of the answer's budget are spent."""
+        """Return the draft to accept instead of the verdict's choice, if any. `drifted` is the budget spent, in nats."""
         ...
 
 
 class Exact:
-    """None ever does: a draft token commits if and only if it is the target's choice."""
+    """Exact acceptance: a draft token is committed if and only if it is the target's choice."""
 
     window = 0
 
@@ -68,22 +68,22 @@ class Exact:
 
 @dataclass(frozen=True, slots=True)
 class Adaptive:
-    """DSD's: the less a token matters, the more is tolerated.
+    """The DSD paper's adaptive acceptance: the less important a token is, the larger the tolerance.
 
-    A verdict without statistics is taken as in the exact mode. Raises UsageError for tolerances that mean nothing.
+    A verdict without top tokens is treated as in exact mode. Raises UsageError for settings that are out of range.
     """
 
     most: float
-    """Nats tolerated where nothing speaks against it."""
+    """The maximum tolerance in nats, which applies to tokens of importance 0."""
     latency_factor: float = 1.0
-    """λ, in [0, 1]; fixed when the session opens."""
+    """The factor λ in [0, 1] that scales the tolerance by network latency; fixed when the session opens."""
     drift_budget: float = math.inf
-    """Nats that one answer may give away."""
+    """The maximum total drift of one completion, in nats."""
     key_tokens: KeyTokens = CLASSES_UNKNOWN
     weighs_importance: bool = True
-    """False: one tolerance for all tokens. That is what importance has to beat."""
+    """Whether importance scales the tolerance. False gives the baseline: one tolerance for all tokens."""
     window: int = 0
-    """Of the late rule."""
+    """The number of following positions that must match under the late rule; 0 disables that rule."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.most <= MOST_NATS:
@@ -112,7 +112,7 @@ class Adaptive:
 
 
 MOST_NATS = 20.0
-"""The largest tolerance, in nats. Above that anything would stand."""
+"""The maximum tolerance, in nats. A larger one would accept practically any draft."""
 
 
 RULES: Mapping[str, Mapping[str, Any]] = {
@@ -125,9 +125,9 @@ MODES = ("exact", *RULES)
 
 
 def latency_factor(network_seconds: float, draft_seconds: float) -> float:
-    """λ(L / t_d): how far a session's tolerance is opened by the latency that it hides.
+    """Return λ(L / t_d) in [0, 1], which scales a session's tolerance by the network latency that there is to hide.
 
-    `network_seconds` is what a round trip spends between machines, without the stages' own time.
+    `network_seconds` is the round-trip time excluding the stages' compute time.
     """
     if network_seconds <= 0:
         return 0.0

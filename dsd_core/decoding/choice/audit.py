@@ -1,18 +1,18 @@
-"""Whom to believe: which blocks of an answer are checked on another chain, and what becomes of peers whose claims differ.
+"""Audit policy: which blocks of a completion are recomputed on another pipeline, and how mismatching peers are penalised.
 
-A stage's claim is a choice, and any chain with the same model can say how good that choice is: the audit feeds it the same
-prefix and compares perturbed scores s. Nobody computes alike to the last bit, so what counts is the margin
+Any pipeline with the same model can check a claimed choice: the audit sends it the same prefix and compares perturbed scores
+s. Machines do not agree bit for bit, so the test is on the margin
 
     m = s(the checker's choice) - s(the claimed choice)      m <= d: a tie      d < m <= 10 d: mild      above: gross
 
-The laws:
+Rules:
 1. All of a peer's first blocks are checked, then a share of max(floor, 1 / checks passed in a row). BOINC's adaptive
-   replication, but with a floor: without it patience pays.
-2. A mismatch counts only when a third chain has settled it, and then against the minority.
-3. Gross: banned at once. Mild: a strike. Strikes are never forgiven, and three of them ban. A rule that forgives, such as
-   "three of the last twenty", never catches a liar who waits (tests/core/test_audit.py shows it).
-4. Of a chain, only peers that the other two chains do without can be to blame. If that is one peer, it is; of several, nobody
-   can say which, so each gets a strike, however gross the lie was.
+   replication, but with a floor: without one, a peer could build up trust and then cheat.
+2. A mismatch counts only when a third pipeline has settled it, and then against the minority.
+3. Gross: banned at once. Mild: a strike. Strikes never expire, and three of them ban. A sliding window, such as
+   "three of the last twenty", never catches a patient cheater (tests/core/test_audit.py shows it).
+4. Only peers that are in neither of the other two pipelines can be blamed. If there are several, the culprit is unknown,
+   so each gets one strike, however gross the mismatch.
 """
 
 import math
@@ -28,26 +28,25 @@ from dsd_core.decoding.ids import TokenId
 Peer = TypeVar("Peer", bound=Hashable)
 
 BLOCK_TOKENS = 4
-"""Tokens of an answer that are checked together."""
+"""The number of consecutive completion tokens that are audited together."""
 PROBATION = 10
-"""First blocks of a peer that are all checked, so that a new identity gains nothing by lying."""
+"""The number of a new peer's blocks that are all audited, so that a fresh identity gains nothing by cheating."""
 FLOOR = 0.05
-"""The least share of a known peer's blocks that is checked. In simulations a liar who waited first got 20 blocks through;
-without a floor more get through the longer he waits."""
+"""The minimum share of a trusted peer's blocks that is audited. In simulations, a cheater that first built up trust got 20
+blocks through; without a floor, that number grows with the time it waits."""
 STRIKES = 3
-"""Small lies that ban a peer. In simulations where one check in 10,000 wronged an honest peer, three strikes banned 0.25 % of
-the honest, and one 9 %."""
+"""The number of mild mismatches that ban a peer. In simulations with one false positive in 10,000 checks, three strikes
+banned 0.25 % of honest peers, and one strike 9 %."""
 GROSS = 10.0
-"""The multiple of the tolerance d (AUDIT_TOLERANCE_NATS) above which a lie is gross."""
+"""The multiple of the audit tolerance (AUDIT_TOLERANCE_NATS) above which a mismatch is gross."""
 EDGE = 0.1
-"""The most by which the share that top-p keeps differs between honest machines: a likely token's, where two of them are
-alike."""
+"""The allowed difference between honest machines in the probability mass that top-p keeps: about one likely token's."""
 EDGE_SHARE, EDGE_TOKENS = 0.25, 2
-"""The same for the tokens that top-k keeps, as a share of them, and the fewest tokens: in bf16 many near its edge are equally
-likely."""
+"""The allowed difference between honest machines in the tokens that top-k keeps, as a share of k and as a minimum count. In
+bf16, many tokens near the cutoff are equally likely."""
 
 EDGE_RATIO = 3.0
-"""The same for the least share that min-p keeps, as a factor."""
+"""The factor by which the min-p cutoff may differ between honest machines."""
 
 QUANTISED = "quantised"
 QUANTISED_TOP_K_FACTOR, QUANTISED_TOP_K_EXTRA = 3, 16
@@ -55,27 +54,29 @@ QUANTISED_TOP_K_FACTOR, QUANTISED_TOP_K_EXTRA = 3, 16
 honest choice in a thousand fell outside a top-k of 40 (SmolLM2-1.7B Q4_K_M)."""
 
 CHECKED_CANDIDATES = 8
-"""The length of a checker's list of candidates, unless a cut leaves fewer."""
+"""The number of top tokens in an auditing pipeline's verdict, unless top-k, top-p or min-p leave fewer."""
 
 AUDIT_TOLERANCE_NATS = {"float32": 1e-2, "bfloat16": 0.5, "float16": 0.1, QUANTISED: 2.0}
-"""The tolerance d: the most nats by which the choices of honest machines differ, by the stages' dtype. Of 120,320 choices of
-honest nodes, the embedded target's, 236 were not the checker's in bf16: 99.99 % lay within 0.08 of its own, edges of top-k and
-top-p aside, and the furthest 0.33. In fp32 none was (`python -m benchmarks margins`). Of 2,048 choices of SmolLM2-1.7B
-(Q4_K_M), 202 were not the checker's; the furthest lay 0.86 behind, and the gap between two likely tokens moved by up to 1.5.
-The rest is a margin for other machines and larger models."""
+"""The audit tolerance d by the stages' dtype: the maximum score gap between honest machines' choices, in nats.
+
+Of 120,320 honest choices of the embedded toy model, 236 differed from the checker's in bf16. Apart from top-k and top-p
+cutoffs, 99.99 % were within 0.08, and the largest gap was 0.33. None differed in fp32 (`python -m benchmarks margins`). Of
+2,048 choices of SmolLM2-1.7B (Q4_K_M), 202 differed; the largest gap was 0.86, and the gap between two likely tokens moved
+by up to 1.5. The rest is headroom for other machines and larger models.
+"""
 
 
 def tolerance_nats(dtypes: Iterable[str], params: SamplingParams) -> float:
-    """d among chains that compute in these: the coarsest one's, since what it rounds is no lie of the others.
+    """Return the audit tolerance in nats between pipelines with these dtypes, which is that of the least precise one.
 
-    Scores are of logits / T, and so is what rounding makes of them.
+    Scores are based on logits / T, so rounding errors and the tolerance grow at temperatures below 1.
     """
     coarsest = max(AUDIT_TOLERANCE_NATS[dtype] for dtype in dtypes)
     return coarsest / max(params.temperature, COLDEST) if 0 < params.temperature < 1 else coarsest
 
 
 class Severity(IntEnum):
-    """How far a claim is from what another chain computes."""
+    """The size of a mismatch between a claimed choice and the auditing pipeline's result."""
 
     TIE = 0
     MILD = 1
@@ -83,10 +84,10 @@ class Severity(IntEnum):
 
 
 def near_cuts(params: SamplingParams, arithmetic: str = "") -> tuple[SamplingParams, SamplingParams] | None:
-    """The same with a few tokens fewer, and a few more, left by top-k, top-p and min-p; None where they leave all.
+    """Return `params` with tighter and with looser top-k, top-p and min-p cutoffs, or None if no cutoff applies.
 
-    At their edge two honest machines leave out different tokens, and then a margin says nothing of how well they compute:
-    the token that one of them chooses is not there for the other. `severity_at_edge` judges by these two.
+    Near a cutoff, honest machines drop different tokens, so one may choose a token that the other has excluded and the
+    margin is meaningless. `severity_at_edge` uses both variants instead.
     """
     if params.temperature == 0 or (params.top_k == 0 and params.top_p == 1 and params.min_p == 0):
         return None
@@ -104,7 +105,7 @@ def near_cuts(params: SamplingParams, arithmetic: str = "") -> tuple[SamplingPar
 
 
 def severity(claimed: TokenId, check: Verdict, tolerance: float) -> Severity:
-    """Of one claimed choice, by a checker's verdict with its best tokens. `tolerance` is d, in nats."""
+    """Classify a claimed choice against a checker's verdict with top tokens. `tolerance` is in nats."""
     if claimed == check.choice:
         return Severity.TIE
     margin = _margin(claimed, check.choice, check, tolerance)
@@ -112,10 +113,10 @@ def severity(claimed: TokenId, check: Verdict, tolerance: float) -> Severity:
 
 
 def severity_at_edge(claimed: TokenId, fewer: Verdict, more: Verdict, tolerance: float, arithmetic: str = "") -> Severity:
-    """Likewise where top-k, top-p or min-p leave tokens out, by a checker's verdicts with both of `near_cuts`.
+    """Classify a claimed choice under top-k, top-p or min-p, given a checker's verdicts for both variants of `near_cuts`.
 
-    What an honest machine keeps lies between the two. So its choice is among the more, and not behind the best of the fewer.
-    A token that is missing altogether is no more than mild.
+    An honest machine's token set lies between the two, so its choice is in the looser set and scores no worse than the best
+    of the tighter one. A token that is missing altogether counts only as mild.
     """
     if arithmetic == QUANTISED:
         # Even the likeliest token, which `fewer` chooses, may have lost its place to one that is nearly as likely.
@@ -127,7 +128,7 @@ def severity_at_edge(claimed: TokenId, fewer: Verdict, more: Verdict, tolerance:
 
 
 def _margin(claimed: TokenId, best: TokenId, check: Verdict, tolerance: float) -> float | None:
-    """How far the claimed token is behind `best`, by a verdict's candidates; None if it is unlisted and cannot be a tie."""
+    """Return the claimed token's score gap to `best` in nats, or None if the verdict omits it and it cannot be a tie."""
     scores = {candidate.token: candidate.score for candidate in check.top}
     lead = scores.get(best, -math.inf)
     if claimed in scores:
@@ -146,7 +147,7 @@ def _by_margin(margin: float, tolerance: float) -> Severity:
 
 @dataclass(slots=True)
 class Standing:
-    """What is known of a peer."""
+    """A peer's audit record."""
 
     passed: int = 0
     """Checks passed in a row."""
@@ -155,7 +156,7 @@ class Standing:
 
 
 class AuditBook(Generic[Peer]):
-    """The standings of all peers, and the schedule and the sentences that follow from them."""
+    """The audit records of all peers, which determine audit rates, strikes and bans."""
 
     def __init__(self, floor: float = FLOOR) -> None:
         self.floor = floor
@@ -165,7 +166,7 @@ class AuditBook(Generic[Peer]):
         return self._standings.setdefault(peer, Standing())
 
     def restore(self, peer: Peer, *, strikes: int) -> None:
-        """What an earlier run has found. Checks passed are not kept: who comes back is looked at anew."""
+        """Restore a peer's strikes from an earlier run. Passed checks are not restored, so the peer starts on probation."""
         self.standing(peer).strikes = strikes
 
     @property
@@ -173,7 +174,7 @@ class AuditBook(Generic[Peer]):
         return {peer for peer, standing in self._standings.items() if standing.banned}
 
     def sample(self, chain: Sequence[Peer], draws: Sequence[float]) -> list[int]:
-        """Which blocks of an answer to check, one uniform draw in [0, 1) for each. The least trusted peer decides."""
+        """Return the blocks to audit, given one uniform draw in [0, 1) per block. The least trusted peer sets the rate."""
         least = min(self.standing(peer).passed for peer in chain)
         chosen: list[int] = []
         for block, draw in enumerate(draws):
@@ -186,12 +187,12 @@ class AuditBook(Generic[Peer]):
             self.standing(peer).passed += blocks
 
     def disputed(self, *chains: Sequence[Peer]) -> None:
-        """Two chains differ and no third is to be had: nobody is to blame, and everybody is on probation again."""
+        """Put all peers back on probation, without strikes, after a mismatch that no third pipeline could settle."""
         for peer in {peer for chain in chains for peer in chain}:
             self.standing(peer).passed = 0
 
     def settled(self, wrong: Sequence[Peer], right: Sequence[Sequence[Peer]], found: Severity) -> Set[Peer]:
-        """Chains in `right` agree against `wrong`. Returns the peers that this has banned."""
+        """Penalise the peers of pipeline `wrong` that are in none of the agreeing pipelines `right`. Return those banned."""
         believed = {peer for chain in right for peer in chain}
         culprits = [peer for peer in wrong if peer not in believed]
         for peer in culprits:
@@ -199,7 +200,7 @@ class AuditBook(Generic[Peer]):
         return {peer for peer in culprits if self.standing(peer).banned}
 
     def caught(self, peer: Peer) -> bool:
-        """At what needs no judge: a claim that cannot be, whatever the model. A strike; whether it has banned the peer."""
+        """Give a peer a strike for a claim that no model could produce, and return whether the peer is now banned."""
         standing = self.standing(peer)
         self._sentence(standing, Severity.MILD, alone=True)
         return standing.banned
@@ -215,7 +216,7 @@ def blocks_of(answer_tokens: int) -> int:
 
 
 def positions_of(blocks: Sequence[int], answer_tokens: int) -> list[int]:
-    """Offsets into the answer of the tokens in some of its blocks."""
+    """Return the offsets within the completion of all tokens in `blocks`."""
     starts = (block * BLOCK_TOKENS for block in blocks)
     return [offset for start in starts for offset in range(start, min(start + BLOCK_TOKENS, answer_tokens))]
 

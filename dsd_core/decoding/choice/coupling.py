@@ -1,10 +1,10 @@
-"""The choice of a token as a function: Gumbel-max with noise that anybody can recompute.
+"""Deterministic sampling: Gumbel-max with noise that the drafter and the target can both compute.
 
     s(z) = log p_T(z) + G(z)        the choice is argmax s, ties to the lowest id
 
 G is keyed by (seed, choice index, position, token id), so the target's choice depends on nothing else, and a drafter that
 uses the same noise on its own scores tends to agree with it: P[match] >= (1 - TV) / (1 + TV) (Daliri et al., arXiv 2408.07978).
-Only ids cross the wire, no residual is ever sampled, and the answer to one question asked twice is the same.
+Only ids cross the wire, no residual is ever sampled, and repeating a request gives the same completion.
 """
 
 import math
@@ -47,18 +47,18 @@ class Scores:
     scores: NDArray[np.floating[Any]]
 
     def best(self, count: int) -> NDArray[np.int64]:
-        """Indices of the `count` best, best first, ties to the lowest token id."""
+        """Return the indices of the `count` highest scores, best first; ties go to the lowest token id."""
         return indices_of_best(self.scores, count)
 
     @property
     def entropy(self) -> float:
-        """Of the distribution that is sampled from, in nats."""
+        """The entropy of the sampling distribution, in nats."""
         possible = self.log_probs[self.log_probs > -np.inf]
-        return max(0.0, float(-(np.exp(possible) * possible).sum()))  # one token alone: a log-probability just above 0
+        return max(0.0, float(-(np.exp(possible) * possible).sum()))  # a lone log-probability may round above 0
 
 
 def indices_of_best(values: NDArray[np.floating[Any]], count: int) -> NDArray[np.int64]:
-    """Of the `count` largest, largest first, ties to the lowest index."""
+    """Return the indices of the `count` largest values, largest first; ties go to the lowest index."""
     if count == 1:
         return np.array([int(np.argmax(values))])
     shortlist = np.flatnonzero(values >= at_most_nth_best(values, count))
@@ -77,12 +77,13 @@ def scores(
     normalised: bool = True,
     count: int | None = None,
 ) -> Scores:
-    """Perturbed scores for the token at `position`, given logits [vocab] and the ids of all tokens before it, of which those
-    from `answer_at` on are the answer's. Where only some tokens are `allowed`, ascending, the others are not there.
+    """Return the perturbed scores for the token at `position`, given its logits [vocab].
 
-    `params.seed` must be set unless the temperature is 0, where the scores are the log-probabilities: up to a constant if they
-    need not be `normalised`, since whoever only compares them needs no sum over the vocabulary. With `count`, a token that
-    cannot be among the `count` best may get the score -inf.
+    `history` holds all preceding token ids; the completion starts at `answer_at`. `allowed` (ascending ids) restricts the
+    result to those tokens. With `count`, a token that cannot be among the `count` best may get the score -inf.
+
+    `params.seed` must be set unless the temperature is 0. There the scores are log-probabilities, or, if not `normalised`,
+    logits, which saves a sum over the vocabulary.
     """
     shaped = adjusted(logits, history, params, answer_at)
     tokens = all_tokens(shaped.size) if allowed is None else allowed
@@ -109,7 +110,7 @@ def scores(
 
 
 def greedy(logits: NDArray[np.float32]) -> tuple[TokenId, float]:
-    """The most likely token and its lead over the next, in nats: `scores` at temperature 0, without the normalisation."""
+    """Return the most likely token and its logit's lead over the runner-up, in nats."""
     choice = int(np.argmax(logits))
     if logits.size == 1:
         return TokenId(choice), float("inf")
@@ -148,7 +149,7 @@ def _gumbel(bits: NDArray[np.uint64]) -> NDArray[np.float32]:
 
 
 def noise(seed: int, choice_index: int, position: int) -> Callable[[TokenId], float]:
-    """The same for one token at a time, for those who draft few: as float64."""
+    """Return a function that gives one token's Gumbel noise as float64, for drafters that score only a few tokens."""
     key = _mix(_mix(_mix(seed) + choice_index) + position)
 
     def of(token: TokenId) -> float:
@@ -159,7 +160,7 @@ def noise(seed: int, choice_index: int, position: int) -> Callable[[TokenId], fl
 
 
 def _mix(value: int) -> int:
-    """One step of SplitMix64 (Steele, Lea and Flood, 2014): every input bit moves half of the output bits."""
+    """Apply one step of SplitMix64 (Steele, Lea and Flood, 2014), in which each input bit flips half of the output bits."""
     value = (value + _GOLDEN) & _MASK
     value = ((value ^ (value >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
     value = ((value ^ (value >> 27)) * 0x94D049BB133111EB) & _MASK
@@ -167,7 +168,7 @@ def _mix(value: int) -> int:
 
 
 def _mix_in_place(values: NDArray[np.uint64]) -> None:
-    """The same step for each of `values`."""
+    """Apply one step of SplitMix64 to each of `values`, in place."""
     values += np.uint64(_GOLDEN)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         values ^= values >> np.uint64(shift)

@@ -1,7 +1,7 @@
-"""Which drafts stand though the target did not choose them: at once, or when it and the drafter agree again after them.
+"""Applies relaxed acceptance to a session's tree, either at once or after drafter and target agree on the next tokens.
 
-Only sessions with a lossy rule of acceptance (acceptance.py) come here. Each event looks at the tree anew, so verdicts that
-come twice or in another order make no difference, and nothing that was told is taken back.
+Only sessions with a lossy acceptance rule use this module. Each event re-examines the tree, so duplicate or reordered
+verdicts make no difference, and no emitted token is retracted.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,23 +14,23 @@ from dsd_core.decoding.ids import NodeId
 from dsd_core.decoding.tree import TokenTree, TreeNode
 
 CHANCE_TO_FALL = 0.5
-"""The chance that a forgiven draft falls for want of evidence: so likely the target's own choice is, as a branch beside it. A
-middle value, never fitted."""
+"""The assumed probability that the late rule rejects a pending draft, and so the confidence of the fallback branch with the
+target's choice. It is a neutral value, not a fitted one."""
 
 
 class After(Enum):
-    """What comes after the positions that matched."""
+    """The reason why a run of matching positions ends."""
 
     AWAITED = "awaited"
-    """A verdict that is on its way."""
+    """The next verdict is still in flight."""
     NOTHING = "nothing"
-    """A position that did not match, or one of which nobody has been asked."""
+    """The next position does not match, or was not sent for verification."""
     END = "end"
-    """The end of the answer."""
+    """The completion ends."""
 
 
 class LateRule:
-    """One answer's. A rule of acceptance without a window forgives at once."""
+    """The relaxed acceptance state of one completion. A rule without a window accepts drafts immediately."""
 
     def __init__(
         self,
@@ -41,20 +41,23 @@ class LateRule:
         is_awaited: Callable[[NodeId], bool],
         may_branch: bool,
     ) -> None:
-        """`is_last`: nothing is drafted after a node; `is_awaited`: its verdict is on its way. With `may_branch` the stages
-        have room for the target's choice beside the draft."""
+        """Start with an unspent drift budget.
+
+        `is_last` tells whether drafting ends at a tree token, and `is_awaited` whether its verdict is in flight.
+        `may_branch` says that the stages have KV capacity for the target's choice beside the draft.
+        """
         self.correction: NodeId | None = None
-        """The target's choice after the tip, beside a forgiven draft that waits: if that falls, nothing was lost by waiting."""
+        """The target's choice, added as a sibling of a pending draft so that no time is lost if the draft is rejected."""
         self._acceptance = acceptance
         self._tree = tree
         self._is_last = is_last
         self._is_awaited = is_awaited
         self._may_branch = may_branch
         self._drifted = 0.0
-        """Of the drift budget, what is spent."""
+        """The spent part of the drift budget, in nats."""
 
     def forgive(self, verdict: Verdict, drafts: Sequence[TreeNode]) -> Forgiven | Literal[After.AWAITED] | None:
-        """Which of the drafts after the tip stands against the tip's verdict, if any does; AWAITED while that is open."""
+        """Return the draft to commit instead of the tip's verdict, None if there is none, or AWAITED while undecided."""
         window = self._acceptance.window
         if window and any(draft.token == verdict.choice for draft in drafts):
             return None  # Waiting for evidence would cost about as much as changing branches.
@@ -79,9 +82,9 @@ class LateRule:
 
 
 def stands(matched: int, after: After, window: int) -> bool | None:
-    """Whether a draft stands after which so many positions matched; None: it waits.
+    """Return whether the late rule accepts a draft followed by `matched` matching positions, or None if undecided.
 
-    Where the answer ends first all that are left must match, and there must be one.
+    If the completion ends within the window, all remaining positions must match, and there must be at least one.
     """
     if matched >= window:
         return True
@@ -91,9 +94,9 @@ def stands(matched: int, after: After, window: int) -> bool | None:
 def matches(
     tree: TokenTree, draft: TreeNode, *, is_last: Callable[[TreeNode], bool], is_awaited: Callable[[NodeId], bool]
 ) -> tuple[int, After]:
-    """How many positions after the draft match in a row, and what comes then.
+    """Return the number of consecutive matching positions after `draft`, and the reason why the run ends.
 
-    One matches where the drafter's first candidate is what the target chooses.
+    A position matches if the drafter's first candidate is the target's choice.
     """
     matched, node = 0, draft
     while not is_last(node):

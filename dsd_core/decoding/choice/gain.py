@@ -1,37 +1,34 @@
-"""Whether forgiving drafts makes a session faster: it steps aside where it does not.
+"""Measures whether relaxed acceptance speeds a session up, so that it can be suspended when it does not.
 
-    saved   one round trip for each forgiven draft
-    lost    round trips in the text behind it, beyond as many as text elsewhere takes
-
-A text that strays from what the target would have written may be harder to draft. Nothing else that forgiving does costs time.
+Each relaxed draft saves one round trip. But text that strays from the target's own may be harder to draft, so round trips
+after it in excess of the usual rate count as lost. Relaxed acceptance has no other cost in time.
 """
 
 from dataclasses import dataclass
 from math import sqrt
 
 REACH = 24
-"""Tokens behind a forgiven draft that are counted as its doing."""
+"""The number of tokens after a relaxed draft whose misses are attributed to it."""
 FIRST_TOKENS, FIRST_MISSES = 4.0, 1.0
-"""Tokens, and misses among them, that are taken to have been seen before any was: of an answer that begins with a forgiven
-draft little else is known."""
+"""Prior pseudo-counts of tokens and misses. They provide a baseline when a completion begins with a relaxed draft."""
 LUCK = 0.5
-"""Standard deviations that chance may explain. With more, harm is seen too late in one answer; with none, up to a third of the
-drafts that would have gained something are refused."""
+"""The loss that is put down to chance, in standard deviations. With more, harm is detected too late within one completion;
+with none, up to a third of the beneficial drafts are refused."""
 
 
 @dataclass(slots=True)
 class Gain:
-    """Told of each committed token; `pays` until the text has shown otherwise."""
+    """Balances the round trips saved and lost by relaxed acceptance. `pays` is true until the losses clearly dominate."""
 
     _forgiven: int = 0
     _since: int = REACH
-    """Tokens since the latest forgiven draft."""
+    """The number of tokens since the latest relaxed draft, at most REACH."""
     _behind: int = 0
-    """Tokens within reach of a forgiven draft ..."""
+    """The number of tokens committed within REACH tokens after a relaxed draft."""
     _missed_behind: int = 0
-    """... and those of them that took a round trip of their own."""
+    """The number of tokens shortly after a relaxed draft that needed their own round trip."""
     _tokens: float = FIRST_TOKENS
-    """The same elsewhere."""
+    """The number of tokens committed elsewhere, which give the baseline miss rate."""
     _missed: float = FIRST_MISSES
 
     @property
@@ -42,7 +39,7 @@ class Gain:
         return lost <= self._forgiven + LUCK * luck
 
     def committed(self, *, forgiven: bool, missed: bool) -> None:
-        """One more token. `missed`: no stage had been asked yet what follows it."""
+        """Record a committed token. `missed` means that it had not been sent as a draft, and so costs a round trip."""
         if forgiven:
             self._forgiven += 1
             self._since = 0

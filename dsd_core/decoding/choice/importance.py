@@ -1,8 +1,7 @@
-"""How much a token matters: DSD's semantic importance (arXiv 2511.11733), reconstructed.
+"""A reconstruction of the DSD paper's semantic token importance (arXiv 2511.11733).
 
-The paper names three families of signals and says what they are for: tokens that they mark as *key* are verified strictly,
-the others get a tolerance. It prints no formula. Of what follows only the three families and the two treatments are the
-paper's; every formula, that the loudest signal counts, and the classes that are key whatever the statistics say are ours.
+The paper names three families of signals: tokens that they mark as *key* are verified strictly, and the others get a
+tolerance. It gives no formulas. The formulas below, the use of the largest signal and the always-key token classes are ours.
 
     entropy contrast         1 - H(target) / H(draft)          the target knows what the drafter did not
     top-1 match and gap      p(choice) - p(draft)              the target prefers its choice by far
@@ -11,12 +10,12 @@ paper's; every formula, that the loudest signal counts, and the classes that are
                              where a number stands against a word: the largest of the three, and at least 1/2
                              1 where a number stands against another, or anything against a key token
 
-Each lies in [0, 1]. Log-probabilities are the target's after temperature; what the drafter believes are its confidences.
+Each value lies in [0, 1]. The target's probabilities are taken after temperature; the drafter's are its confidences.
 
-A number in a word's place is most often another way to begin the same sentence; a number in another's place is another
-result. Of 1,200 made-up problems the target got 1,193 right; 3,529 drafts within 3 nats of its choice were put in its place,
-each alone, and the rest left to the target. 34 answers were lost: 17 of 17 where a number stood for another, at whatever
-tolerance; 2 of 509 where a number stood against a word within a nat, 8 of 9 beyond two; and 3 of 2,923 between words.
+A number in place of a word usually rephrases a sentence, while a number in place of another changes the result. The target
+solved 1,193 of 1,200 synthetic problems. Substituting 3,529 drafts within 3 nats of its choice, one at a time, broke 34
+solutions: 17 of 17 for number against number, at any tolerance; for number against word, 2 of 509 within one nat and 8 of 9
+beyond two; and 3 of 2,923 for word against word.
 """
 
 import math
@@ -29,19 +28,19 @@ from dsd_core.decoding.ids import TokenId
 
 @dataclass(frozen=True, slots=True)
 class KeyTokens:
-    """Tokens of a vocabulary that matter whatever the statistics say."""
+    """The token classes of a vocabulary that are important regardless of their probabilities."""
 
     always: frozenset[TokenId] = frozenset()
-    """Neither they nor what would replace them is ever forgiven."""
+    """Tokens that relaxed acceptance never inserts or replaces."""
     numbers: frozenset[TokenId] = frozenset()
-    """None may stand for another."""
+    """Number tokens, which relaxed acceptance never substitutes for one another."""
 
 
 CLASSES_UNKNOWN = KeyTokens()
-"""No key tokens, for tokenizers whose tokens cannot be told apart. Statistics alone decide."""
+"""No key tokens, for vocabularies that cannot be classified. Importance then depends on probabilities alone."""
 
 NUMBER_AGAINST_WORD = 0.5
-"""The least importance where a number stands against a word. Most such drafts do no harm within a nat, and most do beyond
+"""The minimum importance of swapping a number and a word. Most such drafts are harmless within one nat, and harmful beyond
 two."""
 NEAR_TIE_SIGNAL = 0.5
 """The signal that an ordinary choice of wording produces. Between SmolLM2-1.7B and 135M, near ties such as "he" against
@@ -49,9 +48,9 @@ NEAR_TIE_SIGNAL = 0.5
 
 
 def importance(verdict: Verdict, draft: TokenId, beliefs: Mapping[TokenId, float], key_tokens: KeyTokens) -> float:
-    """How much it matters, in [0, 1], whether `draft` or the target's choice stands after the verdict's node.
+    """Return the importance, in [0, 1], of committing `draft` instead of the verdict's choice.
 
-    `beliefs` holds the drafter's confidence in each of its candidates there. The verdict must have statistics.
+    `beliefs` maps the drafter's candidates at that position to their confidences. The verdict must include top tokens.
     """
     pair = (verdict.choice, draft)
     numbers = sum(token in key_tokens.numbers for token in pair)
@@ -68,7 +67,7 @@ def importance(verdict: Verdict, draft: TokenId, beliefs: Mapping[TokenId, float
 
 
 def _contrast(target_entropy: float, beliefs: Mapping[TokenId, float]) -> float:
-    shares = [*beliefs.values(), max(0.0, 1 - sum(beliefs.values()))]  # all that the drafter did not name is taken as one
+    shares = [*beliefs.values(), max(0.0, 1 - sum(beliefs.values()))]  # all other tokens count as one outcome
     draft_entropy = -sum(share * math.log(share) for share in shares if share > 0)
     return _clipped(1 - target_entropy / draft_entropy) if draft_entropy > 0 else 1.0
 

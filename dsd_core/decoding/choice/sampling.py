@@ -1,7 +1,7 @@
-"""How a distribution over tokens is shaped before a token is chosen from it.
+"""Sampling parameters and logit processing.
 
-The order is that of transformers: repetition penalty, temperature, top-k, top-p, min-p. Biases come before all of it, and
-frequency and presence penalties, which count the answer alone, before the temperature.
+The order is that of transformers: repetition penalty, temperature, top-k, top-p, min-p. Logit biases come first. Frequency
+and presence penalties count only completion tokens, and are applied before the temperature.
 """
 
 import math
@@ -15,15 +15,14 @@ from numpy.typing import NDArray
 from dsd_core.errors import UsageError
 
 COLDEST = 1e-6
-"""The lowest temperature above 0. Lower ones count as this one: no noise makes up for a difference between logits any more, and
-they would divide beyond what a float holds."""
+"""The minimum positive temperature. Lower ones are clamped to it: sampling is already greedy, and division could overflow."""
 STRONGEST = 1000.0
-"""The largest repetition penalty, and its inverse is the smallest: logits stay finite."""
+"""The maximum repetition penalty; its inverse is the minimum. The bounds keep logits finite."""
 MOST_PENALTY, MOST_BIAS = 100.0, 1000.0
-"""The largest frequency and presence penalties, and the largest bias, in nats and either way."""
+"""The maximum absolute frequency or presence penalty, and the maximum absolute logit bias, in nats."""
 COLUMNS = 256
-"""Columns that logits are folded into. The best of each column give a lower bound for the k-th best logit, for every k up to
-this number: enough for each `top_k` and top count in use."""
+"""The number of columns into which logits are reshaped for top-k. The column maxima give a lower bound on the k-th largest
+logit for any k up to this number, which covers the usual values."""
 SHORTLIST_DIVISORS = (2**10, 2**15, math.inf)
 """The successive shortlists of top-p hold the tokens whose probability is at least (1 - top_p) / divisor."""
 MAX_SUM_ERROR = 2e-6
@@ -33,10 +32,11 @@ MAX_FLOAT32 = float(np.finfo(np.float32).max)
 
 @dataclass(frozen=True, slots=True)
 class SamplingParams:
-    """How tokens are chosen. Temperature 0 is greedy; `top_k` 0, `top_p` 1 and `repetition_penalty` 1 switch those off, and 0
-    all others. `logit_bias` has pairs of a token and what is added to its logit.
+    """The sampling parameters of a request.
 
-    Raises UsageError for values that mean nothing. An unset seed is drawn by whoever opens the session, and reported.
+    Temperature 0 is greedy. A value of 1 disables `top_p` and `repetition_penalty`, and 0 disables the other filters and
+    penalties. `logit_bias` holds (token id, bias) pairs. An unset seed is drawn when the session opens, and reported. Raises
+    UsageError for values that are out of range.
     """
 
     temperature: float = 0.0
@@ -66,7 +66,7 @@ class SamplingParams:
 
     @property
     def counts_tokens(self) -> bool:
-        """Whether what was said before matters to what is chosen."""
+        """Whether a penalty is active, so that sampling depends on the token history."""
         return self.repetition_penalty != 1.0 or self.frequency_penalty != 0.0 or self.presence_penalty != 0.0
 
 
@@ -78,7 +78,8 @@ def _require(holds: bool, name: str, value: object, range_: str) -> None:
 def adjusted(
     logits: NDArray[np.float32], history: NDArray[np.int64], params: SamplingParams, answer_at: int = 0
 ) -> NDArray[np.float32]:
-    """Logits [vocab] with biases and penalties. `history` holds the tokens before, those of the answer from `answer_at` on."""
+    """Apply biases and penalties to logits [vocab]. `history` holds the preceding tokens; the completion starts at
+    `answer_at`."""
     result = _biased(logits, params.logit_bias) if params.logit_bias else logits
     result = penalised(result, history, params.repetition_penalty)
     if params.frequency_penalty or params.presence_penalty:
@@ -89,7 +90,7 @@ def adjusted(
 
 
 def _biased(logits: NDArray[np.float32], biases: tuple[tuple[int, float], ...]) -> NDArray[np.float32]:
-    """A drafter may know fewer tokens than its target."""
+    """Return the logits with biases added. Ids out of range are skipped, since a drafter's vocabulary may be smaller."""
     result = logits.copy()
     for token, bias in biases:
         if token < result.size:
@@ -98,7 +99,7 @@ def _biased(logits: NDArray[np.float32], biases: tuple[tuple[int, float], ...]) 
 
 
 def penalised(logits: NDArray[np.float32], history: NDArray[np.int64], penalty: float) -> NDArray[np.float32]:
-    """Logits [vocab] with the tokens of `history` made less likely (Keskar et al., arXiv 1909.05858)."""
+    """Apply the repetition penalty for the tokens of `history` to logits [vocab] (Keskar et al., arXiv 1909.05858)."""
     if penalty == 1.0 or history.size == 0:
         return logits
     seen = np.unique(history)
@@ -108,8 +109,8 @@ def penalised(logits: NDArray[np.float32], history: NDArray[np.int64], penalty: 
 
 
 def log_probs(logits: NDArray[np.float32], temperature: float) -> NDArray[np.float64]:
-    """Log-probabilities [vocab] of the logits at `temperature`; at 0 those of the unscaled logits."""
-    # In place from here on: memory for a vocabulary takes longer to get than to fill.
+    """Return the log-softmax [vocab] of the logits at `temperature`. At temperature 0 the logits are not scaled."""
+    # Work in place: allocating a vocabulary-sized array takes longer than filling it.
     heights = logits.astype(np.float64)
     if temperature:
         heights /= max(temperature, COLDEST)
@@ -120,7 +121,7 @@ def log_probs(logits: NDArray[np.float32], temperature: float) -> NDArray[np.flo
 
 @lru_cache(maxsize=4)
 def all_tokens(vocab_size: int) -> NDArray[np.int64]:
-    """Every id, in memory that all share and nobody may change."""
+    """Return all token ids [vocab] as a shared, read-only array."""
     tokens = np.arange(vocab_size, dtype=np.int64)
     tokens.setflags(write=False)
     return tokens
@@ -146,15 +147,13 @@ def kept_tokens(
 
 
 def nth_best(values: NDArray[np.floating[Any]], count: int) -> float:
-    """The `count`-th largest, ties counted each. To order the few that may be it takes a tenth of the time that it takes to
-    order a vocabulary."""
+    """Return the `count`-th largest value, counting duplicates. A shortlist makes it ten times as fast on a vocabulary."""
     values = values[values >= at_most_nth_best(values, count)]
     return float(np.partition(values, -count)[-count])
 
 
 def at_most_nth_best(values: NDArray[np.floating[Any]], count: int) -> float:
-    """What few values reach, the `count` largest among them: so many columns hold something at least as large as the
-    `count`-th of the columns' best."""
+    """Return a cheap lower bound on the `count`-th largest value: the `count`-th largest column maximum, or -inf."""
     rows = values.size // COLUMNS
     if not rows or count > COLUMNS:
         return -math.inf

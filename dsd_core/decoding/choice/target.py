@@ -1,4 +1,4 @@
-"""The target's choice at a node: a function of the logits, the tokens before, the rule and the position alone."""
+"""Computes the target's verdict for a tree token, as a pure function of logits, history, sampling rule and position."""
 
 import math
 from dataclasses import dataclass, replace
@@ -12,24 +12,24 @@ from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import NodeId, TokenId
 
 LONGEST_GRAMMAR = 1 << 18
-"""The most characters of a grammar."""
+"""The maximum length of a grammar, in characters."""
 
 
 @dataclass(frozen=True, slots=True)
 class Grammar:
-    """What an answer must be like, as llguidance reads it. Whoever chooses is told which tokens it allows at a node."""
+    """An llguidance grammar for constrained decoding. The sampler is given the tokens that it allows at each position."""
 
     text: str
     end_tokens: tuple[TokenId, ...]
-    """They end the answer, and are allowed where the grammar is satisfied."""
+    """The tokens that end the completion. They are allowed wherever the grammar is satisfied."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChoiceRule:
-    """Everything that a choice depends on besides model and prefix; fixed when a session opens.
+    """Everything that sampling depends on besides the model and the prefix; fixed when a session opens.
 
-    `choice_index` tells several answers to one prompt apart. `top_count` best tokens are reported with each verdict.
-    `answer_at` is how many tokens the prompt has: there the grammar starts, and what penalties count the answer by.
+    `choice_index` distinguishes several completions of one prompt. Each verdict reports the `top_count` best tokens.
+    `answer_at` is the prompt length in tokens, where the grammar and the frequency and presence penalties start.
     """
 
     params: SamplingParams
@@ -44,13 +44,12 @@ class ChoiceRule:
 
     @property
     def knows_the_answer(self) -> bool:
-        """Whether it matters where the answer begins."""
+        """Whether sampling depends on where the prompt ends and the completion begins."""
         return bool(self.params.frequency_penalty or self.params.presence_penalty or self.grammar)
 
 
 LEAST_HEIGHT = np.float32(-80.0)
-"""The lowest logit that counts, in nats behind the best. Less has no share that float32 could hold beside it, and may be
-endless."""
+"""The floor for logits relative to the largest, in nats. Lower ones add nothing to a float32 sum, and may be -inf."""
 NO_HISTORY = np.empty(0, dtype=np.int64)
 
 
@@ -63,10 +62,10 @@ def verdict(
     history: NDArray[np.int64] = NO_HISTORY,
     allowed: NDArray[np.int64] | None = None,
 ) -> Verdict:
-    """What the target says after `node`: logits [vocab] there, the choice falling at `position`, one below the node.
+    """Sample the token at `position` from the logits [vocab] of the preceding tree token `node`, and return the verdict.
 
-    `history` holds the ids of all tokens up to the node's own; it may be left out unless the rule needs it.
-    `allowed` are the tokens to choose among, ascending; None: all of them.
+    `history` holds all token ids up to and including that tree token, and is required only if the rule needs it. `allowed`
+    restricts the choice to these ascending ids; None allows all.
     """
     params = rule.params
     if params.temperature == 0:
@@ -93,14 +92,14 @@ def verdict(
 
 
 def _numbered(found: Verdict, tokens: NDArray[np.int64]) -> Verdict:
-    """A verdict among a few tokens, by the numbers that they have in the vocabulary."""
+    """Map a verdict's indices into the subset `tokens` back to vocabulary ids."""
     top = tuple(replace(candidate, token=TokenId(int(tokens[candidate.token]))) for candidate in found.top)
     return replace(found, choice=TokenId(int(tokens[found.choice])), top=top)
 
 
 def _greedy_verdict(node: NodeId, logits: NDArray[np.float32], top_count: int) -> Verdict:
-    """Scores are log-probabilities here. They are summed in float32, in memory that is used twice: most of the rest would be
-    the time to turn a vocabulary into float64."""
+    """Return the verdict at temperature 0. The softmax stays in float32, since converting to float64 would dominate the
+    cost."""
     if not top_count:
         return Verdict(node, *greedy(logits))
     best = indices_of_best(logits, max(2, top_count))

@@ -1,1 +1,1 @@
-"""What drafters propose, and how sure they are."""
+"""Draft sources and their confidence estimates: prompt lookup, the draft cache, grammars and draft model bookkeeping."""

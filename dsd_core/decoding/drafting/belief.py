@@ -1,16 +1,15 @@
-"""How likely a draft is to be right, as whoever proposes it estimates that: a model by its scores, a lookup by its record.
+"""Estimates the probability that a draft is accepted: from its scores for a draft model, and from hit rates for a lookup.
 
-Only `lookahead/reliability.py` corrects these estimates, by what the target has chosen.
+`lookahead/reliability.py` then calibrates these estimates against the target's choices.
 
-A model knows its own perturbed scores of the position. The target's logits are the drafter's and an error. Let the errors of
-different tokens be independent, Gumbel-distributed, of scale b: then, with s = log p_T + G the drafter's scores under the noise
-that both share (coupling.py),
+Model the target's logits as the drafter's plus independent Gumbel errors of scale b. With s = log p_T + G the drafter's
+scores under the shared noise (coupling.py),
 
     P[the target chooses z] = softmax(T s / b)(z)            softmax(log p / b) at temperature 0
 
-since T times the target's score is T s + b E, and the greatest of those is Gumbel-max again, E being the noise. One number
-describes a drafter at every temperature; b = 1 says that its probabilities are right. It is learned from what is decided,
-by a natural gradient of the likelihood. With the embedded pair it settles near 0.65 at all temperatures from 0 to 1.4.
+because T times the target's score is T s + b E, with E standard Gumbel, which is Gumbel-max again. One number thus describes
+a drafter at every temperature; b = 1 means that it is calibrated. It is learned from committed tokens by natural gradient
+ascent on the likelihood. With the embedded toy models it settles near 0.65 at temperatures from 0 to 1.4.
 """
 
 import math
@@ -27,44 +26,44 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.prefix import common_prefix
 
 LEAST = 1e-6
-"""The least share of all other tokens together, as a probability. What is smaller is a rounding error."""
+"""The total probability of the non-candidate tokens below which it is treated as rounding error."""
 FARTHEST = -30.0
-"""The lowest score that counts, in nats behind the best. Every candidate stays possible, with no share to speak of."""
+"""The floor for scores relative to the best, in nats. It keeps every candidate's probability positive but negligible."""
 RAREST = 1e-3
-"""The least chance of a second candidate. A less likely one would take a place in a tree for next to nothing."""
+"""The minimum probability of a candidate other than the first. A less likely one is not worth a row."""
 MEMORY = 512.0
-"""How many decided positions a sharpness is learnt from."""
+"""The effective number of recent positions from which a drafter's sharpness is learned."""
 LONGEST_STEP = 0.25
-"""The most by which one position moves the logarithm of a sharpness: a single surprise says little."""
+"""The maximum change of log sharpness per position, which limits the effect of one outlier."""
 BOUND = 2.0
-"""The largest logarithm of a sharpness, either way. No drafter is seven times as sure, or as unsure, as it should be."""
+"""The maximum absolute log sharpness, which allows for a drafter that is over- or underconfident by a factor of seven."""
 UNDECIDED = 1024
-"""The most guesses of lookups that wait until their position is decided."""
+"""The maximum number of lookup drafts that are tracked until their position is committed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Belief:
-    """What is believed of one position, and what there is to learn from how it is decided."""
+    """A draft model's candidates for one position, with the gradients needed to learn from the target's choice."""
 
     tokens: list[TokenId]
-    """Best first."""
+    """The candidate tokens, best first."""
     confidences: list[float]
     lessons: list[float]
-    """How much more likely a greater sharpness would have made each of them: derivatives of log P by log sharpness."""
+    """The derivative of each candidate's log-probability with respect to log sharpness."""
     other_lesson: float
-    """Likewise for all other tokens together."""
+    """The derivative of the log-probability of all other tokens together with respect to log sharpness."""
     information: float
-    """The mean square of what may be learned here."""
+    """The Fisher information of this position about log sharpness."""
 
     def candidates(self, count: int) -> Candidates:
-        """The best and, up to `count` in all, what else is worth a place."""
+        """Return up to `count` candidates: the best one, and any others that are likely enough to be worth a row."""
         worth = sum(share >= RAREST for share in self.confidences[1:count])
         return tuple(map(DraftedToken, self.tokens[: 1 + worth], self.confidences))
 
 
 @dataclass(slots=True)
 class Sharpness:
-    """1 / b of one drafter. `_weight` is the Fisher information gathered, that of the prior included."""
+    """A drafter's learned inverse calibration temperature. `_weight` is the accumulated Fisher information, prior included."""
 
     _log: float = 0.0
     _weight: float = 5.0
@@ -74,7 +73,7 @@ class Sharpness:
         return math.exp(self._log)
 
     def believe(self, perturbed: Scores, temperature: float) -> Belief:
-        """The candidates of a position, with calibrated confidence."""
+        """Return the best candidates for a position, with calibrated confidences."""
         best = perturbed.best(MAX_CANDIDATES)
         heights = (perturbed.scores - perturbed.scores[best[0]]).astype(np.float32, copy=False)
         heights *= self.value * (temperature or 1.0)
@@ -97,7 +96,7 @@ class Sharpness:
         )
 
     def learn(self, belief: Belief, choice: TokenId) -> None:
-        """The position was decided."""
+        """Update the sharpness by one natural gradient step, given the token committed at the belief's position."""
         known = choice in belief.tokens
         lesson = belief.lessons[belief.tokens.index(choice)] if known else belief.other_lesson
         self._weight += belief.information - self._weight / MEMORY
@@ -107,14 +106,14 @@ class Sharpness:
 
 @dataclass(slots=True)
 class HitRate:
-    """How many drafts were right, as a share of those that should have been. Old ones fade; the first assumption does not."""
+    """The ratio of accepted drafts to the expected number. Observations decay exponentially; the prior does not."""
 
     prior: float
-    """The share that is assumed at first ..."""
+    """The ratio that is assumed before any observation."""
     weight: float = 4.0
-    """... as if so many should have been right."""
+    """The weight of the prior, as a number of expected hits."""
     memory: int = 128
-    """How many drafts count."""
+    """The effective number of recent observations in the average."""
     _right: float = 0.0
     _expected: float = 0.0
 
@@ -123,14 +122,14 @@ class HitRate:
         return (self._right + self.weight * self.prior) / (self._expected + self.weight)
 
     def judge(self, right: float, expected: float = 1.0) -> None:
-        """So many were right of drafts that together should have had `expected` right."""
+        """Record `right` accepted drafts where `expected` were predicted."""
         self._right += right - self._right / self.memory
         self._expected += expected - self._expected / self.memory
 
 
 @dataclass(frozen=True, slots=True)
 class _Guess:
-    """`token` for the position after `tail`, which follows the first `start` tokens of the text."""
+    """A pending lookup draft: `token` is predicted after the first `start` committed tokens and the drafts in `tail`."""
 
     kind: Hashable
     start: int
@@ -140,9 +139,9 @@ class _Guess:
 
 @dataclass(slots=True)
 class HitRates:
-    """How often lookups were right, by whatever tells one kind of guess from another.
+    """The hit rates of lookup drafts, grouped by an arbitrary key such as the match length.
 
-    Guesses wait until the text has grown past their position. Those on a path that was not taken are never judged.
+    A draft is scored once its position is committed. Drafts on branches that were not taken are never scored.
     """
 
     prior: float
@@ -154,11 +153,11 @@ class HitRates:
         return self._rates.setdefault(kind, HitRate(self.prior)).value
 
     def guessed(self, kind: Hashable, tail: tuple[TokenId, ...], token: TokenId) -> None:
-        """That `token` follows the text and `tail`."""
+        """Record the prediction that `token` follows the committed tokens and `tail`."""
         self._undecided.append(_Guess(kind, len(self._text), tail, token))
 
     def follow(self, text: Sequence[TokenId]) -> None:
-        """The text has grown, or been rewound, which forgets what was guessed."""
+        """Score pending drafts against the committed tokens `text`. A rewind discards all pending drafts."""
         if common_prefix(self._text, text) < len(self._text):
             self._undecided.clear()
         self._text = text

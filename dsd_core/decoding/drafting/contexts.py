@@ -1,4 +1,4 @@
-"""What a drafter is asked: which tokens may follow, at several places of a session's tree at once."""
+"""The drafter interface: batched requests for continuations at several points of a session's tree."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -8,28 +8,27 @@ from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.ids import TokenId
 
 MAX_CONTEXTS = 8
-"""The most places that a drafter is asked about at once."""
+"""The maximum number of contexts in one draft request."""
 CANDIDATES = 4
-"""Branches that are asked for after a node. Three do nearly as well; with two, simulations took 8 to 16 % longer where a node
-costs little."""
+"""The default number of branches after a tree token. Three do nearly as well; with two, simulations with cheap rows took 8
+to 16 % longer."""
 MAX_CANDIDATES = 8
-"""The most tokens that it proposes for one position."""
+"""The maximum number of candidates that a drafter proposes for one position."""
 MAX_STEPS = 64
-"""The most tokens of a run that it proposes."""
+"""The maximum length of a drafted branch, in tokens."""
 
 Candidates = tuple[DraftedToken, ...]
 """Different tokens for one position, best first."""
 
 Proposal = tuple[tuple[DraftedToken, ...], ...]
-"""What may follow one context: runs of consecutive tokens that begin differently, best first; none where there is no idea."""
+"""The branches drafted for one context, best first. They differ in their first token, and there may be none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contexts:
-    """The committed tokens, and for each place below them the drafts that lead there.
+    """A batch of contexts to draft after: the shared committed tokens (`trunk`) and each context's drafts (`tails`).
 
-    What is committed is said once, so that asking costs little however long it is, and a drafter knows what to forget:
-    all that does not begin with it.
+    The trunk is passed once, so requests stay cheap for long texts. A drafter may free everything that does not extend it.
     """
 
     trunk: Sequence[TokenId]
@@ -37,25 +36,25 @@ class Contexts:
 
     @classmethod
     def after(cls, *tokens: TokenId) -> "Contexts":
-        """A single place, after these tokens."""
+        """Return a batch with the single context `tokens`."""
         return cls(tokens, ((),))
 
     def beyond(self, runs: Sequence[Candidates]) -> "Contexts":
-        """The places that a run of drafts leads to from each of these."""
+        """Return these contexts, each extended by its run of drafts."""
         further = ((*tail, *(drafted.token for drafted in run)) for tail, run in zip(self.tails, runs, strict=True))
         return Contexts(self.trunk, tuple(further))
 
 
 class Drafter(Protocol):
-    """Proposes tokens for one session. A confidence is the belief that the target chooses the token, given those before.
+    """Proposes tokens for one session, each with the estimated probability that the target chooses it after its ancestors.
 
-    Not thread-safe; call `close` to give its memory back.
+    Not thread-safe. Call `close` to free its resources.
     """
 
     def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
-        """For each context up to `candidates` runs, the first of up to `steps` tokens, the others of one.
+        """Return up to `candidates` branches per context: the first of up to `steps` tokens, the others of one token.
 
-        First runs grow while one of them is at least so likely to be right as a whole as `least`.
+        The first branches keep growing while any of them has a joint probability of at least `least`.
         """
         ...
 
@@ -63,10 +62,10 @@ class Drafter(Protocol):
 
 
 class Guesser(Protocol):
-    """A drafter's eye for the next token alone."""
+    """A single-step drafter, which predicts only the next token."""
 
     def guess(self, contexts: Contexts, count: int) -> tuple[Candidates, ...]:
-        """For each context up to `count` candidates."""
+        """Return up to `count` next-token candidates for each context."""
         ...
 
     def close(self) -> None: ...

@@ -1,9 +1,9 @@
-"""Which tokens a drafter has keys and values of: a stage's tree, found by its tokens instead of by numbers.
+"""Tracks the contents of a draft model's KV cache: a stage tree that is addressed by tokens instead of ids.
 
     trunk (committed) -> end of the trunk -> drafts, in branches
 
-When the trunk grows, what does not hang off its end is freed (`keep`, as at a stage). What it loses when it is rewound
-becomes a branch like others, found again or freed by the next `keep`.
+When the trunk grows, branches that do not descend from its end are freed, as `keep` does at a stage. Tokens removed by a
+rewind become an ordinary branch, which is reused or freed by the next `keep`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,32 +16,35 @@ from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.stage_tree import Placement, StageTree
 
 CHUNK = 256
-"""The most nodes that a drafter reads at once. Twice as many are read no faster, and between two frames it is seen whether
-anybody still waits."""
+"""The draft model's prefill chunk size, in tokens. Twice the size is no faster, and cancellation is checked between chunks."""
 
 
 class DraftTree:
-    """One session's drafts, in `capacity` slots and up to `positions` deep. Call `enter`, then compute every frame of
-    `frames` and `remember` what its marked nodes led to; then `beliefs` are there for all contexts that were entered."""
+    """A draft model's token tree for one session, with `capacity` KV slots and a context length of `positions`.
+
+    Call `enter`, compute each frame from `frames`, and `remember` the result of every row that wants a verdict. `beliefs`
+    then returns the predictions for the entered contexts.
+    """
 
     def __init__(self, capacity: int, positions: int) -> None:
         self.stage = StageTree(capacity)
         self._positions = positions
         self._trunk: list[TokenId] = []
         self._followed: Sequence[TokenId] = ()
-        """The same, as it was said."""
+        """The trunk as the caller passed it, which makes the next prefix comparison cheap."""
         self._path: list[NodeId] = [ROOT]
-        """The node after each number of the trunk's tokens."""
+        """The id of the last tree token of each trunk prefix, indexed by prefix length."""
         self._children: dict[tuple[NodeId, TokenId], NodeId] = {}
-        """Below the end of the trunk."""
+        """The tree tokens below the end of the trunk, keyed by (parent, token)."""
         self._beliefs: dict[NodeId, Belief] = {}
-        self._unread: dict[NodeId, tuple[NodeId, TokenId]] = {}
-        """Nodes to be computed, with their parents and tokens."""
+        self._pending: dict[NodeId, tuple[NodeId, TokenId]] = {}
+        """The tree tokens that are still to be computed, each with its parent and token."""
         self._ends: list[NodeId | None] = []
         self._next_id = NodeId(1)
 
     def enter(self, contexts: Contexts) -> list[tuple[Belief, TokenId]]:
-        """Take note of what to draft after. Returns what was believed of positions that have been decided since, and how."""
+        """Set the contexts to draft after. Return (prediction, committed token) for the positions committed since the last
+        call."""
         if not 0 < len(contexts.trunk) <= min(self.stage.capacity, self._positions):
             self._ends = [None] * len(contexts.tails)
             return []
@@ -50,9 +53,9 @@ class DraftTree:
         return decided
 
     def frames(self) -> Iterator[tuple[Frame, Placement]]:
-        """What has to be computed, one after the other. Marked are the nodes where a context ends."""
-        nodes = [FrameNode(node, parent, token, node in self._ends) for node, (parent, token) in self._unread.items()]
-        self._unread = {}
+        """Yield the frames to compute, in order. The rows at which a context ends want a verdict."""
+        nodes = [FrameNode(node, parent, token, node in self._ends) for node, (parent, token) in self._pending.items()]
+        self._pending = {}
         for start in range(0, len(nodes), CHUNK):
             part = tuple(nodes[start : start + CHUNK])
             frame = Frame(part, self._keep(part))
@@ -60,11 +63,11 @@ class DraftTree:
             yield frame, self.stage.place(frame)
 
     def remember(self, node: NodeId, belief: Belief) -> None:
-        """Asked again, it need not be computed again."""
+        """Cache the prediction after a tree token, so that it is not computed again."""
         self._beliefs[node] = belief
 
     def beliefs(self) -> Sequence[Belief | None]:
-        """One for each context that was entered; None where the reservation has no room for it."""
+        """Return the prediction for each entered context, or None for one that exceeds the KV capacity or context length."""
         return [None if end is None else self._beliefs[end] for end in self._ends]
 
     # -- the trunk -----------------------------------------------------------------------------------------------------
@@ -76,8 +79,8 @@ class DraftTree:
         decided = self._grow(trunk)
         if common < len(trunk):
             self._forget_freed()
-        if read_end and self._path[-1] not in self._unread and self._path[-1] not in self._beliefs:
-            self._read_end_again()
+        if read_end and self._path[-1] not in self._pending and self._path[-1] not in self._beliefs:
+            self._recompute_end()
         return decided
 
     def _rewind(self, length: int) -> None:
@@ -99,17 +102,17 @@ class DraftTree:
         return decided
 
     def _forget_freed(self) -> None:
-        """All but what hangs off the trunk's end. Where that is new, nothing does."""
+        """Drop all branches that do not descend from the trunk's end. An end that is not computed yet has none."""
         end = self._path[-1]
-        if end in self._unread:
+        if end in self._pending:
             self._children = {}
         else:
             self.stage.register(Frame((), end))
             self._children = {place: node for place, node in self._children.items() if node in self.stage and place[0] >= end}
         self._beliefs = {node: self._beliefs[node] for node in (end, *self._children.values()) if node in self._beliefs}
 
-    def _read_end_again(self) -> None:
-        """Of a node that was read on the way to others nothing is known but its keys and values."""
+    def _recompute_end(self) -> None:
+        """Schedule the trunk's last token for recomputation: it is in the KV cache, but its logits were not kept."""
         self._path.pop()
         self._path.append(self._add(self._path[-1], self._trunk[-1]))
         self._children = {}
@@ -121,10 +124,10 @@ class DraftTree:
         while known < len(tail) and (child := self._children.get((node, tail[known]))) is not None:
             parent, node, known = node, child, known + 1
         if known == len(tail):
-            if node in self._beliefs or node in self._unread:
+            if node in self._beliefs or node in self._pending:
                 return node
             node, known = parent, known - 1
-        if len(tail) - known > self._room() or len(self._trunk) + len(tail) > self._positions:
+        if len(tail) - known > self._free_slots() or len(self._trunk) + len(tail) > self._positions:
             return None
         for token in tail[known:]:
             self._children[node, token] = node = self._add(node, token)
@@ -133,16 +136,16 @@ class DraftTree:
     def _add(self, parent: NodeId, token: TokenId) -> NodeId:
         node = self._next_id
         self._next_id = NodeId(node + 1)
-        self._unread[node] = parent, token
+        self._pending[node] = parent, token
         return node
 
-    def _room(self) -> int:
-        """Slots that are left once the unread nodes have theirs. A new end of the trunk frees all that is no part of it."""
-        if self._path[-1] in self._unread:
-            return self.stage.capacity - len(self._trunk) - sum(node > self._path[-1] for node in self._unread)
-        return self.stage.capacity - self.stage.held - len(self._unread)
+    def _free_slots(self) -> int:
+        """Return the KV slots left after all pending tokens are placed. A new trunk end frees all older branches."""
+        if self._path[-1] in self._pending:
+            return self.stage.capacity - len(self._trunk) - sum(node > self._path[-1] for node in self._pending)
+        return self.stage.capacity - self.stage.held - len(self._pending)
 
     def _keep(self, part: Sequence[FrameNode]) -> NodeId:
-        """The deepest node of the trunk that the stage's tree knows once it has these."""
+        """Return the deepest trunk token that the stage tree has once `part` is registered."""
         end = self._path[-1]
         return max((node.id for node in part if node.id <= end), default=end)

@@ -1,4 +1,4 @@
-"""What a caller read and was answered before, each part once: a chat comes with its whole history at every turn."""
+"""A caller's earlier prompts and completions for prompt lookup, deduplicated because each turn repeats the conversation."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -11,46 +11,46 @@ from dsd_core.decoding.drafting.read_text import LONGEST, Place, ReadText
 from dsd_core.decoding.ids import TokenId
 
 BITS = 17
-"""The tokens that are kept of a caller, as a power of two."""
+"""The base-2 logarithm of the number of tokens stored per caller."""
 MOST_TEXTS = 8
-"""The latest texts that are recognised when they come again, longer: so many chats may take turns."""
+"""The number of recent texts whose continuations are recognised, and so the number of conversations that may interleave."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Known:
-    """A text that was read, though maybe in parts."""
+    """A text that has been indexed, possibly over several turns."""
 
     tokens: NDArray[np.int32]
     since: int
-    """Where the first part stands: once that is forgotten, the text counts as new."""
+    """The position of the text's first part in the ring buffer. Once that is overwritten, the text counts as new."""
 
 
 class EarlierTexts:
-    """Texts of one caller, which `find` searches."""
+    """A searchable n-gram index of one caller's earlier prompts and completions."""
 
     def __init__(self, bits: int = BITS) -> None:
-        self._room = 1 << bits
+        self._capacity = 1 << bits
         self._read = ReadText(bits)
         self._latest: deque[_Known] = deque(maxlen=MOST_TEXTS)
 
     def __len__(self) -> int:
-        """Tokens that were ever taken in."""
+        """Return the total number of tokens indexed so far, including evicted ones."""
         return self._read.length
 
     def find(self, end: Sequence[TokenId]) -> Place | None:
-        """The latest place behind the longest run that `end` ends with."""
+        """Return the latest match of the longest indexed n-gram that is a suffix of `end`, or None."""
         return self._read.find(end)
 
     def add(self, tokens: Sequence[TokenId]) -> None:
-        """Take in what is new of a text: it may go on where one of the latest ended."""
+        """Index a text, skipping the prefix that it shares with a recent one."""
         text = np.array(tokens[:], dtype=np.int32)
-        remembered = [known for known in self._latest if self._read.length - known.since <= self._room]
+        remembered = [known for known in self._latest if self._read.length - known.since <= self._capacity]
         before = max(remembered, key=lambda known: _shared(known.tokens, text), default=None)
         shared = _shared(before.tokens, text) if before is not None else 0
         if before is None or shared <= LONGEST:
             since, new = self._read.length, 0
         else:
-            since, new = before.since, shared - LONGEST  # A run that begins in the old part is to lead into the new one.
+            since, new = before.since, shared - LONGEST  # Overlap, so that n-grams across the boundary are indexed.
             if shared == len(before.tokens):
                 self._latest.remove(before)
         if shared < len(text):
@@ -59,7 +59,7 @@ class EarlierTexts:
 
 
 def _shared(first: NDArray[np.int32], second: NDArray[np.int32]) -> int:
-    """Tokens that two texts have in common from the start."""
+    """Return the length of the common prefix of two token arrays."""
     shorter = min(len(first), len(second))
     differ = first[:shorter] != second[:shorter]
     return int(differ.argmax()) if differ.any() else shorter

@@ -1,4 +1,4 @@
-"""N-gram lookup, alone and beside a model, and what makes a drafter of whatever guesses the next token."""
+"""N-gram lookup, alone or combined with a draft model, and an adapter from single-step to multi-step drafting."""
 
 from collections.abc import Sequence
 from math import prod
@@ -11,9 +11,10 @@ from dsd_core.decoding.prefix import common_prefix
 
 
 class NgramGuesser:
-    """Repeats what followed the last tokens before: free, and right where an answer copies its question.
+    """Prompt lookup: drafts the token that followed the same n-gram earlier, which works when a completion copies its
+    prompt.
 
-    A match is believed in as often as matches of its length have been right.
+    A draft's confidence is the observed hit rate for its match length.
     """
 
     def __init__(self) -> None:
@@ -29,7 +30,7 @@ class NgramGuesser:
         pass
 
     def _candidates(self, tail: tuple[TokenId, ...], count: int) -> Candidates:
-        """The longest match first, however the others may rate."""
+        """Return up to `count` candidates, longest match first regardless of hit rates."""
         found = list(self._index.after(tail).items())[:count]
         for token, length in found:
             self._rates.guessed(length, tail, token)
@@ -37,11 +38,10 @@ class NgramGuesser:
 
 
 class WithNgrams:
-    """A model, and n-gram lookup beside it (the paper's m > 2: several drafters, arXiv 2405.14105, Algorithm 1).
+    """Combines a draft model with n-gram lookup (several drafters, m > 2 in Algorithm 1 of arXiv 2405.14105).
 
-    What lookup finds and the model does not think of takes the place that its own record earns: how often matches of that
-    length were right where the model did not have them among its candidates. Where they never are, they come last and are
-    not seen; where text is copied, they come first.
+    A lookup token that the model did not propose is ranked by the hit rate of such tokens at the same match length. It drops
+    out where lookups always miss, and ranks first where text is being copied.
     """
 
     def __init__(self, model: Guesser) -> None:
@@ -69,13 +69,13 @@ class WithNgrams:
 
 
 class MultiStep:
-    """A drafter, one guess after the other."""
+    """A drafter that builds branches by calling a single-step drafter repeatedly."""
 
     def __init__(self, guesser: Guesser) -> None:
         self._guesser = guesser
 
     def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
-        """The first candidate of each context goes on for up to `steps` tokens, fewer where the guesser knows no more."""
+        """Extend each context's first candidate to up to `steps` tokens, stopping early if there is no likely continuation."""
         firsts = self._guesser.guess(contexts, candidates)
         runs = [first[:1] for first in firsts]
         for _ in range(1, steps):
@@ -92,22 +92,22 @@ class MultiStep:
 
 
 LONGEST = 3
-"""The longest run of tokens that is looked up."""
+"""The maximum n-gram length that is looked up."""
 
 
 class NgramIndex:
-    """Where each run of up to LONGEST tokens of a text last stood, and went on (prompt lookup decoding).
+    """Maps each n-gram of up to LONGEST tokens to the token that last followed it (prompt lookup decoding).
 
-    The text is followed as it grows, so that looking up costs the same however long it is.
+    The index is updated incrementally, so a lookup takes constant time.
     """
 
     def __init__(self) -> None:
         self._text: Sequence[TokenId] = ()
         self._next: dict[tuple[TokenId, ...], TokenId] = {}
-        """What followed the latest occurrence of a run."""
+        """The token that followed the latest occurrence of each n-gram."""
 
     def follow(self, text: Sequence[TokenId]) -> None:
-        """Note what is new in `text`. What was rewound is as if it had never been."""
+        """Index the new tokens of `text`, or rebuild the index after a rewind."""
         common = common_prefix(self._text, text)
         if common < len(self._text):
             self._next, common = {}, 0
@@ -117,9 +117,9 @@ class NgramIndex:
                 self._next[tuple(text[end - length : end])] = text[end]
 
     def after(self, tail: Sequence[TokenId]) -> dict[TokenId, int]:
-        """What followed the end of the text and `tail` before, and how many tokens the two places had in common.
+        """Return the candidates that follow the text and `tail`, each with its match length, longest match first.
 
-        The longest match first. Runs inside the tail itself are not looked at.
+        N-grams inside `tail` are not indexed.
         """
         end = (*self._text[-LONGEST:], *tail)[-LONGEST:]
         found: dict[TokenId, int] = {}

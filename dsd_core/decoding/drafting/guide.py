@@ -1,7 +1,7 @@
-"""What a grammar says of a session's drafts: which must follow, and which never can.
+"""Grammar-guided drafting for constrained decoding: forced tokens are drafted, and forbidden ones are filtered out.
 
-A token that must follow is a draft that is always right, and costs nobody a thought. The target's last stage asks the same
-grammar: what that forbids is never chosen.
+A forced token is a free draft that is always accepted. The target's last stage applies the same grammar, so it never chooses
+a forbidden token.
 """
 
 from collections.abc import Sequence
@@ -16,12 +16,13 @@ from dsd_core.decoding.tree import TokenTree, TreeNode
 from dsd_core.errors import UsageError
 
 CHANCE_OF_LIKELY = 0.95
-"""The chance that a model takes the token which spells exactly what must follow. SmolLM2 always did; others may join a quote
-and the first letter. What drafts are worth is learned anyway (lookahead/reliability.py)."""
+"""The assumed probability that a model chooses the token that spells exactly the forced text. SmolLM2 always did; other
+models may merge a quote with the next letter. `lookahead/reliability.py` calibrates it."""
 
 
 class Allowance(Protocol):
-    """What may follow an answer's tokens (dsd_core/grammar/matcher.py). All raise UsageError where nobody can tell."""
+    """A grammar matcher that says which tokens may follow a partial completion. Its methods raise UsageError if matching
+    fails."""
 
     def allowed(self, path: NDArray[np.int64]) -> NDArray[np.int64] | None: ...
 
@@ -31,26 +32,28 @@ class Allowance(Protocol):
 
 
 class Guide:
-    """For one session, whose answers begin at `answer_at`. Raises UsageError where the answer itself cannot go on; a draft that
-    leads to such a place only ends there."""
+    """Applies a grammar to the drafts of one session, whose completions begin at position `answer_at`.
+
+    Raises UsageError if the committed completion cannot be continued. A draft branch that cannot be continued just ends.
+    """
 
     def __init__(self, allowance: Allowance, answer_at: int) -> None:
         self._allowance = allowance
         self._answer_at = answer_at
-        self._said = np.empty(0, dtype=np.int64)
-        """Committed tokens of the answer."""
+        self._completion = np.empty(0, dtype=np.int64)
+        """The committed tokens of the current completion."""
 
     def begin(self) -> None:
-        """Another answer does."""
-        self._said = self._said[:0]
+        """Reset the state for a new completion."""
+        self._completion = self._completion[:0]
 
     def forced(self, tree: TokenTree, node: TreeNode) -> Sequence[TokenId]:
-        """The tokens that must follow a node, which is the tip or hangs below it."""
+        """Return the tokens that the grammar forces after `node`, which is the tip or one of its descendants."""
         path = self._path(tree, node)
         try:
             forced = [TokenId(token) for token in self._allowance.forced(path)]
             if not forced and node is tree.tip:
-                self._allowance.allowed(path)  # That nothing is shows only here, and no stage could go on.
+                self._allowance.allowed(path)  # Only this call detects a dead end, where no stage could continue.
             return forced
         except UsageError:
             if node is tree.tip:
@@ -58,7 +61,7 @@ class Guide:
             return ()
 
     def likely(self, tree: TokenTree, node: TreeNode) -> DraftedToken | None:
-        """The token that spells what must follow a node, where longer ones would do as well."""
+        """Return the token that spells exactly the forced text after `node` when longer tokens are allowed too, or None."""
         try:
             token = self._allowance.likely(self._path(tree, node))
         except UsageError:
@@ -66,7 +69,7 @@ class Guide:
         return None if token is None else DraftedToken(TokenId(token), CHANCE_OF_LIKELY)
 
     def allows(self, tree: TokenTree, node: TreeNode, token: TokenId) -> bool:
-        """Whether a token may follow the node."""
+        """Return whether the grammar allows `token` after the tree token `node`."""
         try:
             allowed = self._allowance.allowed(self._path(tree, node))
         except UsageError:
@@ -77,8 +80,8 @@ class Guide:
         return place < allowed.size and int(allowed[place]) == token
 
     def _path(self, tree: TokenTree, node: TreeNode) -> NDArray[np.int64]:
-        new = tree.tokens[self._answer_at + len(self._said) :]
+        new = tree.tokens[self._answer_at + len(self._completion) :]
         if new:
-            self._said = np.concatenate((self._said, np.array(new, dtype=np.int64)))
+            self._completion = np.concatenate((self._completion, np.array(new, dtype=np.int64)))
         drafted = tree.last_tokens(node.id, node.position - tree.tip.position) if node is not tree.tip else []
-        return np.concatenate((self._said, np.array(drafted, dtype=np.int64)))
+        return np.concatenate((self._completion, np.array(drafted, dtype=np.int64)))

@@ -1,10 +1,10 @@
-"""What a target thought could follow, as bytes: for a session to begin with.
+"""The file format of the draft cache, with which a session can start warm.
 
-    one line of JSON: format, vocabulary, its size, what the memory was made from
+    one line of JSON: format, vocabulary, its size, what the cache was built from
     a record for each context: the token before (plus 1; 0 for any), the last one, WIDTH successors and how unlikely each is
     SHA-256 of all that
 
-Nothing is compressed: a memory is no larger than its file.
+Nothing is compressed, so the file's size bounds the amount of data loaded.
 """
 
 import hashlib
@@ -19,21 +19,21 @@ from dsd_core.errors import UsageError, VocabularyMismatch
 
 FORMAT = "dsd-recall-1"
 MOST_BYTES = 16 << 20
-"""The largest file that is read, in bytes."""
+"""The maximum size of a draft cache file, in bytes."""
 WIDTH = 4
-"""Successors of a context that are kept. With twice as many drafts are hardly better."""
+"""The number of successors stored per context. Twice as many barely improve the drafts."""
 STEPS_PER_NAT = 16.0
-"""The resolution of log-probabilities, which are kept in a byte each."""
+"""The quantisation steps per nat of the stored log-probabilities, which take one byte each."""
 DIGEST_BYTES = 32
-"""Bytes of a SHA-256."""
+"""The size of a SHA-256 digest, in bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Whose tokens a memory speaks of, and how it came about."""
+    """The header of a draft cache file: its vocabulary, and the data that it was built from."""
 
     vocabulary: str
-    """A hash that all models share which number their tokens alike."""
+    """A hash of the vocabulary, shared by all models with the same token ids."""
     vocab_size: int
     made_from: str = ""
 
@@ -56,16 +56,16 @@ def to_bytes(successors: Successors, origin: Origin) -> bytes:
 
 
 def from_bytes(content: bytes, vocabulary: str, vocab_size: int, name: str) -> Successors:
-    """Raises VocabularyMismatch for a memory of other tokens, UsageError for what is none, or not whole."""
+    """Parse a draft cache file. Raises VocabularyMismatch for another vocabulary, and UsageError for an invalid file."""
     header, line_end, rest = content[:-DIGEST_BYTES].partition(b"\n")
     if not line_end or hashlib.sha256(content[:-DIGEST_BYTES]).digest() != content[-DIGEST_BYTES:]:
-        raise UsageError(f"{name} is no memory, or not whole; make one with `dsd-client remember`")
-    said = _said(header, name)
-    if said.get("vocabulary") != vocabulary:
+        raise UsageError(f"{name} is not a draft cache file, or is truncated; make one with `dsd-client remember`")
+    fields = _parse_header(header, name)
+    if fields.get("vocabulary") != vocabulary:
         raise VocabularyMismatch(
-            f"{name} remembers a model that numbers its tokens otherwise; make one for this model with `dsd-client remember`"
+            f"{name} is a draft cache for a different vocabulary; make one for this model with `dsd-client remember`"
         )
-    kind = _record(vocab_size if said.get("vocab_size") == vocab_size else _size(said, name))
+    kind = _record(vocab_size if fields.get("vocab_size") == vocab_size else _size(fields, name))
     if len(rest) % kind.itemsize:
         raise UsageError(f"{name} ends within a record; make it again with `dsd-client remember`")
     records = np.frombuffer(rest, dtype=kind)
@@ -76,19 +76,19 @@ def from_bytes(content: bytes, vocabulary: str, vocab_size: int, name: str) -> S
     return Successors.of(records["before"], records["last"], records["tokens"], log_probs, known)
 
 
-def _said(header: bytes, name: str) -> dict[str, Any]:
+def _parse_header(header: bytes, name: str) -> dict[str, Any]:
     try:
-        said = json.loads(header)
+        fields = json.loads(header)
     except ValueError:
-        said = None
-    if not isinstance(said, dict) or said.get("format") != FORMAT:
-        raise UsageError(f"{name} is no memory of this program's; make one with `dsd-client remember`")
-    return said
+        fields = None
+    if not isinstance(fields, dict) or fields.get("format") != FORMAT:
+        raise UsageError(f"{name} has an unknown draft cache format; make one with `dsd-client remember`")
+    return fields
 
 
-def _size(said: dict[str, Any], name: str) -> int:
-    """Of the vocabulary as it was: models pad theirs differently."""
-    size = said.get("vocab_size")
+def _size(fields: dict[str, Any], name: str) -> int:
+    """Return the vocabulary size in the file's header, which may differ from the model's because of padding."""
+    size = fields.get("vocab_size")
     if not isinstance(size, int) or not 0 < size < 2**32 - 1:
         raise UsageError(f"{name} does not say how large its vocabulary is; make it again with `dsd-client remember`")
     return size

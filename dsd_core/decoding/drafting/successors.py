@@ -1,8 +1,8 @@
-"""What the target last thought could follow, by the tokens before: token recycling (arXiv 2408.08696), without its matrix.
+"""A cache of the target's latest top tokens by context: token recycling (arXiv 2408.08696), without its matrix.
 
     the last two tokens, else the last one alone  ->  the best successors there, with their log-probabilities
 
-The newest replaces what was there: to sum all visits, or to look further back, predicts no better.
+A new entry replaces the old one. Neither summing over all occurrences nor longer contexts predicted better.
 """
 
 import struct
@@ -17,16 +17,16 @@ from numpy.typing import NDArray
 from dsd_core.decoding.ids import TokenId
 
 WIDTH = 8
-"""Successors of a context that are remembered: as many as a verdict brings."""
+"""The number of successors cached per context, which is the number of top tokens in a verdict."""
 CONTEXTS = 1 << 15
-"""Contexts that are remembered. The one that was learnt longest ago makes room."""
+"""The maximum number of cached contexts. The least recently updated one is evicted."""
 PAIR, LAST = (0.6, 0.65), (0.27, 0.5)
-"""The factors (a, b) of a p^b: how often a successor comes true that had the probability p when it was learnt. First for the
-last two tokens, then for the last one alone. Fitted on SmolLM2's answers to instructions."""
+"""The coefficients (a, b) of a p^b, the acceptance rate of a successor that was cached with probability p, for two-token and
+one-token contexts. Fitted on SmolLM2's completions of instructions."""
 PAIR_BENEATH, LAST_BENEATH = (0.38, 0.65), (0.15, 0.5)
-"""The same for what was learnt from texts that the caller never saw."""
+"""The acceptance rate coefficients (a, b) for entries of the base cache, which was built from other texts."""
 LEAST_LOG_PROB = -20.0
-"""The least log-probability that is remembered, in nats. What is less likely is never drafted."""
+"""The floor for cached log-probabilities, in nats. Less likely tokens are never drafted."""
 
 Array = NDArray[Any]
 Successor = tuple[TokenId, float]
@@ -38,18 +38,21 @@ _UNPACKING = {packing.size: packing for packing in _PACKING.values()}
 
 
 class Successors:
-    """One caller's, in some six megabytes at most. `beneath` is what it began with: read where nothing newer is known."""
+    """One caller's successor table, of about 6 MB at most. `beneath` is a read-only base cache for contexts that it lacks."""
 
     def __init__(self, most: int = CONTEXTS, beneath: "Successors | None" = None) -> None:
         self._most = most
         self._beneath = beneath
         self._known: OrderedDict[int, bytes] = OrderedDict()
-        """Packed, by a number for each context."""
+        """The packed successors by context key, least recently updated first."""
 
     @classmethod
     def of(cls, before: Array, last: Array, tokens: Array, log_probs: Array, known: Array) -> "Successors":
-        """Of n contexts at once, since 60,000 calls of `put` take most of a second: `before` (plus 1; 0 for any), `last` and
-        `known` [n]; `tokens` and `log_probs` [n, width], of which the first `known` count."""
+        """Build a table from n contexts at once, since 60,000 calls of `put` take most of a second.
+
+        `before` (token id plus 1; 0 for any), `last` and `known` have shape [n]. `tokens` and `log_probs` have shape [n,
+        width], and the first `known` entries of each row are valid.
+        """
         packed = np.empty(len(last), dtype=object)
         for width in range(1, tokens.shape[1] + 1):
             rows = np.flatnonzero(known == width)
@@ -67,23 +70,23 @@ class Successors:
         return len(self._known)
 
     def learn(self, before: TokenId, last: TokenId, successors: Sequence[Successor]) -> None:
-        """After `before` and `last` the target thought these the best, best first."""
+        """Store the target's top tokens, best first, both for the context (`before`, `last`) and for `last` alone."""
         packed = _pack(successors[:WIDTH])
         self._put(_pair(before, last), packed)
         self._put(last, packed)
 
     def put(self, before: TokenId | None, last: TokenId, successors: Sequence[Successor]) -> None:
-        """Of one context alone; `before` is None where it may be any."""
+        """Store the successors of a single context. `before` is None for a one-token context."""
         self._put(last if before is None else _pair(before, last), _pack(successors[:WIDTH]))
 
     def __iter__(self) -> Iterator[tuple[TokenId | None, TokenId, list[Successor]]]:
-        """What `put` takes, of every context but those beneath, that learnt longest ago first."""
+        """Yield (before, last, successors) for each context, least recently updated first, excluding the base cache."""
         for context, packed in self._known.items():
             before = TokenId((context >> 32) - 1) if context >> 32 else None
             yield before, TokenId(context & 0xFFFFFFFF), _unpack(packed)
 
     def after(self, before: TokenId, last: TokenId) -> list[Successor]:
-        """Best first; none where the last token is new."""
+        """Return the successors of two tokens with calibrated log-probabilities, best first; empty if `last` is unknown."""
         pair, beneath = _pair(before, last), self._beneath._known if self._beneath is not None else _NOTHING
         if (own := self._known.get(pair)) is not None:
             return _chances([(own, PAIR)])
@@ -98,7 +101,7 @@ class Successors:
 
 
 def _chances(heard: Sequence[tuple[bytes | None, tuple[float, float]]]) -> list[Successor]:
-    """Of what may follow by one of these contexts or another, as far as they are known."""
+    """Merge cache entries as independent predictions, and return successors with calibrated log-probabilities, best first."""
     misses: dict[TokenId, float] = {}
     for packed, (share, power) in heard:
         for token, log_prob in _unpack(packed) if packed is not None else ():
@@ -107,7 +110,7 @@ def _chances(heard: Sequence[tuple[bytes | None, tuple[float, float]]]) -> list[
 
 
 def _pair(before: TokenId, last: TokenId) -> int:
-    """A number that no single token has."""
+    """Return the key of a two-token context, which never collides with that of a single token."""
     return (before + 1) << 32 | last
 
 

@@ -1,1 +1,1 @@
-"""When to draft and what to send."""
+"""Speculation policies, which decide when to draft and which drafts to send."""

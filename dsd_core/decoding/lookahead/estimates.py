@@ -1,4 +1,4 @@
-"""What a client has measured of its pipeline, its drafter and the acceptance of drafts. Old measurements fade."""
+"""A client's running estimates of pipeline costs, drafter costs and the acceptance rate. Old measurements decay."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ from dsd_core.decoding.lookahead.reliability import Reliability
 from dsd_core.decoding.tree import TreeNode
 
 ROW_SHARE, BRANCH_SHARE = 0.2, 0.1
-"""What one more row is assumed to add to a pass without an advertised curve, and one more branch to a draft step."""
+"""The assumed relative cost of one more row in a pass without an advertised curve, and of one more branch in a draft step."""
 DRAFT_SHARE = 0.1
 """The assumed cost of a draft step before one is measured, as a share of the target's pass."""
 FIRST_FRAMES = 4
@@ -103,7 +103,7 @@ class Estimates:
 
     @property
     def branch_share(self) -> float:
-        """What one more branch adds to a draft step, as a share of a step for one."""
+        """The cost of one more branch in a draft step, relative to a step with one branch."""
         return max(0.0, self.drafter.seconds(3) / self.drafter.seconds(1) - 1) / 2
 
     @property

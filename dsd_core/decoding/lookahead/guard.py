@@ -14,7 +14,7 @@ MAX_DEFICIT, MAX_CREDIT = 3.0, 6.0
 
 @dataclass(slots=True)
 class Guard:
-    """`engaged` while one frame at a time must replace pipelining."""
+    """Detects that pipelining is slower than blocking speculation, and stays `engaged` during the fallback."""
 
     engaged: bool = False
     engagements: int = 0

@@ -26,7 +26,7 @@ class Passage:
     service: float
     rest: float
     is_usual: bool = True
-    """It is a decode pass that does not run beside a prefill."""
+    """Whether the frame is a decode pass that does not overlap a prefill."""
     start: float = 0.0
     is_stale: bool = False
     load: float = 0.0
@@ -48,7 +48,7 @@ class StageQueue:
     def __init__(self) -> None:
         self.passages: deque[Passage] = deque()
         self._free_at = 0.0
-        self.sent_at = -inf  # Of the latest frame.
+        self.sent_at = -inf  # The send time of the latest frame.
 
     @property
     def free_at(self) -> float:

@@ -43,7 +43,7 @@ class OneAtATime(Lookahead):
         self._drafted_to = -MAX_CATCH_UP
         """The position up to which the drafter has seen the text."""
         self._is_prefilling = False
-        """Its latest request begins with a prefill, so its duration says nothing about draft steps."""
+        """Whether the latest draft request includes a prefill, so that its duration says nothing about draft steps."""
 
     def moves(self, view: View) -> Sequence[Move]:
         self.wake_at = None

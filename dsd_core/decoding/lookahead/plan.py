@@ -43,7 +43,7 @@ class Measurements:
     stage_sharing: float = 0.0
     """How strongly the stages compete with each other for cores, from 0 to 1."""
     drafter_sharing: float = 0.0
-    """How strongly the drafter competes with them."""
+    """How strongly the drafter competes with the stages for cores, from 0 to 1."""
 
     @property
     def sizes(self) -> range:
@@ -74,14 +74,14 @@ class Plan:
     threshold: float
     """The minimum probability of a draft that joins others in a frame or in a draft step."""
     frame_nodes: int
-    """The most rows of a frame."""
+    """The maximum number of rows per frame."""
     floor: float = 0.0
     """The probability below which a frame delays other work on shared cores by more than it is expected to save."""
     seconds_a_token: float = 0.0
     hold: float = math.inf
     """A frame waits for a draft step whose parent has at least this probability, relative to the frame's first row."""
     hold_rows: int = 1
-    """The length of a run at which it stops waiting."""
+    """The branch length at which a frame stops waiting for more drafts."""
 
     @property
     def first_threshold(self) -> float:

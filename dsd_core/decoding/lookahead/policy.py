@@ -17,13 +17,13 @@ from dsd_core.decoding.tree import TokenTree, TreeNode
 
 @dataclass(frozen=True)
 class View:
-    """What a policy sees of a session."""
+    """The session state that is visible to a speculation policy."""
 
     tree: TokenTree
     lanes: tuple[Lane, ...]
     """The serving lanes, the leading one first; never empty."""
     is_prompt: bool
-    """The tip is the end of the prompt: nothing of the answer has been committed."""
+    """Whether the tip is the end of the prompt, so that no completion token has been committed."""
     drafting: bool
     """A draft request is running."""
     remaining: int
@@ -32,7 +32,7 @@ class View:
     capacity: int
     """The KV cache positions that the stages have reserved."""
     chunk: int
-    """The most rows of a frame. More are split into several frames."""
+    """The maximum number of rows per frame. More are split into several frames."""
     draft_after: Callable[[TreeNode], None] | None = None
     """Adds lookup drafts and grammar-forced tokens after a tree token; None if the session has neither."""
     asks: bool = True
@@ -69,7 +69,7 @@ class View:
         return self.capacity - len(self.tree.tokens) - len(held)
 
     def has_room(self, drafts: int) -> bool:
-        """Whether so many more drafts fit. The first test avoids counting them."""
+        """Return whether `drafts` more tokens fit into the KV caches. The first test avoids counting those in flight."""
         return drafts <= self.capacity - len(self.tree) + 1 or drafts <= self.room
 
 
@@ -146,7 +146,7 @@ class DraftLength(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class FixedLength:
-    """Always k tokens."""
+    """A fixed draft length of k tokens."""
 
     k: int
 

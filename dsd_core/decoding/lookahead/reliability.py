@@ -27,9 +27,9 @@ class Reliability:
     _candidates: dict[tuple[int, int], HitRate] = field(default_factory=lambda: defaultdict(_Record))
     _first_candidates: HitRate = field(default_factory=_Record)
     _frames: HitRate = field(default_factory=lambda: HitRate(0.5, weight=4.0, memory=256))
-    """Starts at one half, because the likeliest of many lookup drafts tend to be the overrated ones."""
+    """The ratio of accepted to predicted drafts per frame. It starts at 1/2: the likeliest lookups tend to be overrated."""
     _acceptance: HitRate = field(default_factory=lambda: HitRate(0.7, weight=3.0, memory=256))
-    """Has a weak prior, so that even a short request exposes a useless drafter."""
+    """The acceptance rate of first candidates. Its prior is weak, so that even a short request exposes a useless drafter."""
 
     @property
     def acceptance(self) -> float:

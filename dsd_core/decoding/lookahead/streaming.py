@@ -26,20 +26,20 @@ from dsd_core.decoding.lookahead.policy import Move, Propose, Verify, View
 from dsd_core.decoding.tree import TreeNode
 
 MOST_BRANCHES = 8
-"""The most tree tokens that one draft step continues from."""
+"""The maximum number of tree tokens that one draft step continues from."""
 MOST_DRAFTS = 1024
-"""The most drafts that a session keeps."""
+"""The maximum number of drafts in a session's tree."""
 NEAR_BEST = 0.3
 """The minimum probability of a branch that joins a draft step, as a share of the likeliest one's."""
 NOTHING_KNOWN = Plan(threshold=1.0, frame_nodes=1)
 """The plan while no costs are known: send the tip alone, and keep drafting."""
 BRANCH_GAIN = 0.25
-"""What branches are assumed to add to the predicted speed of pipelining, if no cores are shared."""
+"""The assumed relative speedup of pipelining from draft branches, if no cores are shared."""
 
 
 @dataclass(slots=True)
 class Experience:
-    """What a session learns and hands on to the next. Only one session may use it at a time."""
+    """The estimates and guard state with which the next session starts warm. Only one session may use them at a time."""
 
     estimates: Estimates = field(default_factory=Estimates)
     guard: Guard = field(default_factory=Guard)

@@ -1,4 +1,4 @@
-"""The thread that layers and drafts are computed in, so that the event loop never computes."""
+"""A worker thread for forward passes and drafting, which keeps computation off the event loop."""
 
 import asyncio
 from collections.abc import Callable
@@ -12,21 +12,21 @@ Result = TypeVar("Result")
 
 
 class ComputeThread:
-    """Does what it is given, one thing at a time, in order of asking.
+    """Runs submitted jobs one at a time, in submission order.
 
-    A pool of one thread does so too, by way of a second future with locks of its own: a relay of four bare gRPC
-    stages with one took 0.34 to 0.83 ms a hop, and with this 0.25 to 0.30.
+    A single-thread executor would add a second future with its own locks: in a relay of four bare gRPC stages it took 0.34 to
+    0.83 ms per hop, against 0.25 to 0.30 ms with this class.
     """
 
     def __init__(self, name: str) -> None:
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._result: asyncio.Future[Any] | None = None
-        """Of what is being done."""
+        """The future of the running job, or None while the thread is idle."""
         self._closed = False
-        self._thread = Thread(target=self._do_all, name=name, daemon=True)
+        self._thread = Thread(target=self._run_jobs, name=name, daemon=True)
 
     def submit(self, work: Callable[[], Result]) -> asyncio.Future[Result]:
-        """The result to come. Whoever cancels it does not hear of it, but the work is done: it may give memory back."""
+        """Queue `work` and return a future of its result. The job runs even if the future is cancelled: it may free memory."""
         job = _Job(work, asyncio.get_running_loop().create_future())
         if self._closed:
             job.result.cancel()
@@ -37,11 +37,11 @@ class ComputeThread:
         return job.result
 
     def is_awaited(self) -> bool:
-        """For long work to ask, which may end early: not once whoever waited for it has given up."""
+        """Return False once the running job's future has been cancelled. Long jobs poll this to stop early."""
         return self._result is None or not self._result.cancelled()
 
     def close(self) -> None:
-        """Wait for what is being done, and cancel the rest: what is not begun, and what is asked afterwards."""
+        """Wait for the running job to finish, and cancel all queued jobs and later submissions."""
         self._closed = True
         with suppress(Empty):
             while job := self._jobs.get_nowait():
@@ -50,12 +50,12 @@ class ComputeThread:
         if self._thread.ident is not None:
             self._thread.join()
 
-    def _do_all(self) -> None:
+    def _run_jobs(self) -> None:
         while job := self._jobs.get():
             self._result = job.result
             job.do()
             self._result = None
-            del job  # What it refers to may be a session's memory, and the next may be long in coming.
+            del job  # It may reference a KV cache, which must not stay alive until the next job.
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class _Job:
     def do(self) -> None:
         try:
             outcome = self.work()
-        except BaseException as error:  # whatever it is, whoever asked hears it
+        except BaseException as error:  # every error is forwarded to the caller
             self._settle(self.result.set_exception, error)
         else:
             self._settle(self.result.set_result, outcome)

@@ -1,4 +1,4 @@
-"""A small model that proposes what the target will choose, by the target's own rule and noise."""
+"""Draft tokens with a small model, using the target's own sampling parameters and noise."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,15 +17,16 @@ from dsd_core.errors import OutOfCapacity
 from dsd_core.model.interface import Span, TreeRows, compute_alone
 
 GROWTH = 512
-"""Positions that a drafter's memory begins with, and the least by which it grows: most short talks fit. Later it grows by a
-quarter, since all of it is moved each time."""
+"""Initial size and minimum growth of a drafter's KV cache, in tokens. Most short conversations fit. Larger caches grow by a
+quarter, since each growth copies the whole cache.
+"""
 
 
 class ModelDrafter:
-    """One session's drafter: a whole model, and the keys and values of the tree of its drafts.
+    """The drafter of one session: a complete draft model and the KV cache of its draft tree.
 
-    `sharpness` may be shared by the sessions of a model, in one thread. Where `is_awaited` says no, nothing more is read for a
-    guess, and none is made. Not thread-safe; `close` gives the memory back.
+    Sessions of one model may share `sharpness` within one thread. Once `is_awaited` returns False, a guess stops computing and
+    returns no candidates. Not thread-safe; `close` frees the KV cache.
     """
 
     def __init__(
@@ -39,8 +40,11 @@ class ModelDrafter:
         is_awaited: Callable[[], bool] = lambda: True,
         vocab_size: int | None = None,
     ) -> None:
-        """For `capacity` tokens in all branches, each up to `positions` deep. Memory is taken as they come; raises
-        OutOfCapacity without any for the first ones. Only ids below `vocab_size` are drafted: the target may lack the rest."""
+        """Create a drafter for `capacity` tree tokens in total, in branches up to `positions` deep.
+
+        The KV cache grows on demand; raises OutOfCapacity if its initial allocation fails. Only ids below `vocab_size` are
+        drafted, since the target may lack the rest.
+        """
         self._vocab_size = vocab_size
         self._span = span
         self._rule = rule
@@ -51,32 +55,33 @@ class ModelDrafter:
         self._is_awaited = is_awaited
 
     def guess(self, contexts: Contexts, count: int) -> tuple[Candidates, ...]:
-        """For each context the `count` best candidates, all from one forward; none where capacity or memory ends."""
+        """Return the `count` best next-token candidates for each context, batched; none if capacity or memory runs out."""
         if self._is_out_of_memory:
             return ((),) * len(contexts.tails)
         for belief, choice in self._tree.enter(contexts):
             self._sharpness.learn(belief, choice)
         for frame, placement in self._tree.frames():
-            if not (self._is_awaited() and self._make_room()):
+            if not (self._is_awaited() and self._ensure_capacity()):
                 return ((),) * len(contexts.tails)
-            self._read(frame, placement)
+            self._forward(frame, placement)
         return tuple(belief.candidates(count) if belief else () for belief in self._tree.beliefs())
 
     def close(self) -> None:
         self._memory.close()
 
-    def _make_room(self) -> bool:
-        """Let the memory hold all nodes that the tree has placed. False if it cannot: the answer goes on without this model."""
-        held, most = self._tree.stage.held, self._tree.stage.capacity
+    def _ensure_capacity(self) -> bool:
+        """Grow the KV cache to hold all placed tree tokens. Returns False on failure: generation continues without this model.
+        """
+        held, limit = self._tree.stage.held, self._tree.stage.capacity
         if held > self._memory.capacity:
             try:
-                self._span.grow(self._memory, min(most, held + max(GROWTH, held // 4)))
+                self._span.grow(self._memory, min(limit, held + max(GROWTH, held // 4)))
             except OutOfCapacity:
                 self._is_out_of_memory = True
                 self._memory.close()
         return not self._is_out_of_memory
 
-    def _read(self, frame: Frame, placement: Placement) -> None:
+    def _forward(self, frame: Frame, placement: Placement) -> None:
         rows = TreeRows.placed(self._memory, frame, placement)
         logits = compute_alone(self._span, replace(rows, tokens=_within(rows.tokens, self._span.vocab_size))).scores
         assert logits is not None, "a drafter holds a whole model"

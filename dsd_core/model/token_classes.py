@@ -1,7 +1,7 @@
-"""Which tokens of a vocabulary are key whatever the statistics say: a table for each tokenizer, made once.
+"""Classify a vocabulary, once per tokenizer, to find the tokens that relaxed acceptance treats as key tokens.
 
-A wrong word is often only another word; a wrong digit, operator, negation or name says something else.
-What the classes mean for the tolerance is in decoding/choice/importance.py.
+A different word is often a paraphrase, but a different digit, operator, negation or name changes the meaning.
+decoding/choice/importance.py defines how the classes affect the tolerance.
 """
 
 import re
@@ -13,20 +13,20 @@ from dsd_core.decoding.ids import TokenId
 
 
 class TokenClass(Enum):
-    """What a token is made of."""
+    """The lexical class of a token's text, which decides whether it is a key token for relaxed acceptance."""
 
     WORD = "word"
-    """Prose, its punctuation included. The only class that is not key."""
+    """Ordinary words and punctuation. This is the only class whose tokens are not key tokens by default."""
     NUMBER = "number"
-    """Key against other numbers, and half so much against words."""
+    """Digits and number words. They count as fully key against another number, and half as much against a word."""
     OPERATOR = "operator"
     NEGATION = "negation"
     NAME = "name"
     """A keyword or an identifier of a program."""
     STRUCTURE = "structure"
-    """Lines, indentation, brackets, quotes: what a parser looks at."""
+    """Newlines, indentation, brackets, quotes and other characters that are significant to a parser."""
     END = "end"
-    """End of text, and whatever else a tokenizer calls special."""
+    """The end-of-text token and the tokenizer's other special tokens."""
 
 
 def _words(text: str) -> frozenset[str]:
@@ -49,7 +49,7 @@ _PROSE = re.compile(r"[\w\s.,;!?'’“”–-]*[^\W_]?[.,;!?'’“”]*")
 
 
 def classify(text: str) -> TokenClass:
-    """The class of a token, by its text."""
+    """Return the lexical class of a token, given its decoded text."""
     word = text.strip()
     if not text:
         return TokenClass.END
@@ -66,8 +66,10 @@ def classify(text: str) -> TokenClass:
 
 
 def key_tokens(tokenizer: Any, vocab_size: int) -> KeyTokens | None:
-    """Numbers, and always key all else but words, ids without a text included; None if this tokenizer's tokens have no texts of
-    their own."""
+    """Return a vocabulary's number tokens and its always-key tokens: all other non-words, including ids without text.
+
+    Returns None if at least half of the tokens do not decode to valid text on their own.
+    """
     texts = tokenizer.batch_decode([[token] for token in range(min(vocab_size, len(tokenizer)))])
     if 2 * sum("\ufffd" in text or not text for text in texts) >= len(texts):
         return None

@@ -1,4 +1,4 @@
-"""Drafters, and where they come from."""
+"""The drafter interfaces, and the local drafters: n-gram lookup and small draft models."""
 
 import asyncio
 import logging
@@ -23,20 +23,20 @@ which costs a few drafts and cannot change the output."""
 
 
 class SessionDrafter(Protocol):
-    """A drafter for one session, wherever it computes (decoding/drafting/contexts.py says what it is asked)."""
+    """A local or remote drafter for one session. Its inputs are defined in decoding/drafting/contexts.py."""
 
     @property
     def name(self) -> str:
-        """What drafts, and why nothing better does."""
+        """The drafter's name, with the reason for any fallback."""
         ...
 
     @property
     def is_local(self) -> bool:
-        """It computes in this process, which sends and hears frames beside."""
+        """True if the drafter computes in the client's process, where it competes with network I/O."""
         ...
 
     async def opened(self) -> None:
-        """Returns once it is known what drafts. To propose waits for that too."""
+        """Wait until the drafter or its fallback has been selected. `propose` also waits for this."""
         ...
 
     async def propose(
@@ -44,23 +44,23 @@ class SessionDrafter(Protocol):
     ) -> tuple[Proposal, ...]: ...
 
     async def close(self) -> None:
-        """Give its memory back, after what it is at work on."""
+        """Free the drafter's memory once its running work has finished."""
         ...
 
 
 class DrafterSource(Protocol):
-    """Makes a drafter for each session."""
+    """A factory that opens one drafter per session."""
 
     async def open(self, rule: ChoiceRule, capacity: int) -> SessionDrafter: ...
 
 
 class LocalDrafter:
-    """A drafter of this process, made when it is first asked: the first frame does not wait for its memory."""
+    """An in-process drafter. It is created on first use, so that the first frame does not wait for its KV cache."""
 
     is_local = True
 
     def __init__(self, name: str, make: Callable[[], Drafter], thread: ComputeThread, *, optional: bool = False) -> None:
-        """If an `optional` drafter has no memory for the session, or its engine dies, n-gram lookup takes over."""
+        """Wrap the factory `make`. An `optional` drafter falls back to n-gram lookup if it lacks memory or its backend dies."""
         self.name = name
         self._optional = optional
         self._make = make
@@ -68,7 +68,7 @@ class LocalDrafter:
         self._thread = thread
 
     async def opened(self) -> None:
-        """It always is."""
+        """Return immediately, because a local drafter needs no discovery."""
 
     async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
         return await self._thread.submit(lambda: self._propose(contexts, steps, candidates, least))
@@ -107,7 +107,7 @@ class NgramSource:
 
 
 class ModelSourceOfDrafts:
-    """Drafts with a small model, loaded once, and n-gram lookup beside it."""
+    """A source of drafters that combine one shared draft model with n-gram lookup."""
 
     def __init__(
         self, source: "Model", span: "Span", thread: ComputeThread, target_vocab_size: int | None = None, auto_name: str = ""
@@ -128,7 +128,7 @@ class ModelSourceOfDrafts:
         self._span.close()
 
     def make(self, rule: ChoiceRule, capacity: int) -> Drafter:
-        """One for a session, for the calling thread."""
+        """Create one session's drafter, for use on the calling thread."""
         from dsd_core.model.drafter import ModelDrafter
 
         self._span.use_few_cores()
@@ -161,7 +161,7 @@ def load_drafter(
     draft_ids, target_ids = source.tokenizer().get_vocab(), target_tokenizer.get_vocab()
     if len(draft_ids.items() & target_ids.items()) < MIN_SHARED_VOCABULARY * max(len(draft_ids), len(target_ids)):
         raise VocabularyMismatch(
-            f"the drafter {auto_name or name} numbers its tokens otherwise than the target; "
+            f"the drafter {auto_name or name} uses different token ids than the target; "
             "choose a drafter of the same family, or --drafter ngram"
         )
     span = load_with_bar(source.runtime(), range(source.shape.num_layers), "the drafter")

@@ -1,4 +1,4 @@
-"""What sessions have learnt that later ones begin with: of a chain of stages for all, of drafts for one caller alone."""
+"""Warm-start state for new sessions: pipeline timings shared by all callers, and draft statistics per caller."""
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
@@ -7,27 +7,27 @@ from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.streaming import Experience
 
 Chain = tuple[Hashable, ...]
-"""Stages, and the way to speculate over them."""
+"""A cache key made of a pipeline's stages and the speculation settings."""
 
 MOST_CHAINS = 16
-"""The most chains whose speed is remembered from one conversation to the next."""
+"""The maximum number of pipelines whose timings are kept between conversations."""
 MOST_EXPERIENCES = 64
-"""The same for pairs of a caller and a chain. The one that was used longest ago makes room."""
+"""The maximum number of (pipeline, caller) entries. The least recently used one is evicted."""
 
 
 class Experiences:
-    """How often drafts were right tells what a caller was answered, so it must not show in another's speed."""
+    """An LRU cache of warm-start state. Acceptance rates reveal something about a caller's output, so they are never shared."""
 
     def __init__(self) -> None:
         self._of_callers: OrderedDict[tuple[Chain, str], Experience] = OrderedDict()
         self._of_stages: OrderedDict[Chain, Estimates] = OrderedDict()
 
     def __len__(self) -> int:
-        """Callers with chains that something was learnt for."""
+        """Return the number of stored (pipeline, caller) entries."""
         return len(self._of_callers)
 
     def take(self, chain: Chain, caller: str, begin: Callable[[], Experience]) -> Experience:
-        """For one session, which gives it back: two at a time would confuse it."""
+        """Remove and return a caller's state, or create it with `begin`. One session owns it until `give_back`."""
         experience = self._of_callers.pop((chain, caller), None)
         if experience is not None:
             return experience

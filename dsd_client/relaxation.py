@@ -1,4 +1,4 @@
-"""Adaptive acceptance as a conversation asks for it: what may be forgiven, and how far latency opens the tolerance."""
+"""Configure relaxed acceptance for a conversation, scaling its tolerance by the measured network latency."""
 
 import asyncio
 import math
@@ -27,27 +27,26 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import UsageError
 
 LOCAL_HOP_SECONDS = 0.002
-"""Seconds of a hop between neighbours, our own handling of it included. They are no latency that is worth an inexact answer."""
+"""The time of a local hop including processing, in seconds. Latency up to this does not justify inexact output."""
 DRAFTER_SECONDS = 1.0
-"""Seconds that a conversation waits until it is known what drafts for it."""
+"""Seconds to wait for a drafter to be selected before falling back to exact acceptance."""
 PROBES = 3
-"""Looks at each stage and at the drafter. The least time counts, so that a busy moment at either end is not taken for
-distance."""
+"""The number of latency probes per stage and drafter. The minimum is used, so that load is not mistaken for distance."""
 
 
-NO_DRAFTER = f"it was not known within {DRAFTER_SECONDS:g} s what drafts, and so not what latency there is to hide"
+NO_DRAFTER = f"no drafter was ready within {DRAFTER_SECONDS:g} s, so the latency factor could not be measured"
 NO_LATENCY, NO_TOLERANCE, NO_BUDGET = "there is no latency to hide", "the tolerance is 0", "the drift budget is 0"
 
 
 @dataclass(frozen=True, slots=True)
 class Relaxation:
-    """A conversation's rule of acceptance. `note` says why it is not what was asked for, or what it lacks."""
+    """A conversation's effective acceptance rule. `note` explains any difference from the requested one."""
 
     rule: Acceptance
     mode: str = "exact"
     tolerance: float = 0.0
     drift_budget: float | None = None
-    """Nats; None: no limit."""
+    """The maximum total drift of a completion in nats, or None for no limit."""
     latency_factor: float = 0.0
     note: str = ""
 
@@ -61,13 +60,13 @@ EXACT = Relaxation(Exact())
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """What the options say. Raises UsageError for what means nothing."""
+    """The requested acceptance options. Invalid values raise UsageError."""
 
     acceptance: str = "exact"
     tolerance: float = TOLERANCE_NATS
     drift_budget: float | None = None
     latency_factor: float | None = None
-    """None: by the latency that there is to hide, when the session opens."""
+    """The fraction of the tolerance to use. None derives it from the latency measured when the session opens."""
 
     def __post_init__(self) -> None:
         if self.acceptance not in MODES:
@@ -86,7 +85,7 @@ class Asked:
 
 
 class Relaxer:
-    """Makes the rule for each conversation. The target's key tokens are found once, when first needed."""
+    """Builds each conversation's acceptance rule. The target's key tokens are classified once, on first use."""
 
     def __init__(self, target: TargetModel, swarm: Swarm) -> None:
         self._target = target
@@ -94,11 +93,11 @@ class Relaxer:
         self._key_tokens: asyncio.Future[KeyTokens | None] | None = None
 
     async def open(self, asked: Asked, stages: Sequence[Stage], drafter: SessionDrafter | None) -> Relaxation:
-        """Fixed for the session, on its first chain of stages."""
+        """Return a session's acceptance rule, which is fixed from the latency of its first pipeline."""
         if not asked.is_lossy:
             return EXACT
         if drafter is None:
-            return Relaxation(Exact(), note="nothing is drafted, so there is nothing to forgive")
+            return Relaxation(Exact(), note="nothing is drafted, so relaxed acceptance does not apply")
         factor = asked.latency_factor
         if factor is None:
             if not await _opens_soon(drafter):
@@ -123,7 +122,7 @@ class Relaxer:
 
 
 def network_seconds(stages: Sequence[Stage]) -> float:
-    """What a frame's way through a chain and back is predicted to spend between machines, rather too little than too much."""
+    """Return a low estimate of the network time of a frame's round trip through a pipeline, in seconds."""
     links = links_of(stages)
     between = [_round_trip(links, one, other) for one, other in pairwise(stages)]
     round_trips = (links.to(stages[0]), *between, links.to(stages[-1]))
@@ -131,7 +130,11 @@ def network_seconds(stages: Sequence[Stage]) -> float:
 
 
 def _round_trip(links: Links[Stage], one: Stage, other: Stage) -> float:
-    """Of peers that state none: what ours to them is on average. Else as they say, but never longer than the way over us."""
+    """Estimate the round-trip time between two stages, in seconds.
+
+    A time that they report is capped at the path through this client. Without one, use the mean of the client's round trips to
+    them.
+    """
     through_us = links.to(one) + links.to(other)
     is_stated = not links.stated.keys().isdisjoint([(one, other), (other, one)])
     return min(links.between(one, other), through_us) if is_stated else through_us / 2
@@ -147,7 +150,10 @@ async def _opens_soon(drafter: SessionDrafter) -> bool:
 
 
 async def _draft_seconds(drafter: SessionDrafter) -> float:
-    """Of a step, at best: the first ones warm up. A drafter learns from what is committed, so only drafts differ."""
+    """Return the fastest of several timed draft steps, in seconds, which excludes warm-up.
+
+    The probes differ only in their draft tokens, because a drafter learns from committed ones.
+    """
     now = asyncio.get_running_loop().time
     taken = []
     for draft in range(PROBES):

@@ -1,4 +1,4 @@
-"""Drafters of the swarm: a peer drafts for us, and when it stalls, lies or is gone, n-gram lookup does."""
+"""Remote drafting on a peer of the swarm, with a fallback to n-gram lookup if the peer stalls, misbehaves or leaves."""
 
 import asyncio
 import logging
@@ -27,38 +27,38 @@ from dsd_core.wire.versions import versions_from_wire
 log = logging.getLogger(__name__)
 
 OPEN_SECONDS = 2.0
-"""Seconds that a peer may take to say that it drafts, and to open a session."""
+"""The time limit, in seconds, for a drafter peer to describe itself or to open a session."""
 SEARCH_SECONDS = 5.0
-"""Seconds that a peer is looked for in all. Drafts wait for that, and what waits for drafts: not streaming."""
+"""The time limit for finding a drafter peer, in seconds. Drafts wait for the search; streaming decoding continues meanwhile."""
 ANSWER_SECONDS = 2.0
-"""Seconds that a request may take ..."""
+"""The base time limit of a draft request, in seconds."""
 READ_SECONDS = 0.01
-"""... and seconds more for each token that the peer has to read first, or drafts in a row."""
+"""Seconds added to a draft request's time limit for each token to prefill and each draft step."""
 AVOID_SECONDS = 60.0
-"""Seconds for which a peer that failed comes after all others."""
+"""Seconds for which a failed drafter peer is tried only after all others."""
 LOOK_SECONDS = 60.0
-"""Seconds from one search to the next, at least, where there was no peer, or it was lost."""
+"""The minimum interval between searches while a session has no drafter peer, in seconds."""
 FIRST_POSITIONS = 2048
-"""The most positions that a peer is asked for at first. It books all of them, and most talks need no more."""
+"""The maximum initial KV capacity of a draft session, in tokens. The peer reserves all of it, and most conversations fit."""
 FULL = 7 / 8
-"""The share of a session's positions that a text may fill before it moves to a larger session. The rest is for its drafts."""
+"""The fraction of a draft session's KV capacity that the context may fill before it is enlarged. The rest is for drafts."""
 
 
 @dataclass(frozen=True, slots=True)
 class DrafterPeer:
-    """A peer that drafts, as it described itself."""
+    """A drafter peer's connection and self-reported vocabulary."""
 
     address: Address
     channel: SharedChannel
     vocabulary_hash: str
-    """Hex. It drafts for targets that number their tokens so."""
+    """The hex hash of the drafter's vocabulary, which must match the target's."""
     peer: PeerId | None = None
     vocab_size: int = 0
     """Rows of its embedding, padding included; 0 if unknown."""
 
     @classmethod
     async def at(cls, address: Address, channel: SharedChannel, peer: PeerId | None = None) -> "DrafterPeer":
-        """Ask. Raises DsdError, ProtocolError where the peer does not draft."""
+        """Query the drafter at `address`. Raise ProtocolError if the peer is not a drafter, or another DsdError on failure."""
         request = drafter_pb2.DescribeDrafterRequest(
             protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest
         )
@@ -77,21 +77,21 @@ class DrafterPeer:
 
 
 class RemoteDrafter:
-    """One session at a drafter peer. Once it has failed it is of no further use. Close it."""
+    """One session on a drafter peer. It must be closed, and cannot be reused after a failure."""
 
     def __init__(self, peer: DrafterPeer, vocab_size: int) -> None:
-        """Use it once it is open. Raises PeerLost where the channel was closed meanwhile."""
+        """Start the draft stream; call `open` before use. Raise PeerLost if the channel has been closed."""
         self.peer = peer
         self._vocab_size = vocab_size
         self._trunk = TrunkSender()
-        self._has_read = False
+        self._has_prefilled = False
         self._using = ExitStack()
         self._stub = draft_stub(self._using.enter_context(peer.channel))
         self._call = self._stub.StreamDrafts()
 
     async def open(self, rule: ChoiceRule, capacity: int) -> Self:
-        """Itself, for texts of up to `capacity` positions. Raises what the peer said, and has closed it then."""
-        self._most = capacity
+        """Open the session for up to `capacity` tokens and return it. On failure, close it and raise the peer's error."""
+        self._max_capacity = capacity
         self._opening = drafter_pb2.OpenDrafts(capacity=min(capacity, FIRST_POSITIONS), sampling=rule_to_wire(rule))
         try:
             await self._exchange(drafter_pb2.StreamDraftsRequest(open=self._opening), OPEN_SECONDS)
@@ -101,12 +101,12 @@ class RemoteDrafter:
         return self
 
     async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float) -> tuple[Proposal, ...]:
-        """Raises DsdError for whatever the peer did wrong."""
+        """Request one proposal per context. Raise DsdError if the peer fails, times out or responds incorrectly."""
         longest = len(contexts.trunk) + max(map(len, contexts.tails), default=0)
-        full = FULL if self._has_read else 1 / 2  # to move costs little before the prompt is read
-        self._has_read = True
-        if longest > full * self._opening.capacity and self._opening.capacity < self._most:
-            await self._open_again(min(self._most, 2 * longest))
+        full = FULL if self._has_prefilled else 1 / 2  # Reopening is cheap before the prefill.
+        self._has_prefilled = True
+        if longest > full * self._opening.capacity and self._opening.capacity < self._max_capacity:
+            await self._open_again(min(self._max_capacity, 2 * longest))
         message = self._trunk.to_wire(contexts, steps=steps, candidates=candidates, least=least)
         if 0 < self.peer.vocab_size < self._vocab_size:  # The target can sample padding, which the peer would refuse.
             for tokens in (message.trunk, message.tail_tokens):
@@ -119,16 +119,19 @@ class RemoteDrafter:
 
     @property
     def has_ended(self) -> bool:
-        """The peer has closed the session, as it does when it is asked nothing for long."""
+        """True if the peer has closed the session, as it does after an idle timeout."""
         return self._call.done()
 
     def close(self) -> None:
-        """The end of the stream is the end of the session."""
+        """End the session by cancelling its stream."""
         self._call.cancel()
         self._using.close()
 
     async def _open_again(self, capacity: int) -> None:
-        """Go on in a larger session, which reads the text again. The old one ends first, or both would count against us."""
+        """Move to a larger session, which prefills again.
+
+        The old one is closed first, or both would count against the quota.
+        """
         with suppress(TimeoutError), errors_of(str(self.peer)):
             async with asyncio.timeout(OPEN_SECONDS):
                 await self._call.done_writing()
@@ -155,35 +158,37 @@ class RemoteDrafter:
 
 
 class SwarmDrafter:
-    """A session's drafter: a peer, which is looked for while the first frames are under way, and n-gram lookup where there is
-    none. Whatever is wrong with the peer costs speed only."""
+    """A session's drafter that uses a peer if one is available, and n-gram lookup otherwise.
+
+    The search overlaps with the first frames. A faulty peer affects only speed.
+    """
 
     is_local = False
 
     def __init__(
         self, find: Callable[[], Awaitable[RemoteDrafter]], instead: SessionDrafter, blame: Callable[[PeerName], None]
     ) -> None:
-        """`find` opens a session, or raises DsdError where there is no peer; `blame` is told who failed later."""
-        self.name = f"{instead.name}: a peer that drafts is being looked for"
-        self._instead = instead
+        """Start the search. `find` opens a session or raises DsdError, and `blame` is called with a peer that fails later."""
+        self.name = f"{instead.name}: searching for a drafter peer"
+        self._fallback = instead
         self._blame = blame
         self._find = find
         self._remote: RemoteDrafter | None = None
-        self._look()
+        self._start_search()
         self._asking = asyncio.Lock()
 
     async def opened(self) -> None:
         await asyncio.wait([self._opening])
-        self._opening.result()  # a bug is nothing that costs speed only
+        self._opening.result()  # Re-raises bugs, which the fallback must not hide.
 
     async def propose(
         self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0
     ) -> tuple[Proposal, ...]:
         async with self._asking:
             lacks_a_peer = self._opening.done() and (self._remote is None or self._remote.has_ended)
-            if lacks_a_peer and asyncio.get_running_loop().time() > self._looked_at + LOOK_SECONDS:
+            if lacks_a_peer and asyncio.get_running_loop().time() > self._searched_at + LOOK_SECONDS:
                 self._leave()
-                self._look()
+                self._start_search()
             await self.opened()
             if self._remote is not None:
                 try:
@@ -191,16 +196,16 @@ class SwarmDrafter:
                 except DsdError as failure:
                     self._blame(self._remote.peer.name)
                     self._give_up(failure)
-        return await self._instead.propose(contexts, steps=steps, candidates=candidates, least=least)
+        return await self._fallback.propose(contexts, steps=steps, candidates=candidates, least=least)
 
     async def close(self) -> None:
         self._opening.cancel()
         await asyncio.wait([self._opening])
         self._leave()
-        await self._instead.close()
+        await self._fallback.close()
 
-    def _look(self) -> None:
-        self._looked_at = asyncio.get_running_loop().time()
+    def _start_search(self) -> None:
+        self._searched_at = asyncio.get_running_loop().time()
         self._opening = asyncio.create_task(self._open())
 
     async def _open(self) -> None:
@@ -211,7 +216,7 @@ class SwarmDrafter:
             self._give_up(failure)
 
     def _give_up(self, failure: DsdError) -> None:
-        before, self.name = self.name, f"{self._instead.name}: {failure}"
+        before, self.name = self.name, f"{self._fallback.name}: {failure}"
         if self.name != before:
             log.warning("%s; drafting with n-gram lookup", failure)
         self._leave()
@@ -223,27 +228,27 @@ class SwarmDrafter:
 
 
 class SwarmSource:
-    """Drafts with a peer of the swarm: the first to answer of those that have not failed lately."""
+    """A source of remote drafters that picks the first responding peer that has not failed recently."""
 
     def __init__(
         self, find: Callable[[], AsyncGenerator[DrafterPeer, None]], instead: NgramSource, vocab_size: int
     ) -> None:
-        """`find` tells the drafters that there are, the first to answer first."""
+        """Create a source from `find`, which yields the available drafter peers in the order in which they respond."""
         self._find = find
-        self._instead = instead
+        self._fallback = instead
         self._vocab_size = vocab_size
         self._failed: dict[PeerName, float] = {}
-        """When each failed last."""
+        """The time of each peer's most recent failure."""
 
     async def open(self, rule: ChoiceRule, capacity: int) -> SwarmDrafter:
-        instead = await self._instead.open(rule, capacity)
+        instead = await self._fallback.open(rule, capacity)
         return SwarmDrafter(partial(self._opened, rule, capacity), instead, self._blame)
 
     async def _opened(self, rule: ChoiceRule, capacity: int) -> RemoteDrafter:
-        """A session at the first peer that takes it. Raises what the last one said."""
+        """Open a session on the first peer that accepts it. If none does, raise the last peer's error."""
         said: DsdError = NoPeers("no peer of the swarm drafts for this model")
         try:
-            # What was opened is not lost to the deadline while the search is being closed.
+            # The timeout is innermost, so it cannot discard an opened session while the search is being closed.
             async with aclosing(self._candidates()) as peers, asyncio.timeout(SEARCH_SECONDS):
                 async for peer in peers:
                     try:
@@ -256,7 +261,7 @@ class SwarmSource:
         raise said
 
     async def _candidates(self) -> AsyncGenerator[DrafterPeer, None]:
-        """Those that failed lately come last, whoever failed first before the others."""
+        """Yield the drafter peers, with recently failed ones last and the oldest failure first among those."""
         since = asyncio.get_running_loop().time() - AVOID_SECONDS
         self._failed = {name: failed_at for name, failed_at in self._failed.items() if failed_at > since}
         failed = []

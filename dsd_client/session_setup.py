@@ -1,4 +1,4 @@
-"""What the session of a conversation is put together from: its rule, its room, what is known of its chain, and its policy."""
+"""Build a conversation's session: its sampling rule, KV capacity, warm-start state and speculation policy."""
 
 import secrets
 from collections.abc import Sequence
@@ -27,20 +27,26 @@ from dsd_core.errors import UsageError
 from dsd_core.wire.codec import MAX_FRAME_NODES, USUAL_TOP_COUNT
 
 FRAME_BYTES = 1 << 20
-"""The most bytes of hidden states that a frame of the prompt fills."""
+"""The maximum size of a prefill chunk's hidden states, in bytes."""
 LEAST_PROMPT_NODES, PIPELINED_PROMPT_NODES = 16, 128
-"""The fewest tokens of a frame of the prompt, and the most where there are several stages. The first ones read on while the
-last ones compute, which takes short frames: of 350 tokens through four stages the first answer came after 146 ms as one frame,
-118 to 126 in frames of 128, and 140 in frames of 64."""
+"""The minimum prefill chunk size, and the maximum on a pipeline of several stages, in tokens.
+
+Small chunks let the stages work concurrently. For 350 tokens on four stages, TTFT was 146 ms with one chunk, 118 to 126 ms with
+chunks of 128, and 140 ms with chunks of 64.
+"""
 BRANCH_SLACK = 256
-"""Positions that a session reserves for branches, beside those of its text."""
+"""The KV tokens that a session reserves for draft branches, in addition to its context."""
 AUTO_LANES = 1
-"""Lanes of `--lanes auto`. Streaming fills one so well that a second makes it 8 % faster at best, often nothing, and at times
-slower, for twice as much that others compute in vain (`python -m benchmarks simulated --lanes 2`)."""
+"""The number of lanes for `--lanes auto`.
+
+With streaming, a second lane is at best 8 % faster, often no faster and sometimes slower, and doubles the wasted computation
+(`python -m benchmarks simulated --lanes 2`).
+"""
 NEAR_TIE_NATS = {"float32": 1e-4, "bfloat16": 5e-2, "float16": 1e-2, "quantised": 0.5}
-"""The lead of a choice, in nats, below which it is a near tie: by the stages' dtype, or how their products are rounded where
-that does not say it. Of 220 choices of SmolLM2 (Q4_1) that fell otherwise by other kernels 215 had been preferred by less
-(`python -m benchmarks margins`)."""
+"""The margin in nats below which a token choice is a near tie, by the stages' dtype or quantised arithmetic.
+
+Of 220 choices of SmolLM2 (Q4_1) that changed with different kernels, 215 had a smaller margin (`python -m benchmarks margins`).
+"""
 
 
 def choice_rule(
@@ -51,7 +57,7 @@ def choice_rule(
     grammar: Grammar | None,
     answer_at: int | None,
 ) -> ChoiceRule:
-    """How tokens are chosen, with the place where the answer begins, if that matters. Raises UsageError where it is missing."""
+    """Build the sampling rule. Raise UsageError if it needs the prompt length `answer_at` and that is None."""
     sampling = given["sampling"] or target.sampling
     seed = secrets.randbits(64) if sampling.seed is None else sampling.seed
     learns = drafts.top_count if isinstance(drafts, RecallSource) else 0
@@ -60,20 +66,23 @@ def choice_rule(
     if not rule.knows_the_answer:
         return rule
     if answer_at is None:
-        raise UsageError("a schema, and penalties that count the answer, need answer_at: how many tokens the prompt has")
+        raise UsageError("schemas, grammars, and frequency and presence penalties need answer_at, the prompt's length")
     return replace(rule, answer_at=answer_at)
 
 
 def branch_slack(given: ConversationOptions, drafts: DrafterSource | None) -> int:
-    """A frame never reaches further than the answer may, so a single line of drafts takes nothing on top. The late rule keeps
-    the target's choice beside what it may forgive: that is a branch. What is remembered always makes a tree."""
+    """Return the extra KV tokens to reserve for draft branches.
+
+    Linear drafts need none, because a frame never extends past the token limit. Branches come from several candidates, from the
+    draft cache, and from "late" acceptance, which keeps the target's choice next to a pending draft.
+    """
     is_tree = isinstance(drafts, RecallSource) and drafts.is_alone
     branches = given["speculation"] == "streaming" and (given["candidates"] > 1 or given["acceptance"] == "late")
     return BRANCH_SLACK if drafts is not None and (branches or is_tree) else 0
 
 
 def experience_of(given: ConversationOptions, stages: Sequence[Stage], guide: Guide | None) -> Chain:
-    """What conversations that learn from each other have in common, besides their caller."""
+    """Return the key under which a caller's conversations share warm-start state."""
     return (*names_of(stages), given["speculation"], given["candidates"], guide is not None)
 
 
@@ -99,7 +108,7 @@ def new_session(
     acceptance: Acceptance,
     guide: Guide | None,
 ) -> Session:
-    """A session of `positions` tokens at most, on stages that have promised memory for `capacity`."""
+    """Create a session with a context length of `positions` tokens, on stages that have reserved `capacity` KV tokens."""
     recalls = drafter if isinstance(drafter, RecallDrafter) else None
     asks_drafter = recalls is None or recalls.is_asked
     config = SessionConfig(
@@ -121,7 +130,7 @@ def _lanes(given: ConversationOptions) -> int:
 
 
 def _policy(given: ConversationOptions, learnt: Experience, asks_drafter: bool) -> Lookahead:
-    """Of a session that drafts, by what is known of its chain."""
+    """Return the speculation policy of a session that has a drafter, initialised from its warm-start state."""
     lookahead = given["lookahead"]
     if given["speculation"] == "streaming":
         return Streaming(given["candidates"], lookahead, learnt)
@@ -131,6 +140,6 @@ def _policy(given: ConversationOptions, learnt: Experience, asks_drafter: bool) 
 
 
 def prompt_nodes(hidden_size: int, stages: int) -> int:
-    """Nodes of a prompt's frame: at most what fills a message of one MiB with hidden states of four bytes a number."""
+    """Return the prefill chunk size in tokens, chosen so that a chunk's float32 hidden states fit in 1 MiB."""
     most = MAX_FRAME_NODES if stages == 1 else PIPELINED_PROMPT_NODES
     return max(LEAST_PROMPT_NODES, min(most, FRAME_BYTES // (4 * hidden_size)))

@@ -277,7 +277,7 @@ async def test_a_streaming_answer_does_not_wait_for_a_peer_to_be_found(
     async with asyncio.timeout(60):
         result = await answer(two_stages, target, node, speculation="streaming", lookahead=None)
     reference.assert_same(result.token_ids)
-    assert result.stats.drafter == "ngram: a peer that drafts is being looked for"
+    assert result.stats.drafter == "ngram: searching for a drafter peer"
 
 
 async def test_an_inexact_answer_does_not_wait_for_a_peer_to_be_found_either(

@@ -26,7 +26,6 @@ from dsd_core.errors import DsdError, PeerLost
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Output, SessionMemory, Span, TreeRows, compute_alone
-from dsd_core.old_names import old_keywords
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_node.absences import Absences
 from dsd_node.pass_costs import PassCosts
@@ -134,7 +133,6 @@ class Engine:
         self.times = LineFit()
         """A linear fit of the seconds per forward pass against its number of rows."""
 
-    @old_keywords(slots="nodes")
     async def reserve(self, nodes: int) -> SessionMemory:
         """Allocate a session's KV cache for `nodes` tokens. Raises OutOfCapacity if it does not fit."""
         reserved = self._thread.submit(lambda: self.span.reserve(nodes))

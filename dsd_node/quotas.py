@@ -17,7 +17,6 @@ from dataclasses import dataclass
 
 from dsd_core.errors import OutOfCapacity, Refused, UsageError
 from dsd_core.membership.ids import PeerId
-from dsd_core.old_names import old_keywords
 from dsd_node.memory_shares import STRANGERS_SHARE, MemoryShares, share_of
 from dsd_node.retry_hints import RETRY_SECONDS as RETRY_SECONDS
 from dsd_node.retry_hints import Refusals
@@ -142,7 +141,6 @@ class Quotas:
         """Return the maximum bytes of KV cache that one session of `peer` may reserve."""
         return self._memory.largest_promise(stranger=peer not in self._known)
 
-    @old_keywords(nbytes="first")
     def open_session(self, session_id: bytes, owner: PeerId, first: int, most: int | None = None) -> None:
         """Admit a session with `first` bytes of KV cache, which may grow to `most`. Raises OutOfCapacity if it does not fit."""
         stranger = owner not in self._known

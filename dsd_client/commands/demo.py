@@ -166,6 +166,3 @@ def _row(results: Sequence[Result]) -> Sequence[str]:
         f"{sum(s.bytes_sent for s in stats)} B",
         f"{sum(s.bytes_received for s in stats)} B",
     )
-
-
-MAX_NEW_TOKENS = SHOWN_TOKENS  # by the names of the first release

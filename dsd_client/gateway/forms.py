@@ -262,6 +262,3 @@ def _read(tokens: Sequence[Token], reader: AnswerReader) -> Any:
         return {"content": "", **said}
     calls = [{name: value for name, value in call.items() if name != "index"} for call in said["tool_calls"]]
     return {**said, "content": said.get("content") or None, "tool_calls": calls}
-
-
-Form = ChoiceForm  # by the names of the first release

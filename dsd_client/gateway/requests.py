@@ -306,6 +306,3 @@ class CompletionRequest(Asked):
         """The request's prompts as a list, each either text or token ids."""
         prompt: Any = self.prompt
         return [prompt] if isinstance(prompt, str) or isinstance(prompt[0], int) else prompt
-
-
-StopText = Text  # by the names of the first release

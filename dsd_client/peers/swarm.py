@@ -29,7 +29,6 @@ from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.transport import Secure, Transport
-from dsd_core.old_names import old_keywords
 
 log = logging.getLogger(__name__)
 
@@ -175,7 +174,6 @@ class Swarm:
             await self._save_seeds()
         return self._directory.records, answers
 
-    @old_keywords(address="peer")
     def is_suspected(self, peer: PeerId | Address | None) -> bool:
         """Test whether other peers report a peer, or any peer at an address, as unresponsive.
 
@@ -243,6 +241,3 @@ class Swarm:
             await asyncio.to_thread(self._last.keep, self._seeds.token(known))
         except (StorageFull, UsageError) as error:
             log.warning("%s", error)
-
-
-MAX_PROVEN = MAX_ANSWERED  # by the names of the first release

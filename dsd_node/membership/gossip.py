@@ -37,7 +37,6 @@ from dsd_core.network.signed_record import require_signature, sign
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
-from dsd_core.old_names import old_keywords
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.gossip import request_to_wire, response_from_wire
@@ -80,7 +79,6 @@ class Gossiper:
         """The records of members that are suspected to have failed, but may still refute it."""
         return self._membership.suspected(_now())
 
-    @old_keywords(statement="own_record")
     def say(self, own_record: Callable[[], OwnRecord]) -> None:
         """Publish this node's record now, and call `own_record` again whenever the record is renewed."""
         self._own_record = own_record

@@ -10,7 +10,6 @@ from functools import partial
 
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
-from dsd_core.old_names import old_keywords
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.serving_plan import ServingPlan
@@ -48,7 +47,6 @@ class LayerChoice:
                     await asyncio.sleep(self.round_seconds / 2)
         return self.records
 
-    @old_keywords(place="plan")
     async def settle(self, plan: ServingPlan, claim: Callable[[range], OwnRecord]) -> range:
         """Claim a span, revise it against other claims until it is stable, and return it. Raises OutOfCapacity if none fits."""
         elders = frozenset(record.peer for record in self.records)
@@ -65,7 +63,6 @@ class LayerChoice:
         return layers
 
 
-@old_keywords(newcomer="choice", place="plan")
 async def needed_elsewhere(choice: LayerChoice, plan: ServingPlan, layers: range) -> range:
     """Wait until two consecutive rebalancing checks recommend the same new span, and return it."""
     pause = choice.round_seconds * LOOK_ROUNDS * (1 + _jitter(choice.peer))

@@ -9,7 +9,6 @@ from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
 from dsd_core.model.interface import Model
 from dsd_core.model.names import is_commit
-from dsd_core.old_names import old_keywords
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
 from dsd_node.engine import Engine
@@ -42,7 +41,6 @@ def serving_record(
     return OwnRecord(addresses, role, state, holding, _capacity(engine, quotas))
 
 
-@old_keywords(place="plan")
 def joining_record(role: Role, addresses: tuple[Address, ...], plan: ServingPlan, layers: range) -> OwnRecord:
     """Build the record of a node that is about to load `layers`."""
     holding = _holding(plan.source, layers, plan.runtime.dtype)

@@ -171,7 +171,8 @@ def _nucleus(logits: NDArray[np.floating[Any]], top_p: float, temperature: float
         scaled = values - best
         with np.errstate(over="ignore"):
             scaled /= min(temperature, MAX_FLOAT32)
-        return np.exp(scaled, out=scaled)
+        np.exp(scaled, out=scaled)
+        return scaled
 
     total = float(weights(logits).sum())
     low, high = top_p * total * (1 - MAX_SUM_ERROR), top_p * total * (1 + MAX_SUM_ERROR)
@@ -188,6 +189,6 @@ def _nucleus(logits: NDArray[np.floating[Any]], top_p: float, temperature: float
     if last != np.searchsorted(cumulative, high):  # a seed's text must not depend on how float32 rounds
         last = int(np.searchsorted(cumulative, top_p * weights(logits.astype(np.float64)).sum()))
     border = descending[min(last, descending.size - 1)]
-    inside = values > border
+    inside: NDArray[np.bool_] = values > border
     inside[np.flatnonzero(values == border)[: last + 1 - np.count_nonzero(inside)]] = True
     return shortlist[inside]

@@ -128,6 +128,3 @@ class NgramIndex:
             if token is not None:
                 found.setdefault(token, length)
         return found
-
-
-Seconded, Stepwise = WithNgrams, MultiStep  # by the names of the first release

@@ -192,6 +192,3 @@ class Estimates:
 
     def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
         self.reliability.on_judged(candidates, choice)
-
-
-Undisturbed = LowQuantile  # The name in the first release.

@@ -187,6 +187,3 @@ class Blocking(Lookahead):
         stretch = self._length.next()
         steps = min(stretch.steps, view.deepest - end.position)
         return (Propose((end.id,), steps, least=stretch.least),) if steps > 0 else ()
-
-
-Stretch = DraftLimit  # The name in the first release.

@@ -21,13 +21,13 @@ from torch import Tensor
 from transformers import AutoTokenizer, DynamicCache, Qwen3ForCausalLM
 
 from dsd_client.bench.acceptance_report import PairedLoss
-from dsd_client.bench.questions import Questions, made_up, read_questions
+from dsd_client.bench.questions import EvalSet, read_eval_set, synthetic_problems
 from dsd_core.decoding.choice.acceptance import LATE_WINDOW, Acceptance, Adaptive, Exact
 from dsd_core.decoding.choice.evidence import After, stands
 from dsd_core.decoding.choice.importance import KeyTokens
 from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
-from dsd_core.decoding.tree import TreeNode
+from dsd_core.decoding.ids import TokenId, TreeTokenId
+from dsd_core.decoding.tree import TreeToken
 from dsd_core.embedded import DRAFTER, TARGET
 from dsd_core.errors import UsageError
 from dsd_core.model.decoder import cache_name
@@ -177,9 +177,9 @@ class Writer:
         rows = zip(best.indices.tolist(), best.values.tolist(), strict=True)
         top = tuple(Candidate(TokenId(token), value, value) for token, value in rows)
         entropy = float(-(log_probs.exp() * log_probs).sum())
-        verdict = Verdict(NodeId(1), TokenId(choice), top[0].score - top[1].score, top, entropy)
+        verdict = Verdict(TreeTokenId(1), TokenId(choice), top[0].score - top[1].score, top, entropy)
         confidence = float(drafter.softmax(-1)[draft])
-        node = TreeNode(NodeId(2), NodeId(1), TokenId(draft), 0, confidence=confidence)
+        node = TreeToken(TreeTokenId(2), TreeTokenId(1), TokenId(draft), 0, confidence=confidence)
         forgiven = self._rule.acceptance.forgive(verdict, [node], drifted)
         return forgiven.drift if forgiven else None
 
@@ -250,13 +250,13 @@ class Evaluation:
         self._rules = [rule for rule in rules(key) if not options.rules or rule.name in options.rules]
 
     def word_problems(self) -> list[Figures]:
-        return self._table(made_up(self._options.problems, self._options.seed))
+        return self._table(synthetic_problems(self._options.problems, self._options.seed))
 
     def of_file(self, path: Path) -> list[Figures]:
         """Of HumanEval's functions `accuracy` is the share of completions that parse."""
-        return self._table(read_questions(path, self._options.prompts))
+        return self._table(read_eval_set(path, self._options.prompts))
 
-    def _table(self, questions: Questions) -> list[Figures]:
+    def _table(self, questions: EvalSet) -> list[Figures]:
         rows: list[Figures] = []
         exact: tuple[list[Text], list[bool]] | None = None
         for rule in self._rules:

@@ -24,7 +24,7 @@ from benchmarks.recall import beginning
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS, Acceptance, Adaptive, Exact
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN
-from dsd_core.decoding.drafting.recall import Memory
+from dsd_core.decoding.drafting.recall import DraftCache
 from dsd_core.decoding.lookahead.streaming import Experience, Streaming
 from dsd_core.model.find import find_model
 from dsd_core.model.token_classes import key_tokens
@@ -38,7 +38,7 @@ class _Asked:
 
     target: TargetModel
     thoughts: Thoughts
-    begin: Callable[[], Memory]
+    begin: Callable[[], DraftCache]
     tokens: int
 
     def answers(self, prompts: Sequence[Thought], delay: float, rule: Acceptance, tolerance: float) -> list[Answer]:

@@ -19,7 +19,7 @@ from benchmarks.emulation.linked_swarm import LinkedSwarm, linked_swarm
 from benchmarks.emulation.wrong_drafter import WrongDrafts
 from dsd_client.bench.acceptance_report import AcceptanceReport
 from dsd_client.bench.comparison import BLOCKING, LINEAR, OFF, STREAMING, Mode, compare
-from dsd_client.bench.questions import Questions, made_up, read_questions
+from dsd_client.bench.questions import EvalSet, read_eval_set, synthetic_problems
 from dsd_client.client import Client
 from dsd_client.drafting import DrafterSource, load_drafter
 from dsd_client.target_model import TargetModel
@@ -38,7 +38,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--rivals", nargs="*", default=[], choices=("late", "fixed"), help="on linear streaming")
     given = parser.parse_args(arguments)
     effort = Effort.parsed(given)
-    sets = [made_up(effort.prompts), *(read_questions(path, effort.prompts) for path in given.files)]
+    sets = [synthetic_problems(effort.prompts), *(read_eval_set(path, effort.prompts) for path in given.files)]
     modes = _modes(given.tolerances, given.latency_factor, given.rivals)
     report = AcceptanceReport("adaptive_speed", f"The embedded pair, N = {given.stages}, {effort.prompts} prompts, greedy")
     traffic: dict[str, Traffic] = {}
@@ -69,7 +69,7 @@ async def _note(
     report: AcceptanceReport,
     effort: Effort,
     linked: LinkedSwarm,
-    questions: Questions,
+    questions: EvalSet,
     modes: Sequence[Mode],
     drafter: DrafterSource | None = None,
 ) -> None:

@@ -24,8 +24,8 @@ from dsd_client.peers.swarm import Swarm
 from dsd_core import embedded
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.frames import Frame, FrameNode
-from dsd_core.decoding.ids import LaneId, NodeId, TokenId
+from dsd_core.decoding.frames import Frame, FrameRow
+from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.model.source import ModelSource, resolve
 from dsd_core.model.span import Span
 from dsd_core.network.seeds import Seeds
@@ -56,7 +56,7 @@ async def _memory(model: str, positions: int) -> Table:
     empty = _empty_torch()
     async with LocalSwarm(model, [f"0:{source.num_layers}"], threads=1) as swarm:
         pid = swarm.nodes[0].pid
-        peers = Swarm(Seeds.parse(swarm.joins), Secure.kept_in(None))
+        peers = Swarm(Seeds.parse(swarm.joins), Secure.from_data_dir(None))
         # Once before, so that what torch allocates for itself when it first computes is not counted as a session's.
         await (await _full_session(peers, source, positions)).close()
         await asyncio.sleep(TIDY_SECONDS)
@@ -84,13 +84,13 @@ async def _memory(model: str, positions: int) -> Table:
 
 
 async def _full_session(peers: Swarm, source: ModelSource, positions: int) -> LaneLink:
-    link = await LaneLink(LaneId(1), await peers.chain(source.shape), ChoiceRule(SamplingParams()), positions).opened()
+    link = await LaneLink(LaneId(1), await peers.pipeline(source.shape), ChoiceRule(SamplingParams()), positions).opened()
     step = 256
     for start in range(0, positions, step):
         ids = range(start + 1, min(start + step, positions) + 1)
         last = ids[-1]
-        nodes = tuple(FrameNode(NodeId(i), NodeId(i - 1), TokenId(i % 1000), wants_verdict=i == last) for i in ids)
-        link.send(Frame(nodes, NodeId(last)))
+        nodes = tuple(FrameRow(TreeTokenId(i), TreeTokenId(i - 1), TokenId(i % 1000), wants_verdict=i == last) for i in ids)
+        link.send(Frame(nodes, TreeTokenId(last)))
     events: asyncio.Queue[object] = asyncio.Queue()
     serving = asyncio.create_task(link.serve(events.put_nowait))
     for _ in range(0, positions, step):

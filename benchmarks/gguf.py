@@ -29,7 +29,7 @@ from dsd_client.client import Client
 from dsd_client.local_swarm import LocalSwarm, spans
 from dsd_client.results import Result
 from dsd_core.gguf.model import GgufModel
-from dsd_core.llama.span import FIRST_CELLS
+from dsd_core.llama.span import INITIAL_CELLS
 from dsd_core.model.find import find_model
 
 QUESTION = "Tell me a long story about a fisherman and the sea."
@@ -94,7 +94,7 @@ class _Bench:
                 held = resident_bytes(swarm.nodes[0].pid)
         self._row("ready with a third", f"{statistics.median(taken):.2f} s", "", statistics.median(taken) / 2, "1 (2 s)")
         first, end = map(int, third.split(":"))
-        more = held - find_model(self._model).runtime().size(FIRST_CELLS).span_bytes(range(first, end))
+        more = held - find_model(self._model).runtime().size(INITIAL_CELLS).span_bytes(range(first, end))
         self._row("over span and cache", f"{more / 1e6:.0f} MB", f"{held / 1e6:.0f} MB in all", more / 150e6, "1 (150 MB)")
 
     async def beside_the_loop(self, nodes: int, goal: str) -> float:

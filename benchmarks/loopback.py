@@ -28,8 +28,8 @@ from dsd_core import embedded
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.events import VerdictsArrived
-from dsd_core.decoding.frames import Frame, FrameNode
-from dsd_core.decoding.ids import LaneId, NodeId, TokenId
+from dsd_core.decoding.frames import Frame, FrameRow
+from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.model.source import ModelSource, resolve
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
@@ -84,14 +84,14 @@ async def _off(swarm: LocalSwarm, model: str, tokens: int) -> float:
 
 
 async def _transport(swarm: LocalSwarm, source: ModelSource, rounds: int = 300) -> Transport:
-    peers = Swarm(Seeds.parse(swarm.joins), Secure.kept_in(None))
-    link = await LaneLink(LaneId(1), await peers.chain(source.shape), ChoiceRule(SamplingParams()), rounds + 1).opened()
+    peers = Swarm(Seeds.parse(swarm.joins), Secure.from_data_dir(None))
+    link = await LaneLink(LaneId(1), await peers.pipeline(source.shape), ChoiceRule(SamplingParams()), rounds + 1).opened()
     events: asyncio.Queue[LaneEvent] = asyncio.Queue()
     serving = asyncio.create_task(link.serve(events.put_nowait))
     times = []
     for number in range(1, rounds + 1):
         started = time.perf_counter()
-        link.send(Frame((FrameNode(NodeId(number), NodeId(number - 1), TokenId(7)),), NodeId(number)))
+        link.send(Frame((FrameRow(TreeTokenId(number), TreeTokenId(number - 1), TokenId(7)),), TreeTokenId(number)))
         answered = await events.get()
         assert isinstance(answered, VerdictsArrived)
         times.append((time.perf_counter() - started - answered.time.total) / (len(link.route) + 1))

@@ -28,11 +28,11 @@ from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS, BLOCK_TOKENS, S
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.embedded.word_problems import Split, draw
 from dsd_core.model.find import find_model
 from dsd_core.model.interface import Model, Output, Span, TreeRows
-from dsd_core.wire.codec import USUAL_TOP_COUNT
+from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 
 TEXT_TOKENS = 512
 LARGEST_FRAME, CHECKED_FRAME = 16, 128
@@ -146,7 +146,7 @@ def measure(
                 break
             params = RULES[number % len(RULES)]
             [claims] = _verdicts(claimant, tokens, [ChoiceRule(params)], _uneven(len(tokens), chance), others)
-            rules = [ChoiceRule(cut, top_count=USUAL_TOP_COUNT) for cut in (params, *(near_cuts(params, name) or ()))]
+            rules = [ChoiceRule(cut, top_count=MAX_TOP_COUNT_V1) for cut in (params, *(near_cuts(params, name) or ()))]
             own, *near = _verdicts(checker, tokens, rules, _even(len(tokens)))
             margins.add(claims, own, near)
         return margins
@@ -203,7 +203,7 @@ def _verdicts(
             assert scores is not None, "a whole model was loaded"
             for by, rule in zip(found, rules, strict=True):
                 by += [
-                    verdict(NodeId(at + 1), here, rule, position=at + 1, history=text[: at + 1])
+                    verdict(TreeTokenId(at + 1), here, rule, position=at + 1, history=text[: at + 1])
                     for at, here in zip(frame, scores, strict=True)
                 ]
         return found

@@ -24,9 +24,9 @@ from rich.table import Table
 
 from dsd_core.gguf.runtime import GgufRuntime
 from dsd_core.llama import cpu_turns
-from dsd_core.llama.branches import Branches
+from dsd_core.llama.branches import SessionTree
 from dsd_core.llama.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
-from dsd_core.llama.sequences import Sequences
+from dsd_core.llama.sequences import SequenceAllocator
 from dsd_core.llama.span import LlamaSpan
 from dsd_core.model.find import find_model
 from dsd_core.model.interface import TreeRows, compute_alone
@@ -91,10 +91,10 @@ def _row_by_row(span: LlamaSpan) -> bytes:
     return hidden
 
 
-class _NeverParking(Sequences):
+class _NeverParking(SequenceAllocator):
     """The baseline: a rejected branch's sequence is emptied, so each new branch copies its whole prefix."""
 
-    def free(self, branches: Branches, nodes: Iterable[int]) -> None:
+    def free(self, branches: SessionTree, nodes: Iterable[int]) -> None:
         super().free(branches, nodes)
         while branches.parked:
             self._release(branches.parked.popitem()[0])
@@ -107,7 +107,7 @@ def branches(runtime: GgufRuntime, context: int, repeats: int) -> Table:
         if lease is not None:
             stack.callback(lease.close)
         sessions = []
-        for planner in (Sequences, _NeverParking):
+        for planner in (SequenceAllocator, _NeverParking):
             with patch("dsd_core.llama.span.Sequences", planner):
                 span = stack.enter_context(closing(LlamaSpan(replace(file, exit="attn_norm-0"), runtime.device)))
             sessions.append(_Session(span, context + repeats + BRANCHES))

@@ -20,10 +20,10 @@ from benchmarks.emulation.recorded import Thought, read_recording
 from benchmarks.emulation.thinking_world import Answer, ThinkingWorld
 from benchmarks.emulation.thoughts import GREEDY, rule_at
 from benchmarks.emulation.virtual_time import Cell
-from dsd_client.recalling import known_at_first
+from dsd_client.recalling import load_initial_cache
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.recall import Memory
+from dsd_core.decoding.drafting.recall import DraftCache
 from dsd_core.decoding.drafting.successors import Successors
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lookahead.best_tree import TreeAtATime
@@ -72,12 +72,12 @@ async def main(arguments: Sequence[str]) -> None:
     Console().print(table)
 
 
-def beginning(model: str, memory: str | None = None) -> Callable[[], Memory]:
+def beginning(model: str, memory: str | None = None) -> Callable[[], DraftCache]:
     """Makes a memory that has heard none of the answers."""
     if memory == "none":
-        return Memory
-    beneath = known_at_first(TargetModel.load(model), Path(memory) if memory else None)
-    return lambda: Memory(Successors(beneath=beneath))
+        return DraftCache
+    beneath = load_initial_cache(TargetModel.load(model), Path(memory) if memory else None)
+    return lambda: DraftCache(Successors(beneath=beneath))
 
 
 def _foreign(answer: Thought) -> Thought:
@@ -103,7 +103,7 @@ class Figures:
 
 
 def replay(
-    make: Callable[[], Lookahead], cell: Cell, recorded: Sequence[Thought], memory: Memory | None, choice: ChoiceRule = GREEDY
+    make: Callable[[], Lookahead], cell: Cell, recorded: Sequence[Thought], memory: DraftCache | None, choice: ChoiceRule = GREEDY
 ) -> Figures:
     """Answer one after the other as was recorded, each by a policy of its own."""
     answers = [_replayed(make(), cell, one, memory, choice) for one in recorded]
@@ -114,6 +114,6 @@ def replay(
     )
 
 
-def _replayed(policy: Lookahead, cell: Cell, recorded: Thought, memory: Memory | None, choice: ChoiceRule) -> Answer:
+def _replayed(policy: Lookahead, cell: Cell, recorded: Thought, memory: DraftCache | None, choice: ChoiceRule) -> Answer:
     world = ThinkingWorld(policy, cell, dict(recorded.after()).get, len(recorded.tokens), memory, choice=choice)
     return world.answer(recorded.prompt, len(recorded.answer))

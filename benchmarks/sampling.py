@@ -9,7 +9,7 @@ import numpy as np
 
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
-from dsd_core.decoding.ids import NodeId
+from dsd_core.decoding.ids import TreeTokenId
 
 SAMPLERS = {
     "greedy": SamplingParams(),
@@ -32,7 +32,7 @@ async def main(arguments: Sequence[str]) -> None:
         for position, logits in enumerate(rows):
             for name, params in SAMPLERS.items():
                 started = time.thread_time()
-                verdict(NodeId(1), logits, ChoiceRule(params, top_count=top_count), position=position)
+                verdict(TreeTokenId(1), logits, ChoiceRule(params, top_count=top_count), position=position)
                 seconds[name].append(time.thread_time() - started)
         for name, taken in seconds.items():
             print(f"{name:22}{top_count:10}{median(taken) * 1000:12.2f}{median(taken) / median(seconds['greedy']):10.1f}")

@@ -20,7 +20,7 @@ from benchmarks.emulation.virtual_time import Cell
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding import stage_tree
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser
-from dsd_core.decoding.drafting.recall import Memory
+from dsd_core.decoding.drafting.recall import DraftCache
 from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import ROOT, TokenId
 from dsd_core.decoding.lookahead.best_tree import TreeAtATime
@@ -57,7 +57,7 @@ def by_lookup(answer: Thought, nodes: int) -> float:
 
 def from_memory(first: Thought, answer: Thought, nodes: int) -> float:
     """Tokens a frame, of a caller who was given the first answer before."""
-    memory, figure = Memory(), 0.0
+    memory, figure = DraftCache(), 0.0
     for each in (first, answer):
         world = ThinkingWorld(TreeAtATime(nodes), CELL, dict(each.after()).get, len(each.tokens), memory)
         figure = _tokens_a_frame(world, each)

@@ -21,7 +21,7 @@ from benchmarks.effort import WIDTH, first_prompts, numbers
 from benchmarks.emulation.one_machine import COSTS, OneMachine
 from benchmarks.emulation.recorded import Text, recorded
 from benchmarks.emulation.virtual_time import Cell
-from dsd_client.drafting import ModelSourceOfDrafts
+from dsd_client.drafting import DraftModelSource
 from dsd_core import embedded
 from dsd_core.decoding.lookahead.contention import Contention
 from dsd_core.decoding.lookahead.estimates import Estimates
@@ -50,7 +50,7 @@ def replay(
     cell: Cell,
     cores: float,
     texts: Sequence[Text],
-    drafters: ModelSourceOfDrafts,
+    drafters: DraftModelSource,
 ) -> Figures:
     """Answer all texts one after the other, by one client; the first once more before, since one that has just come has all to
     learn."""
@@ -75,13 +75,13 @@ def _blocking(k: int, _: Experience) -> Blocking:
     return Blocking(FixedLength(k))
 
 
-def _drafters() -> ModelSourceOfDrafts:
+def _drafters() -> DraftModelSource:
     """Called in this thread, not in its own."""
     source = resolve(str(embedded.DRAFTER))
-    return ModelSourceOfDrafts(source, Span.load(source, range(source.num_layers)), ComputeThread("drafter"))
+    return DraftModelSource(source, Span.load(source, range(source.num_layers)), ComputeThread("drafter"))
 
 
-def _row(cores: float, cell: Cell, texts: Sequence[Text], drafters: ModelSourceOfDrafts) -> list[str]:
+def _row(cores: float, cell: Cell, texts: Sequence[Text], drafters: DraftModelSource) -> list[str]:
     def figures(make: Callable[[Experience], Lookahead]) -> Figures:
         return replay(make, cell, cores, texts, drafters)
 

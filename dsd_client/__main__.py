@@ -8,15 +8,15 @@ import click
 from click.core import ParameterSource
 
 from dsd_client.commands.options import (
-    AnswerOptions,
+    GenerationOptions,
     Tolerances,
-    with_answer_options,
     with_bench_options,
+    with_generation_options,
     with_swarm_options,
 )
 from dsd_client.commands.prompt_text import PromptCommand, prompt_text
 from dsd_core.log_options import with_log_options
-from dsd_core.option_types import UserPath, WholeText
+from dsd_core.option_types import UnsplitString, UserPath
 from dsd_core.settings import Program, config
 
 PROGRAM = "dsd-client"
@@ -43,7 +43,7 @@ def cli() -> None:
 
 
 @cli.command(cls=PromptCommand)
-@with_answer_options
+@with_generation_options
 @click.option(
     "--logprobs",
     type=int,
@@ -60,7 +60,7 @@ def generate(prompt: str | None, logprobs: int, schema: Path | None, form: str |
 
     Text piped to stdin is prepended to PROMPT, or is the whole prompt if PROMPT is omitted.
     """
-    options = AnswerOptions.parse(given)
+    options = GenerationOptions.parse(given)
     text = prompt_text(prompt)
     if not text:
         raise click.UsageError("there is no prompt; pass one as an argument, or pipe it to stdin")
@@ -71,13 +71,13 @@ def generate(prompt: str | None, logprobs: int, schema: Path | None, form: str |
 
 
 @cli.command()
-@with_answer_options
-@click.option("--system", type=WholeText(), metavar="TEXT", help="System prompt of the conversation.")
+@with_generation_options
+@click.option("--system", type=UnsplitString(), metavar="TEXT", help="System prompt of the conversation.")
 @click.option("--resume", is_flag=True, help="Resume the latest saved conversation; /history lists the others.")
 @click.option("--no-history", is_flag=True, help="Do not save this conversation to disk. [default: the latest 20 are saved]")
 def chat(system: str | None, resume: bool, no_history: bool, **given: Any) -> None:
     """Chat with the model in the terminal. /help lists the chat commands."""
-    options = AnswerOptions.parse(given)
+    options = GenerationOptions.parse(given)
     from dsd_client.commands.chat import chat
 
     is_model_named = click.get_current_context().get_parameter_source("model") is ParameterSource.COMMANDLINE
@@ -139,7 +139,7 @@ def bench(
     adaptive   Compare exact, adaptive, late and fixed acceptance at each tolerance. Reports speed, drift in
                nats, and accuracy on GSM8K or on synthetic problems (the default with the embedded target).
     """
-    options = AnswerOptions.parse(given)
+    options = GenerationOptions.parse(given)
     from dsd_client.commands.bench import Bench, bench, bench_adaptive
     from dsd_core import command
 
@@ -148,7 +148,7 @@ def bench(
 
 
 @cli.command()
-@with_answer_options
+@with_generation_options
 @click.option(
     "--host",
     default="localhost",
@@ -214,7 +214,7 @@ def serve(
 
     The options shared with `generate` set the defaults for requests.
     """
-    options = AnswerOptions.parse(given)
+    options = GenerationOptions.parse(given)
     from asyncio import CancelledError
 
     from dsd_client.commands.serve import serve

@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
-from dsd_client.answer_text import AnswerText
+from dsd_client.answer_text import Detokenizer
 from dsd_client.auditing import Auditor, Claim
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation import Conversation
-from dsd_client.kept_texts import KeptTexts
+from dsd_client.kept_texts import PrefixIndex
 from dsd_client.relaxation import Relaxation
 from dsd_client.results import Chunk, Result, Stats, Token
 from dsd_client.target_model import TargetModel
@@ -39,7 +39,7 @@ class AnswerStream:
         traced: Traced,
         auditor: Auditor | None = None,
         called_at: float | None = None,
-        kept: KeptTexts | None = None,
+        kept: PrefixIndex | None = None,
         matcher: Matcher | None = None,
         schema: Schema | None = None,
     ) -> None:
@@ -96,13 +96,13 @@ class AnswerStream:
             raise UsageError("the previous request is still running; wait for it to finish or close it first")
         if max_new_tokens < 1:
             raise UsageError(f"max_new_tokens is {max_new_tokens}; it must be at least 1")
-        if self._rule.knows_the_answer and len(prompt) != self._rule.answer_at:
+        if self._rule.needs_prompt_length and len(prompt) != self._rule.answer_at:
             expected = self._rule.answer_at
             raise UsageError(f"the conversation is for one prompt of {expected} tokens, not {len(prompt)}; open another")
         self._tokens, self._claims, self._checked = [], [], self._checked[:0]
         if structure is None or self._schema is not None:
             structure = OutputStructure(schema=self._schema)
-        text = AnswerText(self._target.tokenizer, prompt, structure.stop_scanner(stop), marks)
+        text = Detokenizer(self._target.tokenizer, prompt, structure.stop_scanner(stop), marks)
         clock, self._called_at = _RequestMeter(self._conversation, self._called_at), None
         reason = FinishReason.CANCELLED
         failure: Exception | None = None
@@ -169,7 +169,7 @@ class AnswerStream:
     def _text(self) -> str:
         return "".join(token.text for token in self._tokens)
 
-    def _chunk(self, committed: Sequence[CommittedToken], text: AnswerText) -> Chunk:
+    def _chunk(self, committed: Sequence[CommittedToken], text: Detokenizer) -> Chunk:
         """Detokenize committed tokens into a chunk, up to the token that completes a stop string."""
         tokens: list[Token] = []
         for token in committed:
@@ -187,9 +187,9 @@ class AnswerStream:
         ids = tuple(token.id for token in self._tokens)
         for lane, chain in self._conversation.heard.items():
             choices = {offset: choice for offset, (judge, choice) in enumerate(self._claims) if judge == lane}
-            self._auditor.hear(Claim(chain, self._rule, tuple(prompt), ids, choices, self._kept))
+            self._auditor.submit_claim(Claim(chain, self._rule, tuple(prompt), ids, choices, self._kept))
 
-    def _flush(self, text: AnswerText) -> Chunk | None:
+    def _flush(self, text: Detokenizer) -> Chunk | None:
         """Append held-back text to the last token and return it as a chunk without tokens, or None if there is none."""
         rest = text.flush()
         if not rest or not self._tokens:

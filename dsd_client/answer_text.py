@@ -15,9 +15,9 @@ class Tokenizer(Protocol):
 
 CONTEXT_TOKENS = 6
 """The number of preceding tokens decoded along with new ones, because some tokenizers drop a leading space."""
-LONGEST_CONTEXT = 48
+MAX_LOOKBACK_TOKENS = 48
 """The maximum number of prompt tokens searched backwards for a character boundary."""
-LONGEST_CHARACTER = 4
+MAX_CHARACTER_TOKENS = 4
 """The maximum number of tokens per character, reached when each UTF-8 byte is a token."""
 _INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 
@@ -50,7 +50,7 @@ class StopScanner:
         return rest
 
 
-class AnswerText:
+class Detokenizer:
     """An incremental detokenizer: push committed tokens, and receive the text that is safe to emit.
 
     The end of the prompt serves as context, because some tokenizers drop a leading space. Text that may start a stop string is
@@ -98,14 +98,14 @@ class AnswerText:
 
     def _context(self, prompt: list[int]) -> list[int]:
         """Return the last few tokens of the prompt, starting at a character boundary."""
-        for count in range(CONTEXT_TOKENS, LONGEST_CONTEXT):
+        for count in range(CONTEXT_TOKENS, MAX_LOOKBACK_TOKENS):
             if not self._decode(prompt[-count:]).startswith(_INCOMPLETE):
                 return prompt[-count:]
-        return prompt[-LONGEST_CONTEXT:]
+        return prompt[-MAX_LOOKBACK_TOKENS:]
 
     def _whole_characters(self, tokens: list[int]) -> str:
         """Decode `tokens`, omitting a trailing partial character that the completion will finish."""
-        beginnings = (tokens[: max(0, len(tokens) - cut)] for cut in range(LONGEST_CHARACTER))
+        beginnings = (tokens[: max(0, len(tokens) - cut)] for cut in range(MAX_CHARACTER_TOKENS))
         return max((self._decode(beginning).rstrip(_INCOMPLETE) for beginning in beginnings), key=len)
 
     def _decode(self, tokens: list[int]) -> str:

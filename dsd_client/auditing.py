@@ -6,8 +6,8 @@ import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from dsd_client.kept_texts import KeptTexts
-from dsd_client.lane_link import Keeping, LaneEvent, LaneLink
+from dsd_client.kept_texts import PrefixIndex
+from dsd_client.lane_link import LaneEvent, LaneLink, PrefixCaching
 from dsd_client.peers.stage import Stage
 from dsd_core.decoding.choice.audit import (
     AuditBook,
@@ -22,8 +22,8 @@ from dsd_core.decoding.choice.audit import (
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.events import VerdictsArrived
-from dsd_core.decoding.frames import MAX_ASKED_NODES, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, NodeId, TokenId
+from dsd_core.decoding.frames import MAX_VERDICT_ROWS, Verdict
+from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.round_clock import RoundClock
 from dsd_core.decoding.tree import TokenTree
@@ -31,24 +31,24 @@ from dsd_core.errors import DsdError, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_core.tasks import first_of
-from dsd_core.wire.codec import USUAL_TOP_COUNT
+from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 
 log = logging.getLogger(__name__)
 
-WAITING = 8
+MAX_QUEUED_AUDITS = 8
 """The maximum number of completions queued for audit. Further ones are skipped, so auditing never blocks generation."""
 AUDIT_SECONDS = 60.0
 """The time limit of one audit, in seconds. An audit that exceeds it is abandoned."""
 GRACE_SECONDS = 2.0
 """Seconds that a closing client waits for pending audits. It is short so that commands exit promptly."""
-CHUNK = MAX_ASKED_NODES
+CHUNK = MAX_VERDICT_ROWS
 """The number of tokens per audit frame, small enough that every token may request a verdict."""
 
 _RANDOM = random.SystemRandom()
 """The random source that selects blocks to audit. Peers must not be able to predict it."""
 
 Chain = Sequence[Stage]
-FindChain = Callable[[Chain, ChoiceRule], Awaitable[Chain]]
+FindPipeline = Callable[[Chain, ChoiceRule], Awaitable[Chain]]
 """A function that finds a pipeline that supports a sampling rule, avoiding the given stages where possible."""
 
 
@@ -66,7 +66,7 @@ class Claim:
     Other pipelines may have verified the remaining offsets. With relaxed acceptance, a choice can differ from the committed
     token.
     """
-    kept: KeptTexts | None = None
+    kept: PrefixIndex | None = None
     """The caller's prefix index, so that auditing pipelines use the prefix cache too. None disables caching."""
 
     @property
@@ -81,7 +81,7 @@ class Auditor:
     """Audits submitted claims while `run` is active, and records bans of dishonest peers in `banned`."""
 
     def __init__(
-        self, find_chain: FindChain, banned: BannedPeers, struck: StruckPeers, *, floor: float, arithmetic: str = ""
+        self, find_chain: FindPipeline, banned: BannedPeers, struck: StruckPeers, *, floor: float, arithmetic: str = ""
     ) -> None:
         """Create an auditor. `arithmetic` names the stages' numeric precision if their dtype does not determine it."""
         self.book: AuditBook[PeerId] = AuditBook(floor)
@@ -92,14 +92,14 @@ class Auditor:
         self._banned = banned
         self._struck = struck
         self._arithmetic = arithmetic
-        self._claims: asyncio.Queue[Claim] = asyncio.Queue(WAITING)
+        self._claims: asyncio.Queue[Claim] = asyncio.Queue(MAX_QUEUED_AUDITS)
 
-    def hear(self, claim: Claim) -> None:
+    def submit_claim(self, claim: Claim) -> None:
         """Queue a claim for audit without blocking. Drop it if the queue is full."""
         if claim.choices and not self._claims.full():
             self._claims.put_nowait(claim)
 
-    def catch(self, peer: PeerId, at: str) -> None:
+    def report_invalid_verdict(self, peer: PeerId, at: str) -> None:
         """Record a strike against a peer that sent an impossible verdict, and ban it if the audit policy says so."""
         self.book.restore(peer, strikes=self._struck.count(peer))
         log.warning("%s sent an impossible verdict: %s", peer, at)
@@ -210,16 +210,16 @@ async def _verdicts(
 
     The stages see an ordinary session: a long prompt in which some tokens request a verdict.
     """
-    rule = replace(claim.rule, params=params, top_count=USUAL_TOP_COUNT)
+    rule = replace(claim.rule, params=params, top_count=MAX_TOP_COUNT_V1)
     # The choice at an offset is the verdict of the preceding token. Tree token ids start at 1.
-    wanted = {NodeId(len(claim.prompt) + offset): offset for offset in offsets}
+    wanted = {TreeTokenId(len(claim.prompt) + offset): offset for offset in offsets}
     tree = TokenTree()
     for token in (*claim.prompt, *claim.tokens)[: max(wanted)]:
         tree.commit(tree.add(tree.tip.id, TokenId(token)))
-    keeping = Keeping(claim.kept.tag, tree.tokens[: min(wanted) - 1]) if claim.kept else None
+    keeping = PrefixCaching(claim.kept.tag, tree.tokens[: min(wanted) - 1]) if claim.kept else None
     link = await LaneLink(LaneId(0), checker, rule, len(tree.tokens), keeping=keeping).opened()
     lane = Lane(link.lane, RoundClock(AUDIT_SECONDS), *link.held)
-    lane.recognise(tree)
+    lane.match_cached_prefix(tree)
     checks: dict[int, Verdict] = {}
     complete = asyncio.Event()
 

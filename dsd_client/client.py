@@ -21,31 +21,31 @@ from dsd_client.auto_drafter import drafter_candidates, load_auto_drafter
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation import Conversation
 from dsd_client.conversation_options import MAX_NEW_TOKENS, TIMEOUT_SECONDS, ConversationOptions, SchemaClass, complete
-from dsd_client.drafting import DrafterSource, ModelSourceOfDrafts, NgramSource, SessionDrafter, load_drafter
-from dsd_client.experiences import MOST_CHAINS, Experiences
+from dsd_client.drafting import DrafterSource, DraftModelSource, NgramSource, SessionDrafter, load_drafter
+from dsd_client.experiences import MAX_PIPELINES, WarmStartCache
 from dsd_client.forks import closed, opened, require_own
-from dsd_client.kept_texts import KeptTexts
+from dsd_client.kept_texts import PrefixIndex
 from dsd_client.lane_source import LaneSource
-from dsd_client.peers.chain_choice import Wishes
+from dsd_client.peers.chain_choice import RouteConstraints
 from dsd_client.peers.peer_view import PeerView, survey
 from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.recalling import RecallSource
-from dsd_client.relaxation import Asked, Relaxer
+from dsd_client.relaxation import AcceptanceOptions, Relaxer
 from dsd_client.remote_drafter import SwarmSource
 from dsd_client.results import Chunk, Result
 from dsd_client.session_setup import (
     AUTO_LANES,
     BRANCH_SLACK,
     FRAME_BYTES,
-    LEAST_PROMPT_NODES,
+    MIN_PREFILL_CHUNK,
     NEAR_TIE_NATS,
-    PIPELINED_PROMPT_NODES,
+    PIPELINED_PREFILL_CHUNK,
     branch_slack,
     choice_rule,
-    experience_of,
     first_experience,
     new_session,
+    warm_start_key,
 )
 from dsd_client.target_choice import find_target
 from dsd_client.target_model import TargetModel
@@ -65,7 +65,7 @@ from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.network.transport import transport
-from dsd_core.tasks import to_the_end
+from dsd_core.tasks import run_shielded
 
 if TYPE_CHECKING:
     from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
@@ -74,11 +74,11 @@ __all__ = [
     "AUTO_LANES",
     "BRANCH_SLACK",
     "FRAME_BYTES",
-    "LEAST_PROMPT_NODES",
     "MAX_NEW_TOKENS",
-    "MOST_CHAINS",
+    "MAX_PIPELINES",
+    "MIN_PREFILL_CHUNK",
     "NEAR_TIE_NATS",
-    "PIPELINED_PROMPT_NODES",
+    "PIPELINED_PREFILL_CHUNK",
     "TIMEOUT_SECONDS",
     "Client",
     "ConversationOptions",
@@ -141,7 +141,7 @@ class Client:
         self._timeout = timeout
         self._memory_of_answers = memory_of_answers
         self._keeps = keep
-        self._kept_texts: KeptTexts | None = None
+        self._kept_texts: PrefixIndex | None = None
         self._process = os.getpid()
         self._thread: ComputeThread
         self._swarm: Swarm | None = None
@@ -149,7 +149,7 @@ class Client:
         self._drafter: DrafterSource | None = None
         self._relaxer: Relaxer | None = None
         self._grammars: Grammars | None = None
-        self._experiences = Experiences()
+        self._experiences = WarmStartCache()
 
     async def __aenter__(self) -> "Client":
         self._process = os.getpid()
@@ -158,13 +158,13 @@ class Client:
         self._swarm = Swarm(self._seeds, ends, self._last, self._banned)
         try:
             opened(self)
-            self._kept_texts = KeptTexts.load(self._data_dir) if self._keeps else None
+            self._kept_texts = PrefixIndex.load(self._data_dir) if self._keeps else None
             model = await find_target(self._model, self._swarm)
             self._target = await asyncio.to_thread(TargetModel.of, model)
             self._relaxer = Relaxer(self._target, self._swarm)
             tokenizer = self._target.tokenizer
             self._grammars = Grammars(lambda: tokenizer, self._target.shape.vocab_size)
-            await self._swarm.chain(self._target.shape, patience=self._timeout)
+            await self._swarm.pipeline(self._target.shape, patience=self._timeout)
             self._start_auditing()
             self._drafter = await asyncio.to_thread(self._load_drafter, model)
         except BaseException:
@@ -173,7 +173,7 @@ class Client:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await to_the_end(self._close())
+        await run_shielded(self._close())
 
     async def _close(self) -> None:
         if self._auditor is not None and self._auditing is not None:
@@ -184,7 +184,7 @@ class Client:
             await self._swarm.close()
         self._thread.close()
         loaded = self._drafter.beside if isinstance(self._drafter, RecallSource) else self._drafter
-        if isinstance(loaded, ModelSourceOfDrafts) and self._drafter is not self._drafts:  # The caller's own stays open.
+        if isinstance(loaded, DraftModelSource) and self._drafter is not self._drafts:  # The caller's own stays open.
             await asyncio.to_thread(loaded.close)
         closed(self)
 
@@ -211,7 +211,7 @@ class Client:
         assert self._swarm is not None
         return list((await survey(self._swarm, self.target.shape)).peers)
 
-    async def answer_room(self, prompt_tokens: int) -> int:
+    async def default_max_tokens(self, prompt_tokens: int) -> int:
         """Return the token limit for a completion whose request sets none.
 
         This is the rest of the model's context length. If the best pipeline cannot reserve that much, it is half of what the
@@ -220,7 +220,7 @@ class Client:
         shape = self.target.shape
         wanted = shape.max_positions - prompt_tokens
         assert self._swarm is not None
-        stages = await self._swarm.chain(shape, patience=self._timeout)
+        stages = await self._swarm.pipeline(shape, patience=self._timeout)
         reservable = min(stage.description.most_capacity or shape.max_positions for stage in stages) - prompt_tokens
         return max(1, wanted if wanted <= reservable else reservable // 2)
 
@@ -266,7 +266,7 @@ class Client:
 
         Messages and tools use the format of OpenAI's API. `tool_choice` is "auto" (the default), "none", "required" or a tool's
         name. `template` sets chat template variables, such as `{"enable_thinking": False}`. With a schema, the result's `value`
-        is the parsed object. `max_new_tokens` defaults to the limit from `answer_room`.
+        is the parsed object. `max_new_tokens` defaults to the limit from `default_max_tokens`.
         """
         asked: dict[str, Any] = {"tools": tools, "tool_choice": tool_choice, "template": template, **options}
         async for chunk in self.stream_chat(messages, max_new_tokens=max_new_tokens, stop=stop, **asked):
@@ -346,10 +346,10 @@ class Client:
         drafts = self._drafter if given["speculation"] != "off" else None
         if isinstance(drafts, RecallSource):
             drafts = drafts.of(given["caller"])
-        asked = Asked(given["acceptance"], given["tolerance"], given["drift_budget"], given["latency_factor"])
+        asked = AcceptanceOptions(given["acceptance"], given["tolerance"], given["drift_budget"], given["latency_factor"])
         schema = given["schema"]
         schema = schema if schema is None or isinstance(schema, Mapping) else schema.model_json_schema()
-        grammar = await self.require_obeyable(schema=schema, grammar=given["grammar"])
+        grammar = await self.compile_constraint(schema=schema, grammar=given["grammar"])
         rule = choice_rule(given, self.target, asked, drafts, grammar, answer_at)
         assert self._grammars is not None
         matcher = await self._grammars.matcher(grammar) if grammar else None
@@ -371,7 +371,7 @@ class Client:
             if drafter is not None:
                 await drafter.close()
             raise
-        chain = experience_of(given, link.stages, guide)
+        chain = warm_start_key(given, link.stages, guide)
         learnt = self._experiences.take(chain, given["caller"], partial(first_experience, given, link.stages, drafter))
         session = new_session(
             given, self.target, link.stages, drafter, learnt,
@@ -389,7 +389,7 @@ class Client:
         finally:
             self._experiences.give_back(chain, given["caller"], learnt)
 
-    async def require_obeyable(
+    async def compile_constraint(
         self, *, schema: Mapping[str, Any] | SchemaClass | None = None, grammar: str | None = None
     ) -> Grammar | None:
         """Compile `schema` or `grammar` for constrained decoding. Raise UsageError naming any unsupported part."""
@@ -414,7 +414,7 @@ class Client:
     async def _chain_without(self, avoided: Collection[Stage], rule: ChoiceRule) -> Sequence[Stage]:
         """Return a pipeline that supports `rule`, using the stages in `avoided` only if necessary."""
         assert self._swarm is not None
-        return await self._swarm.chain(self.target.shape, replace(Wishes.of(rule), serving=frozenset(names_of(avoided))))
+        return await self._swarm.pipeline(self.target.shape, replace(RouteConstraints.of(rule), serving=frozenset(names_of(avoided))))
 
     def _load_drafter(self, model: Model) -> DrafterSource | None:
         target, drafter = self.target, self._drafts

@@ -43,16 +43,16 @@ from dsd_core.decoding.events import (
     Tick,
     VerdictsArrived,
 )
-from dsd_core.decoding.ids import LaneId, NodeId, TokenId
+from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.session import Session
 from dsd_core.errors import DsdError, Fault, NoPeers, ProtocolError
-from dsd_core.tasks import TaskSet, to_the_end
+from dsd_core.tasks import TaskSet, run_shielded
 
 log = logging.getLogger(__name__)
 
 Given = TypeVarTuple("Given")
 
-RETRY_SECONDS, LONGEST_RETRY_SECONDS = 0.1, 2.0
+RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 2.0
 """The initial and maximum delay between attempts to open a lane, in seconds. The delay doubles after each attempt."""
 REPLAN_SECONDS = 15.0
 """Seconds between checks for a significantly faster pipeline."""
@@ -132,7 +132,7 @@ class Conversation:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await to_the_end(self._end())
+        await run_shielded(self._end())
 
     async def _end(self) -> None:
         for task in self._tasks:
@@ -291,7 +291,7 @@ class Conversation:
         """Check periodically for a significantly faster pipeline, and migrate the session's only lane once it responds."""
         await asyncio.sleep(REPLAN_SECONDS)
         while link.lane in self._links:
-            if await self._source.has_sooner(link):
+            if await self._source.has_faster_pipeline(link):
                 return self._on_event(LaneDraining(link.lane))
             await asyncio.sleep(REPLAN_SECONDS)
 
@@ -329,7 +329,7 @@ class Conversation:
                     is_first = pause == RETRY_SECONDS and not self._links  # Generation is stalled.
                     log.log(logging.WARNING if is_first else logging.DEBUG, "waiting for other peers: %s", error)
                     self._last_failure = error
-                pause = RETRY_SECONDS if await _wait_for_event(lane_lost, pause) else min(2 * pause, LONGEST_RETRY_SECONDS)
+                pause = RETRY_SECONDS if await _wait_for_event(lane_lost, pause) else min(2 * pause, MAX_RETRY_SECONDS)
                 await self._answering.wait()
 
     async def _found_lane(self, replica: bool) -> LaneLink:
@@ -350,7 +350,7 @@ class Conversation:
         self._lane_lost.set()
         self._lane_lost = asyncio.Event()
         if link.refuted and self._auditor is not None:
-            self._auditor.catch(link.stages[-1].peer, link.refuted)
+            self._auditor.report_invalid_verdict(link.stages[-1].peer, link.refuted)
         self._close(lane)
 
     def _close(self, lane: LaneId) -> None:
@@ -361,14 +361,14 @@ class Conversation:
             self.trace.lost(lane)
         sent, received = self._closed_links_bytes
         self._closed_links_bytes = sent + link.bytes_sent, received + link.bytes_received
-        end, tokens = self.session.read_by(lane)
+        end, tokens = self.session.computed_prefix(lane)
         if self._unshared_prompt:
             # The prefill was interrupted. A stage in a long pass confirms the close too late for the retry.
             self._source.prefilled(link, tokens)
         # Older stages report no progress, but say on closing how much of the prompt they have cached.
         self._closing.start(self._close_link(link, end, tokens or self._unshared_prompt))
 
-    async def _close_link(self, link: LaneLink, end: NodeId, tokens: Sequence[TokenId]) -> None:
+    async def _close_link(self, link: LaneLink, end: TreeTokenId, tokens: Sequence[TokenId]) -> None:
         """Close a lane whose KV cache is valid up to tree token `end`, and record the prefix that its stages cached."""
         kept = await link.close(end)
         self._source.ended(link, tokens[:kept])

@@ -106,7 +106,7 @@ class NgramSource:
         return LocalDrafter("ngram", lambda: MultiStep(NgramGuesser()), self._thread)
 
 
-class ModelSourceOfDrafts:
+class DraftModelSource:
     """A source of drafters that combine one shared draft model with n-gram lookup."""
 
     def __init__(
@@ -165,4 +165,4 @@ def load_drafter(
             "choose a drafter of the same family, or --drafter ngram"
         )
     span = load_with_bar(source.runtime(), range(source.shape.num_layers), "the drafter")
-    return ModelSourceOfDrafts(source, span, thread, target_vocab_size, auto_name)
+    return DraftModelSource(source, span, thread, target_vocab_size, auto_name)

@@ -18,7 +18,7 @@ from typing import cast
 from dsd_core.address import Address
 from dsd_core.tasks import TaskSet, cancel_all
 
-HELD_BYTES = 16 << 20
+MAX_BUFFERED_BYTES = 16 << 20
 """The maximum number of bytes buffered per direction of a connection. Reading pauses above it."""
 
 
@@ -212,7 +212,7 @@ class _End(asyncio.Protocol):
         """Apply backpressure: pause reading while the buffers are full, and resume otherwise."""
         if self._transport is None or self._transport.is_closing():
             return
-        if self.other._blocked or self._held_bytes > HELD_BYTES:
+        if self.other._blocked or self._held_bytes > MAX_BUFFERED_BYTES:
             self._transport.pause_reading()
         else:
             self._transport.resume_reading()

@@ -9,13 +9,13 @@ from dsd_core.decoding.lookahead.streaming import Experience
 Chain = tuple[Hashable, ...]
 """A cache key made of a pipeline's stages and the speculation settings."""
 
-MOST_CHAINS = 16
+MAX_PIPELINES = 16
 """The maximum number of pipelines whose timings are kept between conversations."""
-MOST_EXPERIENCES = 64
+MAX_WARM_STARTS = 64
 """The maximum number of (pipeline, caller) entries. The least recently used one is evicted."""
 
 
-class Experiences:
+class WarmStartCache:
     """An LRU cache of warm-start state. Acceptance rates reveal something about a caller's output, so they are never shared."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class Experiences:
         if experience.estimates.known:
             self._of_stages[chain] = experience.estimates
             self._of_stages.move_to_end(chain)
-        if len(self._of_callers) > MOST_EXPERIENCES:
+        if len(self._of_callers) > MAX_WARM_STARTS:
             self._of_callers.popitem(last=False)
-        if len(self._of_stages) > MOST_CHAINS:
+        if len(self._of_stages) > MAX_PIPELINES:
             self._of_stages.popitem(last=False)

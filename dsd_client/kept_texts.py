@@ -24,9 +24,9 @@ from dsd_core.network import private_file
 SECRET_FILE = "context_secret"
 SECRET_BYTES = 32
 """Bytes of the secret that callers' tags are derived from."""
-KEPT_SECONDS = 1800.0
+PREFIX_TTL_SECONDS = 1800.0
 """The lifetime of a prefix index entry, in seconds. No stage caches a prefix for longer."""
-MOST_TEXTS = 256
+MAX_INDEXED_PREFIXES = 256
 """The maximum number of indexed prefixes across all callers.
 
 As on the stages, eviction removes the oldest prefix of the caller that has the most.
@@ -44,7 +44,7 @@ class _CachedPrefix:
     until: float
 
 
-class KeptTexts:
+class PrefixIndex:
     """One caller's view of the client's index of cached prefixes."""
 
     def __init__(self, secret: bytes, caller: str = "", texts: list[_CachedPrefix] | None = None) -> None:
@@ -55,7 +55,7 @@ class KeptTexts:
         """The indexed prefixes of all callers, oldest first."""
 
     @classmethod
-    def load(cls, data_dir: Path | None) -> "KeptTexts":
+    def load(cls, data_dir: Path | None) -> "PrefixIndex":
         """Create an empty index with the tag secret stored in `data_dir`, so that later clients can reuse cached prefixes.
 
         Raise UsageError if the secret's file is readable by other users.
@@ -63,11 +63,11 @@ class KeptTexts:
         fresh = secrets.token_bytes(SECRET_BYTES)
         if data_dir is None:
             return cls(fresh)
-        private_file.create_if_room(data_dir / SECRET_FILE, fresh)
+        private_file.create_unless_full(data_dir / SECRET_FILE, fresh)
         return cls(private_file.read(data_dir / SECRET_FILE) or fresh)
 
-    def of(self, caller: str) -> "KeptTexts":
-        return KeptTexts(self._secret, caller, self._texts)
+    def of(self, caller: str) -> "PrefixIndex":
+        return PrefixIndex(self._secret, caller, self._texts)
 
     def tag(self, peer: PeerId) -> bytes:
         """Return the tag under which `peer` caches this caller's prefixes."""
@@ -75,10 +75,10 @@ class KeptTexts:
 
     def remember(self, chain: Chain, tokens: Sequence[TokenId]) -> None:
         """Record that a pipeline has cached `tokens`, replacing the entries that they extend."""
-        kept = _CachedPrefix(self._caller, chain, np.array(tokens, dtype=np.uint32), _now() + KEPT_SECONDS)
+        kept = _CachedPrefix(self._caller, chain, np.array(tokens, dtype=np.uint32), _now() + PREFIX_TTL_SECONDS)
         self._drop([text for text in self._own(chain) if _common_length(text.tokens, kept.tokens) == len(text.tokens)])
         self._texts.append(kept)
-        if len(self._texts) > MOST_TEXTS:
+        if len(self._texts) > MAX_INDEXED_PREFIXES:
             most = Counter(text.caller for text in self._texts)
             self._drop([max(self._texts, key=lambda text: most[text.caller])])
 

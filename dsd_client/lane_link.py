@@ -16,10 +16,10 @@ from dsd_core.address import Address
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.events import LaneDraining, LanePrefilled, LaneWaiting, VerdictsArrived
 from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, NodeId, TokenId
+from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut
 from dsd_core.membership.ids import PeerId, public_bytes_of
-from dsd_core.network.channels import break_noticed
+from dsd_core.network.channels import wait_for_disconnect
 from dsd_core.network.status import error_of, errors_of
 from dsd_core.network.stubs import stage_stub
 from dsd_core.network.write_watchdog import WriteWatchdog
@@ -27,8 +27,8 @@ from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.codec import (
     SESSION_ID_BYTES,
     SESSION_TIME_BYTES,
-    beginning_to_wire,
     frame_to_wire,
+    prefix_to_wire,
     rule_to_wire,
     time_from_wire,
     verdicts_from_wire,
@@ -37,7 +37,7 @@ from dsd_core.wire.v1 import stage_pb2
 
 IDLE_SECONDS = 1800
 """The session idle timeout, in seconds. It is the maximum that nodes allow, so that the KV cache survives pauses in a chat."""
-FIRST_POSITIONS = 320
+INITIAL_KV_TOKENS = 320
 """The initial KV capacity of a growable session, in tokens.
 
 Admitted sessions get the rest in order. A smaller value would admit too many, which would then have to wait.
@@ -56,7 +56,7 @@ LaneEvent = VerdictsArrived | LaneDraining | LaneWaiting | LanePrefilled
 
 
 @dataclass(frozen=True, slots=True)
-class Keeping:
+class PrefixCaching:
     """A session's prefix cache settings: the tag to cache under, and the prefix to look up."""
 
     tag: Callable[[PeerId], bytes]
@@ -77,7 +77,7 @@ class LaneLink:
         rule: ChoiceRule,
         capacity: int,
         *,
-        keeping: Keeping | None = None,
+        keeping: PrefixCaching | None = None,
     ) -> None:
         """Start opening a session of `capacity` tokens on every stage.
 
@@ -145,15 +145,15 @@ class LaneLink:
         return all(task.done() and not task.cancelled() and task.exception() is None for task in self._opening)
 
     @property
-    def held(self) -> tuple[Sequence[TokenId], NodeId]:
+    def held(self) -> tuple[Sequence[TokenId], TreeTokenId]:
         """The prefix cached on all stages, and the highest tree token id on any of them; `((), ROOT)` while unknown."""
         if self._keeping is None:
             return (), ROOT
         text = self._keeping.text
         if self._keeping.is_expected:
-            return text, NodeId(len(text))
+            return text, TreeTokenId(len(text))
         kept = [min(opening.result(), len(text)) for opening in self._opening] if self.is_open else [0]
-        return text[: min(kept)], NodeId(max(kept))
+        return text[: min(kept)], TreeTokenId(max(kept))
 
     def send(self, frame: Frame) -> None:
         """Queue a frame for the first stage. Raise TimedOut if the queue is full because the stage has stopped reading."""
@@ -162,7 +162,7 @@ class LaneLink:
         except asyncio.QueueFull:
             raise self._frozen() from None
 
-    def prune(self, nodes: Sequence[NodeId]) -> None:
+    def prune(self, nodes: Sequence[TreeTokenId]) -> None:
         """Tell each stage directly to skip these refuted drafts."""
         for index, stream in self._prunes.items():
             if index > 0 or self._outbox.empty():  # Otherwise the `keep` of the next frame tells the first stage as soon.
@@ -218,7 +218,7 @@ class LaneLink:
                     deliver(LaneWaiting(self.lane))
                     continue
                 if message.prefilled:
-                    deliver(LanePrefilled(self.lane, NodeId(message.prefilled)))
+                    deliver(LanePrefilled(self.lane, TreeTokenId(message.prefilled)))
                     continue
                 verdicts = self._parse_verdicts(message)
                 self.answered.set()
@@ -241,7 +241,7 @@ class LaneLink:
             self.refuted = str(error)
             raise
 
-    async def close(self, keep: NodeId = ROOT) -> int:
+    async def close(self, keep: TreeTokenId = ROOT) -> int:
         """Close the session on every stage, and return the number of prefix tokens that all of them cached.
 
         The cached prefix ends at tree token `keep`. An unreachable stage frees its KV cache when its stream ends.
@@ -287,14 +287,14 @@ def _session_id(now: float) -> bytes:
 
 
 def _request(
-    stages: Sequence[Stage], index: int, session_id: bytes, rule: ChoiceRule, capacity: int, keeping: Keeping | None
+    stages: Sequence[Stage], index: int, session_id: bytes, rule: ChoiceRule, capacity: int, keeping: PrefixCaching | None
 ) -> stage_pb2.OpenSessionRequest:
     """Build the OpenSession request for stage `index`, with its neighbours and, for the last stage, the sampling rule."""
     grows = all(stage.description.sessions_grow for stage in stages)
     upstream, downstream = stages[index - 1] if index else None, stages[index + 1] if index + 1 < len(stages) else None
     return stage_pb2.OpenSessionRequest(
         session_id=session_id,
-        capacity=min(FIRST_POSITIONS, capacity) if grows else capacity,
+        capacity=min(INITIAL_KV_TOKENS, capacity) if grows else capacity,
         most_capacity=capacity if grows else 0,
         upstream_peer=public_bytes_of(upstream.peer) if upstream else b"",
         downstream=str(downstream.address) if downstream else "",
@@ -304,7 +304,7 @@ def _request(
         reports_prefill=downstream is None,
         caller_tag=keeping.tag(stages[index].peer) if keeping else b"",
         keep=keeping is not None,
-        beginning=beginning_to_wire(keeping.text, is_expected=keeping.is_expected) if keeping and keeping.text else None,
+        beginning=prefix_to_wire(keeping.text, is_expected=keeping.is_expected) if keeping and keeping.text else None,
     )
 
 
@@ -324,7 +324,7 @@ def _is_full(opening: asyncio.Task[int]) -> bool:
     return not opening.cancelled() and isinstance(opening.exception(), OutOfCapacity)
 
 
-async def _close(channels: Sequence[grpc.aio.Channel], session_id: bytes, keep: NodeId) -> list[int]:
+async def _close(channels: Sequence[grpc.aio.Channel], session_id: bytes, keep: TreeTokenId) -> list[int]:
     """Close the session on each channel, and return each stage's number of cached tokens.
 
     A call is retried once on a broken connection, because it may never have been delivered.
@@ -338,7 +338,7 @@ async def _close(channels: Sequence[grpc.aio.Channel], session_id: bytes, keep: 
             except grpc.aio.AioRpcError as failure:
                 if failure.code() is not grpc.StatusCode.UNAVAILABLE:
                     break
-                await break_noticed(channel)  # If the stage is down, its session is gone too.
+                await wait_for_disconnect(channel)  # If the stage is down, its session is gone too.
             except grpc.aio.UsageError:  # Our channel is closed: the stage will see that the stream ended.
                 break
         return 0

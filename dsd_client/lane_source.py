@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from dsd_client.kept_texts import KeptTexts
-from dsd_client.lane_link import Keeping, LaneLink
-from dsd_client.peers.chain_choice import Wishes
+from dsd_client.kept_texts import PrefixIndex
+from dsd_client.lane_link import LaneLink, PrefixCaching
+from dsd_client.peers.chain_choice import RouteConstraints
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
-from dsd_core.chains.routing import is_clearly_sooner
+from dsd_core.chains.routing import is_worth_migrating
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.ids import LaneId, TokenId
 from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost
@@ -21,14 +21,14 @@ from dsd_core.wire.hidden import DType
 AVOID_SECONDS = 30.0
 """Seconds for which a stage of a lane that failed is used only if there is no other."""
 
-POSITIONS_AHEAD = 1024
+KV_HEADROOM_TOKENS = 1024
 """KV tokens reserved beyond the current context on stages whose sessions cannot grow.
 
 Most completions are shorter, and reserved capacity is unavailable to other requests.
 """
-WORTH_ASKING = 512
+CACHE_LOOKUP_MIN_TOKENS = 512
 """The prompt length from which the client waits for a prefix cache lookup. Such a prefill takes longer than a round trip."""
-WORTH_ASKING_ROUND_TRIPS, WORTH_ASKING_SECONDS = 25, 2.0
+CACHE_LOOKUP_MIN_ROUND_TRIPS, CACHE_LOOKUP_MIN_SECONDS = 25, 2.0
 """Stages are also asked about a shorter prompt if its predicted prefill time exceeds both of these."""
 
 BROKEN_SECONDS, BROKEN_PAUSE_SECONDS = 5.0, 0.25
@@ -45,7 +45,7 @@ class LaneSource:
         rule: ChoiceRule,
         positions: int,
         patience: float = 0.0,
-        kept: KeptTexts | None = None,
+        kept: PrefixIndex | None = None,
     ) -> None:
         """Create a source of lanes with a context length of `positions` tokens.
 
@@ -57,7 +57,7 @@ class LaneSource:
         self._rule = rule
         self.capacity = min(positions, model.max_positions)
         """The session's KV capacity in tokens. On stages whose sessions cannot grow, it starts smaller and is reopened."""
-        self._usual = Wishes.of(rule)
+        self._usual = RouteConstraints.of(rule)
         self._patience = patience
         self._first: LaneLink | None = None
         """The first lane that was opened. Later lanes must use its dtype."""
@@ -85,7 +85,7 @@ class LaneSource:
         """
         stages = await self._choose(())
         if self._kept is not None and (known := self._kept.known(text)):
-            stages = self._swarm.worth_most(stages, known, self._usual)
+            stages = self._swarm.cache_aware_pipeline(stages, known, self._usual)
             if length := known.get(names_of(stages), 0):
                 return self._begin(stages, text, text[:length], is_expected=True).expect_frames()
         if self._kept is not None and _is_worth_asking(stages, len(text)):
@@ -151,10 +151,10 @@ class LaneSource:
                 tried[names] = error
                 self._blame(names)
 
-    async def has_sooner(self, link: LaneLink) -> bool:
+    async def has_faster_pipeline(self, link: LaneLink) -> bool:
         """Return whether another pipeline is now enough faster than that of `link` to justify migrating."""
         try:
-            await self._swarm.measured_again(link.stages, times=1)  # Routing does not wait to measure stages in use.
+            await self._swarm.remeasure(link.stages, times=1)  # Routing does not wait to measure stages in use.
             stages = await self._choose([link])
         except DsdError as error:
             if error.fault < Fault.PEER:
@@ -162,14 +162,14 @@ class LaneSource:
             return False
         if names_of(stages) == names_of(link.stages):
             return False  # The same peers at other addresses would hold the session twice.
-        return is_clearly_sooner(self._swarm.traversal_seconds(stages), than=self._swarm.traversal_seconds(link.stages))
+        return is_worth_migrating(self._swarm.traversal_seconds(stages), than=self._swarm.traversal_seconds(link.stages))
 
     def lost(self, link: LaneLink, error: DsdError) -> None:
         """Record a lane's failure and avoid its stages for a while, unless a prefix cache miss may be the only cause."""
         if self._kept is not None and link.held[0] and not link.answered.is_set():
             self._kept.forget(names_of(link.stages), link.held[0])
             if not link.is_open:
-                return self._swarm.choose_anew()
+                return self._swarm.invalidate_pipelines()
             self._skip_cache = True
         if not link.is_open:
             self._refused = {names_of(link.stages): error}
@@ -177,7 +177,7 @@ class LaneSource:
 
     def _blame(self, names: Collection[PeerName]) -> None:
         self._failed |= dict.fromkeys(names, asyncio.get_running_loop().time())
-        self._swarm.choose_anew()
+        self._swarm.invalidate_pipelines()
 
     async def _choose(self, others: Collection[LaneLink]) -> tuple[Stage, ...]:
         since = asyncio.get_running_loop().time() - AVOID_SECONDS
@@ -185,7 +185,7 @@ class LaneSource:
         serving = frozenset(name for link in others for name in names_of(link.stages))
         wishes = replace(self._usual, dtype=self._dtype(others), failed=failed, serving=serving)
         patience = 0.0 if self.has_opened else self._patience
-        return await self._swarm.chain(self._model, wishes, patience=patience)
+        return await self._swarm.pipeline(self._model, wishes, patience=patience)
 
     def _dtype(self, others: Collection[LaneLink]) -> DType | None:
         alike = [*others, *([self._first] if self._first is not None and self._first.is_open else [])]
@@ -211,9 +211,9 @@ class LaneSource:
     ) -> LaneLink:
         """Start opening a lane for the context `text`, whose prefix `beginning` may be cached on the stages."""
         grows = all(stage.description.sessions_grow for stage in stages)
-        capacity = self.capacity if grows else min(self.capacity, len(text) + POSITIONS_AHEAD)
+        capacity = self.capacity if grows else min(self.capacity, len(text) + KV_HEADROOM_TOKENS)
         lane, self._next = self._next, LaneId(self._next + 1)
-        keeping = None if self._kept is None else Keeping(self._kept.tag, () if self._skip_cache else beginning, is_expected)
+        keeping = None if self._kept is None else PrefixCaching(self._kept.tag, () if self._skip_cache else beginning, is_expected)
         link = LaneLink(lane, stages, self._rule, capacity, keeping=keeping)
         if not self.has_opened:
             self._first = link
@@ -226,7 +226,7 @@ def _is_worth_asking(stages: Sequence[Stage], tokens: int) -> bool:
         return False
     seconds = max((curve.seconds(tokens) for stage in stages if (curve := stage.costs)), default=0.0)
     round_trip = max(stage.round_trip for stage in stages)
-    return tokens >= WORTH_ASKING or seconds > max(WORTH_ASKING_SECONDS, WORTH_ASKING_ROUND_TRIPS * round_trip)
+    return tokens >= CACHE_LOOKUP_MIN_TOKENS or seconds > max(CACHE_LOOKUP_MIN_SECONDS, CACHE_LOOKUP_MIN_ROUND_TRIPS * round_trip)
 
 
 def _taken(link: LaneLink) -> NoPeers:

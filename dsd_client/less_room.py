@@ -3,7 +3,7 @@
 from dsd_core.errors import OutOfCapacity
 
 
-def less_room(full: OutOfCapacity, most: int, enough: int) -> int:
+def reduced_capacity(full: OutOfCapacity, most: int, enough: int) -> int:
     """Return the token count to retry with: half of the refused `most`, but at least `enough`.
 
     Re-raise `full` if it has a retry hint, if generation had already begun, or if the count cannot be reduced.

@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import grpc.aio
 
-from dsd_core.decoding.ids import NodeId
+from dsd_core.decoding.ids import TreeTokenId
 from dsd_core.network.stubs import stage_stub
-from dsd_core.wire.codec import MAX_FRAME_NODES
+from dsd_core.wire.codec import MAX_FRAME_ROWS
 from dsd_core.wire.v1 import stage_pb2
 
 
@@ -20,11 +20,11 @@ class PruneStream:
         self.bytes_sent = 0
         self._channel = channel
         self._session_id = session_id
-        self._pending: deque[NodeId] = deque(maxlen=MAX_FRAME_NODES)
+        self._pending: deque[TreeTokenId] = deque(maxlen=MAX_FRAME_ROWS)
         self._has_pending = asyncio.Event()
         self._writer: asyncio.Task[None] | None = None
 
-    def send(self, nodes: Iterable[NodeId]) -> None:
+    def send(self, nodes: Iterable[TreeTokenId]) -> None:
         """Queue the ids of refuted tree tokens. If the stage does not read, the oldest are discarded."""
         self._pending.extend(nodes)
         self._has_pending.set()

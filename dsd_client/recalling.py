@@ -9,38 +9,38 @@ from dsd_client.drafting import DrafterSource, SessionDrafter
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
-from dsd_core.decoding.drafting.memory_file import MOST_BYTES, from_bytes
-from dsd_core.decoding.drafting.recall import Beside, Memory, Recall
+from dsd_core.decoding.drafting.memory_file import MAX_DRAFT_CACHE_BYTES, from_bytes
+from dsd_core.decoding.drafting.recall import DraftCache, DraftCacheMerger, Recall
 from dsd_core.decoding.drafting.successors import WIDTH, Successors
 from dsd_core.errors import UsageError
 from dsd_core.model.tokenizer import vocabulary_hash
 
-SHIPPED = Path(dsd_core.__file__).parent / "memories"
+BUNDLED_CACHES = Path(dsd_core.__file__).parent / "memories"
 """The directory of bundled draft caches, which are named by vocabulary hash."""
 
-MOST_CALLERS = 32
+MAX_CALLERS = 32
 """The maximum number of per-caller draft caches, each up to about 10 MB. The least recently used one is evicted."""
 
 
-class Memories:
+class DraftCaches:
     """One draft cache per caller, so that response times do not reveal other callers' prompts.
 
     `begin` creates a cache. Unless `lasting` is set, every conversation gets a new one.
     """
 
-    def __init__(self, begin: Callable[[], Memory] = Memory, *, lasting: bool = True) -> None:
+    def __init__(self, begin: Callable[[], DraftCache] = DraftCache, *, lasting: bool = True) -> None:
         self._begin = begin
         self._lasting = lasting
-        self._of: OrderedDict[str, Memory] = OrderedDict()
+        self._of: OrderedDict[str, DraftCache] = OrderedDict()
 
-    def of(self, caller: str) -> Memory:
+    def of(self, caller: str) -> DraftCache:
         if not self._lasting:
             return self._begin()
         memory = self._of.get(caller)
         if memory is None:
             memory = self._of[caller] = self._begin()
         self._of.move_to_end(caller)
-        if len(self._of) > MOST_CALLERS:
+        if len(self._of) > MAX_CALLERS:
             self._of.popitem(last=False)
         return memory
 
@@ -48,7 +48,7 @@ class Memories:
 class RecallSource:
     """A source of drafts from a caller's draft cache, optionally combined with the local or remote drafter `beside`."""
 
-    def __init__(self, memories: Memories, caller: str = "", beside: DrafterSource | None = None) -> None:
+    def __init__(self, memories: DraftCaches, caller: str = "", beside: DrafterSource | None = None) -> None:
         self._memories = memories
         self._caller = caller
         self.beside = beside
@@ -74,19 +74,19 @@ class RecallSource:
 
         Raise UsageError for an invalid file, and VocabularyMismatch for one built with another tokenizer.
         """
-        beneath = known_at_first(target, file)
-        return cls(Memories(lambda: Memory(Successors(beneath=beneath)), lasting=lasting), beside=beside)
+        beneath = load_initial_cache(target, file)
+        return cls(DraftCaches(lambda: DraftCache(Successors(beneath=beneath)), lasting=lasting), beside=beside)
 
     async def open(self, rule: ChoiceRule, capacity: int) -> "RecallDrafter":
         memory = self._memories.of(self._caller)
         beside = await self.beside.open(rule, capacity) if self.beside is not None else None
-        return RecallDrafter(Recall(memory, rule, capacity), beside, Beside(memory, rule))
+        return RecallDrafter(Recall(memory, rule, capacity), beside, DraftCacheMerger(memory, rule))
 
 
 class RecallDrafter:
     """A session's draft cache, with an optional second drafter. Without one, the session reads the cache directly."""
 
-    def __init__(self, recall: Recall, drafter: SessionDrafter | None, beside: Beside) -> None:
+    def __init__(self, recall: Recall, drafter: SessionDrafter | None, beside: DraftCacheMerger) -> None:
         self.recall = recall
         self.drafter = drafter
         self._beside = beside
@@ -120,13 +120,13 @@ class RecallDrafter:
             await self.drafter.close()
 
 
-def known_at_first(target: TargetModel, file: Path | None = None) -> Successors | None:
+def load_initial_cache(target: TargetModel, file: Path | None = None) -> Successors | None:
     """Load the draft cache in `file`, or else the bundled one for the target's vocabulary, or return None.
 
     Raise UsageError for an invalid file, and VocabularyMismatch for one built with another tokenizer.
     """
     vocabulary = vocabulary_hash(target.tokenizer)
-    path = file or SHIPPED / f"{vocabulary[:16]}.memory"
+    path = file or BUNDLED_CACHES / f"{vocabulary[:16]}.memory"
     if file is None and not path.exists():
         return None
     return from_bytes(_content(path), vocabulary, target.shape.vocab_size, str(path))
@@ -135,10 +135,10 @@ def known_at_first(target: TargetModel, file: Path | None = None) -> Successors 
 def _content(file: Path) -> bytes:
     try:
         with file.open("rb") as opened:
-            content = opened.read(MOST_BYTES + 1)
+            content = opened.read(MAX_DRAFT_CACHE_BYTES + 1)
     except OSError as error:
         why = f"the draft cache {file} cannot be read ({error.strerror}); name another with --drafter recall:FILE"
         raise UsageError(why) from None
-    if len(content) > MOST_BYTES:
-        raise UsageError(f"{file} is not a draft cache (over {MOST_BYTES >> 20} MB); make one with `dsd-client remember`")
+    if len(content) > MAX_DRAFT_CACHE_BYTES:
+        raise UsageError(f"{file} is not a draft cache (over {MAX_DRAFT_CACHE_BYTES >> 20} MB); make one with `dsd-client remember`")
     return content

@@ -59,7 +59,7 @@ EXACT = Relaxation(Exact())
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class AcceptanceOptions:
     """The requested acceptance options. Invalid values raise UsageError."""
 
     acceptance: str = "exact"
@@ -92,7 +92,7 @@ class Relaxer:
         self._swarm = swarm
         self._key_tokens: asyncio.Future[KeyTokens | None] | None = None
 
-    async def open(self, asked: Asked, stages: Sequence[Stage], drafter: SessionDrafter | None) -> Relaxation:
+    async def open(self, asked: AcceptanceOptions, stages: Sequence[Stage], drafter: SessionDrafter | None) -> Relaxation:
         """Return a session's acceptance rule, which is fixed from the latency of its first pipeline."""
         if not asked.is_lossy:
             return EXACT
@@ -102,7 +102,7 @@ class Relaxer:
         if factor is None:
             if not await _opens_soon(drafter):
                 return Relaxation(Exact(), note=NO_DRAFTER)
-            measured = await self._swarm.measured_again(stages, PROBES)
+            measured = await self._swarm.remeasure(stages, PROBES)
             factor = latency_factor(network_seconds(measured), await _draft_seconds(drafter))
         for left, why in ((factor, NO_LATENCY), (asked.tolerance, NO_TOLERANCE), (asked.drift_budget, NO_BUDGET)):
             if left == 0:

@@ -32,13 +32,13 @@ SEARCH_SECONDS = 5.0
 """The time limit for finding a drafter peer, in seconds. Drafts wait for the search; streaming decoding continues meanwhile."""
 ANSWER_SECONDS = 2.0
 """The base time limit of a draft request, in seconds."""
-READ_SECONDS = 0.01
+PER_TOKEN_SECONDS = 0.01
 """Seconds added to a draft request's time limit for each token to prefill and each draft step."""
 AVOID_SECONDS = 60.0
 """Seconds for which a failed drafter peer is tried only after all others."""
-LOOK_SECONDS = 60.0
+SEARCH_INTERVAL_SECONDS = 60.0
 """The minimum interval between searches while a session has no drafter peer, in seconds."""
-FIRST_POSITIONS = 2048
+INITIAL_KV_TOKENS = 2048
 """The maximum initial KV capacity of a draft session, in tokens. The peer reserves all of it, and most conversations fit."""
 FULL = 7 / 8
 """The fraction of a draft session's KV capacity that the context may fill before it is enlarged. The rest is for drafts."""
@@ -92,7 +92,7 @@ class RemoteDrafter:
     async def open(self, rule: ChoiceRule, capacity: int) -> Self:
         """Open the session for up to `capacity` tokens and return it. On failure, close it and raise the peer's error."""
         self._max_capacity = capacity
-        self._opening = drafter_pb2.OpenDrafts(capacity=min(capacity, FIRST_POSITIONS), sampling=rule_to_wire(rule))
+        self._opening = drafter_pb2.OpenDrafts(capacity=min(capacity, INITIAL_KV_TOKENS), sampling=rule_to_wire(rule))
         try:
             await self._exchange(drafter_pb2.StreamDraftsRequest(open=self._opening), OPEN_SECONDS)
         except BaseException:
@@ -111,7 +111,7 @@ class RemoteDrafter:
         if 0 < self.peer.vocab_size < self._vocab_size:  # The target can sample padding, which the peer would refuse.
             for tokens in (message.trunk, message.tail_tokens):
                 tokens[:] = [token if token < self.peer.vocab_size else 0 for token in tokens]
-        seconds = ANSWER_SECONDS + READ_SECONDS * (len(message.trunk) + steps)
+        seconds = ANSWER_SECONDS + PER_TOKEN_SECONDS * (len(message.trunk) + steps)
         answer = await self._exchange(drafter_pb2.StreamDraftsRequest(contexts=message), seconds)
         return proposals_from_wire(
             answer, contexts=len(contexts.tails), steps=steps, candidates=candidates, vocab_size=self._vocab_size
@@ -186,7 +186,7 @@ class SwarmDrafter:
     ) -> tuple[Proposal, ...]:
         async with self._asking:
             lacks_a_peer = self._opening.done() and (self._remote is None or self._remote.has_ended)
-            if lacks_a_peer and asyncio.get_running_loop().time() > self._searched_at + LOOK_SECONDS:
+            if lacks_a_peer and asyncio.get_running_loop().time() > self._searched_at + SEARCH_INTERVAL_SECONDS:
                 self._leave()
                 self._start_search()
             await self.opened()

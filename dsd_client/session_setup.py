@@ -9,7 +9,7 @@ from dsd_client.drafting import DrafterSource, SessionDrafter
 from dsd_client.experiences import Chain
 from dsd_client.peers.stage import Stage, are_near, names_of
 from dsd_client.recalling import RecallDrafter, RecallSource
-from dsd_client.relaxation import Asked
+from dsd_client.relaxation import AcceptanceOptions
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.acceptance import Acceptance
 from dsd_core.decoding.choice.target import ChoiceRule, Grammar
@@ -24,11 +24,11 @@ from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Lookahead,
 from dsd_core.decoding.lookahead.streaming import Experience, Streaming
 from dsd_core.decoding.session import Session, SessionConfig
 from dsd_core.errors import UsageError
-from dsd_core.wire.codec import MAX_FRAME_NODES, USUAL_TOP_COUNT
+from dsd_core.wire.codec import MAX_FRAME_ROWS, MAX_TOP_COUNT_V1
 
 FRAME_BYTES = 1 << 20
 """The maximum size of a prefill chunk's hidden states, in bytes."""
-LEAST_PROMPT_NODES, PIPELINED_PROMPT_NODES = 16, 128
+MIN_PREFILL_CHUNK, PIPELINED_PREFILL_CHUNK = 16, 128
 """The minimum prefill chunk size, and the maximum on a pipeline of several stages, in tokens.
 
 Small chunks let the stages work concurrently. For 350 tokens on four stages, TTFT was 146 ms with one chunk, 118 to 126 ms with
@@ -52,7 +52,7 @@ Of 220 choices of SmolLM2 (Q4_1) that changed with different kernels, 215 had a 
 def choice_rule(
     given: ConversationOptions,
     target: TargetModel,
-    asked: Asked,
+    asked: AcceptanceOptions,
     drafts: DrafterSource | None,
     grammar: Grammar | None,
     answer_at: int | None,
@@ -61,9 +61,9 @@ def choice_rule(
     sampling = given["sampling"] or target.sampling
     seed = secrets.randbits(64) if sampling.seed is None else sampling.seed
     learns = drafts.top_count if isinstance(drafts, RecallSource) else 0
-    top_count = max(given["logprobs"], USUAL_TOP_COUNT if asked.is_lossy else learns)
+    top_count = max(given["logprobs"], MAX_TOP_COUNT_V1 if asked.is_lossy else learns)
     rule = ChoiceRule(replace(sampling, seed=seed), given["choice_index"], top_count, grammar=grammar)
-    if not rule.knows_the_answer:
+    if not rule.needs_prompt_length:
         return rule
     if answer_at is None:
         raise UsageError("schemas, grammars, and frequency and presence penalties need answer_at, the prompt's length")
@@ -81,7 +81,7 @@ def branch_slack(given: ConversationOptions, drafts: DrafterSource | None) -> in
     return BRANCH_SLACK if drafts is not None and (branches or is_tree) else 0
 
 
-def experience_of(given: ConversationOptions, stages: Sequence[Stage], guide: Guide | None) -> Chain:
+def warm_start_key(given: ConversationOptions, stages: Sequence[Stage], guide: Guide | None) -> Chain:
     """Return the key under which a caller's conversations share warm-start state."""
     return (*names_of(stages), given["speculation"], given["candidates"], guide is not None)
 
@@ -114,7 +114,7 @@ def new_session(
     config = SessionConfig(
         capacity=capacity,
         draft_slack=capacity - min(positions, target.shape.max_positions),
-        chunk=prompt_nodes(target.shape.hidden_size, len(stages)),
+        chunk=prefill_chunk_size(target.shape.hidden_size, len(stages)),
         round_seconds=round_seconds,
         lanes=_lanes(given),
         standby=given["standby"],
@@ -139,7 +139,7 @@ def _policy(given: ConversationOptions, learnt: Experience, asks_drafter: bool) 
     return Blocking(FixedLength(lookahead)) if asks_drafter else TreeAtATime(lookahead)
 
 
-def prompt_nodes(hidden_size: int, stages: int) -> int:
+def prefill_chunk_size(hidden_size: int, stages: int) -> int:
     """Return the prefill chunk size in tokens, chosen so that a chunk's float32 hidden states fit in 1 MiB."""
-    most = MAX_FRAME_NODES if stages == 1 else PIPELINED_PROMPT_NODES
-    return max(LEAST_PROMPT_NODES, min(most, FRAME_BYTES // (4 * hidden_size)))
+    most = MAX_FRAME_ROWS if stages == 1 else PIPELINED_PREFILL_CHUNK
+    return max(MIN_PREFILL_CHUNK, min(most, FRAME_BYTES // (4 * hidden_size)))

@@ -138,9 +138,9 @@ class SyncClient:
         asked: dict[str, Any] = {"tools": tools, "tool_choice": tool_choice, "template": template, **options}
         return self._iterate(self._client.stream_chat(messages, max_new_tokens=max_new_tokens, stop=stop, **asked))
 
-    def answer_room(self, prompt_tokens: int) -> int:
-        """Return the token limit for a completion whose request sets none. See `Client.answer_room`."""
-        return self._run(self._client.answer_room(prompt_tokens))
+    def default_max_tokens(self, prompt_tokens: int) -> int:
+        """Return the token limit for a completion whose request sets none. See `Client.default_max_tokens`."""
+        return self._run(self._client.default_max_tokens(prompt_tokens))
 
     def peers(self) -> list[PeerView]:
         """Query every known peer of the model and return its status."""

@@ -8,7 +8,7 @@ from dsd_core.membership.record import is_same_model
 from dsd_core.model.find import find_pinned, find_wanted, pinnable
 from dsd_core.model.interface import Model
 
-MOST_NAMES = 5
+MAX_LISTED_MODELS = 5
 """The maximum number of models listed in an error message. Unknown peers may advertise very many."""
 
 
@@ -26,6 +26,6 @@ async def find_target(model: str | None, swarm: Swarm) -> Model:
         ours = await asyncio.to_thread(find_wanted, None)
         if any(is_same_model(ours.shape, each) for each in served):
             return ours
-        names = ", ".join(repr(each.names[0][:100]) for each in served[:MOST_NAMES])
+        names = ", ".join(repr(each.names[0][:100]) for each in served[:MAX_LISTED_MODELS])
         raise UsageError(f"the swarm serves several models; name one of them with --model: {names}")
     return await asyncio.to_thread(find_wanted, served[0] if served else None)

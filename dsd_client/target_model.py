@@ -14,7 +14,7 @@ from dsd_core.model.shape import ModelShape
 
 log = logging.getLogger(__name__)
 
-NOT_OBEYED = {
+UNSUPPORTED_SETTINGS = {
     "min_p": 0,
     "typical_p": 1,
     "epsilon_cutoff": 0,
@@ -94,7 +94,7 @@ def require_text(text: str) -> None:
 
 
 def _warn_unsupported_settings(settings: Mapping[str, Any], model: str) -> None:
-    ignored = [name for name, neutral in NOT_OBEYED.items() if settings.get(name) not in (None, neutral)]
+    ignored = [name for name, neutral in UNSUPPORTED_SETTINGS.items() if settings.get(name) not in (None, neutral)]
     if ignored:
         log.warning("%s asks for %s, which DSD does not support; the output may differ", model, ", ".join(ignored))
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from dsd_client.results import Result
 from dsd_core.decoding.events import FinishReason, VerdictsArrived
 from dsd_core.decoding.frames import Frame
-from dsd_core.decoding.ids import LaneId, NodeId
+from dsd_core.decoding.ids import LaneId, TreeTokenId
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
@@ -36,7 +36,7 @@ class _Round:
     """The trace span of a frame that is waiting for its verdicts."""
 
     span: "Span"
-    keys: list[tuple[LaneId, NodeId]]
+    keys: list[tuple[LaneId, TreeTokenId]]
 
 
 @dataclass(slots=True)
@@ -45,7 +45,7 @@ class RequestTrace:
 
     tracer: "Tracer"
     span: "Span"
-    _waiting: dict[tuple[LaneId, NodeId], _Round] = field(default_factory=dict)
+    _waiting: dict[tuple[LaneId, TreeTokenId], _Round] = field(default_factory=dict)
 
     def sent(self, lane: LaneId, frame: Frame, route: Sequence[str]) -> None:
         """Start a round's span if the frame requests verdicts."""

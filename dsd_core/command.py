@@ -30,7 +30,7 @@ def main(command: click.Command, program: str, *, terminated: int = TERMINATED) 
     A DsdError prints one line to stderr and exits with its own code. Ctrl-C exits with 130, SIGTERM with `terminated`, and a
     broken pipe on stdout silently with 1.
     """
-    standard_streams.put_in_order()
+    standard_streams.prepare_streams()
     try:
         code = command.main(prog_name=program, standalone_mode=False) or 0
         sys.exit(code if standard_streams.is_written() else StorageFull.exit_code)

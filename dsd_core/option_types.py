@@ -26,7 +26,7 @@ class UserPath(click.ParamType[Path | None]):
             self.fail(f"{str(value)!r} starts with the home directory of an unknown user", param, ctx)
 
 
-class WholeText(click.ParamType[str]):
+class UnsplitString(click.ParamType[str]):
     """A string parameter whose environment variable is not split at whitespace, even for a repeatable option."""
 
     name = "text"
@@ -35,7 +35,7 @@ class WholeText(click.ParamType[str]):
         return [rv]
 
 
-class Pasted(click.ParamType[str]):
+class StrippedString(click.ParamType[str]):
     """A string parameter stripped of surrounding whitespace, such as the newline after a key read from a file."""
 
     name = "text"
@@ -44,4 +44,4 @@ class Pasted(click.ParamType[str]):
         return str(value).strip()
 
 
-PASTED = Pasted()
+STRIPPED_STRING = StrippedString()

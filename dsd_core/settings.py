@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from dsd_core.errors import UsageError
-from dsd_core.option_types import PASTED
+from dsd_core.option_types import STRIPPED_STRING
 from dsd_core.written_text import read_text
 
 TABLES = ("client", "node")
@@ -43,7 +43,7 @@ class Program(click.Group):
     def add_command(self, cmd: click.Command, name: str | None = None) -> None:
         for option in settable(cmd).values():
             option.envvar = option.envvar or variable(option)
-            option.type = PASTED if option.type is click.STRING else option.type
+            option.type = STRIPPED_STRING if option.type is click.STRING else option.type
         super().add_command(cmd, name)
 
     def invoke(self, ctx: click.Context) -> Any:

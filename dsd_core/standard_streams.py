@@ -12,7 +12,7 @@ from dsd_core.errors import StorageFull
 STDIN, STDOUT, STDERR = range(3)
 
 
-class Outlet(io.FileIO):
+class FallbackOutput(io.FileIO):
     """An output stream that survives a full disk. Later writes go to the descriptor `instead`, or are discarded."""
 
     def __init__(self, number: int, instead: int | None = None) -> None:
@@ -38,7 +38,7 @@ class Outlet(io.FileIO):
                 content = content[os.write(self._instead, content) :]
 
 
-def put_in_order() -> None:
+def prepare_streams() -> None:
     """Reopen closed standard streams, and install handling for encoding errors and full disks.
 
     Call this before opening anything else, or a socket may get the descriptor of a closed stream. Characters that stdout cannot
@@ -59,7 +59,7 @@ def is_written() -> bool:
     """Flush stdout, and return False if any output was diverted because the disk was full."""
     sys.stdout.flush()
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
-    return not (isinstance(raw, Outlet) and raw.is_full)
+    return not (isinstance(raw, FallbackOutput) and raw.is_full)
 
 
 def _require_open(number: int) -> None:
@@ -80,5 +80,5 @@ def _with_fallback(stream: TextIO, number: int, errors: str, instead: int | None
             return stream
     except OSError:  # A stream captured by a test has no descriptor.
         return stream
-    outlet = io.BufferedWriter(Outlet(number, instead))
+    outlet = io.BufferedWriter(FallbackOutput(number, instead))
     return io.TextIOWrapper(outlet, stream.encoding, errors, line_buffering=stream.line_buffering)

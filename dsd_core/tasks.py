@@ -35,7 +35,7 @@ async def first_of(*work: Coroutine[Any, Any, Result]) -> Result:
     return results[0]
 
 
-async def to_the_end(work: Coroutine[Any, Any, None]) -> None:
+async def run_shielded(work: Coroutine[Any, Any, None]) -> None:
     """Await cleanup that must not be interrupted. Cancellation of the caller is deferred until `work` finishes."""
     task = asyncio.create_task(work)
     try:

@@ -4,7 +4,7 @@ from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from pathlib import Path
 
 
-def encoding_of(beginning: bytes) -> str:
+def detect_encoding(beginning: bytes) -> str:
     """Detect a file's encoding from its first bytes. A zero among the first two indicates UTF-16 without a BOM."""
     if beginning.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return "utf-16"
@@ -16,4 +16,4 @@ def encoding_of(beginning: bytes) -> str:
 def read_text(path: Path) -> str:
     """Read a UTF-8 or UTF-16 file. Raise OSError if it is unreadable, or UnicodeDecodeError if it is not text."""
     content = path.read_bytes()
-    return content.decode(encoding_of(content))
+    return content.decode(detect_encoding(content))

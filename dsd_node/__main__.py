@@ -118,7 +118,7 @@ def start(
     from dsd_core import command, data_dirs
     from dsd_core.address import Address
     from dsd_core.membership.record import Role
-    from dsd_core.model.names import expand_short_name, without_address
+    from dsd_core.model.names import expand_short_name, strip_hub_url
 
     here = Address.parse(listen)
     if insecure_loopback:
@@ -143,7 +143,7 @@ def start(
         peer_share=peer_share,
         keep_seconds=keep * 60,
         join=join,
-        recommend_drafter=recommend_drafter and expand_short_name(without_address(recommend_drafter)),
+        recommend_drafter=recommend_drafter and expand_short_name(strip_hub_url(recommend_drafter)),
         private=private,
         lan=not no_lan,
         metrics=watched,

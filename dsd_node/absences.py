@@ -5,7 +5,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from dsd_core.decoding.stage_tree import StageTree
 
 
-class Absences:
+class BatchWindow:
     """Tracks sessions between the result of one frame and the arrival of the next. A session is identified by its tree."""
 
     def __init__(self) -> None:
@@ -13,17 +13,17 @@ class Absences:
         """The time of the last result, for each session whose batch window is still open."""
         self._returns_quickly: WeakSet[StageTree] = WeakSet()
 
-    def left(self, session: StageTree, now: float) -> None:
+    def on_result(self, session: StageTree, now: float) -> None:
         self._responded_at[session] = now
 
-    def came(self, session: StageTree) -> None:
+    def on_frame(self, session: StageTree) -> None:
         """Record whether the session returned within the batch window."""
         if self._responded_at.pop(session, None) is None:
             self._returns_quickly.discard(session)
         else:
             self._returns_quickly.add(session)
 
-    def over(self, now: float, longest: float) -> float:
+    def closes_at(self, now: float, longest: float) -> float:
         """Return the time at which the batch window closes, or `now` if no session is worth waiting for.
 
         A session that last returned in time is awaited for up to `longest` seconds after its result.

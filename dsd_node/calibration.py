@@ -9,7 +9,7 @@ from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
 
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.network.cpu_tag import machine_secret_file
-from dsd_node.engine import Engine
+from dsd_node.engine import Scheduler
 from dsd_node.pass_costs import ROW_COUNTS
 
 log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ IDLE_SECONDS = (20.0, 40.0)
 """The range of idle time before the second calibration. It is random so that nodes started together spread out."""
 
 
-async def calibrate(engine: Engine) -> None:
+async def calibrate(engine: Scheduler) -> None:
     """Time passes of increasing size until the budget is spent or a request arrives."""
     frames_before, remaining = engine.frames_submitted, BUDGET_SECONDS
     async with _machine_lock() if engine.uses_cpu else nullcontext():
@@ -41,7 +41,7 @@ async def calibrate(engine: Engine) -> None:
                 row_seconds = seconds / rows
 
 
-async def recalibrate_when_idle(engine: Engine) -> None:
+async def recalibrate_when_idle(engine: Scheduler) -> None:
     """Calibrate once more, because other nodes may have been loading their weights the first time."""
     frames_before = None
     while frames_before != engine.frames_submitted:

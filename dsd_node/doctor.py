@@ -27,7 +27,7 @@ from dsd_core.network.status import error_of
 from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
-from dsd_node.engine import Engine
+from dsd_node.engine import Scheduler
 from dsd_node.libraries import require_sound_libraries
 from dsd_node.listening import bind
 from dsd_node.membership.lan import addresses_of_this_machine
@@ -38,9 +38,9 @@ from dsd_node.revision_pin import read_pin
 
 CALL_SECONDS = 5.0
 """The timeout in seconds for an RPC to a peer, which may have to dial this machine back first."""
-ASKED = 3
+MAX_PEERS_CHECKED = 3
 """The maximum number of peers asked to dial this machine back. More would give the same result."""
-CLOCK_SECONDS = 30.0
+MAX_CLOCK_SKEW_SECONDS = 30.0
 """The clock skew in seconds above which `doctor` warns. DSD works without synchronised clocks, but skew makes logs hard to
 compare and may affect other programs."""
 GIB = 1 << 30
@@ -183,7 +183,7 @@ def _smallest_local_span(plan: ServingPlan) -> range | None:
 
 
 async def _send_token(plan: ServingPlan, part: range) -> None:
-    engine = Engine(await asyncio.to_thread(plan.runtime.load, part))
+    engine = Scheduler(await asyncio.to_thread(plan.runtime.load, part))
     try:
         await engine.canary()
     finally:
@@ -196,7 +196,7 @@ async def _send_token(plan: ServingPlan, part: range) -> None:
 async def _network(config: NodeConfig) -> list[Finding]:
     try:
         seeds = find_seeds(config.join, private=False, data_dir=config.data_dir)
-        secure = Secure.kept_in(config.data_dir, seeds.secret)
+        secure = Secure.from_data_dir(config.data_dir, seeds.secret)
     except DsdError as error:
         return [Finding("identity", Level.WRONG, str(error))]
     found = [Finding("identity", Level.OK, secure.peer_id)]
@@ -207,7 +207,7 @@ async def _network(config: NodeConfig) -> list[Finding]:
         others = [(address, peer) for address, peer in seeds.peers if peer != secure.peer_id]
         if not others:
             return [*found, Finding("reachable", Level.WARNING, "not checked; name a peer with --join")]
-        for address, peer in others[:ASKED]:
+        for address, peer in others[:MAX_PEERS_CHECKED]:
             found += await _peer(config, secure, address, peer, port)
     return found
 
@@ -280,10 +280,10 @@ async def _call(channel: grpc.aio.Channel, address: Address, port: int) -> peer_
 
 def _clock(response: peer_pb2.DialBackResponse, address: Address) -> Finding:
     ahead = time.time() - response.unix_millis / 1000
-    if abs(ahead) > CLOCK_SECONDS:
+    if abs(ahead) > MAX_CLOCK_SKEW_SECONDS:
         says = f"{abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} {address}; synchronise both clocks with NTP"
         return Finding("clock", Level.WARNING, says)
-    return Finding("clock", Level.OK, f"within {CLOCK_SECONDS:.0f} s of {address}")
+    return Finding("clock", Level.OK, f"within {MAX_CLOCK_SKEW_SECONDS:.0f} s of {address}")
 
 
 async def _reached(response: peer_pb2.DialBackResponse, announced: Address, address: Address) -> Finding:

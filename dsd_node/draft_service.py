@@ -23,7 +23,7 @@ from dsd_core.wire.codec import SESSION_ID_BYTES, rule_from_wire
 from dsd_core.wire.drafts import TrunkReceiver, proposals_to_wire
 from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc
 from dsd_core.wire.versions import versions_from_wire
-from dsd_node.engine import Engine
+from dsd_node.engine import Scheduler
 from dsd_node.metrics import Metrics
 from dsd_node.quotas import Quotas
 from dsd_node.service import MAX_IDLE_SECONDS
@@ -44,7 +44,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
     def __init__(
         self,
         source: Model,
-        engine: Engine,
+        engine: Scheduler,
         transport: Transport,
         quotas: Quotas,
         metrics: Metrics | None = None,
@@ -87,7 +87,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
             trunk = TrunkReceiver(first.open.capacity, self._engine.span.vocab_size)
             while request := await _next(request_iterator, idle_seconds):
                 yield await self._draft(drafter, trunk, request.contexts)
-                self._quotas.remember(owner)
+                self._quotas.mark_known(owner)
 
     async def _draft(
         self, drafter: Drafter, trunk: TrunkReceiver, message: drafter_pb2.DraftContexts

@@ -25,33 +25,33 @@ from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError, PeerLost
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.interface import Output, SessionMemory, Span, TreeRows, compute_alone
+from dsd_core.model.interface import Output, SessionKvCache, Span, TreeRows, compute_alone
 from dsd_core.wire.hidden import DType, HiddenStates
-from dsd_node.absences import Absences
+from dsd_node.absences import BatchWindow
 from dsd_node.pass_costs import PassCosts
 
 log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-PART_SECONDS = 0.1
+CHUNK_SECONDS = 0.1
 """The target duration of a prefill chunk, in seconds. Other sessions run between chunks, so this limits how long a prompt
 delays their tokens."""
-LEAST_PART = 16
+MIN_CHUNK_TOKENS = 16
 """The normal minimum of tokens per prefill chunk. Smaller chunks would slow the prefill more than they help other sessions."""
-SOLO_PART = 64
+SOLO_CHUNK_TOKENS = 64
 """The minimum tokens per prefill chunk when only one session is active. llama.cpp's tiled attention needs this many rows."""
 SOLO_SECONDS = 2.0
 """A session counts as the only active one once no other has submitted a frame for this many seconds."""
-MAX_PART_SECONDS = 3.0
+MAX_CHUNK_SECONDS = 3.0
 """The time limit of a prefill chunk on a slow stage, in seconds. Progress is reported, and sessions open, only between
 chunks."""
-SLOW_PART = 4
+SLOW_CHUNK_TOKENS = 4
 """The minimum tokens per prefill chunk on a slow stage."""
 STALL_SECONDS = 10.0
 """A forward pass has stalled when it exceeds four times its predicted duration by this many seconds."""
 
-SHARE_TO_WAIT = 0.1
+BATCH_WINDOW_SHARE = 0.1
 """The length of the batch window, as a fraction of the mean duration of a forward pass.
 
 Without the window, half of sixteen sessions on one machine always miss the others' batch, and batched rows are cheaper. A value
@@ -80,7 +80,7 @@ class _QueuedFrame:
     """A frame in the scheduler's queue. `result` resolves to None if all of its tokens are pruned before it runs."""
 
     tree: StageTree
-    memory: SessionMemory
+    memory: SessionKvCache
     frame: Frame
     hidden: HiddenStates | None
     rule: ChoiceRule | None
@@ -107,7 +107,7 @@ class _Work:
     result: "asyncio.Future[Any]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
 
-class Engine:
+class Scheduler:
     """Schedules the forward passes of one span with continuous batching.
 
     Each session submits one frame at a time, so sessions advance fairly whatever their backlog.
@@ -124,7 +124,7 @@ class Engine:
         self._thread = ComputeThread("engine")
         self._queue: deque[_QueuedFrame | _Work] = deque()
         self._is_busy = False
-        self._batch_window = Absences()
+        self._batch_window = BatchWindow()
         self._window_timer: asyncio.TimerHandle | None = None
         self._computed_at = -math.inf
         self._stalls_at = math.inf
@@ -133,7 +133,7 @@ class Engine:
         self.times = LineFit()
         """A linear fit of the seconds per forward pass against its number of rows."""
 
-    async def reserve(self, nodes: int) -> SessionMemory:
+    async def reserve(self, nodes: int) -> SessionKvCache:
         """Allocate a session's KV cache for `nodes` tokens. Raises OutOfCapacity if it does not fit."""
         reserved = self._thread.submit(lambda: self.span.reserve(nodes))
         try:
@@ -145,7 +145,7 @@ class Engine:
     async def compute(
         self,
         tree: StageTree,
-        memory: SessionMemory,
+        memory: SessionKvCache,
         frame: Frame,
         hidden: HiddenStates | None,
         rule: ChoiceRule | None,
@@ -168,12 +168,12 @@ class Engine:
         result: Result = await waiting.result
         return result
 
-    async def take(self, work: Callable[[], SessionMemory]) -> SessionMemory:
+    async def allocate_with(self, work: Callable[[], SessionKvCache]) -> SessionKvCache:
         """Queue `work`, which produces a KV cache, and return that cache. It is freed if the caller is cancelled."""
         waiting = _Work(work)
         self._enqueue(waiting)
         try:
-            memory: SessionMemory = await asyncio.shield(waiting.result)
+            memory: SessionKvCache = await asyncio.shield(waiting.result)
             return memory
         except asyncio.CancelledError:
             waiting.result.add_done_callback(self._free_abandoned)
@@ -209,21 +209,21 @@ class Engine:
         return seconds
 
     @property
-    def part(self) -> int:
+    def chunk_tokens(self) -> int:
         """The prefill chunk size in tokens, derived from measured forward passes."""
         slope = self.times.slope or self.row_seconds
         if not slope:
             return 1 << 20
-        rows = int((PART_SECONDS - self.times.at(0)) / slope) // LEAST_PART * LEAST_PART
-        return min(max(LEAST_PART, rows), max(SLOW_PART, int(MAX_PART_SECONDS / slope)))
+        rows = int((CHUNK_SECONDS - self.times.at(0)) / slope) // MIN_CHUNK_TOKENS * MIN_CHUNK_TOKENS
+        return min(max(MIN_CHUNK_TOKENS, rows), max(SLOW_CHUNK_TOKENS, int(MAX_CHUNK_SECONDS / slope)))
 
-    def part_for(self, tree: StageTree) -> int:
-        """Return this session's next prefill chunk size: a multiple of SOLO_PART, unless that would delay other sessions."""
+    def chunk_tokens_for(self, tree: StageTree) -> int:
+        """Return this session's next prefill chunk size: a multiple of SOLO_CHUNK_TOKENS, unless that would delay other sessions."""
         since = asyncio.get_running_loop().time() - SOLO_SECONDS
         is_alone = all(other is tree or at < since for other, at in self._submitted_at.items())
-        if is_alone and SOLO_PART * (self.times.slope or self.row_seconds) <= MAX_PART_SECONDS:
-            return max(SOLO_PART, self.part // SOLO_PART * SOLO_PART)
-        return self.part
+        if is_alone and SOLO_CHUNK_TOKENS * (self.times.slope or self.row_seconds) <= MAX_CHUNK_SECONDS:
+            return max(SOLO_CHUNK_TOKENS, self.chunk_tokens // SOLO_CHUNK_TOKENS * SOLO_CHUNK_TOKENS)
+        return self.chunk_tokens
 
     @property
     def has_stalled(self) -> bool:
@@ -243,7 +243,7 @@ class Engine:
     def _enqueue(self, waiting: _QueuedFrame | _Work) -> None:
         self._queue.append(waiting)
         if isinstance(waiting, _QueuedFrame):
-            self._batch_window.came(waiting.tree)
+            self._batch_window.on_frame(waiting.tree)
         self._schedule()
 
     def _schedule(self) -> None:
@@ -254,7 +254,7 @@ class Engine:
         if self._is_busy or not self._queue:
             return
         loop = asyncio.get_running_loop()
-        over = self._batch_window.over(loop.time(), SHARE_TO_WAIT * self.times.mean_y)
+        over = self._batch_window.closes_at(loop.time(), BATCH_WINDOW_SHARE * self.times.mean_y)
         if over > loop.time() and isinstance(self._queue[0], _QueuedFrame):
             self._window_timer = loop.call_at(over, self._schedule)
         else:
@@ -305,7 +305,7 @@ class Engine:
         self.times.add(nodes, seconds)
         self._computed_at = asyncio.get_running_loop().time()
 
-    def _free_abandoned(self, reserved: "asyncio.Future[SessionMemory]") -> None:
+    def _free_abandoned(self, reserved: "asyncio.Future[SessionKvCache]") -> None:
         if not reserved.cancelled() and reserved.exception() is None:
             self._thread.submit(reserved.result().close)
 
@@ -353,7 +353,7 @@ class Engine:
                 self.row_seconds = seconds / rows
         now = asyncio.get_running_loop().time()
         for item, outcome in zip(items, found, strict=True):
-            self._batch_window.left(item.waiting.tree, now)
+            self._batch_window.on_result(item.waiting.tree, now)
             result = item.waiting.result
             if result.done():
                 continue
@@ -365,7 +365,7 @@ class Engine:
                 result.set_result(Computed(item.frame, None, outcome, seconds))
 
 
-def memory_lost() -> PeerLost:
+def kv_cache_lost() -> PeerLost:
     """Return the error for a session whose KV cache was lost because the backend exited."""
     return PeerLost("the session's KV cache is gone; open it again")
 
@@ -375,7 +375,7 @@ def _prepare_item(waiting: _QueuedFrame) -> _BatchItem | None:
     if waiting.result.cancelled():
         return None
     if waiting.memory.closed:
-        waiting.result.set_exception(memory_lost())
+        waiting.result.set_exception(kv_cache_lost())
         return None
     placement = waiting.tree.place(waiting.frame)
     if not placement.rows.size:

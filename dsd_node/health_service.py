@@ -6,27 +6,27 @@ import logging
 from grpc_health.v1._async import HealthServicer
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
-from dsd_node.engine import Engine
+from dsd_node.engine import Scheduler
 
 log = logging.getLogger(__name__)
 
 SERVICES = ("", "dsd.v1.StageService")
 CANARY_SECONDS = 30.0
 """Seconds between canary passes, which run one token through the span. A canary is skipped if a frame ran in that interval."""
-LIMIT_SECONDS = 10.0
+CANARY_TIMEOUT_SECONDS = 10.0
 """Seconds that a canary pass may take, including queue time, before the node reports NOT_SERVING."""
-AGAIN_SECONDS = 1.0
+CANARY_RETRY_SECONDS = 1.0
 """Seconds before a failed canary pass is retried. A crashed backend restarts on its next use, so it may recover quickly."""
 
 
 class HealthService:
     """Reports SERVING while canary passes succeed. An open socket alone does not prove that the compute thread works."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Scheduler) -> None:
         self.servicer = HealthServicer()
         self._engine = engine
 
-    async def watch(self, *, every: float = CANARY_SECONDS, limit: float = LIMIT_SECONDS) -> None:
+    async def watch(self, *, every: float = CANARY_SECONDS, limit: float = CANARY_TIMEOUT_SECONDS) -> None:
         """Run a canary pass every `every` seconds and update the health status, until cancelled."""
         await self._set_status(HealthCheckResponse.NOT_SERVING)  # gRPC's servicer defaults to SERVING
         while True:
@@ -39,7 +39,7 @@ class HealthService:
                 has_passed = canary.exception() is None
             finally:
                 canary.cancel()
-            await asyncio.sleep(every if has_passed else min(every, AGAIN_SECONDS))
+            await asyncio.sleep(every if has_passed else min(every, CANARY_RETRY_SECONDS))
 
     async def drain(self) -> None:
         """Report NOT_SERVING from now on."""

@@ -8,14 +8,14 @@ from dataclasses import dataclass, replace
 from dsd_core.decoding.frames import ComputeTime, Frame
 from dsd_core.wire.hidden import HiddenStates
 
-MOST_FRAMES = 64
+MAX_QUEUED_FRAMES = 64
 """The maximum number of queued frames per session. Beyond it, the sender is blocked."""
-MOST_BYTES = 16 << 20
+MAX_QUEUED_BYTES = 16 << 20
 """The maximum bytes of queued hidden states per session. The rest of a longer prompt waits at the sender."""
 
 
 @dataclass(frozen=True, slots=True)
-class Arrived:
+class InboundFrame:
     """A received frame, with its hidden states and timing."""
 
     frame: Frame
@@ -31,7 +31,7 @@ class Arrived:
     def nbytes(self) -> int:
         return len(self.hidden.data) if self.hidden is not None else 0
 
-    def parts(self, most: int) -> "Iterator[Arrived]":
+    def chunks(self, most: int) -> "Iterator[InboundFrame]":
         """Split the frame and its hidden states into chunks of at most `most` tokens."""
         nodes = self.frame.nodes
         if len(nodes) <= most:
@@ -47,21 +47,21 @@ class Inbox:
     """A queue of frames, bounded by count and by bytes. `put` blocks while it is full."""
 
     def __init__(self) -> None:
-        self._frames: deque[Arrived] = deque()
+        self._frames: deque[InboundFrame] = deque()
         self._bytes = 0
         self._changed = asyncio.Condition()
 
     def _fits(self, nbytes: int) -> bool:
-        return not self._frames or (len(self._frames) < MOST_FRAMES and self._bytes + nbytes <= MOST_BYTES)
+        return not self._frames or (len(self._frames) < MAX_QUEUED_FRAMES and self._bytes + nbytes <= MAX_QUEUED_BYTES)
 
-    async def put(self, arrived: Arrived) -> None:
+    async def put(self, arrived: InboundFrame) -> None:
         async with self._changed:
             await self._changed.wait_for(lambda: self._fits(arrived.nbytes))
             self._frames.append(arrived)
             self._bytes += arrived.nbytes
             self._changed.notify_all()
 
-    async def get(self) -> Arrived:
+    async def get(self) -> InboundFrame:
         async with self._changed:
             await self._changed.wait_for(lambda: self._frames)
             arrived = self._frames.popleft()

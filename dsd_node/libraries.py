@@ -7,7 +7,7 @@ from google.protobuf.internal import api_implementation
 
 from dsd_core.errors import UnsoundLibrary
 
-OLDEST = {
+MIN_VERSIONS = {
     "grpcio": (1, 85),  # before 1.82.3 a small compressed message can use 0.5 GiB; 1.85 exposes the TLS version
     "torch": (2, 6),  # CVE-2025-32434
 }
@@ -15,7 +15,7 @@ OLDEST = {
 
 def require_sound_libraries() -> None:
     """Raise UnsoundLibrary if grpcio or torch is too old, or if protobuf does not use its upb implementation."""
-    for name, oldest in OLDEST.items():
+    for name, oldest in MIN_VERSIONS.items():
         if _numbers(found := version(name)) < oldest:
             raise UnsoundLibrary(f"{name} {found} is not safe for a node; run pip install -U '{name}>={oldest[0]}.{oldest[1]}'")
     # CVE-2025-4565: the pure Python implementation recurses without limit on nested messages.

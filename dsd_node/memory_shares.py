@@ -25,7 +25,7 @@ that arrives late must fit its reservation alongside all younger allocations.
 
 A session with a false early timestamp or a slow clock has priority until it ends. One with a fast clock yields to all that
 arrive in the meantime. The prefix cache counts as free memory here. A session that makes no progress should count as idle,
-whatever it sends; `to_close` selects the idle sessions to preempt for a waiting one.
+whatever it sends; `to_preempt` selects the idle sessions to preempt for a waiting one.
 """
 
 from collections.abc import Collection, Sequence
@@ -34,7 +34,7 @@ from dataclasses import dataclass
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.ids import PeerId
 
-STRANGERS_SHARE = 0.75
+UNKNOWN_PEERS_SHARE = 0.75
 """The fraction of a resource that all unknown peers may hold together. Identities are free to create, so the rest is reserved
 for known peers."""
 RESERVE = 1 / 8
@@ -48,7 +48,7 @@ def share_of(total: int, peer_share: float, *, stranger: bool) -> int:
 
 
 @dataclass(slots=True)
-class Holding:
+class KvAllocation:
     """A session's KV cache allocation and reservation, in bytes."""
 
     owner: PeerId
@@ -70,13 +70,13 @@ class Full:
     """Whether the allocation would exceed the caller's share. Other peers may still be admitted."""
 
 
-class MemoryShares:
+class KvBudget:
     """A node's KV cache budget, with the allocation and reservation of each session."""
 
     def __init__(self, total: int, peer_share: float) -> None:
         self.total = total
         self._peer_share = peer_share
-        self._sessions: dict[bytes, Holding] = {}
+        self._sessions: dict[bytes, KvAllocation] = {}
 
     @property
     def free(self) -> int:
@@ -90,24 +90,24 @@ class MemoryShares:
     def holds(self, peer: PeerId) -> int:
         return sum(holding.held for holding in self._sessions.values() if holding.owner == peer)
 
-    def largest_promise(self, *, stranger: bool) -> int:
+    def max_reservation(self, *, stranger: bool) -> int:
         """Return the maximum bytes that one session may reserve."""
         return max(share_of(self.total, self._peer_share, stranger=stranger), int(self._capacity(stranger) * (1 - RESERVE)))
 
-    def ask(self, owner: PeerId, first: int, most: int | None = None, *, stranger: bool) -> Holding:
+    def ask(self, owner: PeerId, first: int, most: int | None = None, *, stranger: bool) -> KvAllocation:
         """Build the allocation request of a session that starts with `first` bytes and may grow to `most`.
 
         Without `most`, its size is fixed. Raises OutOfCapacity if the request could never be granted.
         """
         share = share_of(self.total, self._peer_share, stranger=stranger)
-        limit = share if most is None else self.largest_promise(stranger=stranger)
-        holding = Holding(owner, stranger, max(first, most or 0), grows=most is not None, wanted=first)
+        limit = share if most is None else self.max_reservation(stranger=stranger)
+        holding = KvAllocation(owner, stranger, max(first, most or 0), grows=most is not None, wanted=first)
         if holding.most > limit:
             asked = f"{holding.most}; ask for less, or another node"
             raise OutOfCapacity(f"you may hold {limit} bytes of KV cache here, not {asked}")
         return holding
 
-    def open(self, session_id: bytes, asked: Holding) -> Full | None:
+    def open(self, session_id: bytes, asked: KvAllocation) -> Full | None:
         """Admit a session and return None, or return the reason for refusing it."""
         full = self._obstacle(session_id, asked)
         if full is None:
@@ -135,7 +135,7 @@ class MemoryShares:
         del self._sessions[session_id]
         return [waiting for waiting in self.waiting if self._try_to_grow(waiting)]
 
-    def to_close(self, quiet: Sequence[bytes], session_id: bytes, asked: Holding | None = None) -> list[bytes]:
+    def to_preempt(self, quiet: Sequence[bytes], session_id: bytes, asked: KvAllocation | None = None) -> list[bytes]:
         """Return the idle sessions to preempt so that a waiting session can grow, or a new one (`asked`) can be admitted.
 
         Earlier entries of `quiet` are preferred. The list is empty if preemption is unnecessary or would not be enough.
@@ -157,7 +157,7 @@ class MemoryShares:
         holding.held = holding.wanted
         return True
 
-    def _obstacle(self, session_id: bytes, asking: Holding, *, without: Collection[bytes] = ()) -> Full | None:
+    def _obstacle(self, session_id: bytes, asking: KvAllocation, *, without: Collection[bytes] = ()) -> Full | None:
         """Return why a new or growing session cannot be granted its request, or None. Sessions in `without` are ignored."""
         more = asking.wanted - asking.held
         others = {other_id: holding for other_id, holding in self._sessions.items() if other_id not in without}
@@ -177,7 +177,7 @@ class MemoryShares:
             return Full(f"unknown peers hold {held} of {self.total} bytes of KV cache; the rest is reserved", by_share)
         return None
 
-    def _needed(self, others: dict[bytes, Holding], session_id: bytes, asking: Holding) -> int:
+    def _needed(self, others: dict[bytes, KvAllocation], session_id: bytes, asking: KvAllocation) -> int:
         """Return the budget in bytes that keeps the state safe if the request is granted.
 
         This is the largest affected sum: those of older sessions, and the session's own if it is new. It is 0 for the oldest
@@ -193,4 +193,4 @@ class MemoryShares:
         return needed
 
     def _capacity(self, stranger: bool) -> float:
-        return self.total * (STRANGERS_SHARE if stranger else 1.0)
+        return self.total * (UNKNOWN_PEERS_SHARE if stranger else 1.0)

@@ -75,7 +75,7 @@ class Metrics:
 
     # -- events --------------------------------------------------------------------------------------------------------
 
-    def on_turn(self, *, nodes: int, alive: int) -> None:
+    def on_scheduled(self, *, nodes: int, alive: int) -> None:
         """Count a scheduled frame of `nodes` tree tokens, of which `alive` were computed and the rest were stale."""
         self._frames.inc()
         self._computed.inc(alive)

@@ -36,11 +36,11 @@ from dsd_node.admission import Admission
 from dsd_node.calibration import calibrate, recalibrate_when_idle
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.draft_service import DraftService
-from dsd_node.engine import Engine
+from dsd_node.engine import Scheduler
 from dsd_node.health_service import HealthService
 from dsd_node.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
 from dsd_node.listening import addresses_of, bind
-from dsd_node.membership.layer_choice import needed_elsewhere
+from dsd_node.membership.layer_choice import wait_for_rebalance
 from dsd_node.membership.own_record import OwnRecord, joining_record, serving_record
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.membership.serving_plan import ServingPlan, plan_serving
@@ -49,7 +49,7 @@ from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.quotas import Limits, Quotas
 from dsd_node.revision_pin import read_pin, write_pin
-from dsd_node.service import StageService, session_bytes
+from dsd_node.service import StageService, kv_budget_bytes
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +67,7 @@ REVISION_ROUNDS = 5.0
 Load: TypeAlias = Callable[[ServingPlan, range], Span]
 """A function that loads a span of a model's layers. It is called in a worker thread."""
 
-Life: TypeAlias = tuple[NodeConfig, Seeds]
+StartSettings: TypeAlias = tuple[NodeConfig, Seeds]
 """The configuration and seeds with which a node starts, or restarts to serve other layers."""
 
 
@@ -76,7 +76,7 @@ class Loaded:
     """The plan, scheduler and services of a loaded span."""
 
     plan: ServingPlan
-    engine: Engine
+    engine: Scheduler
     service: StageService
     health: HealthService
 
@@ -102,7 +102,7 @@ class Node:
         self._membership_task: asyncio.Task[None] | None = None
         """The background task that runs gossip and peer discovery."""
 
-    async def run(self, load: Load, lock: DirectoryLock) -> Life | None:
+    async def run(self, load: Load, lock: DirectoryLock) -> StartSettings | None:
         """Load and serve one span. Return the settings to restart with for rebalancing, or None after a stop signal."""
         async with AsyncExitStack() as cleanup:
             await self._listen(lock, cleanup)
@@ -136,7 +136,7 @@ class Node:
         config, membership = self._config, self._membership
         if config.role is Role.DRAFTER:
             return await self._choose_drafter()
-        records = await membership.layer_choice.look_about(self._discovery_rounds(membership)) if membership else []
+        records = await membership.layer_choice.wait_for_peers(self._discovery_rounds(membership)) if membership else []
         model = config.model or (membership.model if membership and wanted_model(records) is None else None)
         if config.join and model is None and not records:
             raise NoPeers("no peer given by --join responded with a model; check that they are running, or pass --model")
@@ -150,7 +150,7 @@ class Node:
             layers = await membership.layer_choice.settle(plan, claim) if membership else plan.layers(self._transport.peer_id)
         if membership:
             membership.model = plan.source.name
-            membership.gossiper.say(partial(claim, layers))
+            membership.gossiper.announce(partial(claim, layers))
         return plan, layers
 
     async def _choose_drafter(self) -> tuple[ServingPlan, range]:
@@ -161,7 +161,7 @@ class Node:
         if config.layers is not None and parse_layers(config.layers) != plan.all_layers:
             raise InvalidSpan(f"a drafter holds a whole model, and {config.layers} is a part of one; leave --layers out")
         if self._membership:
-            self._membership.gossiper.say(partial(joining_record, config.role, self._addresses, plan, plan.all_layers))
+            self._membership.gossiper.announce(partial(joining_record, config.role, self._addresses, plan, plan.all_layers))
         return plan, plan.all_layers
 
     def _plan(self, model: str | None, records: list[PeerRecord]) -> ServingPlan:
@@ -185,11 +185,11 @@ class Node:
 
     async def _start_services(self, plan: ServingPlan, span: Span, cleanup: AsyncExitStack) -> Loaded:
         """Calibrate the loaded span, assign the remaining memory to the KV cache, and register the gRPC services."""
-        engine = Engine(span, plan.runtime.device)
+        engine = Scheduler(span, plan.runtime.device)
         cleanup.callback(engine.close)
         await engine.canary()  # The first pass pages the weights in, so it says little about speed.
         await calibrate(engine)
-        free, limit = session_bytes(span, plan.source), self._config.memory
+        free, limit = kv_budget_bytes(span, plan.source), self._config.memory
         self._quotas.grant(free if limit is None else max(0, min(free, limit - span.weight_bytes)))
         given = plan.source, engine, self._transport, self._quotas, self._metrics
         service = StageService(*given, keep_seconds=self._config.keep_seconds)
@@ -206,7 +206,7 @@ class Node:
         gc.freeze()  # these objects are long-lived, so scanning them would only add GC pauses
         return Loaded(plan, engine, service, health)
 
-    async def _serve(self, loaded: Loaded) -> Life | None:
+    async def _serve(self, loaded: Loaded) -> StartSettings | None:
         """Serve until a stop signal or rebalancing, and then drain. Return the settings to restart with, or None to exit."""
         needed: range | None = None
         try:
@@ -214,7 +214,7 @@ class Node:
             peer = self._transport.peer_id
             _print_ready(self._config, loaded.plan.source, loaded.engine.span, self._addresses[0], peer, token)
             async with asyncio.TaskGroup() as tasks:
-                jobs = [loaded.service.close_idle(), loaded.service.tidy(), self._admission.watch_bans(), loaded.health.watch()]
+                jobs = [loaded.service.close_idle(), loaded.service.trim_heap(), self._admission.watch_bans(), loaded.health.watch()]
                 jobs.append(recalibrate_when_idle(loaded.engine))
                 jobs += [_end_of(self._membership_task)] if self._membership_task else []
                 watching = [tasks.create_task(job) for job in jobs]
@@ -245,7 +245,7 @@ class Node:
             record = serving_record(config.role, addresses, service.state, source, engine, quotas)
             return record.recommending(config.recommend_drafter, _records(membership))
 
-        membership.gossiper.say(own_record)
+        membership.gossiper.announce(own_record)
         return self._membership.token(addresses[0])
 
     async def _stopped_or_needed(self, stop: asyncio.Event, loaded: Loaded) -> range | None:
@@ -255,7 +255,7 @@ class Node:
             await stop.wait()
             return None
         needed = await first_of(
-            needed_elsewhere(self._membership.layer_choice, loaded.plan, loaded.engine.span.layers), stop.wait()
+            wait_for_rebalance(self._membership.layer_choice, loaded.plan, loaded.engine.span.layers), stop.wait()
         )
         return needed if isinstance(needed, range) else None
 
@@ -264,7 +264,7 @@ class Node:
     async def _hand_over(self, loaded: Loaded, needed: range | None) -> None:
         """Announce that this node is leaving, or switching to the `needed` layers, and drain its sessions."""
         if self._membership and needed is not None:
-            self._membership.gossiper.say(
+            self._membership.gossiper.announce(
                 partial(joining_record, self._config.role, self._addresses, loaded.plan, needed)
             )
         elif self._membership:

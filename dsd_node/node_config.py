@@ -12,7 +12,7 @@ from dsd_core.model.names import HubName
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
 from dsd_node.quotas import PEER_SHARE
 
-LONGEST_KEEP_SECONDS = 1800.0
+MAX_PREFIX_CACHE_SECONDS = 1800.0
 """The maximum lifetime of a cached prefix, in seconds. Clients forget a node's cached prefixes after the same time."""
 
 
@@ -38,7 +38,7 @@ class NodeConfig:
     """The memory budget for weights and KV cache, in bytes; None uses the free memory, less some headroom."""
     peer_share: float = PEER_SHARE
     """One peer's quota, as a fraction of the node's KV cache, sessions and concurrent RPCs."""
-    keep_seconds: float = LONGEST_KEEP_SECONDS
+    keep_seconds: float = MAX_PREFIX_CACHE_SECONDS
     """The prefix cache lifetime in seconds, counted from a session's last frame; 0 disables prefix caching."""
     join: Sequence[str] = ()
     """Addresses or join tokens of seed peers. If it is empty, the peers saved by the last run are used."""

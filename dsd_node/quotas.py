@@ -4,7 +4,7 @@
     an unknown peer      at most half of that, until it has completed a session
     all unknown peers    at most three quarters together, so that new identities, which are free, cannot lock others out
 
-A growing session may exceed its peer's share of the KV cache while capacity is spare; see `MemoryShares`.
+A growing session may exceed its peer's share of the KV cache while capacity is spare; see `KvBudget`.
 
 Streams can last for hours, so they have their own pool. Gossip uses short unary RPCs, so no number of open streams makes a node
 appear dead to its swarm.
@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from dsd_core.errors import OutOfCapacity, Refused, UsageError
 from dsd_core.membership.ids import PeerId
-from dsd_node.memory_shares import STRANGERS_SHARE, MemoryShares, share_of
+from dsd_node.memory_shares import UNKNOWN_PEERS_SHARE, KvBudget, share_of
 from dsd_node.retry_hints import RETRY_SECONDS as RETRY_SECONDS
 from dsd_node.retry_hints import Refusals
 
@@ -27,7 +27,7 @@ MAX_CALLS = 1024
 """The maximum number of concurrent streams on a node and, separately, of concurrent unary RPCs."""
 PEER_SHARE = 0.25
 """The default quota of one peer, as a fraction of a node's KV cache, sessions and concurrent RPCs."""
-KNOWN_PEERS = 4096
+MAX_KNOWN_PEERS = 4096
 """The maximum number of peers remembered as having completed a session. The least recently seen one is evicted."""
 
 
@@ -82,14 +82,14 @@ class Pool:
             raise self._refusals.later(f"you hold {self._held[peer]} {self._unit} here, and may hold {share}", peer)
         if self._in_use + amount > self.total:
             raise self._refusals.later(f"the node has allocated {self._in_use} of {self.total} {self._unit}")
-        if stranger and self._held_by_unknown + amount > self.total * STRANGERS_SHARE:
+        if stranger and self._held_by_unknown + amount > self.total * UNKNOWN_PEERS_SHARE:
             raise self._refusals.later(
                 f"unknown peers hold {self._held_by_unknown} of {self.total} {self._unit}; the rest is reserved"
             )
         self._account(claim := Claim(peer, amount, stranger, self), +1)
         return claim
 
-    def give_back(self, claim: Claim) -> None:
+    def release(self, claim: Claim) -> None:
         self._account(claim, -1)
         self._refusals.freed(claim.peer, holds_more=self._held[claim.peer] > 0)
         if not self._held[claim.peer]:
@@ -105,7 +105,7 @@ class Quotas:
     """Tracks each peer's use of a node's resources. Every claim must be released here, even after a failure."""
 
     def __init__(self, limits: Limits) -> None:
-        self._memory = MemoryShares(limits.kv_bytes, limits.peer_share)
+        self._memory = KvBudget(limits.kv_bytes, limits.peer_share)
         self._memory_refusals = Refusals()
         self._growing: dict[bytes, asyncio.Future[None]] = {}
         """A future for each session that is waiting for more KV capacity."""
@@ -137,9 +137,9 @@ class Quotas:
     def free_bytes(self) -> int:
         return self._memory.free
 
-    def largest_promise(self, peer: PeerId) -> int:
+    def max_reservation(self, peer: PeerId) -> int:
         """Return the maximum bytes of KV cache that one session of `peer` may reserve."""
-        return self._memory.largest_promise(stranger=peer not in self._known)
+        return self._memory.max_reservation(stranger=peer not in self._known)
 
     def open_session(self, session_id: bytes, owner: PeerId, first: int, most: int | None = None) -> None:
         """Admit a session with `first` bytes of KV cache, which may grow to `most`. Raises OutOfCapacity if it does not fit."""
@@ -150,7 +150,7 @@ class Quotas:
             if full is not None:
                 raise self._memory_refusals.later(full.why, owner if full.by_share else None)
         except OutOfCapacity:
-            self._session_slots.give_back(place)
+            self._session_slots.release(place)
             raise
         self._sessions[session_id] = place
 
@@ -172,7 +172,7 @@ class Quotas:
 
     def close_session(self, session_id: bytes) -> None:
         place = self._sessions.pop(session_id)
-        self._session_slots.give_back(place)
+        self._session_slots.release(place)
         if (waiting := self._growing.pop(session_id, None)) is not None and not waiting.done():
             waiting.set_exception(Refused("the session was closed while it waited for memory; open a new one"))
         for grown_id in self._memory.close(session_id):
@@ -181,30 +181,30 @@ class Quotas:
                 grown.set_result(None)
         self._memory_refusals.freed(place.peer, holds_more=self._memory.holds(place.peer) > 0)
 
-    def to_close(self, quiet: Sequence[bytes]) -> list[bytes]:
+    def to_preempt(self, quiet: Sequence[bytes]) -> list[bytes]:
         """Return the idle sessions to preempt for the oldest waiting session that this would unblock.
 
         Earlier entries of `quiet` are preferred.
         """
-        return next(filter(None, (self._memory.to_close(quiet, waiting) for waiting in self._memory.waiting)), [])
+        return next(filter(None, (self._memory.to_preempt(quiet, waiting) for waiting in self._memory.waiting)), [])
 
-    def to_close_for(
+    def to_preempt_for(
         self, quiet: Sequence[bytes], session_id: bytes, owner: PeerId, first: int, most: int | None = None
     ) -> list[bytes]:
         """Return the idle sessions to preempt to admit a new session. Raises OutOfCapacity if it could never fit."""
         asked = self._memory.ask(owner, first, most, stranger=owner not in self._known)
-        return self._memory.to_close(quiet, session_id, asked)
+        return self._memory.to_preempt(quiet, session_id, asked)
 
     def begin_call(self, peer: PeerId, *, streams: bool) -> Claim:
         """Count an RPC against the peer's quota and return a claim for `end_call`. Raises OutOfCapacity at the limit."""
         return (self._streams if streams else self._calls).claim(peer, 1, stranger=peer not in self._known)
 
     def end_call(self, claim: Claim) -> None:
-        claim.pool.give_back(claim)
+        claim.pool.release(claim)
 
-    def remember(self, peer: PeerId) -> None:
+    def mark_known(self, peer: PeerId) -> None:
         """Mark a peer as known because it has completed a session, which entitles it to the full quota."""
         self._known[peer] = None
         self._known.move_to_end(peer)
-        if len(self._known) > KNOWN_PEERS:
+        if len(self._known) > MAX_KNOWN_PEERS:
             self._known.popitem(last=False)

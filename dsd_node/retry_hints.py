@@ -10,14 +10,14 @@ from dsd_core.membership.ids import PeerId
 
 RETRY_SECONDS = 2.0
 """The minimum retry delay for a refused caller, in seconds."""
-CALLERS = 2.0
+RETRIES_PER_SLOT = 2.0
 """The number of retries scheduled per freed slot. It exceeds 1 because some callers go to another node."""
-UNKNOWN_SECONDS, SMOOTHING = 0.5, 1 / 8
+INITIAL_INTERVAL_SECONDS, SMOOTHING = 0.5, 1 / 8
 """The initial estimate of the seconds between freed slots, and the weight of each new sample in its moving average."""
-CLOSEST_SECONDS, WIDEST_SECONDS = 0.02, 0.5
+MIN_SPACING_SECONDS, MAX_SPACING_SECONDS = 0.02, 0.5
 """The minimum and maximum seconds between scheduled retries. Closer ones would form a burst; sparser ones would leave slots
 idle."""
-LONGEST_SECONDS = 15.0
+MAX_HINT_SECONDS = 15.0
 """The maximum retry delay in seconds. Callers that cannot be spaced out within it all get this delay."""
 
 
@@ -30,7 +30,7 @@ class RetryHints:
 
     _latest: float = -math.inf
     _freed_at: float | None = None
-    _between: float = UNKNOWN_SECONDS
+    _between: float = INITIAL_INTERVAL_SECONDS
     """The moving average of the seconds between freed slots."""
 
     def freed(self, now: float) -> None:
@@ -41,8 +41,8 @@ class RetryHints:
 
     def make(self, now: float, soonest: float) -> float:
         """Schedule the next retry and return its delay in seconds, which is at least `soonest`."""
-        spacing = min(max(CLOSEST_SECONDS, self._between / CALLERS), WIDEST_SECONDS)
-        seconds = min(max(soonest, self._latest + spacing - now), max(soonest, LONGEST_SECONDS))
+        spacing = min(max(MIN_SPACING_SECONDS, self._between / RETRIES_PER_SLOT), MAX_SPACING_SECONDS)
+        seconds = min(max(soonest, self._latest + spacing - now), max(soonest, MAX_HINT_SECONDS))
         self._latest = now + seconds
         return seconds
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.model.find import pinnable
-from dsd_core.model.names import is_commit, without_address
+from dsd_core.model.names import is_commit, strip_hub_url
 from dsd_core.network import private_file
 
 log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ def read_pin(data_dir: Path | None, model: str | None) -> str:
         case []:
             return ""
         case [name, commit] if is_commit(commit):
-            return commit if name == without_address(model) else ""
+            return commit if name == strip_hub_url(model) else ""
     raise UsageError(f"{data_dir / FILE} is damaged; delete it to serve the swarm's revision, or the newest")
 
 

@@ -8,24 +8,24 @@ import asyncio
 from collections.abc import Sequence
 
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.frames import Frame, FrameNode, Verdict
-from dsd_core.decoding.ids import NodeId
+from dsd_core.decoding.frames import Frame, FrameRow, Verdict
+from dsd_core.decoding.ids import TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.grammar.matcher import Matcher
-from dsd_core.model.interface import SessionMemory
+from dsd_core.model.interface import SessionKvCache
 from dsd_core.tasks import cancel_all
-from dsd_node.engine import Computed, Engine
+from dsd_node.engine import Computed, Scheduler
 
 
 class RunAhead:
     """Computes at most one frame ahead for a session, and only if its previous frame was predicted correctly."""
 
-    def __init__(self, engine: Engine, memory: SessionMemory, rule: ChoiceRule | None, matcher: Matcher | None) -> None:
+    def __init__(self, engine: Scheduler, memory: SessionKvCache, rule: ChoiceRule | None, matcher: Matcher | None) -> None:
         self._engine = engine
         self._memory = memory
         self._rule = rule
         self._matcher = matcher
-        self._expected: FrameNode | None = None
+        self._expected: FrameRow | None = None
         self._computing: asyncio.Task[Computed | None] | None = None
         self._is_unconfirmed = False
         """Whether no frame has arrived since the run-ahead pass was submitted."""
@@ -37,8 +37,8 @@ class RunAhead:
         if not self._engine.span.starts or len(frame.nodes) != 1 or frame.keep != frame.nodes[0].id or not verdicts:
             return
         node = frame.nodes[0].id
-        self._expected = FrameNode(NodeId(node + 1), node, verdicts[0].choice)
-        if was_expected and tree.held < self._memory.capacity and tree.foresee(self._expected):
+        self._expected = FrameRow(TreeTokenId(node + 1), node, verdicts[0].choice)
+        if was_expected and tree.held < self._memory.capacity and tree.register_predicted(self._expected):
             following = Frame((self._expected,), self._expected.id)
             self._computing = asyncio.create_task(
                 self._engine.compute(tree, self._memory, following, None, self._rule, self._matcher)
@@ -63,4 +63,4 @@ class RunAhead:
         return None
 
     async def close(self) -> None:
-        await self.take(Frame((), NodeId(0)))
+        await self.take(Frame((), TreeTokenId(0)))

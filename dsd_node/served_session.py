@@ -14,34 +14,34 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.beginning import KeptText
+from dsd_core.decoding.beginning import HashedTokens
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.frames import NO_TIME, Frame
-from dsd_core.decoding.ids import ROOT, NodeId
+from dsd_core.decoding.ids import ROOT, TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.interface import SessionMemory
+from dsd_core.model.interface import SessionKvCache
 from dsd_core.tasks import cancel_all, first_of
-from dsd_core.wire.codec import MAX_FRAME_NODES, frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
+from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
 from dsd_core.wire.hidden import HiddenStates, hidden_from_wire, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.downstream import Downstream
-from dsd_node.engine import SLOW_PART, SOLO_PART, Computed, Engine, memory_lost
-from dsd_node.inbox import Arrived, Inbox
-from dsd_node.kept_contexts import Caller, KeptContext
+from dsd_node.engine import SLOW_CHUNK_TOKENS, SOLO_CHUNK_TOKENS, Computed, Scheduler, kv_cache_lost
+from dsd_node.inbox import InboundFrame, Inbox
+from dsd_node.kept_contexts import CachedPrefix, Caller
 from dsd_node.metrics import Metrics
 from dsd_node.run_ahead import RunAhead
 
-VERDICT_BATCHES = 256
+MAX_VERDICT_BATCHES = 256
 """The maximum number of verdict batches queued for the client. A full queue pauses the session's frames."""
 FIRST_FRAME_SECONDS = 60.0
 """Seconds that a new session keeps its KV cache without a first frame. Until a stream is attached, only this timeout detects a
 client that has gone."""
 
 
-WAITING_SECONDS = 1.0
+KEEPALIVE_SECONDS = 1.0
 """Seconds between the keepalives of a session that is waiting for KV capacity."""
 Grow = Callable[[int], Coroutine[Any, Any, None]]
 """A coroutine function that grows a session's KV cache to hold at least the given number of tokens."""
@@ -54,8 +54,8 @@ class ServedSession:
 
     def __init__(
         self,
-        engine: Engine,
-        memory: SessionMemory,
+        engine: Scheduler,
+        memory: SessionKvCache,
         *,
         owner: PeerId,
         upstream: PeerId,
@@ -103,22 +103,22 @@ class ServedSession:
         self._metrics = metrics
         self._tree = StageTree(most or memory.capacity, read)
         self._grow = grow
-        self._committed_to = NodeId(len(read))
-        self._end: asyncio.Future[NodeId | None] = asyncio.get_running_loop().create_future()
+        self._committed_to = TreeTokenId(len(read))
+        self._end: asyncio.Future[TreeTokenId | None] = asyncio.get_running_loop().create_future()
         """Resolves to the id of the last committed tree token when the owner reports it."""
-        self._computed_to: NodeId | None = None
+        self._computed_to: TreeTokenId | None = None
         """The id of the last tree token that this stage computed."""
         self._reports_prefill = reports_prefill
-        self._prefilled_to = NodeId(len(read))
+        self._prefilled_to = TreeTokenId(len(read))
         """The id of the last tree token that was cached, or computed without a verdict."""
-        self._prompt: KeptContext | None = None
+        self._prompt: CachedPrefix | None = None
         """The prefilled prompt as a prefix cache entry, built when another session first looks for it."""
         self._served = asyncio.Event()
         """Set whenever no stream of frames is being served for this session."""
         self._served.set()
         self._ahead = RunAhead(engine, memory, rule, matcher)
         self._inbox = Inbox()
-        self._verdicts: asyncio.Queue[stage_pb2.StreamVerdictsResponse | DsdError] = asyncio.Queue(VERDICT_BATCHES)
+        self._verdicts: asyncio.Queue[stage_pb2.StreamVerdictsResponse | DsdError] = asyncio.Queue(MAX_VERDICT_BATCHES)
         self._attached = False
         self._has_verdict_reader = False
         self._closed: asyncio.Future[DsdError] = asyncio.get_running_loop().create_future()
@@ -158,30 +158,30 @@ class ServedSession:
 
     def prune(self, nodes: Sequence[int]) -> None:
         """Skip these refuted drafts unless their pass has begun. Raises ProtocolError if there are too many."""
-        if len(nodes) > MAX_FRAME_NODES:
-            raise ProtocolError(f"a message prunes at most {MAX_FRAME_NODES} tree tokens, not {len(nodes)}")
-        self._tree.prune(map(NodeId, nodes))
+        if len(nodes) > MAX_FRAME_ROWS:
+            raise ProtocolError(f"a message prunes at most {MAX_FRAME_ROWS} tree tokens, not {len(nodes)}")
+        self._tree.prune(map(TreeTokenId, nodes))
 
     @property
     def is_advancing(self) -> bool:
         """Whether queued frames will be computed. Waits for memory and for the next stage have deadlines of their own."""
         return not self._engine.has_stalled and not self._verdicts.full()
 
-    def prompt(self) -> KeptContext | None:
+    def prompt(self) -> CachedPrefix | None:
         """Return what has been prefilled so far, for other sessions of the same caller to copy."""
         if self.caller is None or self._prefilled_to not in self._tree:
             return None
         if self._prompt is None:
             nodes, tokens = self._tree.line(self._prefilled_to)
-            self._prompt = KeptContext(self.caller, KeptText(tokens), self.memory, self.last_frame_at, nodes)
+            self._prompt = CachedPrefix(self.caller, HashedTokens(tokens), self.memory, self.last_frame_at, nodes)
         return self._prompt
 
-    def ends_at(self, node: NodeId) -> None:
+    def ends_at(self, node: TreeTokenId) -> None:
         """Record the last tree token that the owner committed before closing the session."""
         if not self._end.done():
             self._end.set_result(node or None)
 
-    async def read(self) -> tuple[list[NodeId], NDArray[np.int64]]:
+    async def committed_path(self) -> tuple[list[TreeTokenId], NDArray[np.int64]]:
         """Return the ids and tokens of a closed session's committed path, as far as it is in the KV cache.
 
         The stream may end before the owner reports the last committed token, so wait up to END_SECONDS for that. Without it,
@@ -212,7 +212,7 @@ class ServedSession:
     def overdue(self, now: float) -> DsdError | None:
         """Return the error to close the session with if it has idled too long or lost its KV cache, or else None."""
         if self.memory.closed:
-            return memory_lost()
+            return kv_cache_lost()
         limit = self.idle_seconds if self._attached else min(self.idle_seconds, FIRST_FRAME_SECONDS)
         if now - self.last_frame_at > limit:
             return TimedOut(f"the session was closed after {limit:.0f} idle seconds; open a new one")
@@ -238,7 +238,7 @@ class ServedSession:
         self.frames_here += 1
         if message.waiting:
             self.progress_at = self.last_frame_at
-            return await self._inbox.put(Arrived(Frame((), ROOT), None, NO_TIME, message.draining, 0.0, is_waiting=True))
+            return await self._inbox.put(InboundFrame(Frame((), ROOT), None, NO_TIME, message.draining, 0.0, is_waiting=True))
         frame = frame_from_wire(message, vocab_size=span.vocab_size)
         hidden = self._hidden(message, len(frame.nodes))
         if frame.keep > self._committed_to:
@@ -246,7 +246,7 @@ class ServedSession:
         self._ahead.arrived(frame)
         self._tree.register(frame)
         now = time.perf_counter()  # a loop's own clock may tick in whole milliseconds
-        await self._inbox.put(Arrived(frame, hidden, time_from_wire(message), message.draining, now))
+        await self._inbox.put(InboundFrame(frame, hidden, time_from_wire(message), message.draining, now))
 
     def _hidden(self, message: stage_pb2.Frame, rows: int) -> HiddenStates | None:
         span = self._engine.span
@@ -274,22 +274,22 @@ class ServedSession:
             self.frames_here -= 1
             self.last_frame_at = asyncio.get_running_loop().time()
 
-    def _chunks(self, arrived: Arrived) -> Iterator[Arrived]:
+    def _chunks(self, arrived: InboundFrame) -> Iterator[InboundFrame]:
         """Split a long frame into prefill chunks, so that the next stage starts early. Their size adapts to other sessions."""
-        if len(arrived.frame.nodes) <= SLOW_PART:
+        if len(arrived.frame.nodes) <= SLOW_CHUNK_TOKENS:
             yield arrived
             return
-        for part in arrived.parts(max(SOLO_PART, self._engine.part_for(self._tree))):
-            yield from part.parts(self._engine.part_for(self._tree))
+        for part in arrived.chunks(max(SOLO_CHUNK_TOKENS, self._engine.chunk_tokens_for(self._tree))):
+            yield from part.chunks(self._engine.chunk_tokens_for(self._tree))
 
-    async def _announce_slow_start(self, arrived: Arrived) -> None:
+    async def _announce_slow_start(self, arrived: InboundFrame) -> None:
         """Keep later stages from closing the session while its first frame is still on the way."""
         is_understood = self._grow is not None  # Sessions grow only where every peer knows the `waiting` field.
-        if is_understood and not self.has_computed and len(arrived.frame.nodes) * self._engine.row_seconds > WAITING_SECONDS:
+        if is_understood and not self.has_computed and len(arrived.frame.nodes) * self._engine.row_seconds > KEEPALIVE_SECONDS:
             await self._send_keepalive(arrived)
 
-    async def _on_computed(self, computed: Computed | None, arrived: Arrived) -> None:
-        self._metrics.on_turn(nodes=len(arrived.frame.nodes), alive=len(computed.frame.nodes) if computed else 0)
+    async def _on_computed(self, computed: Computed | None, arrived: InboundFrame) -> None:
+        self._metrics.on_scheduled(nodes=len(arrived.frame.nodes), alive=len(computed.frame.nodes) if computed else 0)
         if computed is not None:
             self.has_computed, self._computed_to = True, computed.frame.nodes[-1].id
             self.last_frame_at = asyncio.get_running_loop().time()
@@ -301,27 +301,27 @@ class ServedSession:
             self._metrics.on_computed(waited_seconds=since - seconds, seconds=seconds)
             await self._forward(computed, arrived, seconds)
 
-    async def _ensure_capacity(self, arrived: Arrived) -> None:
+    async def _ensure_capacity(self, arrived: InboundFrame) -> None:
         """Grow the KV cache to fit a frame, sending keepalives down the lane while waiting for capacity."""
         needed = self._tree.held + sum(node.id in self._tree for node in arrived.frame.nodes)
         if needed <= self.memory.capacity or self._grow is None:
             return
         growing = asyncio.create_task(self._grow(needed))
         try:
-            while not (await asyncio.wait([growing], timeout=WAITING_SECONDS))[0]:
+            while not (await asyncio.wait([growing], timeout=KEEPALIVE_SECONDS))[0]:
                 await self._send_keepalive(arrived)
         finally:
             await cancel_all([growing])
         growing.result()
 
-    async def _send_keepalive(self, arrived: Arrived) -> None:
+    async def _send_keepalive(self, arrived: InboundFrame) -> None:
         draining = arrived.draining or self.draining
         if self._downstream is not None:
             await self._downstream.send(stage_pb2.Frame(waiting=True, draining=draining))
         else:
             await self._verdicts.put(stage_pb2.StreamVerdictsResponse(waiting=True, draining=draining))
 
-    async def _forward(self, computed: Computed, arrived: Arrived, seconds: float) -> None:
+    async def _forward(self, computed: Computed, arrived: InboundFrame, seconds: float) -> None:
         spent, draining = arrived.time.plus(seconds), arrived.draining or self.draining
         if computed.hidden is not None and self._downstream is not None:
             hidden = hidden_to_wire(computed.hidden)

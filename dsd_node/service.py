@@ -9,46 +9,46 @@ from typing import Any, TypeAlias, TypeVar
 
 from dsd_core.address import Address
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.ids import ROOT, NodeId
+from dsd_core.decoding.ids import ROOT, TreeTokenId
 from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut, UsageError
 from dsd_core.grammar import RELEASE
 from dsd_core.grammar.grammars import Grammars
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.membership.record import State
-from dsd_core.model.interface import Model, SessionMemory, Span
-from dsd_core.model.memory import give_back
+from dsd_core.model.interface import Model, SessionKvCache, Span
+from dsd_core.model.memory import trim_heap
 from dsd_core.network.cpu_tag import cpu_tag
 from dsd_core.network.shared_channels import SharedChannels
-from dsd_core.network.transport import EVERYBODY, Transport
+from dsd_core.network.transport import PLAINTEXT_PEER_ID, Transport
 from dsd_core.tasks import first_of
 from dsd_core.wire import VERSIONS
-from dsd_core.wire.codec import beginning_from_wire, caller_tag_from_wire, rule_from_wire, session_id_from_wire
+from dsd_core.wire.codec import caller_tag_from_wire, prefix_from_wire, rule_from_wire, session_id_from_wire
 from dsd_core.wire.costs import costs_to_wire
 from dsd_core.wire.hidden import dtype_to_wire
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_core.wire.versions import versions_from_wire
 from dsd_node.downstream import Downstream
 from dsd_node.early_streams import EarlyStreams
-from dsd_node.engine import Engine
-from dsd_node.kept_contexts import Caller, KeptContext
+from dsd_node.engine import Scheduler
+from dsd_node.kept_contexts import CachedPrefix, Caller
 from dsd_node.metrics import Metrics
 from dsd_node.quotas import MAX_SESSIONS, Quotas
 from dsd_node.served_session import ServedSession, session_ended
-from dsd_node.session_memories import MemoryClaim, SessionMemories, Wanted
+from dsd_node.session_memories import KvAllocator, KvClaim, KvRequest
 
 log = logging.getLogger(__name__)
 
 MAX_IDLE_SECONDS = 1800
 """The upper limit on a session's idle timeout, in seconds, whatever its client requests. Idle sessions hold KV cache."""
-DRAIN_LOOK_SECONDS = 0.05
+DRAIN_POLL_SECONDS = 0.05
 """The interval in seconds at which a draining node checks for active sessions."""
 QUIET_SECONDS = 10.0
 """Seconds without a frame after which a session counts as idle between requests. A draining node does not wait for such a
 session, and a full node may preempt it."""
 OPENING_SECONDS = 10.0
 """Seconds that a stream may wait for its session to open. The OpenSession call takes another route and may be queued."""
-KV_MEMORY = 0.8
+KV_MEMORY_FRACTION = 0.8
 """The fraction of the free memory, after the weights are loaded, that is budgeted for the KV cache."""
 
 Request = TypeVar("Request")
@@ -62,7 +62,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     def __init__(
         self,
         source: Model,
-        engine: Engine,
+        engine: Scheduler,
         transport: Transport,
         quotas: Quotas,
         metrics: Metrics | None = None,
@@ -77,7 +77,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._channels = SharedChannels(transport)
         self._grammars = Grammars(source.tokenizer, engine.span.vocab_size)
         self._sessions: dict[bytes, ServedSession] = {}
-        self._memories = SessionMemories(engine, quotas, keep_seconds)
+        self._memories = KvAllocator(engine, quotas, keep_seconds)
         self._closing: dict[bytes, tuple[ServedSession, asyncio.Task[int]]] = {}
         """The sessions that are closing, each with a task that returns the number of tokens cached."""
         self._early_streams = EarlyStreams()
@@ -106,7 +106,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             draining=self._draining,
             llguidance=RELEASE,
             sessions_grow=True,
-            most_capacity=self._quotas.largest_promise(self._transport.caller(context)) // span.kv_bytes(1),
+            most_capacity=self._quotas.max_reservation(self._transport.caller(context)) // span.kv_bytes(1),
             pass_rows=pass_rows,
             pass_micros=pass_micros,
             cpu_tag=cpu_tag(request.cpu_salt) if self._engine.uses_cpu else b"",
@@ -122,7 +122,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         next_stage = _next_stage(request)
         wanted = self._kv_request(owner, request)
         await self._await_cached_prefix(wanted)
-        self._check_admissible(session_id, wanted.most or wanted.first)
+        self._check_admissible(session_id, wanted.max_tokens or wanted.initial_tokens)
         claim, memory, downstream, matcher = await self._reserve(session_id, wanted, next_stage, rule)
         self._sessions[session_id] = ServedSession(
             self._engine,
@@ -137,14 +137,14 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             now=asyncio.get_running_loop().time(),
             caller=wanted.caller,
             read=claim.tokens,
-            most=wanted.most,
-            grow=partial(self._memories.grow, claim, memory) if wanted.most else None,
+            most=wanted.max_tokens,
+            grow=partial(self._memories.grow, claim, memory) if wanted.max_tokens else None,
             reports_prefill=request.reports_prefill,
         )
-        self._early_streams.happened(session_id)
+        self._early_streams.notify_opened(session_id)
         await asyncio.sleep(0)  # A stream that has waited for this goes first.
         log.info("session %s opened: %d positions, %d bytes", session_id.hex()[:8], memory.capacity, memory.nbytes)
-        return stage_pb2.OpenSessionResponse(reserved_bytes=memory.nbytes, kept=claim.read)
+        return stage_pb2.OpenSessionResponse(reserved_bytes=memory.nbytes, kept=claim.cached_tokens)
 
     async def CloseSession(self, request: stage_pb2.CloseSessionRequest, context: Context) -> stage_pb2.CloseSessionResponse:
         """Close a session and report how many tokens were cached. Its stream may already have started closing it."""
@@ -152,7 +152,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         session = self._sessions.get(session_id) or self._closing.get(session_id, (None,))[0]
         if session is None or session.owner != self._transport.caller(context):
             return stage_pb2.CloseSessionResponse()
-        session.ends_at(NodeId(request.keep))
+        session.ends_at(TreeTokenId(request.keep))
         return stage_pb2.CloseSessionResponse(kept=await self._close(session_id, session_ended()))
 
     async def StreamFrames(
@@ -213,15 +213,15 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
                 if reason := session.overdue(now):
                     await self._end(session_id, reason)
             await self._memories.drop_expired(now)
-            await self._preempt(self._quotas.to_close(self._idle_sessions()))
+            await self._preempt(self._quotas.to_preempt(self._idle_sessions()))
 
-    async def tidy(self, *, every: float = 1.0) -> None:
+    async def trim_heap(self, *, every: float = 1.0) -> None:
         """Return free heap memory to the operating system whenever the last session has closed. Runs until cancelled."""
         while True:
             await asyncio.sleep(every)
             if self._needs_trim and not (self._sessions or self._closing):
                 self._needs_trim = False
-                await self._engine.run(give_back)
+                await self._engine.run(trim_heap)
 
     @property
     def state(self) -> State:
@@ -236,7 +236,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         while any(one.frames_here or now() - one.last_frame_at < QUIET_SECONDS for one in self._sessions.values()):
             for session in self._sessions.values():
                 session.draining = True
-            await asyncio.sleep(DRAIN_LOOK_SECONDS)
+            await asyncio.sleep(DRAIN_POLL_SECONDS)
 
     async def close(self) -> None:
         """End every session and every channel."""
@@ -254,23 +254,23 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             raise ProtocolError("a session needs sampling parameters on the last stage, and a downstream stage on any other")
         return rule_from_wire(request.sampling) if ends else None
 
-    def _kv_request(self, owner: PeerId, request: stage_pb2.OpenSessionRequest) -> Wanted:
+    def _kv_request(self, owner: PeerId, request: stage_pb2.OpenSessionRequest) -> KvRequest:
         """Build the KV cache request of a new session. Without authentication, only the tag separates callers' prefixes."""
-        has_name = owner != EVERYBODY or request.caller_tag
+        has_name = owner != PLAINTEXT_PEER_ID or request.caller_tag
         keeps = request.keep and has_name and not self._draining and self._memories.kept.seconds > 0
         caller = Caller(owner, caller_tag_from_wire(request.caller_tag)) if keeps else None
-        return Wanted(
+        return KvRequest(
             owner,
             request.capacity,
             max(request.most_capacity, request.capacity) if request.most_capacity else None,
             caller,
-            beginning_from_wire(request.beginning),
+            prefix_from_wire(request.beginning),
             request.beginning.is_expected,
         )
 
-    async def _await_cached_prefix(self, wanted: Wanted) -> None:
+    async def _await_cached_prefix(self, wanted: KvRequest) -> None:
         """Wait for a closing session that is about to cache a longer prefix: a retry often arrives during its last pass."""
-        if wanted.caller is None or not wanted.beginning:
+        if wanted.caller is None or not wanted.prefix:
             return
         closing = {
             prompt: task
@@ -278,23 +278,23 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             if session.caller == wanted.caller and (prompt := session.prompt())
         }
         if closing:
-            best, _ = self._memories.kept.best(wanted.caller, wanted.beginning, [*self._open_prompts(wanted), *closing])
+            best, _ = self._memories.kept.match(wanted.caller, wanted.prefix, [*self._open_prompts(wanted), *closing])
             if best in closing:
                 await asyncio.wait([closing[best]], timeout=OPENING_SECONDS / 2)
 
-    def _open_prompts(self, wanted: Wanted) -> list[KeptContext]:
+    def _open_prompts(self, wanted: KvRequest) -> list[CachedPrefix]:
         """Return the prefilled prompts of the same caller's open sessions."""
-        sessions = self._sessions.values() if wanted.beginning else ()
+        sessions = self._sessions.values() if wanted.prefix else ()
         return [prompt for session in sessions if session.caller == wanted.caller and (prompt := session.prompt())]
 
     async def _reserve(
-        self, session_id: bytes, wanted: Wanted, next_stage: tuple[Address, PeerId] | None, rule: ChoiceRule | None
-    ) -> tuple[MemoryClaim, SessionMemory, Downstream | None, Matcher | None]:
+        self, session_id: bytes, wanted: KvRequest, next_stage: tuple[Address, PeerId] | None, rule: ChoiceRule | None
+    ) -> tuple[KvClaim, SessionKvCache, Downstream | None, Matcher | None]:
         """Acquire a new session's resources. The quota comes first, so a refused peer causes no compute and no connection."""
-        await self._preempt(self._memories.in_the_way_of(session_id, wanted, self._idle_sessions()))
+        await self._preempt(self._memories.to_preempt_for(session_id, wanted, self._idle_sessions()))
         claim = self._memories.claim(session_id, wanted, self._open_prompts(wanted))
         with ExitStack() as undo:
-            undo.callback(self._memories.give_up, claim)
+            undo.callback(self._memories.cancel, claim)
             downstream = None
             if next_stage is not None:
                 downstream = Downstream(next_stage[0], await self._channels.to(*next_stage), session_id)
@@ -344,7 +344,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
                     session = self._sessions.get(session_id)
                     if session is not None and entitled(session) == caller:
                         return session
-                    await self._early_streams.next(session_id, caller, holding)
+                    await self._early_streams.wait_opened(session_id, caller, holding)
         raise Refused("there is no such session here; it may have been closed as idle. Open a new one")
 
     async def _close(self, session_id: bytes, reason: DsdError) -> int:
@@ -371,16 +371,16 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         session.forget()
         self._needs_trim = True
         if session.has_computed:
-            self._quotas.remember(session.owner)
-            self._quotas.remember(session.upstream)
+            self._quotas.mark_known(session.owner)
+            self._quotas.mark_known(session.upstream)
         log.info("session %s closed: %s", session_id.hex()[:8], reason)
         return kept
 
 
-def session_bytes(span: Span, source: Model) -> int:
+def kv_budget_bytes(span: Span, source: Model) -> int:
     """Return the KV cache budget in bytes for a node that has loaded `span`."""
     most, available = span.kv_bytes(source.shape.max_positions) * MAX_SESSIONS, span.room()
-    return most if available is None else min(most, int(available * KV_MEMORY))
+    return most if available is None else min(most, int(available * KV_MEMORY_FRACTION))
 
 
 async def _first(requests: AsyncIterator[Request], empty: Request) -> Request:

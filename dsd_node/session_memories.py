@@ -13,50 +13,50 @@ from contextlib import suppress
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
-from dsd_core.decoding.beginning import BLOCK, Beginning, KeptText
+from dsd_core.decoding.beginning import BLOCK, HashedTokens, PrefixHashes
 from dsd_core.errors import DsdError, PeerLost
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.interface import SessionMemory
-from dsd_node.engine import Engine
-from dsd_node.kept_contexts import Caller, KeptContext, KeptContexts
+from dsd_core.model.interface import SessionKvCache
+from dsd_node.engine import Scheduler
+from dsd_node.kept_contexts import CachedPrefix, Caller, PrefixCache
 from dsd_node.quotas import Quotas
 from dsd_node.served_session import ServedSession
 
 log = logging.getLogger(__name__)
 
-GROWTH = 256
+GROWTH_TOKENS = 256
 """The headroom in tokens that is added whenever a KV cache grows. With less, a session would grow and possibly wait more often;
 with more, it would hold capacity that others could use."""
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class KvRequest:
     """A new session's request for KV cache."""
 
     owner: PeerId
-    first: int
+    initial_tokens: int
     """The KV capacity to allocate immediately, in tokens."""
-    most: int | None
+    max_tokens: int | None
     """The KV capacity that the session may grow to, in tokens; None for a fixed size."""
     caller: Caller | None = None
     """The caller whose prefix cache entries the session uses; None disables prefix caching for it."""
-    beginning: Beginning = Beginning()  # noqa: RUF009  # frozen
+    prefix: PrefixHashes = PrefixHashes()  # noqa: RUF009  # frozen
     """The prefix hashes of the prompt, to look up in the prefix cache."""
     is_expected: bool = False
     """Whether opening must fail unless the whole prefix is cached."""
 
 
 @dataclass(slots=True)
-class MemoryClaim:
+class KvClaim:
     """KV capacity that is reserved for a new session. It must be either allocated or cancelled."""
 
     session_id: bytes
-    wanted: Wanted
+    wanted: KvRequest
     first: int
     """The initial KV capacity that is reserved, in tokens."""
-    context: KeptContext | None
+    context: CachedPrefix | None
     """The cached prefix that the session starts from, or None on a cache miss."""
-    read: int
+    cached_tokens: int
     """The number of prompt tokens found in the prefix cache."""
     takes_context: bool
     """Whether the session takes over the cached prefix instead of copying it."""
@@ -68,37 +68,37 @@ class MemoryClaim:
     @property
     def tokens(self) -> Sequence[int]:
         """The prompt tokens found in the prefix cache."""
-        return self.context.text.tokens[: self.read].tolist() if self.context else ()
+        return self.context.text.tokens[: self.cached_tokens].tolist() if self.context else ()
 
 
-class SessionMemories:
+class KvAllocator:
     """Allocates, grows and frees the KV caches of a node's sessions, and owns its prefix cache."""
 
-    def __init__(self, engine: Engine, quotas: Quotas, keep_seconds: float) -> None:
+    def __init__(self, engine: Scheduler, quotas: Quotas, keep_seconds: float) -> None:
         """Create the allocator. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
         self._engine = engine
         self._quotas = quotas
-        self.kept = KeptContexts(keep_seconds)
-        self._renumberings: WeakKeyDictionary[SessionMemory, int] = WeakKeyDictionary()
+        self.kept = PrefixCache(keep_seconds)
+        self._renumberings: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
         """The number of times that each KV cache's tree tokens were renumbered. Renumbering invalidates a planned copy."""
 
-    def claim(self, session_id: bytes, wanted: Wanted, open_prompts: Sequence[KeptContext] = ()) -> MemoryClaim:
+    def claim(self, session_id: bytes, wanted: KvRequest, open_prompts: Sequence[CachedPrefix] = ()) -> KvClaim:
         """Look up the prefix cache and reserve KV capacity for a new session.
 
         Raises OutOfCapacity if it does not fit, or PeerLost if a required prefix is no longer cached.
         """
-        context, read = self.kept.best(wanted.caller, wanted.beginning, open_prompts) if wanted.caller else (None, 0)
-        if wanted.is_expected and read < len(wanted.beginning):
+        context, read = self.kept.match(wanted.caller, wanted.prefix, open_prompts) if wanted.caller else (None, 0)
+        if wanted.is_expected and read < len(wanted.prefix):
             raise _prefix_evicted()
         first = self._initial_tokens(wanted, read, context)
-        self._quotas.open_session(session_id, wanted.owner, *self._nbytes(first, wanted.most))
+        self._quotas.open_session(session_id, wanted.owner, *self._nbytes(first, wanted.max_tokens))
         takes_context = context is not None and context in self.kept and self._may_take(context, read)
         if takes_context and context is not None:
             self.kept.take(context, read)
         numbering = self._renumberings.get(context.memory, 0) if context else 0
-        return MemoryClaim(session_id, wanted, first, context, read, takes_context, numbering=numbering)
+        return KvClaim(session_id, wanted, first, context, read, takes_context, numbering=numbering)
 
-    def _may_take(self, context: KeptContext, read: int) -> bool:
+    def _may_take(self, context: CachedPrefix, read: int) -> bool:
         """Return whether a session may take over a cached prefix instead of copying its first `read` tokens.
 
         A user who regenerates a completion or edits a message may return to the original. An unmatched suffix is therefore
@@ -107,52 +107,52 @@ class SessionMemories:
         rest = len(context.text) - read
         return rest == 0 or (rest < BLOCK and context.memory.nbytes > self._quotas.free_bytes)
 
-    def in_the_way_of(self, session_id: bytes, wanted: Wanted, quiet: Sequence[bytes]) -> Sequence[bytes]:
+    def to_preempt_for(self, session_id: bytes, wanted: KvRequest, quiet: Sequence[bytes]) -> Sequence[bytes]:
         """Return the idle sessions in `quiet` that must be preempted to admit a new session."""
-        nbytes = self._nbytes(self._initial_tokens(wanted, 0), wanted.most)
-        return self._quotas.to_close_for(quiet, session_id, wanted.owner, *nbytes)
+        nbytes = self._nbytes(self._initial_tokens(wanted, 0), wanted.max_tokens)
+        return self._quotas.to_preempt_for(quiet, session_id, wanted.owner, *nbytes)
 
-    async def open(self, claim: MemoryClaim) -> SessionMemory:
+    async def open(self, claim: KvClaim) -> SessionKvCache:
         """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
         span, context = self._engine.span, claim.context
         await self._evict_to_fit(claim.wanted.owner, spared=context)
         if context is None:
             return await self._engine.reserve(claim.first)
 
-        def copy() -> SessionMemory:
+        def copy() -> SessionKvCache:
             if not context.memory.closed and self._renumberings.get(context.memory, 0) == claim.numbering:
-                line = context.nodes[: claim.read] if context.nodes else range(1, claim.read + 1)
+                line = context.nodes[: claim.cached_tokens] if context.nodes else range(1, claim.cached_tokens + 1)
                 with suppress(DsdError):
                     return span.copy(context.memory, line, claim.first)
             if claim.wanted.is_expected:
                 raise _prefix_evicted()
-            claim.context, claim.read = None, 0
+            claim.context, claim.cached_tokens = None, 0
             return span.reserve(claim.first)
 
         if not claim.takes_context:  # the prefix may be evicted or changed before the copy runs
-            return await self._engine.take(copy)
+            return await self._engine.allocate_with(copy)
 
-        def resume() -> SessionMemory:
-            span.resume(context.memory, claim.read, claim.first)
+        def resume() -> SessionKvCache:
+            span.resume(context.memory, claim.cached_tokens, claim.first)
             return context.memory
 
         try:
-            return await self._engine.take(resume)
+            return await self._engine.allocate_with(resume)
         except asyncio.CancelledError:
             claim.is_lost = True
             raise
 
-    def give_up(self, claim: MemoryClaim) -> None:
+    def cancel(self, claim: KvClaim) -> None:
         self._quotas.close_session(claim.session_id)
         if claim.takes_context and claim.context is not None:
             self.kept.end(claim.context.memory)
             if not claim.is_lost:
                 self.kept.put_back(claim.context)
 
-    async def grow(self, claim: MemoryClaim, memory: SessionMemory, needed: int) -> None:
+    async def grow(self, claim: KvClaim, memory: SessionKvCache, needed: int) -> None:
         """Grow a session's KV cache to `needed` tokens plus headroom, waiting for other sessions to finish if necessary."""
-        assert claim.wanted.most is not None, "only sessions that grow ask for it"
-        nodes, span = min(claim.wanted.most, needed + GROWTH), self._engine.span
+        assert claim.wanted.max_tokens is not None, "only sessions that grow ask for it"
+        nodes, span = min(claim.wanted.max_tokens, needed + GROWTH_TOKENS), self._engine.span
         await self._quotas.grow(claim.session_id, span.kv_bytes(nodes))
         await self._evict_to_fit(claim.wanted.owner)
         await self._engine.run(lambda: span.grow(memory, nodes))
@@ -169,7 +169,7 @@ class SessionMemories:
 
     async def drop_expired(self, now: float) -> None:
         """Evict expired prefixes, and any that exceed the free capacity, such as one that was spared to be copied."""
-        await self._free(self.kept.expired(now))
+        await self._free(self.kept.pop_expired(now))
         await self._evict_to_fit()
 
     async def drop_all(self) -> None:
@@ -179,7 +179,7 @@ class SessionMemories:
         caller, memory = session.caller, session.memory
         if caller is None or memory.closed or not (session.has_computed or session.goes_on):
             return 0
-        line, tokens = await session.read()
+        line, tokens = await session.committed_path()
         if not line:
             return 0
 
@@ -194,28 +194,28 @@ class SessionMemories:
             return 0
         if memory.closed or session.caller is None:  # the backend could not retain it, or the node is draining
             return 0
-        await self._free(self.kept.add(KeptContext(caller, KeptText(tokens), memory, session.last_frame_at)))
+        await self._free(self.kept.insert(CachedPrefix(caller, HashedTokens(tokens), memory, session.last_frame_at)))
         return len(line)
 
-    def _initial_tokens(self, wanted: Wanted, read: int, context: KeptContext | None = None) -> int:
+    def _initial_tokens(self, wanted: KvRequest, read: int, context: CachedPrefix | None = None) -> int:
         """Return a session's initial KV capacity in tokens: enough for its cached prefix and its first frame.
 
         Enlarging a long cached prefix may move it in memory, so that is deferred until the capacity is needed.
         """
-        if wanted.most is None:
-            return wanted.first
-        held, needed = context.memory.capacity if context else 0, read + GROWTH
-        return min(wanted.most, max(wanted.first, min(held, needed) if held >= read + BLOCK else needed))
+        if wanted.max_tokens is None:
+            return wanted.initial_tokens
+        held, needed = context.memory.capacity if context else 0, read + GROWTH_TOKENS
+        return min(wanted.max_tokens, max(wanted.initial_tokens, min(held, needed) if held >= read + BLOCK else needed))
 
     def _nbytes(self, first: int, most: int | None) -> tuple[int, int | None]:
         """Convert a session's initial and maximum KV capacity from tokens to bytes."""
         kv_bytes = self._engine.span.kv_bytes
         return kv_bytes(first), kv_bytes(most) if most else None
 
-    async def _evict_to_fit(self, peer: PeerId | None = None, spared: KeptContext | None = None) -> None:
-        await self._free(self.kept.make_room(self.kept.nbytes - self._quotas.free_bytes, peer, spared))
+    async def _evict_to_fit(self, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> None:
+        await self._free(self.kept.evict(self.kept.nbytes - self._quotas.free_bytes, peer, spared))
 
-    async def _free(self, contexts: Sequence[KeptContext]) -> None:
+    async def _free(self, contexts: Sequence[CachedPrefix]) -> None:
         if contexts:  # one job for all: the entries are untracked now, so a cancellation in between would leak them
             await self._engine.release(*(context.memory for context in contexts))
 

@@ -16,7 +16,7 @@ from dsd_node.metrics import Metrics
 from dsd_node.node import GRACE_SECONDS as GRACE_SECONDS
 from dsd_node.node import LAN_ROUNDS as LAN_ROUNDS
 from dsd_node.node import SEED_ROUNDS as SEED_ROUNDS
-from dsd_node.node import Life, Load, Node
+from dsd_node.node import Load, Node, StartSettings
 from dsd_node.node_config import NodeConfig as NodeConfig
 from dsd_node.node_config import parse_layers as parse_layers
 
@@ -32,7 +32,7 @@ async def serve(config: NodeConfig, load: Load | None = None) -> None:
     if config.join and not isinstance(ends, Secure):
         raise UsageError("nodes without TLS cannot gossip; leave out --join, and give the client each node's address")
     metrics = Metrics()
-    life: Life | None = (config, seeds)
+    life: StartSettings | None = (config, seeds)
     async with metrics.served(config.metrics) if config.metrics else nullcontext():
         with DirectoryLock(config.data_dir) as lock:
             while life is not None:

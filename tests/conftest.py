@@ -27,7 +27,7 @@ from dsd_core.decoding.ids import ROOT
 from dsd_core.errors import ModelNotFound
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.find import find_model
-from dsd_core.model.interface import Model, Runtime, SessionMemory, Span
+from dsd_core.model.interface import Model, Runtime, SessionKvCache, Span
 from dsd_core.model.source import resolve
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
@@ -35,11 +35,11 @@ from dsd_core.network.transport import Secure, Transport
 from dsd_core.wire.v1 import peer_pb2_grpc, stage_pb2_grpc
 from dsd_node import service
 from dsd_node.admission import Admission
-from dsd_node.engine import Engine
+from dsd_node.engine import Scheduler
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.metrics import Metrics
 from dsd_node.quotas import Limits, Quotas
-from dsd_node.service import StageService, session_bytes
+from dsd_node.service import StageService, kv_budget_bytes
 from tests import zygote
 
 os.environ["OMP_NUM_THREADS"] = "1"  # of whatever tests start: processes are not to take the cores from each other
@@ -241,14 +241,14 @@ def smollm2() -> str:
 # -- nodes in this process ---------------------------------------------------------------------------------------------
 
 
-class WatchedEngine(Engine):
+class WatchedEngine(Scheduler):
     """Knows all memory that it ever promised."""
 
     def __init__(self, span: Span) -> None:
         super().__init__(span)
-        self.stores: list[SessionMemory] = []
+        self.stores: list[SessionKvCache] = []
 
-    async def reserve(self, nodes: int) -> SessionMemory:
+    async def reserve(self, nodes: int) -> SessionKvCache:
         self.stores.append(await super().reserve(nodes))
         return self.stores[-1]
 
@@ -323,8 +323,8 @@ class InProcessSwarm:
     ) -> InProcessNode:
         source = model.source
         engine = WatchedEngine(model.runtime(**options).load(layers))
-        transport = transport or Secure.kept_in(None)
-        quotas = Quotas(limits or Limits(session_bytes(engine.span, source)))
+        transport = transport or Secure.from_data_dir(None)
+        quotas = Quotas(limits or Limits(kv_budget_bytes(engine.span, source)))
         metrics = Metrics()
         metrics.watch(quotas, list)
         service = StageService(source, engine, transport, quotas, metrics, keep_seconds)
@@ -349,7 +349,7 @@ class InProcessSwarm:
         await eventually(lambda: self.sessions == 0 and self.reserved_bytes == 0)
 
 
-CALLER = Secure.kept_in(None)
+CALLER = Secure.from_data_dir(None)
 """The tests' own end of connections to nodes."""
 
 

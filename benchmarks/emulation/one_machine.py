@@ -10,12 +10,12 @@ from functools import partial
 from benchmarks.emulation.cores import Cores
 from benchmarks.emulation.recorded import Text
 from benchmarks.emulation.virtual_time import Acceptance, Cell, World
-from dsd_client.drafting import ModelSourceOfDrafts
+from dsd_client.drafting import DraftModelSource
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.events import Draft, Drafted, Event, VerdictsArrived
-from dsd_core.decoding.frames import ComputeTime, Frame, FrameNode, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, NodeId, TokenId
+from dsd_core.decoding.frames import ComputeTime, Frame, FrameRow, Verdict
+from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.policy import Lookahead
 
 DRAFTER_SLACK = 2048
@@ -48,13 +48,13 @@ COSTS = Costs()
 class OneMachine(World):
     """A client, its drafter and a lane of stages on `count` cores."""
 
-    def __init__(self, policy: Lookahead, cell: Cell, count: float, text: Text, drafters: ModelSourceOfDrafts) -> None:
+    def __init__(self, policy: Lookahead, cell: Cell, count: float, text: Text, drafters: DraftModelSource) -> None:
         nothing = Acceptance([1] * len(text.tokens), [], [0.5])
         super().__init__(policy, cell, nothing)
         self.cores = Cores(count, self)
         self._text = text.tokens
         self._drafter = drafters.make(GREEDY, self._capacity + DRAFTER_SLACK)
-        self._places: dict[NodeId, int] = {}
+        self._places: dict[TreeTokenId, int] = {}
         """How many tokens lead to a node, for those that are right; by the lane's numbers."""
 
     def call_in(self, seconds: float, happen: Callable[[], None]) -> None:
@@ -109,11 +109,11 @@ class OneMachine(World):
         choices = [(node, self._choice(node.id)) for node in frame.nodes if node.wants_verdict]
         return tuple(Verdict(node.id, choice, margin=1.0) for node, choice in choices)
 
-    def _place(self, node: FrameNode) -> None:
+    def _place(self, node: FrameRow) -> None:
         above = 0 if node.parent == ROOT else self._places.get(node.parent)
         if above is not None and above < len(self._text) and self._text[above] == node.token:
             self._places[node.id] = above + 1
 
-    def _choice(self, node: NodeId) -> TokenId:
+    def _choice(self, node: TreeTokenId) -> TokenId:
         place = self._places.get(node, len(self._text))
         return self._text[place] if place < len(self._text) else NOTHING_RIGHT

@@ -14,10 +14,10 @@ from benchmarks.emulation.virtual_time import Acceptance as NobodyDrafts
 from dsd_core.decoding.choice.acceptance import Acceptance
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Drafter
-from dsd_core.decoding.drafting.recall import Memory, Recall
+from dsd_core.decoding.drafting.recall import DraftCache, Recall
 from dsd_core.decoding.events import Ask, CommittedToken, Draft, FinishReason, Stop
-from dsd_core.decoding.frames import Frame, FrameNode, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, NodeId, TokenId
+from dsd_core.decoding.frames import Frame, FrameRow, Verdict
+from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.policy import Lookahead
 from dsd_core.decoding.session import Session, SessionConfig
 
@@ -50,7 +50,7 @@ class ThinkingWorld(World):
         cell: Cell,
         after: Callable[[Tokens], Verdict | None],
         positions: int,
-        memory: Memory | None,
+        memory: DraftCache | None,
         rule: Acceptance | None = None,
         tolerance: float = 0.0,
         drafter: Drafter | None = None,
@@ -63,9 +63,9 @@ class ThinkingWorld(World):
         self._after = after
         self._drafter = drafter
         self._tolerance = tolerance
-        self._texts: dict[NodeId, Tokens | None] = {ROOT: ()}
+        self._texts: dict[TreeTokenId, Tokens | None] = {ROOT: ()}
         """What leads to a node; None where that cannot come to stand."""
-        self._thoughts: dict[NodeId, Verdict] = {}
+        self._thoughts: dict[TreeTokenId, Verdict] = {}
 
     def answer(
         self, prompt: Tokens, tokens: int, end_tokens: Set[TokenId] = frozenset(), *, until_it_repeats: bool = True
@@ -94,7 +94,7 @@ class ThinkingWorld(World):
                 verdicts.append(self._verdict(node.id))
         return tuple(verdicts)
 
-    def _text_to(self, node: FrameNode) -> Tokens | None:
+    def _text_to(self, node: FrameRow) -> Tokens | None:
         above, thought = self._texts[node.parent], self._thoughts.get(node.parent)
         if above is None or (thought is not None and not self._may_stand(node.token, thought)):
             return None
@@ -104,7 +104,7 @@ class ThinkingWorld(World):
         near = (best.token for best in thought.top if best.score >= thought.top[0].score - self._tolerance)
         return token == thought.choice or (self._tolerance > 0 and token in near)
 
-    def _verdict(self, node: NodeId) -> Verdict:
+    def _verdict(self, node: TreeTokenId) -> Verdict:
         text = self._texts[node]
         thought = self._after(text) if text is not None else None
         if thought is None:

@@ -10,8 +10,8 @@ from benchmarks.emulation.recorded import Thought
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.drafting.successors import WIDTH
-from dsd_core.decoding.frames import Frame, FrameNode, Verdict
-from dsd_core.decoding.ids import ROOT, NodeId, TokenId
+from dsd_core.decoding.frames import Frame, FrameRow, Verdict
+from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.interface import Output, Span, TreeRows, compute_alone
@@ -48,9 +48,9 @@ class Line:
         new = []
         for place, token in enumerate(text[shared:], shared + 1):
             self._latest += 1
-            new.append(FrameNode(NodeId(self._latest), self._nodes[-1], token, wants_verdict=place == len(text)))
+            new.append(FrameRow(TreeTokenId(self._latest), self._nodes[-1], token, wants_verdict=place == len(text)))
             self._tokens.append(token)
-            self._nodes.append(NodeId(self._latest))
+            self._nodes.append(TreeTokenId(self._latest))
         frame = Frame(tuple(new), self._nodes[-1])
         self._tree.register(frame)
         return TreeRows.placed(self.memory, frame, self._tree.place(frame))

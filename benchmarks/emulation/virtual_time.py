@@ -37,7 +37,7 @@ from dsd_core.decoding.events import (
     VerdictsArrived,
 )
 from dsd_core.decoding.frames import NO_TIME, ComputeTime, Frame, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, NodeId, TokenId
+from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.policy import Lookahead
 from dsd_core.decoding.session import Session, SessionConfig
 from dsd_core.decoding.stage_tree import StageTree
@@ -175,7 +175,7 @@ class World:
         config = SessionConfig(self._capacity, draft_slack=SLACK, round_seconds=1e6, lanes=lanes)
         self.session = Session(policy, config)
         self._lanes: dict[LaneId, list[_Stage]] = {}
-        self._right: dict[tuple[LaneId, NodeId], bool] = {}
+        self._right: dict[tuple[LaneId, TreeTokenId], bool] = {}
         self._computed = 0
         self._finished = False
         self._off_the_path = itertools.cycle(acceptance.beliefs_off_the_path)
@@ -235,7 +235,7 @@ class World:
     def _branches(self, draft: Draft) -> tuple[Branch, ...]:
         return tuple(branch for parent in draft.parents for branch in self._branches_after(parent, draft))
 
-    def _branches_after(self, parent: NodeId, draft: Draft) -> list[Branch]:
+    def _branches_after(self, parent: TreeTokenId, draft: Draft) -> list[Branch]:
         tree = self.session.tree
         below, right, position = tree[parent], True, tree[parent].position
         while right and below.position > tree.tip.position:

@@ -46,7 +46,7 @@ def start(
     from benchmarks.emulation.recorded import read_recording
     from benchmarks.emulation.waiting_model import RecordedModel, ThinkingModel, WaitingModel
     from benchmarks.emulation.waiting_span import StageTime, WaitingSpan
-    from dsd_client.recalling import known_at_first
+    from dsd_client.recalling import load_initial_cache
     from dsd_client.target_model import TargetModel
     from dsd_core import command, embedded, logs
     from dsd_core.address import Address
@@ -60,7 +60,7 @@ def start(
     def text(vocab_size: int) -> WaitingModel:
         if recording:
             answers = read_recording(recording)
-            remembered = known_at_first(TargetModel.load(model or str(embedded.TARGET)))
+            remembered = load_initial_cache(TargetModel.load(model or str(embedded.TARGET)))
             return ThinkingModel.of(answers[:asked], answers[asked:], text_seed, vocab_size, remembered or ())
         return RecordedModel.read(texts, text_seed, vocab_size) if texts else WaitingModel(text_seed, vocab_size)
 

@@ -6,7 +6,7 @@ from benchmarks.emulation.recorded import Thought, WrongDraft
 from benchmarks.emulation.thinking_world import ThinkingWorld
 from benchmarks.emulation.thoughts import Thoughts, Tokens
 from benchmarks.emulation.virtual_time import Cell
-from dsd_core.decoding.drafting.recall import Memory
+from dsd_core.decoding.drafting.recall import DraftCache
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lookahead.streaming import Experience, Streaming
@@ -23,7 +23,7 @@ class _Curious(ThinkingWorld):
         return True
 
 
-def with_drafts(answer: Thought, target: Thoughts, memory: Memory, experience: Experience) -> Thought:
+def with_drafts(answer: Thought, target: Thoughts, memory: DraftCache, experience: Experience) -> Thought:
     """The answer with what the target thinks of those that streaming sends for it in virtual time."""
     known, asked = dict(answer.after()), dict[Tokens, Verdict]()
 

@@ -27,8 +27,8 @@ from benchmarks.real_models.recording import RecordedRequest, read_recording
 from benchmarks.real_models.replay import Pipeline, replay
 from benchmarks.real_models.results import SETTINGS, Mode
 from dsd_client.bench.acceptance_report import PairedLoss
-from dsd_client.recalling import known_at_first
-from dsd_client.relaxation import Asked
+from dsd_client.recalling import load_initial_cache
+from dsd_client.relaxation import AcceptanceOptions
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS, Acceptance, Exact
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN
@@ -50,7 +50,7 @@ async def main(arguments: Sequence[str]) -> None:
     add_options(parser)
     parser.set_defaults(prompts=100, tokens=256, delays=[50.0], settings=["cpu", "gpu"])
     given = vars(parser.parse_args(arguments))
-    record = partial(_record, Asked("adaptive", given.pop("tolerance")))
+    record = partial(_record, AcceptanceOptions("adaptive", given.pop("tolerance")))
     steps: dict[str, Step] = {"record": record, "accuracy": _accuracy, "speed": _speed}
     names = given.pop("steps") or list(steps)
     if unknown := set(names) - steps.keys():
@@ -74,7 +74,7 @@ def _recorded(options: Options) -> dict[str, list[RecordedRequest]]:
     return {arm: [answers[index] for index in paired] for arm, answers in arms.items()}
 
 
-async def _record(asked: Asked, options: Options, target: TargetModel) -> None:
+async def _record(asked: AcceptanceOptions, options: Options, target: TargetModel) -> None:
     done = {request.prompt for request in _recorded(options)["exact"]}
     prompts = [prompt for prompt in options.load_prompts(target) if prompt not in done]
     if not prompts:
@@ -117,7 +117,7 @@ async def _speed(options: Options, target: TargetModel) -> None:
     """A relaxed token is replayed as the target's choice, so it saves time only if the policy had sent it."""
     if set(options.settings) != {"gpu"} and not options.path("costs.json").exists():
         raise UsageError(f"{options.path('costs.json')} is missing; run `real_models costs` first, or pass --settings gpu")
-    recorded, shipped = _recorded(options), known_at_first(target)
+    recorded, shipped = _recorded(options), load_initial_cache(target)
     for setting, delay in product(options.settings, options.delays):
         costs = GPU_LIKE if setting == "gpu" else Costs.read(options.path("costs.json"))
         pipeline = Pipeline(costs, delay, setting == "shared")

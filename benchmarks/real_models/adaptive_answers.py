@@ -30,9 +30,9 @@ from dsd_core.decoding.ids import ROOT, TokenId
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.tree import TokenTree
 from dsd_core.model.interface import Model
-from dsd_core.wire.codec import USUAL_TOP_COUNT
+from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 
-GREEDY = ChoiceRule(SamplingParams(temperature=0.0, seed=0), top_count=USUAL_TOP_COUNT)
+GREEDY = ChoiceRule(SamplingParams(temperature=0.0, seed=0), top_count=MAX_TOP_COUNT_V1)
 PARALLEL_PROMPTS = 24
 """Prompts in progress at once: enough rows to fill a pass, in about 3 GB of KV cache for a 1.7B target."""
 MIN_SENT_CONFIDENCE = 0.2

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.decoding.ids import TokenId
-from dsd_core.model.interface import SessionMemory, Span, TreeRows
+from dsd_core.model.interface import SessionKvCache, Span, TreeRows
 
 Prefix = tuple[TokenId, ...]
 
@@ -20,7 +20,7 @@ MAX_ROWS, ROW_BLOCK = 56, 4
 class PrefixTree:
     """The prefixes of one prompt's answers, with a KV cache in each model."""
 
-    caches: list[SessionMemory]
+    caches: list[SessionKvCache]
     nodes: dict[Prefix, int]
     pending: deque[tuple[Prefix, bool]] = field(default_factory=deque)
     """Rows to compute, and whether their logits are wanted."""
@@ -80,7 +80,7 @@ class Batcher:
                     tree.logits.setdefault(prefix, []).append(logits.copy())
 
 
-def _tree_rows(tree: PrefixTree, cache: SessionMemory, rows: Sequence[tuple[Prefix, bool]]) -> TreeRows:
+def _tree_rows(tree: PrefixTree, cache: SessionKvCache, rows: Sequence[tuple[Prefix, bool]]) -> TreeRows:
     table = [(tree.nodes[prefix], tree.nodes[prefix[:-1]], len(prefix) - 1, prefix[-1]) for prefix, _ in rows]
     nodes, parents, positions, tokens = np.array(table, np.int64).T.copy()
     return TreeRows(cache, nodes, parents, positions, (), tokens, None, [row for row, (_, wanted) in enumerate(rows) if wanted])

@@ -32,7 +32,7 @@ from benchmarks.real_models.recording import read_recording, record
 from benchmarks.real_models.replay import Pipeline, replay
 from benchmarks.real_models.report import print_report
 from benchmarks.real_models.results import Measurement, read_measurements
-from dsd_client.recalling import known_at_first
+from dsd_client.recalling import load_initial_cache
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.model.find import find_model
@@ -121,7 +121,7 @@ async def _replay(options: Options) -> None:
         raise UsageError(f"{options.path(RECORDING)} has none of these requests; run the step `record` first")
     if set(options.settings) != {"gpu"} and not options.path(COSTS).exists():
         raise UsageError(f"{options.path(COSTS)} is missing; run the step `costs` first")
-    shipped = known_at_first(TargetModel.load(options.model_files().target))
+    shipped = load_initial_cache(TargetModel.load(options.model_files().target))
     for setting in options.settings:
         costs = GPU_LIKE if setting == "gpu" else Costs.read(options.path(COSTS))
         measurements = []

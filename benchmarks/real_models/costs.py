@@ -12,8 +12,8 @@ from typing import Any
 
 from dsd_client.local_swarm import spans
 from dsd_core.decoding.costs import CostCurve
-from dsd_core.decoding.frames import Frame, FrameNode
-from dsd_core.decoding.ids import ROOT, NodeId, TokenId
+from dsd_core.decoding.frames import Frame, FrameRow
+from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.find import find_model
 from dsd_core.model.interface import Span, TreeRows, compute_alone
@@ -102,15 +102,15 @@ class _TimedPipeline:
         capacity = CONTEXT_TOKENS + 2 * max(ROW_COUNTS)
         self._stages = [(span, span.reserve(capacity)) for span in stages]
         self._tree = StageTree(capacity)
-        self._ids = map(NodeId, count(1))
+        self._ids = map(TreeTokenId, count(1))
         self._context = ROOT
 
     def run(self, rows: int, *, is_prefill: bool = False) -> list[float]:
         """Return each stage's seconds for a chain of rows. A prefill extends the context; other rows are dropped again."""
-        nodes: list[FrameNode] = []
+        nodes: list[FrameRow] = []
         for row in range(rows):
             parent = nodes[-1].id if nodes else self._context
-            nodes.append(FrameNode(next(self._ids), parent, TokenId(100 + row), not is_prefill or row == rows - 1))
+            nodes.append(FrameRow(next(self._ids), parent, TokenId(100 + row), not is_prefill or row == rows - 1))
         if is_prefill:
             self._context = nodes[-1].id
         frame = Frame(tuple(nodes), keep=self._context if is_prefill else nodes[0].id)

@@ -10,16 +10,16 @@ from benchmarks.real_models.recorded_drafter import RecordedDrafter
 from benchmarks.real_models.recording import RecordedRequest
 from benchmarks.real_models.results import Mode, Timing
 from dsd_client.peers.stage import NEAR_SECONDS
-from dsd_client.session_setup import BRANCH_SLACK, PIPELINED_PROMPT_NODES
+from dsd_client.session_setup import BRANCH_SLACK, PIPELINED_PREFILL_CHUNK
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
-from dsd_core.decoding.drafting.recall import Beside, Memory, Recall
+from dsd_core.decoding.drafting.recall import DraftCache, DraftCacheMerger, Recall
 from dsd_core.decoding.drafting.successors import WIDTH, Successors
 from dsd_core.decoding.events import Ask, Draft, Event, LaneOpened
 from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, NodeId, TokenId
+from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.best_tree import TreeAtATime
 from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Lookahead, Plain
 from dsd_core.decoding.lookahead.streaming import Experience, Streaming
@@ -48,7 +48,7 @@ class ClientState:
     def __init__(self, shipped: Successors | None) -> None:
         self.experience = Experience()
         self.sharpness = Sharpness()
-        self.memory = Memory(Successors(beneath=shipped))
+        self.memory = DraftCache(Successors(beneath=shipped))
 
 
 def replay(
@@ -94,15 +94,15 @@ class ReplayWorld(World):
         cost = pipeline.costs.drafter
         self._model = RecordedDrafter(request, cost, client.sharpness, capacity) if has_model and cost else None
         self._drafter = MultiStep(WithNgrams(self._model) if self._model else NgramGuesser())
-        self._beside = Beside(client.memory, self._rule)
+        self._beside = DraftCacheMerger(client.memory, self._rule)
         recall = None if mode.name in ("off", "ngram") else Recall(client.memory, self._rule, capacity)
         asks_drafter = has_model or recall is None
-        config = SessionConfig(capacity, BRANCH_SLACK, PIPELINED_PROMPT_NODES, round_seconds=1e6, asks_drafter=asks_drafter)
+        config = SessionConfig(capacity, BRANCH_SLACK, PIPELINED_PREFILL_CHUNK, round_seconds=1e6, asks_drafter=asks_drafter)
         self.session = Session(policy, config, None, recall)
 
         self._cpu_free_at = 0.0
         self._held_draft: Callable[[], None] | None = None
-        self._depths: dict[NodeId, int] = {ROOT: 0}
+        self._depths: dict[TreeTokenId, int] = {ROOT: 0}
         """The number of tokens up to each node that lies on the recorded text."""
 
     def answer(self) -> Timing:
@@ -162,7 +162,7 @@ class ReplayWorld(World):
                 self._depths[node.id] = depth + 1
         return tuple(self._verdict(node.id) for node in frame.nodes if node.wants_verdict)
 
-    def _verdict(self, node: NodeId) -> Verdict:
+    def _verdict(self, node: TreeTokenId) -> Verdict:
         if node not in self._depths:
             return Verdict(node, UNRECORDED, margin=1.0)
         recorded = self._request.verdicts[self._depths[node] - len(self._request.prompt.tokens)]

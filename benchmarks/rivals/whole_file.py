@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from dsd_core.gguf.format import lay_out
-from dsd_core.gguf.model import OF_WEIGHTS, GgufModel
+from dsd_core.gguf.model import WEIGHT_LAYOUT_KEYS, GgufModel
 
 
 def file_of(model: GgufModel, folder: Path) -> Path:
@@ -14,7 +14,7 @@ def file_of(model: GgufModel, folder: Path) -> Path:
 def write_whole(model: GgufModel, path: Path) -> Path:
     """With its metadata, tokenizer included. The parts of a split file are put together."""
     weights = model.weights
-    places = {key: place for key, place in weights.header.places.items() if not key.startswith(OF_WEIGHTS)}
+    places = {key: place for key, place in weights.header.places.items() if not key.startswith(WEIGHT_LAYOUT_KEYS)}
     beginning = weights.file.beginning(max(place.stop for place in places.values()))
     layout = lay_out({key: beginning[place.start : place.stop] for key, place in places.items()}, weights.tensors)
     with path.open("wb") as file:

@@ -10,7 +10,7 @@ from rich import box
 from rich.table import Column, Table
 
 from dsd_client.bench.comparison import OFF, Comparison, Figure
-from dsd_client.bench.questions import Questions
+from dsd_client.bench.questions import EvalSet
 from dsd_client.bench.report import ComparisonReport, times
 
 
@@ -31,7 +31,7 @@ class Quality:
 class AcceptanceReport(ComparisonReport):
     """A comparison report with quality metrics. `questions` holds the evaluation set of each cell."""
 
-    questions: dict[str, Questions] = field(default_factory=dict)
+    questions: dict[str, EvalSet] = field(default_factory=dict)
 
     def quality(self, cell: str) -> dict[str, Quality]:
         """Return the quality of each mode in a cell, except for `off`, whose completions may be shorter."""
@@ -69,7 +69,7 @@ class AcceptanceReport(ComparisonReport):
             quality = self.quality(cell)
             for exact in dict.fromkeys(figure.exact for figure in comparison.figures.values() if figure.exact):
                 line = [figure for figure in comparison.figures.values() if exact in (figure.mode, figure.exact)]
-                speeds = [comparison.times_faster(figure.mode, exact) for figure in line]
+                speeds = [comparison.speedup(figure.mode, exact) for figure in line]
                 nats.plot(speeds, [figure.nats_per_token for figure in line], marker="o", label=exact)
                 right.plot(speeds, [quality[figure.mode].right for figure in line], marker="o", label=exact)
             nats.set(title=cell or self.title, ylabel="nats / token")
@@ -78,14 +78,14 @@ class AcceptanceReport(ComparisonReport):
         drawing.savefig(path, dpi=120)
 
 
-def _quality(comparison: Comparison, questions: Questions, figure: Figure) -> Quality:
+def _quality(comparison: Comparison, questions: EvalSet, figure: Figure) -> Quality:
     exact = figure.exact or figure.mode
     texts, before = comparison.texts[figure.mode], comparison.texts[exact]
     prompts = [str(prompt) for prompt in comparison.prompts]
     right, right_before = questions.right(prompts, texts), questions.right(prompts, before)
     paired = PairedLoss.between(right_before, right) if right is not None and right_before is not None else None
     return Quality(
-        times_faster=comparison.times_faster(figure.mode, exact),
+        times_faster=comparison.speedup(figure.mode, exact),
         unchanged=sum(text == other for text, other in zip(texts, before, strict=True)) / len(texts),
         right=None if right is None else sum(right) / len(right),
         loss=None if paired is None else paired.share,
@@ -94,7 +94,7 @@ def _quality(comparison: Comparison, questions: Questions, figure: Figure) -> Qu
 
 
 def _cells(comparison: Comparison, figure: Figure, quality: Quality | None) -> Sequence[str]:
-    speeds = (figure.name, f"{figure.ms_per_token:.1f}", times(comparison.times_faster(figure.mode, OFF.name)))
+    speeds = (figure.name, f"{figure.ms_per_token:.1f}", times(comparison.speedup(figure.mode, OFF.name)))
     right = "-" if quality is None else _percent(quality.right)
     if quality is None or not figure.exact:
         return (*speeds, *["-"] * 6, right, "-")

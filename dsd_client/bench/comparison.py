@@ -140,7 +140,7 @@ class Comparison:
     texts: dict[str, list[str]] = field(default_factory=dict)
     """Each mode's completions of `prompts` in the first repeat."""
 
-    def times_faster(self, mode: str, than: str) -> float | None:
+    def speedup(self, mode: str, than: str) -> float | None:
         """Return the speedup of `mode` over `than`.
 
         Return None if either was not run, or has no TPOT because each of its completions came in a single commit.

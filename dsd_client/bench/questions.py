@@ -13,7 +13,7 @@ from typing import Any
 
 from dsd_core.embedded.word_problems import Split, draw, final_number, is_correct
 from dsd_core.errors import UsageError
-from dsd_core.written_text import encoding_of
+from dsd_core.written_text import detect_encoding
 
 _BETWEEN_THOUSANDS = re.compile(r"(?<=\d),(?=\d{3})")
 
@@ -22,7 +22,7 @@ Judge = Callable[[str], bool]
 
 
 @dataclass(frozen=True, slots=True)
-class Questions:
+class EvalSet:
     """A named evaluation set. `judges` maps each prompt that can be graded to its grader."""
 
     name: str
@@ -36,15 +36,15 @@ class Questions:
         return [self.judges[prompt](text) for prompt, text in zip(prompts, texts, strict=True)]
 
 
-def made_up(count: int, seed: int = 1) -> Questions:
+def synthetic_problems(count: int, seed: int = 1) -> EvalSet:
     """Generate `count` word problems that are held out from the embedded target model's training data."""
     rng = Random(seed)
     problems = [draw(rng, Split.HELD_OUT) for _ in range(count)]
     judges = {problem.prompt: partial(is_correct, problem) for problem in problems}
-    return Questions("made-up word problems", [problem.prompt for problem in problems], judges)
+    return EvalSet("made-up word problems", [problem.prompt for problem in problems], judges)
 
 
-def read_questions(path: Path, limit: int | None = None) -> Questions:
+def read_eval_set(path: Path, limit: int | None = None) -> EvalSet:
     """Load an evaluation set from a JSON Lines file.
 
     GSM8K is graded by the final number. HumanEval is graded only by whether the code parses as Python, apart from its last
@@ -52,7 +52,7 @@ def read_questions(path: Path, limit: int | None = None) -> Questions:
     """
     records = read_records(path, limit)
     judges = {prompt: judge for prompt, record in records if (judge := _judge(prompt, record)) is not None}
-    return Questions(path.stem, [prompt for prompt, _ in records], judges)
+    return EvalSet(path.stem, [prompt for prompt, _ in records], judges)
 
 
 def _judge(prompt: str, record: Any) -> Judge | None:
@@ -94,7 +94,7 @@ def read_records(path: Path, limit: int | None = None) -> list[tuple[str, Any]]:
     """Load the first `limit` (prompt, parsed line) pairs of a JSON Lines file. Raises UsageError for an unusable file."""
     try:
         with path.open("rb") as file:
-            encoding = encoding_of(file.read(2))
+            encoding = detect_encoding(file.read(2))
         with path.open(encoding=encoding) as lines:
             filled = ((number, line) for number, line in enumerate(lines, 1) if line.strip()[:1] not in ("", "#"))
             records = [_record(line, f"{path}, line {number}") for number, line in islice(filled, limit)]

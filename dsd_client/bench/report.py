@@ -46,7 +46,7 @@ class ComparisonReport:
 
     def write(self, directory: Path) -> None:
         """Write NAME.json and NAME.png to `directory`. Raises UsageError if it is not writable or matplotlib is missing."""
-        require_place(directory)
+        require_report_directory(directory)
         try:
             (directory / f"{self.name}.json").write_text(json.dumps(self.as_json(), indent=2) + "\n")
             self._plot(directory / f"{self.name}.png")
@@ -74,7 +74,7 @@ class ComparisonReport:
         drawing.savefig(path, dpi=120)
 
 
-def require_place(directory: Path) -> None:
+def require_report_directory(directory: Path) -> None:
     """Create a report's directory if needed. Raises UsageError if it is not writable or matplotlib is missing."""
     require_plots()
     try:
@@ -101,8 +101,8 @@ def _row(comparison: Comparison, name: str) -> Sequence[str]:
     return (
         figure.name,
         f"{figure.ms_per_token:.1f}",
-        times(comparison.times_faster(name, OFF.name)),
-        times(comparison.times_faster(name, BLOCKING.name)),
+        times(comparison.speedup(name, OFF.name)),
+        times(comparison.speedup(name, BLOCKING.name)),
         f"{figure.acceptance:.0%}" if figure.accepted_per_token or figure.rejections_per_token else "-",
         f"{figure.wasted_per_token:.1f}",
         f"{figure.first_token_ms:.0f}",

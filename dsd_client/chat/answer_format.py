@@ -15,32 +15,32 @@ TAG = re.compile(r"｜DSML｜|<(?!/?｜DSML｜)[^<>\s]+>|\[/?[A-Z_]+\]")
 
 
 @dataclass(frozen=True, slots=True)
-class Thoughts:
+class ReasoningTags:
     """The opening and closing tags that a model writes around its reasoning."""
 
     opens: str
     closes: str
 
 
-GPT_OSS_THOUGHTS = Thoughts("<|channel|>analysis<|message|>", "<|end|><|start|>assistant")
-KNOWN = {
-    "<think>": Thoughts("<think>", "</think>"),
-    "[THINK]": Thoughts("[THINK]", "[/THINK]"),
-    "<|channel>": Thoughts("<|channel>thought\n", "<channel|>"),
-    "<|channel|>": GPT_OSS_THOUGHTS,
-    "<seed:think>": Thoughts("<seed:think>", "</seed:think>"),
-    "<|START_THINKING|>": Thoughts("<|START_THINKING|>", "<|END_THINKING|>"),
-    "<|inner_prefix|>": Thoughts("<|inner_prefix|>", "<|inner_suffix|>"),
+GPT_OSS_REASONING = ReasoningTags("<|channel|>analysis<|message|>", "<|end|><|start|>assistant")
+REASONING_TAGS = {
+    "<think>": ReasoningTags("<think>", "</think>"),
+    "[THINK]": ReasoningTags("[THINK]", "[/THINK]"),
+    "<|channel>": ReasoningTags("<|channel>thought\n", "<channel|>"),
+    "<|channel|>": GPT_OSS_REASONING,
+    "<seed:think>": ReasoningTags("<seed:think>", "</seed:think>"),
+    "<|START_THINKING|>": ReasoningTags("<|START_THINKING|>", "<|END_THINKING|>"),
+    "<|inner_prefix|>": ReasoningTags("<|inner_prefix|>", "<|inner_suffix|>"),
 }
 """The reasoning tags of each model family, keyed by a tag that identifies the family's chat template."""
 GPT_OSS_TEXT = "<|channel|>final<|message|>"
 
 
 @dataclass(frozen=True, slots=True)
-class AnswerFormat:
+class OutputFormat:
     """The tags that delimit reasoning, content and tool calls in one completion."""
 
-    thoughts: Thoughts | None = None
+    thoughts: ReasoningTags | None = None
     is_thinking: bool = False
     """Whether the prompt already ends with the opening reasoning tag."""
     text: str = ""
@@ -53,7 +53,7 @@ class AnswerFormat:
         """Whether the completion is all content, with no reasoning and no tool calls."""
         return self.thoughts is None and self.calls is None
 
-    def after(self, prompt: str) -> "AnswerFormat":
+    def after(self, prompt: str) -> "OutputFormat":
         """Return the format of a completion of `prompt`, which may already have opened or closed the reasoning."""
         # gpt-oss starts every turn with the same tags that end its reasoning.
         if self.thoughts is None or (not self.text and prompt.rstrip().endswith(self.thoughts.closes)):
@@ -66,15 +66,15 @@ class AnswerFormat:
 
 
 @lru_cache(maxsize=8)
-def own_thoughts(tokenizer: Any) -> AnswerFormat:
+def detect_reasoning_format(tokenizer: Any) -> OutputFormat:
     """Detect a model's reasoning tags from its chat template, or else from its vocabulary."""
     places = template_source(tokenizer), tokenizer.get_vocab()  # A vocabulary may have tags that the model does not use.
-    thoughts = next((thoughts for place in places for tag, thoughts in KNOWN.items() if tag in place), None)
-    return AnswerFormat(thoughts, text=GPT_OSS_TEXT if thoughts is GPT_OSS_THOUGHTS else "")
+    thoughts = next((thoughts for place in places for tag, thoughts in REASONING_TAGS.items() if tag in place), None)
+    return OutputFormat(thoughts, text=GPT_OSS_TEXT if thoughts is GPT_OSS_REASONING else "")
 
 
 @lru_cache(maxsize=32)
-def _marks(tokenizer: Any, form: AnswerFormat) -> frozenset[int]:
+def _marks(tokenizer: Any, form: OutputFormat) -> frozenset[int]:
     texts = [form.text, *((form.thoughts.opens, form.thoughts.closes) if form.thoughts else ())]
     if form.calls:
         texts += form.calls.tags

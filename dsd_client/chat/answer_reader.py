@@ -5,35 +5,35 @@ from dataclasses import dataclass
 from typing import Any
 
 from dsd_client.answer_text import overlap
-from dsd_client.chat.answer_format import AnswerFormat
-from dsd_client.chat.call_reader import CallPart, CallReader
+from dsd_client.chat.answer_format import OutputFormat
+from dsd_client.chat.call_reader import ToolCallFragment, ToolCallParser
 from dsd_client.results import Token
 
 
 @dataclass(frozen=True, slots=True)
-class Thought:
+class ReasoningDelta:
     """A fragment of the reasoning that a model writes before its content."""
 
     text: str
 
 
-AnswerPart = str | CallPart | Thought
+OutputPart = str | ToolCallFragment | ReasoningDelta
 
 
-def text_in(parts: Sequence[AnswerPart]) -> str:
+def text_in(parts: Sequence[OutputPart]) -> str:
     return "".join(part for part in parts if isinstance(part, str))
 
 
-def thoughts_in(parts: Sequence[AnswerPart]) -> str:
-    return "".join(part.text for part in parts if isinstance(part, Thought))
+def reasoning_in(parts: Sequence[OutputPart]) -> str:
+    return "".join(part.text for part in parts if isinstance(part, ReasoningDelta))
 
 
-class AnswerReader:
+class OutputParser:
     """An incremental parser of completions. `push` returns the parts that are unambiguous so far, and `flush` the rest."""
 
-    def __init__(self, form: AnswerFormat, tools: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, form: OutputFormat, tools: Mapping[str, Any] | None = None) -> None:
         self._form = form
-        self._calls = CallReader(form.calls, tools) if form.calls else None
+        self._calls = ToolCallParser(form.calls, tools) if form.calls else None
         self._buffer = ""
         self._is_thinking = form.is_thinking
         self._may_reason = form.thoughts is not None
@@ -43,9 +43,9 @@ class AnswerReader:
         self._had_reasoning = False
         self.thinking_tokens = 0
 
-    def read(self, tokens: Iterable[Token], rest: str = "") -> list[AnswerPart]:
+    def read(self, tokens: Iterable[Token], rest: str = "") -> list[OutputPart]:
         """Parse the text of `tokens`, then `rest`, and count the reasoning tokens in `thinking_tokens`."""
-        parts = list[AnswerPart]()
+        parts = list[OutputPart]()
         for token in tokens:
             parts += self.push(token.text)
             self.thinking_tokens += self._is_thinking
@@ -61,23 +61,23 @@ class AnswerReader:
         """The number of characters that were pushed and not yet returned."""
         return len(self._buffer) + (self._calls.pending if self._calls else 0)
 
-    def push(self, text: str) -> list[AnswerPart]:
+    def push(self, text: str) -> list[OutputPart]:
         self._buffer += text
-        parts: list[AnswerPart] = []
+        parts: list[OutputPart] = []
         while self._may_reason and (thought := self._next_reasoning()) is not None:
-            parts += [Thought(thought)] if thought else []
+            parts += [ReasoningDelta(thought)] if thought else []
         if not self._may_reason and self._buffer:
             rest, self._buffer = self._buffer, ""
             parts += self._calls.push(rest) if self._calls else [rest]
         return parts
 
-    def flush(self) -> list[AnswerPart]:
+    def flush(self) -> list[OutputPart]:
         rest, self._buffer = self._buffer, ""
         if self._is_thinking:
-            return [Thought(rest.rstrip("\n"))] if rest.strip("\n") else []
+            return [ReasoningDelta(rest.rstrip("\n"))] if rest.strip("\n") else []
         if self._had_reasoning and self._may_reason and not rest.strip("\n"):
             return []
-        parts: list[AnswerPart] = []
+        parts: list[OutputPart] = []
         if self._calls:
             parts += self._calls.push(rest)
             rest = self._calls.flush()

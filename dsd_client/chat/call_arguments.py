@@ -18,7 +18,7 @@ class Arguments(Protocol):
         ...
 
 
-def read_arguments(form: CallFormat, schema: ArgumentSchema) -> Arguments:
+def argument_parser(form: CallFormat, schema: ArgumentSchema) -> Arguments:
     match form.arguments:
         case Keyed() as keyed:
             return KeyedArguments(keyed, form.closes, schema)

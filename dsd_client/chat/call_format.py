@@ -203,7 +203,7 @@ PROBE_TOOL = {
 
 
 @dataclass(frozen=True, slots=True)
-class OwnFormat:
+class NativeToolFormat:
     """The native tool calling support of a model's chat template."""
 
     calls: CallFormat
@@ -218,11 +218,11 @@ class OwnFormat:
 
 
 @lru_cache(maxsize=8)
-def own_format(tokenizer: Any) -> OwnFormat | None:
+def detect_tool_format(tokenizer: Any) -> NativeToolFormat | None:
     """Detect a template's tool call format by rendering a probe call. Return None if it has no supported format."""
     source = template_source(tokenizer)
     if "<|tool|>" in source:
-        return OwnFormat(PHI, describes=False, writes=False, tools_in_message=True)
+        return NativeToolFormat(PHI, describes=False, writes=False, tools_in_message=True)
     # Some of Kimi's templates write a call's id in place of its name.
     call_id = f"functions.{PROBE}:0" if KIMI.tag in source else "call00001"
     for wants_text in (False, True) if source else ():
@@ -230,10 +230,10 @@ def own_format(tokenizer: Any) -> OwnFormat | None:
         found = next((form for written, form in TEMPLATES.items() if written.example(PROBE, PROBE_ARGUMENTS) in text), None)
         if found:
             describes = PROBE in _rendered(tokenizer, _probe(wants_text)[:1])
-            return OwnFormat(found, describes, writes=True, wants_text=wants_text)
+            return NativeToolFormat(found, describes, writes=True, wants_text=wants_text)
     if FENCED_DEEPSEEK.tag in source and "```json" in source:  # R1's own template leaves a list of calls unclosed.
-        return OwnFormat(FENCED_DEEPSEEK, describes=False, writes=False)
-    return OwnFormat(TAGGED, describes=True, writes=False) if source and _asks_for_tags(tokenizer) else None
+        return NativeToolFormat(FENCED_DEEPSEEK, describes=False, writes=False)
+    return NativeToolFormat(TAGGED, describes=True, writes=False) if source and _asks_for_tags(tokenizer) else None
 
 
 def _asks_for_tags(tokenizer: Any) -> bool:

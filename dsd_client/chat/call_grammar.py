@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from dsd_client.chat.answer_format import AnswerFormat, tokens_in
+from dsd_client.chat.answer_format import OutputFormat, tokens_in
 from dsd_client.chat.argument_syntax import BracedSyntax, KeyedSyntax, TaggedRules
 from dsd_client.chat.call_format import CallFormat, Keyed
 from dsd_core.grammar.json_syntax import JsonSyntax
@@ -10,8 +10,8 @@ from dsd_core.grammar.schema import Schema
 from dsd_core.grammar.strings import ANYTHING, quoted
 
 
-def answer_grammar(
-    form: AnswerFormat,
+def completion_grammar(
+    form: OutputFormat,
     vocabulary: Mapping[str, int],
     *,
     tools: Mapping[str, Schema] | None = None,
@@ -37,7 +37,7 @@ def answer_grammar(
     return rules.joined()
 
 
-def no_call_grammar(form: AnswerFormat, vocabulary: Mapping[str, int], calls: CallFormat) -> str:
+def no_call_grammar(form: OutputFormat, vocabulary: Mapping[str, int], calls: CallFormat) -> str:
     """Return a grammar for reasoning and free text in which no tool call of the format `calls` can start."""
     rules = _Rules(form, vocabulary)
     rules.add("start", f"{rules.thoughts(is_free=True)} {rules.without_calls(calls)}")
@@ -47,7 +47,7 @@ def no_call_grammar(form: AnswerFormat, vocabulary: Mapping[str, int], calls: Ca
 class _Rules(TaggedRules):
     """The rules of reasoning, text and tool calls."""
 
-    def __init__(self, form: AnswerFormat, vocabulary: Mapping[str, int], *, forced: bool = False) -> None:
+    def __init__(self, form: OutputFormat, vocabulary: Mapping[str, int], *, forced: bool = False) -> None:
         super().__init__(vocabulary)
         self._form = form
         self._forced = forced

@@ -8,14 +8,14 @@ from typing import Any
 
 from dsd_client.answer_text import overlap
 from dsd_client.chat.argument_schema import ArgumentSchema
-from dsd_client.chat.call_arguments import Arguments, read_arguments
+from dsd_client.chat.call_arguments import Arguments, argument_parser
 from dsd_client.chat.call_format import CallFormat
 
 NAME = re.compile(r"[a-zA-Z0-9_.-]+")
 
 
 @dataclass(frozen=True, slots=True)
-class CallPart:
+class ToolCallFragment:
     """A tool call delta. A delta with a `name` starts a call, and later ones carry fragments of its JSON arguments."""
 
     index: int
@@ -24,10 +24,10 @@ class CallPart:
     id: str = ""
 
 
-Part = str | CallPart
+Part = str | ToolCallFragment
 
 
-class CallReader:
+class ToolCallParser:
     """An incremental tool call parser, which relies on a grammar to ensure that every call is well formed.
 
     `tools` holds the argument schemas, for formats that do not mark value types. The parser's states are:
@@ -113,7 +113,7 @@ class CallReader:
 
     # -- calls -------------------------------------------------------------------------------------------------------------
 
-    def _begin_call(self) -> CallPart | None:
+    def _begin_call(self) -> ToolCallFragment | None:
         opened = self._buffer.lstrip("\n") if self._may_begin else ""
         if not opened.startswith(self._opens):
             return None
@@ -121,15 +121,15 @@ class CallReader:
         if header is None or header.end("name") == len(opened):
             return None
         self._buffer = opened[header.end() :]
-        self._arguments = read_arguments(self._form, ArgumentSchema(self._tools.get(header["name"])))
+        self._arguments = argument_parser(self._form, ArgumentSchema(self._tools.get(header["name"])))
         self.calls += 1
-        return CallPart(self.calls - 1, "", header["name"], f"call_{secrets.token_hex(12)}")
+        return ToolCallFragment(self.calls - 1, "", header["name"], f"call_{secrets.token_hex(12)}")
 
-    def _more_arguments(self, arguments: Arguments) -> CallPart | None:
+    def _more_arguments(self, arguments: Arguments) -> ToolCallFragment | None:
         fragment, self._buffer = arguments.take(self._buffer)
         if arguments.is_complete:
             self._arguments, self._is_closing = None, True
-        return CallPart(self.calls - 1, fragment) if fragment else None
+        return ToolCallFragment(self.calls - 1, fragment) if fragment else None
 
     def _close(self) -> bool:
         """Consume a call's closing delimiter, or return False if more input is needed.

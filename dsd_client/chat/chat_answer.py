@@ -7,13 +7,13 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from dsd_client.chat.answer_reader import AnswerPart, Thought
-from dsd_client.chat.call_reader import CallPart
+from dsd_client.chat.answer_reader import OutputPart, ReasoningDelta
+from dsd_client.chat.call_reader import ToolCallFragment
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.messages import FunctionTool, Message
-from dsd_client.chat.question import ToolChoice, chat_question
+from dsd_client.chat.question import ToolChoice, prepare_chat
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, SchemaClass
-from dsd_client.less_room import less_room
+from dsd_client.less_room import reduced_capacity
 from dsd_client.results import Result
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import OutOfCapacity, UsageError
@@ -61,17 +61,17 @@ class ChatAnswer:
         thoughts = {"reasoning_content": self.thoughts} if self.thoughts else {}
         return {"role": "assistant", "content": self.text, **thoughts, **({"tool_calls": calls} if calls else {})}
 
-    def with_parts(self, parts: Sequence[AnswerPart]) -> "ChatAnswer":
+    def with_parts(self, parts: Sequence[OutputPart]) -> "ChatAnswer":
         text, thoughts, calls = self.text, self.thoughts, list(self.calls)
         for part in parts:
             match part:
                 case str():
                     text += part
-                case Thought():
+                case ReasoningDelta():
                     thoughts += part.text
-                case CallPart() if part.name:
+                case ToolCallFragment() if part.name:
                     calls.append(Call(part.id, part.name, part.arguments))
-                case CallPart():
+                case ToolCallFragment():
                     calls[-1] = replace(calls[-1], arguments=calls[-1].arguments + part.arguments)
         return replace(self, text=text, thoughts=thoughts, calls=tuple(calls))
 
@@ -99,7 +99,7 @@ async def chat(
     schema = options.get("schema")
     definition = schema if schema is None or isinstance(schema, Mapping) else schema.model_json_schema()
     choice = ToolChoice.of(_read(_TOOLS, tools, "tools"), tool_choice)
-    request = await chat_question(client, _read(_MESSAGES, messages, "messages"), choice, definition, template)
+    request = await prepare_chat(client, _read(_MESSAGES, messages, "messages"), choice, definition, template)
     if request.grammar and options.get("grammar"):
         raise UsageError("grammar cannot be combined with a schema or tools; leave out grammar")
     reader, answer = request.reader(), ChatAnswer()
@@ -125,13 +125,13 @@ async def chat(
                         answer = update.answer
                 result = answers.result
         except OutOfCapacity as full:
-            budget = less_room(full, budget, floor)
+            budget = reduced_capacity(full, budget, floor)
     last = _chunk(answer, reader.flush())
     value = None if schema is None else _value(schema, last.answer, result)
     yield replace(last, answer=replace(last.answer, value=value, result=result))
 
 
-def _chunk(before: ChatAnswer, parts: Sequence[AnswerPart]) -> ChatChunk:
+def _chunk(before: ChatAnswer, parts: Sequence[OutputPart]) -> ChatChunk:
     answer = before.with_parts(parts)
     return ChatChunk(answer.text[len(before.text) :], answer.thoughts[len(before.thoughts) :], answer)
 

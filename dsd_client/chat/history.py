@@ -7,19 +7,19 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
-from dsd_client.answer_text import AnswerText
-from dsd_client.chat.answer_format import AnswerFormat, own_thoughts
-from dsd_client.chat.answer_reader import AnswerReader, text_in, thoughts_in
+from dsd_client.answer_text import Detokenizer
+from dsd_client.chat.answer_format import OutputFormat, detect_reasoning_format
+from dsd_client.chat.answer_reader import OutputParser, reasoning_in, text_in
 from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.rendering import Ending, render_chat
-from dsd_client.chat.talks import Talk
+from dsd_client.chat.talks import SavedChat
 from dsd_client.chat.template import ASSISTANT as ASSISTANT
 from dsd_client.chat.template import USER, template_source
 from dsd_client.target_model import TargetModel
 
 END = 64
 """The number of characters at the end of a prompt that are checked for a reasoning tag written by the template."""
-NOT_VARIABLES = frozenset(
+RESERVED_VARIABLES = frozenset(
     {"conversation", "messages", "tools", "documents", "chat_template", "add_generation_prompt", "tokenize"}
 )
 """Chat template variables that callers cannot set, because the chat layer supplies them."""
@@ -67,25 +67,25 @@ class ChatHistory:
         return self._encode(self._text)
 
     @property
-    def answer_format(self) -> AnswerFormat:
+    def output_format(self) -> OutputFormat:
         """The output format for the last prompt, which may already have started the assistant's turn."""
         if self.ending is Ending.CONTINUED:
-            return AnswerFormat()
-        return own_thoughts(self.target.tokenizer).after(self._text[-END:])
+            return OutputFormat()
+        return detect_reasoning_format(self.target.tokenizer).after(self._text[-END:])
 
-    def answered(self, text: str, token_ids: list[int]) -> None:
+    def add_completion(self, text: str, token_ids: list[int]) -> None:
         """Append a completion to the conversation. Its end token is dropped, because the template writes its own."""
-        self.messages.append({"role": "assistant", **_split_reasoning(text, self.answer_format)})
+        self.messages.append({"role": "assistant", **_split_reasoning(text, self.output_format)})
         ended = bool(token_ids) and token_ids[-1] in self.target.end_tokens
         tokens, shown = self._shown(text, token_ids[:-1] if ended else token_ids)
         self._tokens += tokens
         self._text += self._control.quote(shown)
 
-    def as_talk(self, model: str) -> Talk:
+    def as_saved_chat(self, model: str) -> SavedChat:
         """Return the conversation in its saved form. `model` is the model's name as `--model` takes it."""
-        return Talk(model, self.target.shape.manifest_hash, self.system, self.messages, self._tokens, self._text)
+        return SavedChat(model, self.target.shape.manifest_hash, self.system, self.messages, self._tokens, self._text)
 
-    def go_on_with(self, talk: Talk) -> None:
+    def restore(self, talk: SavedChat) -> None:
         """Replace the conversation with a saved one. The saved tokens are reused only if they belong to the same model."""
         self.system, self.messages[:] = talk.system, [dict(message) for message in talk.messages]
         shape = self.target.shape
@@ -120,7 +120,7 @@ class ChatHistory:
     def _shown(self, text: str, token_ids: list[int]) -> tuple[list[int], str]:
         """Return the completion tokens that `text` covers, and their text. This drops the tokens of a stop string."""
         tokenizer = self.target.tokenizer
-        reader = AnswerText(tokenizer, self._tokens, marks=self.answer_format.marks(tokenizer))
+        reader = Detokenizer(tokenizer, self._tokens, marks=self.output_format.marks(tokenizer))
         shown, whole = "", 0
         for count, token in enumerate(token_ids, start=1):
             certain = reader.push(token)
@@ -149,7 +149,7 @@ class ChatHistory:
         return {
             name: self._control.quote(value)
             for name, value in self.variables.items()
-            if name not in NOT_VARIABLES and re.search(rf"\b{re.escape(name)}\b", template)
+            if name not in RESERVED_VARIABLES and re.search(rf"\b{re.escape(name)}\b", template)
         }
 
     def _encode(self, text: str) -> list[int]:
@@ -179,9 +179,9 @@ def _added_prefix(tokenizer: Any) -> tuple[int, ...]:
     return tuple(whole[: whole.index(bare[0])]) if bare and bare[0] in whole else ()
 
 
-def _split_reasoning(text: str, form: AnswerFormat) -> dict[str, str]:
+def _split_reasoning(text: str, form: OutputFormat) -> dict[str, str]:
     """Split a completion into the `content` and `reasoning_content` fields of a message."""
-    reader = AnswerReader(form)
+    reader = OutputParser(form)
     parts = [*reader.push(text), *reader.flush()]
-    thoughts = thoughts_in(parts)
+    thoughts = reasoning_in(parts)
     return {"content": text_in(parts), **({"reasoning_content": thoughts} if thoughts else {})}

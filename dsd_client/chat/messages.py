@@ -59,12 +59,12 @@ def _reject_media(kind: Any) -> Any:
     return kind
 
 
-TextAlone = BeforeValidator(_reject_media)
+TextOnly = BeforeValidator(_reject_media)
 """Validates a content part's type, so that the error for an image or other media names the unsupported type."""
 
 
 class TextPart(Body):
-    type: Annotated[Literal["text"], TextAlone]
+    type: Annotated[Literal["text"], TextOnly]
     text: Text
 
 
@@ -126,7 +126,7 @@ class Message(Body):
         return content if isinstance(content, str) else "\n".join(part.text for part in content)
 
 
-def as_templates_read_them(messages: Sequence[Message]) -> list[dict[str, Any]]:
+def to_template_messages(messages: Sequence[Message]) -> list[dict[str, Any]]:
     """Convert messages to the dicts that chat templates take. Raises InvalidRequest for a tool result without a call."""
     called = set[str]()
     converted = []

@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dsd_client.answer_text import StopScanner
-from dsd_client.chat.answer_format import AnswerFormat
-from dsd_client.chat.answer_reader import AnswerPart, AnswerReader, text_in
-from dsd_client.chat.call_reader import CallPart
+from dsd_client.chat.answer_format import OutputFormat
+from dsd_client.chat.answer_reader import OutputParser, OutputPart, text_in
+from dsd_client.chat.call_reader import ToolCallFragment
 from dsd_core.errors import UsageError
 from dsd_core.grammar.schema import Schema, is_valid
 
@@ -16,7 +16,7 @@ from dsd_core.grammar.schema import Schema, is_valid
 class OutputStructure:
     """The expected output: reasoning and tool calls in the format `form`, and content that matches `schema`, if given."""
 
-    form: AnswerFormat = field(default_factory=AnswerFormat)
+    form: OutputFormat = field(default_factory=OutputFormat)
     tools: Mapping[str, Schema] = field(default_factory=dict)
     schema: Schema | None = None
 
@@ -28,7 +28,7 @@ class OutputStructure:
         """Return a scanner that finds `stop` in free text only."""
         if self.schema is not None or not any(stop):
             return StopScanner(())
-        return StopScanner(stop) if self.form.is_plain else _FreeTextScanner(stop, AnswerReader(self.form, self.tools))
+        return StopScanner(stop) if self.form.is_plain else _FreeTextScanner(stop, OutputParser(self.form, self.tools))
 
     def validate(self, text: str) -> None:
         """Raise UsageError unless a finished output, as its caller will read it, matches its schemas.
@@ -36,9 +36,9 @@ class OutputStructure:
         A grammar cannot rule out everything: a repeated key counts twice for `minProperties`, and a string may spell out the
         tag that ends it.
         """
-        reader = AnswerReader(self.form, self.tools)
+        reader = OutputParser(self.form, self.tools)
         parts = [*reader.push(text), *reader.flush()]
-        calls = [part for part in parts if isinstance(part, CallPart)]
+        calls = [part for part in parts if isinstance(part, ToolCallFragment)]
         for call in (call for call in calls if call.name):
             arguments = "".join(part.arguments for part in calls if part.index == call.index)
             _require_valid(arguments, self.tools.get(call.name), f"call of {call.name[:80]}")
@@ -58,7 +58,7 @@ def _require_valid(text: str, schema: Schema | None, what: str) -> None:
 class _FreeTextScanner(StopScanner):
     """Finds stop strings in free text only, holding back output until the parser has classified it."""
 
-    def __init__(self, stop: Sequence[str], reader: AnswerReader) -> None:
+    def __init__(self, stop: Sequence[str], reader: OutputParser) -> None:
         super().__init__(stop)
         self._reader = reader
         self._unread = ""
@@ -74,7 +74,7 @@ class _FreeTextScanner(StopScanner):
     def flush(self) -> str:
         return self._release(self._reader.flush(), len(self._unread)) + super().flush()
 
-    def _release(self, parts: Sequence[AnswerPart], length: int) -> str:
+    def _release(self, parts: Sequence[OutputPart], length: int) -> str:
         """Release the `length` raw characters that the reader has turned into `parts`."""
         if self.stopped or not length:
             return ""

@@ -30,23 +30,23 @@ def show(console: Console, tokens: tuple[Token, ...]) -> None:
     """Print tokens coloured by origin. Without colour, target tokens are put in <> and relaxed drafts in ~~."""
     for token in tokens:
         if _has_colors(console):
-            console.print(Text(harmless(token.text), style=_STYLES[token.origin]), end="", soft_wrap=True)
+            console.print(Text(strip_controls(token.text), style=_STYLES[token.origin]), end="", soft_wrap=True)
         else:
-            console.print(Text(harmless(_bracketed(token))), end="", soft_wrap=True)
+            console.print(Text(strip_controls(_bracketed(token))), end="", soft_wrap=True)
 
 
 def legend(console: Console) -> Text:
     return LEGEND if _has_colors(console) else PLAIN_LEGEND
 
 
-def harmless(text: str) -> str:
+def strip_controls(text: str) -> str:
     """Strip terminal control characters, since an untrusted node can make the model output anything."""
     return text.translate(_CONTROLS)
 
 
 def write(text: str) -> None:
     """Write to stdout and flush. Control characters are stripped only if stdout is a terminal."""
-    print(harmless(text) if sys.stdout.isatty() else text, end="", flush=True)
+    print(strip_controls(text) if sys.stdout.isatty() else text, end="", flush=True)
 
 
 def _has_colors(console: Console) -> bool:

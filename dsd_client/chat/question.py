@@ -5,13 +5,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dsd_client.chat.answer_format import AnswerFormat, tag_ids
-from dsd_client.chat.answer_reader import AnswerReader
-from dsd_client.chat.call_format import TAGGED, own_format
-from dsd_client.chat.call_grammar import answer_grammar, no_call_grammar
+from dsd_client.chat.answer_format import OutputFormat, tag_ids
+from dsd_client.chat.answer_reader import OutputParser
+from dsd_client.chat.call_format import TAGGED, detect_tool_format
+from dsd_client.chat.call_grammar import completion_grammar, no_call_grammar
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, as_templates_read_them
+from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, to_template_messages
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.tool_schemas import constrain_tools
@@ -21,12 +21,12 @@ from dsd_core.grammar.schema import Schema, schema_grammar
 
 
 @dataclass(frozen=True, slots=True)
-class ChatQuestion:
+class PreparedChat:
     """A prepared chat request: prompt token ids, stop strings, output format and grammar."""
 
     prompt: Sequence[int]
     stop: Sequence[str]
-    form: AnswerFormat
+    form: OutputFormat
     grammar: str | None
     tools: Mapping[str, Schema] = field(default_factory=dict)
     """The argument schema of each tool that may be called."""
@@ -40,8 +40,8 @@ class ChatQuestion:
     def structure(self) -> OutputStructure:
         return OutputStructure(self.form, self.tools, self.schema)
 
-    def reader(self) -> AnswerReader:
-        return AnswerReader(self.form, self.tools)
+    def reader(self) -> OutputParser:
+        return OutputParser(self.form, self.tools)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class ToolChoice:
         return replace(self, tools=[known[name] for name in dict.fromkeys(names)])
 
 
-async def chat_question(
+async def prepare_chat(
     client: TextGenerator,
     messages: Sequence[Message],
     choice: ToolChoice,
@@ -95,7 +95,7 @@ async def chat_question(
     *,
     ending: Ending = Ending.NEW_TURN,
     truncate_to: int | None = None,
-) -> ChatQuestion:
+) -> PreparedChat:
     """Render and tokenize a chat request, and build its grammar.
 
     `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables. Old
@@ -108,7 +108,7 @@ async def chat_question(
         _require_continuable(messages[-1], is_constrained=answer is not None or choice.required)
     target = client.target
     tools = [tool.as_templates_read_it for tool in choice.told]
-    turns = as_templates_read_them(messages)
+    turns = to_template_messages(messages)
     history = ChatHistory(target, messages=turns, tools=tools, variables=template or {}, ending=ending)
     try:
         if truncate_to is not None:
@@ -116,9 +116,9 @@ async def chat_question(
         prompt = await asyncio.to_thread(history.whole_prompt)
     except UsageError as error:
         raise InvalidRequest(str(error), "messages") from None
-    form = history.answer_format
+    form = history.output_format
     schemas: Mapping[str, Schema] = {}
-    own = own_format(target.tokenizer) if choice.told or choice.tools else None
+    own = detect_tool_format(target.tokenizer) if choice.told or choice.tools else None
     calls = own.calls if own else TAGGED
     if choice.tools:
         form = replace(form, calls=calls)
@@ -129,7 +129,7 @@ async def chat_question(
         grammar = no_call_grammar(form, tag_ids(target.tokenizer), calls)
     else:
         grammar = None
-    return ChatQuestion(prompt, history.stop, form, grammar, schemas, form.marks(target.tokenizer), answer)
+    return PreparedChat(prompt, history.stop, form, grammar, schemas, form.marks(target.tokenizer), answer)
 
 
 def _require_continuable(last: Message, *, is_constrained: bool) -> None:
@@ -140,12 +140,12 @@ def _require_continuable(last: Message, *, is_constrained: bool) -> None:
         raise InvalidRequest(f"{param} cannot be combined with a schema or a required call; leave out one of them", param)
 
 
-async def _grammar_of_answer(client: TextGenerator, form: AnswerFormat, answer: Schema) -> str:
+async def _grammar_of_answer(client: TextGenerator, form: OutputFormat, answer: Schema) -> str:
     try:
         if form.is_plain:
             grammar = await asyncio.to_thread(schema_grammar, answer)
         else:
-            grammar = await asyncio.to_thread(answer_grammar, form, tag_ids(client.target.tokenizer), answer=answer)
+            grammar = await asyncio.to_thread(completion_grammar, form, tag_ids(client.target.tokenizer), answer=answer)
         await client.require_obeyable(grammar=grammar)
     except UsageError as error:
         raise InvalidRequest(str(error), "response_format") from None
@@ -153,14 +153,14 @@ async def _grammar_of_answer(client: TextGenerator, form: AnswerFormat, answer: 
 
 
 async def _grammar_of_calls(
-    client: TextGenerator, form: AnswerFormat, choice: ToolChoice, answer: Schema | None
+    client: TextGenerator, form: OutputFormat, choice: ToolChoice, answer: Schema | None
 ) -> tuple[str, Mapping[str, Schema]]:
     """Return the grammar, and the schema that it enforces for each tool."""
     vocabulary = tag_ids(client.target.tokenizer)
 
     async def grammar(schemas: Mapping[str, Schema]) -> str:
         text = await asyncio.to_thread(
-            answer_grammar, form, vocabulary, tools=schemas, required=choice.required, parallel=choice.parallel, answer=answer
+            completion_grammar, form, vocabulary, tools=schemas, required=choice.required, parallel=choice.parallel, answer=answer
         )
         await client.require_obeyable(grammar=text)
         return text

@@ -12,10 +12,10 @@ from enum import Enum, auto
 from typing import Any
 
 from dsd_client.chat import normalisation
-from dsd_client.chat.call_format import KIMI, own_format
+from dsd_client.chat.call_format import KIMI, detect_tool_format
 from dsd_client.chat.normalisation import Message
 from dsd_client.chat.template import apply_template
-from dsd_client.chat.told_tools import told
+from dsd_client.chat.told_tools import inline_tools
 from dsd_core.errors import UsageError
 
 Tool = Mapping[str, Any]
@@ -148,12 +148,12 @@ def _repaired(
     if Repair.EMPTY_DESCRIPTIONS in repairs:
         tools = [{**tool, "function": {"description": "", **tool["function"]}} for tool in tools]
     if tools or any(message["role"] == "tool" or "tool_calls" in message for message in messages):
-        own = own_format(tokenizer)
+        own = detect_tool_format(tokenizer)
         if own and own.calls is KIMI:
             messages = normalisation.numbered_ids(messages)
         if own and Repair.TOOLS_AS_TEXT in repairs:
             own = replace(own, describes=False, tools_in_message=False)
-        messages = told(messages, tools, own, calls_as_text=Repair.CALLS_AS_TEXT in repairs)
+        messages = inline_tools(messages, tools, own, calls_as_text=Repair.CALLS_AS_TEXT in repairs)
         tools = tools if own and own.describes else ()
     for repair, rewrite in AFTER_TOOLS.items():
         if repair in repairs:

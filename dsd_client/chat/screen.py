@@ -16,18 +16,18 @@ from rich.segment import Segment
 from rich.text import Text
 
 from dsd_client.chat import painting
-from dsd_client.chat.answer_reader import AnswerPart, text_in, thoughts_in
+from dsd_client.chat.answer_reader import OutputPart, reasoning_in, text_in
 from dsd_client.chat.prefill_line import PrefillLine, prefill_text
 from dsd_client.results import Chunk, Stats
 from dsd_core.decoding.events import Origin
 
-Show = Callable[[Chunk, Sequence[AnswerPart]], None]
+Show = Callable[[Chunk, Sequence[OutputPart]], None]
 """A callback that displays a chunk, given the output parts that were parsed from it."""
 
 REFRESHES_PER_SECOND = 12.0
 """The redraw rate of a streaming completion, high enough to look smooth."""
-THOUGHT = "dim italic"
-OWN_LINES = 2
+REASONING_STYLE = "dim italic"
+RESERVED_LINES = 2
 """The number of terminal lines reserved for the status line and the cursor below it."""
 
 
@@ -79,7 +79,7 @@ class PlainScreen:
         pass
 
     def note(self, text: str) -> None:
-        print(painting.harmless(text), file=sys.stderr, flush=True)
+        print(painting.strip_controls(text), file=sys.stderr, flush=True)
 
 
 class TerminalScreen:
@@ -115,7 +115,7 @@ class TerminalScreen:
         self._console.print(_status(stats.new_tokens, stats.tokens_per_second, stats.accepted, judged, peers, known))
 
     def note(self, text: str) -> None:
-        self._console.print(Text(painting.harmless(text), "dim"))
+        self._console.print(Text(painting.strip_controls(text), "dim"))
 
 
 class _LiveMarkdown:
@@ -144,20 +144,20 @@ class _LiveMarkdown:
     def show_progress(self, text: str) -> None:
         self._live.update(Text(text, "dim"))
 
-    def show(self, chunk: Chunk, parts: Sequence[AnswerPart]) -> None:
-        self._thoughts += painting.harmless(thoughts_in(parts))
-        self._text += painting.harmless(text_in(parts))
+    def show(self, chunk: Chunk, parts: Sequence[OutputPart]) -> None:
+        self._thoughts += painting.strip_controls(reasoning_in(parts))
+        self._text += painting.strip_controls(text_in(parts))
         self._origins.update(token.origin for token in chunk.tokens)
         if self._text:
             self._print_reasoning()
         self._print_up_to(settled(self._text))
         rest = _Markdown(self._text[self._printed :])
-        self._live.update(_Tail(Group(Text(self._thoughts, THOUGHT), rest, self._status(len(chunk.route)))))
+        self._live.update(_Tail(Group(Text(self._thoughts, REASONING_STYLE), rest, self._status(len(chunk.route)))))
 
     def _print_reasoning(self) -> None:
         """Print the buffered reasoning, once the content starts or the completion ends."""
         if self._thoughts:
-            self._console.print(Text(self._thoughts, THOUGHT), end="\n\n")
+            self._console.print(Text(self._thoughts, REASONING_STYLE), end="\n\n")
             self._thoughts = ""
 
     def _print_up_to(self, end: int) -> None:
@@ -192,7 +192,7 @@ class _Tail:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         lines = console.render_lines(self._content, options, pad=False)
-        for line in lines[-max(1, console.height - OWN_LINES) :]:
+        for line in lines[-max(1, console.height - RESERVED_LINES) :]:
             yield from line
             yield Segment.line()
 
@@ -203,11 +203,11 @@ class _PlainAnswer:
     def __init__(self) -> None:
         self._had_reasoning = False
 
-    def show(self, parts: Sequence[AnswerPart]) -> None:
+    def show(self, parts: Sequence[OutputPart]) -> None:
         text = text_in(parts)
-        if thoughts := thoughts_in(parts):
+        if thoughts := reasoning_in(parts):
             self._had_reasoning = True
-            print(painting.harmless(thoughts), end="", file=sys.stderr, flush=True)
+            print(painting.strip_controls(thoughts), end="", file=sys.stderr, flush=True)
         if text and self._had_reasoning:
             self._had_reasoning = False
             print("\n", file=sys.stderr, flush=True)
@@ -217,7 +217,7 @@ class _PlainAnswer:
 def _clearing(progress: PrefillLine, show: Show) -> Iterator[Show]:
     """Yield `show` once, wrapped so that the progress line is erased before any output and at the end."""
 
-    def clear_and_show(chunk: Chunk, parts: Sequence[AnswerPart]) -> None:
+    def clear_and_show(chunk: Chunk, parts: Sequence[OutputPart]) -> None:
         progress.clear()
         show(chunk, parts)
 
@@ -229,7 +229,7 @@ def _clearing(progress: PrefillLine, show: Show) -> Iterator[Show]:
 
 def _paint(console: Console, chunk: Chunk) -> None:
     painting.show(console, chunk.tokens)
-    console.print(Text(painting.harmless(chunk.rest)), end="", soft_wrap=True)
+    console.print(Text(painting.strip_controls(chunk.rest)), end="", soft_wrap=True)
 
 
 def _status(

@@ -21,9 +21,9 @@ from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 
 FOLDER = "talks"
-MOST_TALKS = 20
+MAX_SAVED_CHATS = 20
 """The maximum number of saved conversations. The oldest is deleted first."""
-MOST_BYTES = 1 << 26
+MAX_CHAT_BYTES = 1 << 26
 """The maximum size of a saved conversation that can be loaded, in bytes."""
 VERSION = 1
 """The version of the file format. It changes when a field changes its meaning, but not when a field is added."""
@@ -31,7 +31,7 @@ ROLES = ("system", "user", "assistant", "tool")
 
 
 @dataclass(frozen=True, slots=True)
-class Talk:
+class SavedChat:
     """A saved conversation, with the state needed to resume it token for token."""
 
     model: str
@@ -52,7 +52,7 @@ class Talk:
         return next((" ".join(message["content"].split()) for message in self.messages if message["role"] == "user"), "")
 
 
-class Talks:
+class SavedChats:
     """The saved conversations of one data directory, including the one that this process writes."""
 
     def __init__(self, data_dir: Path, *, writes: bool = True) -> None:
@@ -69,9 +69,9 @@ class Talks:
                 found.append((path.stat().st_mtime_ns, path))
         return [path for _, path in sorted(found, reverse=True)]
 
-    def read(self, path: Path) -> Talk:
+    def read(self, path: Path) -> SavedChat:
         """Load a saved conversation. Raises UsageError if its file is corrupt, missing or accessible to other users."""
-        content = private_file.read(path, MOST_BYTES)
+        content = private_file.read(path, MAX_CHAT_BYTES)
         if content is None:
             raise UsageError(f"{path} is gone; choose another conversation")
         try:
@@ -79,7 +79,7 @@ class Talks:
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError, UsageError):
             raise UsageError(f"{path} is not a conversation that this version can read; delete it, or update DSD") from None
 
-    def latest(self, tell: Callable[[str], None]) -> tuple[Path, Talk] | None:
+    def latest(self, tell: Callable[[str], None]) -> tuple[Path, SavedChat] | None:
         """Return the newest readable conversation and its path, or None. Unreadable files are reported to `tell`."""
         for path in self.files():
             try:
@@ -92,7 +92,7 @@ class Talks:
         """Make the next write start a new file, which replaces `came_from` if a conversation is being resumed."""
         self._own, self._came_from = None, came_from
 
-    def write(self, talk: Talk) -> None:
+    def write(self, talk: SavedChat) -> None:
         """Save the conversation atomically, and delete the oldest ones over the limit. Raises StorageFull or UsageError."""
         if not self._writes:
             return
@@ -100,23 +100,23 @@ class Talks:
         private_file.replace(own, json.dumps({"version": VERSION, "checksum": _checksum(talk), **asdict(talk)}).encode())
         dropped = [self._came_from] if self._came_from else []
         self._own, self._came_from = own, None
-        dropped += [path for path in self.files() if path not in (own, *dropped)][MOST_TALKS - 1 :]
+        dropped += [path for path in self.files() if path not in (own, *dropped)][MAX_SAVED_CHATS - 1 :]
         for path in dropped:
             with suppress(OSError):
                 path.unlink()
 
 
-def _checksum(talk: Talk) -> int:
+def _checksum(talk: SavedChat) -> int:
     """Return a conversation's CRC-32. Without it, one corrupt digit in a token id would silently change the prompt."""
     return zlib.crc32(json.dumps(asdict(talk)).encode())
 
 
-def _parsed(content: bytes) -> Talk:
+def _parsed(content: bytes) -> SavedChat:
     """Parse and validate a saved conversation. Malformed content raises various errors, which the caller translates."""
     found = json.loads(content)
     if found["version"] != VERSION:
         raise ValueError("another format")
-    talk = Talk(**{name: found[name] for name in Talk.__dataclass_fields__})
+    talk = SavedChat(**{name: found[name] for name in SavedChat.__dataclass_fields__})
     for text in (talk.model, talk.manifest, talk.system or "", *(message["content"] for message in talk.messages)):
         require_text(text)
     if not isinstance(talk.text, str) or not all(message["role"] in ROLES for message in talk.messages):

@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from dsd_client.chat.call_format import TAGGED, CallFormat, OwnFormat
+from dsd_client.chat.call_format import TAGGED, CallFormat, NativeToolFormat
 
 Message = Mapping[str, Any]
 
@@ -16,8 +16,8 @@ To call one, write nothing but its name and its arguments, in this form:
 RESULTS = "The result then comes between <tool_response> and </tool_response>. "
 
 
-def told(
-    messages: Sequence[Message], tools: Sequence[Mapping[str, Any]], own: OwnFormat | None, *, calls_as_text: bool = False
+def inline_tools(
+    messages: Sequence[Message], tools: Sequence[Mapping[str, Any]], own: NativeToolFormat | None, *, calls_as_text: bool = False
 ) -> list[dict[str, Any]]:
     """Write the tools, calls and results that the template would leave out into the messages' text. With `calls_as_text` that
     is done for all calls and results."""
@@ -35,7 +35,7 @@ def told(
     return turns
 
 
-def _describe_tools(turns: list[dict[str, Any]], tools: Sequence[Mapping[str, Any]], own: OwnFormat | None) -> None:
+def _describe_tools(turns: list[dict[str, Any]], tools: Sequence[Mapping[str, Any]], own: NativeToolFormat | None) -> None:
     if not (turns and turns[0]["role"] == "system"):
         turns.insert(0, {"role": "system", "content": ""})
     system, functions = turns[0], [tool["function"] for tool in tools]

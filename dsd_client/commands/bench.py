@@ -11,17 +11,17 @@ from rich.console import Console
 
 from dsd_client.bench.acceptance_report import AcceptanceReport
 from dsd_client.bench.comparison import LINEAR, MODES, OFF, STREAMING, Comparison, Mode, Plan, compare, fitting
-from dsd_client.bench.questions import Questions, made_up, read_prompts, read_questions
-from dsd_client.bench.report import ComparisonReport, require_place
+from dsd_client.bench.questions import EvalSet, read_eval_set, read_prompts, synthetic_problems
+from dsd_client.bench.report import ComparisonReport, require_report_directory
 from dsd_client.client import Client, ConversationOptions
 from dsd_client.commands.demo import PROMPTS
-from dsd_client.commands.options import AnswerOptions
+from dsd_client.commands.options import GenerationOptions
 from dsd_core import embedded
 from dsd_core.decoding.choice.acceptance import MODES as MODES_OF_ACCEPTANCE
 from dsd_core.errors import UsageError
 
-RIVALS = [mode for mode in MODES_OF_ACCEPTANCE if mode not in ("exact", "adaptive")]
-NARROWEST = 120
+BASELINE_MODES = [mode for mode in MODES_OF_ACCEPTANCE if mode not in ("exact", "adaptive")]
+MIN_TABLE_WIDTH = 120
 """Minimum width of a result table, in characters. Truncating it to a narrow terminal would make it unreadable."""
 
 Report = Callable[[str, Comparison], ComparisonReport]
@@ -40,10 +40,10 @@ class Bench:
 
     def __post_init__(self) -> None:
         if self.out is not None:
-            require_place(self.out)
+            require_report_directory(self.out)
 
     async def measure(
-        self, options: AnswerOptions, prompts: Sequence[str], modes: Sequence[Mode], report: Report | None = None
+        self, options: GenerationOptions, prompts: Sequence[str], modes: Sequence[Mode], report: Report | None = None
     ) -> tuple[str, Comparison]:
         """Run every mode on the prompts, and return the target model's name and the measurements.
 
@@ -75,27 +75,27 @@ class Bench:
 
     def publish(self, report: ComparisonReport) -> None:
         console = Console()
-        console.width = max(console.width, NARROWEST)
+        console.width = max(console.width, MIN_TABLE_WIDTH)
         print(json.dumps(report.as_json())) if self.as_json else console.print(report.table())
         if self.out is not None:
             report.write(self.out)
 
 
-async def bench(options: AnswerOptions, bench: Bench) -> None:
+async def bench(options: GenerationOptions, bench: Bench) -> None:
     """Benchmark every speculation mode and publish the report."""
     prompts = read_prompts(bench.prompts, bench.limit) if bench.prompts else PROMPTS[: bench.limit]
     await bench.measure(options, prompts, MODES, lambda about, found: ComparisonReport("bench", about, {"": found}))
 
 
 async def bench_adaptive(
-    options: AnswerOptions, bench: Bench, tolerances: Sequence[float], latency_factor: float | None
+    options: GenerationOptions, bench: Bench, tolerances: Sequence[float], latency_factor: float | None
 ) -> None:
     """Benchmark adaptive acceptance against exact, late and fixed acceptance, at each of `tolerances` (nats)."""
     if bench.prompts is None and not options.client["model"]:
         options = replace(options, client={**options.client, "model": embedded.TARGET_NAME})
     questions = _questions(options, bench)
     relaxed = [mode.relaxed(nats, latency_factor) for mode in (LINEAR, STREAMING) for nats in tolerances]
-    relaxed += [LINEAR.relaxed(nats, latency_factor, rival) for rival in RIVALS for nats in tolerances]
+    relaxed += [LINEAR.relaxed(nats, latency_factor, rival) for rival in BASELINE_MODES for nats in tolerances]
 
     def report(about: str, found: Comparison) -> AcceptanceReport:
         title = f"{about}, {questions.name}: right, lost and unchanged against the exact mode"
@@ -104,9 +104,9 @@ async def bench_adaptive(
     await bench.measure(options, questions.prompts, (OFF, LINEAR, STREAMING, *relaxed), report)
 
 
-def _questions(options: AnswerOptions, bench: Bench) -> Questions:
+def _questions(options: GenerationOptions, bench: Bench) -> EvalSet:
     if bench.prompts:
-        return read_questions(bench.prompts, bench.limit)
+        return read_eval_set(bench.prompts, bench.limit)
     if embedded.name_of(options.client["model"]) == embedded.TARGET_NAME:
-        return made_up(bench.limit)
+        return synthetic_problems(bench.limit)
     raise UsageError("synthetic problems suit only the embedded target; pass your own file with --prompts")

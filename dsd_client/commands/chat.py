@@ -9,15 +9,15 @@ from pathlib import Path
 
 from rich.console import Console
 
-from dsd_client.chat.answer_reader import AnswerReader
+from dsd_client.chat.answer_reader import OutputParser
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.keyboard import EditorKeyboard, Keyboard, LineKeyboard
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.screen import PlainScreen, Screen, TerminalScreen
-from dsd_client.chat.talks import Talk, Talks
+from dsd_client.chat.talks import SavedChat, SavedChats
 from dsd_client.commands.generate import summary
-from dsd_client.commands.options import AnswerOptions
-from dsd_client.less_room import less_room
+from dsd_client.commands.options import GenerationOptions
+from dsd_client.less_room import reduced_capacity
 from dsd_client.results import Chunk
 from dsd_client.sync_client import SyncAnswers, SyncClient
 from dsd_core import embedded
@@ -25,15 +25,15 @@ from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, OutOfCapacity, PromptTooLong, UsageError
 
-POSITIONS = 4096
+INITIAL_CONTEXT_TOKENS = 4096
 """Initial context length of a chat session, in tokens, when completions have a token limit.
 
 A conversation that outgrows it moves to a larger session. It starts small because KV capacity reserved for one session is
 unavailable to others.
 """
-LONG_ANSWER = 2048
+MIN_FREE_TOKENS = 2048
 """Free tokens that a session needs to be reused for a completion without a limit. Few completions are longer."""
-TITLE = 60
+MAX_TITLE_CHARACTERS = 60
 """Maximum length of a conversation's title in the `/history` list, in characters."""
 COMMANDS = {
     "/help": "show this list",
@@ -49,11 +49,11 @@ COMMANDS = {
 }
 HELP = "\n".join(f"{name:<16}{what}" for name, what in COMMANDS.items())
 KEYS = "Alt-Enter inserts a line break; Ctrl-C stops generation."
-WHO_CAN_READ = "The operators of the nodes can read what you write."
+PRIVACY_NOTICE = "The operators of the nodes can read what you write."
 
 
 def chat(
-    options: AnswerOptions, system: str | None, *, resume: bool = False, keeps: bool = True, any_model: bool = False
+    options: GenerationOptions, system: str | None, *, resume: bool = False, keeps: bool = True, any_model: bool = False
 ) -> None:
     """Run an interactive chat until stdin ends.
 
@@ -61,7 +61,7 @@ def chat(
     in the data directory. `resume` continues the latest saved one, and also switches to its model if `any_model` is set.
     """
     screen, keyboard = _terminal(options, keeps)
-    talks = Talks(options.client["data_dir"], writes=keeps)
+    talks = SavedChats(options.client["data_dir"], writes=keeps)
     resumed = _latest(talks, screen) if resume else None
     if resumed and system is not None:
         resumed = replace(resumed, system=system)
@@ -74,12 +74,12 @@ def chat(
             with SyncClient(**options.client) as client:
                 history = ChatHistory(client.target, system, messages)
                 if resumed:
-                    history.go_on_with(resumed)
+                    history.restore(resumed)
                     resumed = None
                 repl = _Chat(client, options, history, screen, talks)
                 if sys.stdin.isatty():
                     screen.note(client.target.name)
-                    screen.note(f"{WHO_CAN_READ} /help for help.")
+                    screen.note(f"{PRIVACY_NOTICE} /help for help.")
                 repl.run(keyboard)
         except (DsdError, KeyboardInterrupt) as error:
             if options is before:
@@ -95,7 +95,7 @@ def chat(
             options = _with_model(before, repl.wanted_model)
 
 
-def _with_model(options: AnswerOptions, model: str) -> AnswerOptions:
+def _with_model(options: GenerationOptions, model: str) -> GenerationOptions:
     """Return the options for `model`. A change of model resets the drafter, whose vocabulary may no longer match."""
     before = _absolute_name(options.client["model"] or embedded.TARGET_NAME)
     drafter = options.client["drafter"] if model == before else None
@@ -108,7 +108,7 @@ def _absolute_name(model: str) -> str:
     return str(Path(name).resolve()) if Path(name).exists() else name
 
 
-def _latest(talks: Talks, screen: Screen) -> Talk | None:
+def _latest(talks: SavedChats, screen: Screen) -> SavedChat | None:
     found = talks.latest(screen.note)
     if found is None:
         screen.note("There is no saved conversation to resume; starting a new one.")
@@ -119,14 +119,14 @@ def _latest(talks: Talks, screen: Screen) -> Talk | None:
     return saved
 
 
-def _show_last_turn(saved: Talk, screen: Screen) -> None:
+def _show_last_turn(saved: SavedChat, screen: Screen) -> None:
     """Show the last two messages of a saved conversation."""
     for message in saved.messages[-2:]:
         text = message["content"].strip()
         screen.note(f"> {text}" if message["role"] == "user" else f"{text}\n")
 
 
-def _terminal(options: AnswerOptions, keeps: bool) -> tuple[Screen, Keyboard]:
+def _terminal(options: GenerationOptions, keeps: bool) -> tuple[Screen, Keyboard]:
     """Return the interactive screen and line editor if stdin and stdout are terminals, and plain ones otherwise."""
     console = Console()
     if not (sys.stdin.isatty() and console.is_terminal) or console.is_dumb_terminal:
@@ -141,7 +141,7 @@ class _Chat:
     """The state of a chat: its message history, and a session that stays open between turns."""
 
     def __init__(
-        self, client: SyncClient, options: AnswerOptions, history: ChatHistory, screen: Screen, talks: Talks
+        self, client: SyncClient, options: GenerationOptions, history: ChatHistory, screen: Screen, talks: SavedChats
     ) -> None:
         self._client = client
         self._options = options
@@ -155,7 +155,7 @@ class _Chat:
         """Context length of the open session, in tokens."""
         self.wanted_model: str | None = None
         """The model to switch to when this chat ends, or None to exit."""
-        self.wanted_chat: Talk | None = None
+        self.wanted_chat: SavedChat | None = None
         """The saved conversation to resume after the model switch, or None to continue the current one."""
 
     def run(self, keyboard: Keyboard) -> None:
@@ -228,15 +228,15 @@ class _Chat:
             is_full = bool(self.history.messages)
             self._note("The conversation is full: use /clear, or send a shorter message." if is_full else str(error))
         except DsdError as error:
-            self.history.answered(error.text, list(error.token_ids))
+            self.history.add_completion(error.text, list(error.token_ids))
             self._autosave()
             self._close()
             self._note(f"\n{error}. Send a message to try again; the conversation is kept.")
 
     def _answer(self, answers: SyncAnswers, prompt: Sequence[int]) -> None:
         stop = (*self._options.stop, *self.history.stop)
-        form = self.history.answer_format
-        reader, marks = AnswerReader(form), form.marks(self._client.target.tokenizer)
+        form = self.history.output_format
+        reader, marks = OutputParser(form), form.marks(self._client.target.tokenizer)
         peers: tuple[str, ...] = ()
         try:
             with self._screen.answering() as show:
@@ -248,7 +248,7 @@ class _Chat:
         except KeyboardInterrupt:
             self._note("[stopped]")
         self._screen.answered(answers.result.stats, len(peers))
-        self.history.answered(answers.result.text, answers.result.token_ids)
+        self.history.add_completion(answers.result.text, answers.result.token_ids)
         reply = self.history.messages[-1]
         if answers.result.finish_reason is FinishReason.LENGTH and "reasoning_content" in reply and not reply["content"]:
             self._note("[The token limit was reached during reasoning; raise --max-new-tokens to get an answer.]")
@@ -259,7 +259,7 @@ class _Chat:
 
     def _autosave(self) -> None:
         try:
-            self._saved_chats.write(self.history.as_talk(self.model))
+            self._saved_chats.write(self.history.as_saved_chat(self.model))
         except DsdError as error:
             self._note(f"{error}. This conversation is not saved.")
 
@@ -275,7 +275,7 @@ class _Chat:
             except (OSError, UsageError) as error:
                 lines.append(f"{number:>2}  {error}")
                 continue
-            title = f"{saved.title[:TITLE]}  ({Path(saved.model).name})"
+            title = f"{saved.title[:MAX_TITLE_CHARACTERS]}  ({Path(saved.model).name})"
             lines.append(f"{number:>2}  {time.strftime('%Y-%m-%d %H:%M', saved_at)}  {title}")
         self._note("\n".join(lines) or "There are no saved conversations yet.")
 
@@ -297,7 +297,7 @@ class _Chat:
             self.wanted_model, self.wanted_chat = saved.model, saved
             return False
         self._close()
-        self.history.go_on_with(saved)
+        self.history.restore(saved)
         return True
 
     def _save(self, name: str) -> None:
@@ -324,11 +324,11 @@ class _Chat:
         max_context = self._client.target.shape.max_positions
         enough = min(len(prompt) + self._options.max_new_tokens, max_context)
         has_limit = self._options.limit is not None
-        needed = enough if has_limit else min(len(prompt) + LONG_ANSWER, max_context)
+        needed = enough if has_limit else min(len(prompt) + MIN_FREE_TOKENS, max_context)
         if self._answers is not None and needed <= self._positions:
             return self._answers
         self._close()
-        wanted = max(POSITIONS, 2 * enough) if has_limit else len(prompt) + self._client.answer_room(len(prompt))
+        wanted = max(INITIAL_CONTEXT_TOKENS, 2 * enough) if has_limit else len(prompt) + self._client.default_max_tokens(len(prompt))
         self._positions = min(max(enough, wanted), max_context)
         while True:
             try:
@@ -344,7 +344,7 @@ class _Chat:
                 )
                 return self._answers
             except OutOfCapacity as full:
-                self._positions = less_room(full, self._positions, enough)
+                self._positions = reduced_capacity(full, self._positions, enough)
 
     def _max_tokens(self, prompt: Sequence[int]) -> int:
         """Return the token limit of the next completion: the user's, or else the session's remaining context."""

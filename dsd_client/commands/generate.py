@@ -11,13 +11,13 @@ from dsd_client.answer import AnswerStream
 from dsd_client.chat import painting
 from dsd_client.chat.prefill_line import PrefillLine
 from dsd_client.client import Client
-from dsd_client.commands.options import AnswerOptions
+from dsd_client.commands.options import GenerationOptions
 from dsd_client.results import Chunk, Stats
 from dsd_core.errors import DsdError, UsageError
 
 
 async def generate(
-    options: AnswerOptions, prompt: str, logprobs: int, form: str | None, schema: Path | None = None
+    options: GenerationOptions, prompt: str, logprobs: int, form: str | None, schema: Path | None = None
 ) -> None:
     """Stream a completion to stdout as its tokens are committed, and print statistics to stderr."""
     wanted = read_schema(schema) if schema else None

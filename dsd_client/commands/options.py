@@ -11,7 +11,7 @@ from dsd_client.telemetry import with_telemetry
 from dsd_core import data_dirs
 from dsd_core.decoding.choice.acceptance import MODES
 from dsd_core.log_options import with_log_options
-from dsd_core.option_types import MODEL_NAME, MODEL_NAMES, UserPath, WholeText
+from dsd_core.option_types import MODEL_NAME, MODEL_NAMES, UnsplitString, UserPath
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -22,7 +22,7 @@ _SAMPLING = (
 )
 
 
-class AuditShare(click.ParamType[float | None]):
+class AuditRate(click.ParamType[float | None]):
     """The value of `--audit`: the fraction of token blocks to audit, or None for `off`."""
 
     name = "share"
@@ -164,7 +164,7 @@ _ANSWER_OPTIONS = [
     ),
     click.option(
         "--audit",
-        type=AuditShare(),
+        type=AuditRate(),
         default="0.05",
         show_default=True,
         metavar="off|RATE",
@@ -229,7 +229,7 @@ _ANSWER_OPTIONS = [
         help="Add BIAS to the logit of the token with id TOKEN; repeatable.",
     ),
     click.option(
-        "--stop", type=WholeText(), multiple=True, metavar="TEXT", help="Stop generating when TEXT appears; repeatable."
+        "--stop", type=UnsplitString(), multiple=True, metavar="TEXT", help="Stop generating when TEXT appears; repeatable."
     ),
     click.option(
         "--seed", type=int, metavar="S", help="Sampling seed; the same seed gives the same text. [default: random, reported]"
@@ -242,7 +242,7 @@ def with_swarm_options(command: Command) -> Command:
     return _with(command, [option for option in _SWARM_OPTIONS if option not in (_DRAFTER, _TIMEOUT)])
 
 
-def with_answer_options(command: Command) -> Command:
+def with_generation_options(command: Command) -> Command:
     """Add the options of `generate`, which `chat` and `serve` share."""
     return _with(command, _SWARM_OPTIONS + _MODE_OPTIONS + _ANSWER_OPTIONS)
 
@@ -260,7 +260,7 @@ def _with(command: Command, options: Sequence[Callable[[Command], Command]]) -> 
 
 
 @dataclass(frozen=True, slots=True)
-class AnswerOptions:
+class GenerationOptions:
     """The parsed options shared by `generate`, `chat`, `serve` and `bench`."""
 
     client: Mapping[str, Any]
@@ -278,7 +278,7 @@ class AnswerOptions:
         return MAX_NEW_TOKENS if self.limit is None else self.limit
 
     @classmethod
-    def parse(cls, given: Mapping[str, Any]) -> "AnswerOptions":
+    def parse(cls, given: Mapping[str, Any]) -> "GenerationOptions":
         client = {name: given[name] for name in _CLIENT}
         client["memory_of_answers"] = given["memory_of_answers"] == "on"
         client["keep"] = not given["no_keep"]

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from dsd_core.errors import UsageError
-from dsd_core.written_text import encoding_of
+from dsd_core.written_text import detect_encoding
 
 PIPE_SECONDS, SOCKET_SECONDS = 60.0, 2.0
 """Seconds to wait for stdin, if it is a pipe or a socket, when a prompt argument is also given.
@@ -49,7 +49,7 @@ def prompt_text(argument: str | None) -> str:
 def _piped_text() -> str:
     """Read stdin and strip the final line break, which the shell adds. Raises UsageError if it cannot be decoded."""
     content = sys.stdin.buffer.read()
-    encoding = encoding_of(content)
+    encoding = detect_encoding(content)
     try:
         text = content.decode(sys.stdin.encoding if encoding == "utf-8-sig" else encoding, "surrogateescape")
     except UnicodeDecodeError:

@@ -11,18 +11,18 @@ from typing import Any
 from rich.console import Console
 
 from dsd_client.client import Client
-from dsd_client.recalling import Memories, RecallSource
+from dsd_client.recalling import DraftCaches, RecallSource
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.drafting.memory_file import Origin, to_bytes
-from dsd_core.decoding.drafting.recall import Memory
+from dsd_core.decoding.drafting.recall import DraftCache
 from dsd_core.decoding.drafting.successors import Successors
 from dsd_core.errors import UsageError
 from dsd_core.model.tokenizer import vocabulary_hash
 
-CONTEXTS = 40_000
+MAX_FILE_CONTEXTS = 40_000
 """Maximum number of contexts in the draft cache file. This many take less than a megabyte."""
-AT_ONCE = 4
+CONCURRENT_CHATS = 4
 """Number of conversations generated concurrently."""
 QUESTION_TOKENS, ANSWER_TOKENS = 64, 160
 """Token limits of a generated prompt and of its completion."""
@@ -44,14 +44,14 @@ async def remember(client_options: Mapping[str, Any], out: Path, minutes: float)
     """Generate text on the swarm for `minutes`, then write the draft cache to `out`. It is also written on Ctrl-C."""
     if not out.parent.is_dir():
         raise UsageError(f"there is no directory {out.parent}; name a file in one that exists with --out")
-    memory = Memory(Successors(most=CONTEXTS))
-    source, until = RecallSource(Memories(lambda: memory)), time.monotonic() + 60 * minutes
+    memory = DraftCache(Successors(most=MAX_FILE_CONTEXTS))
+    source, until = RecallSource(DraftCaches(lambda: memory)), time.monotonic() + 60 * minutes
     async with Client(**{**client_options, "drafter": source}) as client:
         target = client.target
         console = Console(stderr=True)
         console.print(f"{target.name} answers its own prompts for {minutes:g} minutes ...", highlight=False)
         try:
-            counts = await asyncio.gather(*(_self_chat(client, openings(target), until, seed) for seed in range(AT_ONCE)))
+            counts = await asyncio.gather(*(_self_chat(client, openings(target), until, seed) for seed in range(CONCURRENT_CHATS)))
         finally:
             _write(out, memory, target)
     console.print(f"{sum(counts)} tokens yielded {len(memory.successors)} contexts; use them with --drafter recall:{out}")
@@ -69,7 +69,7 @@ async def _self_chat(client: Client, openings: Sequence[Opening], until: float, 
         question = await _complete(client, opening.before, QUESTION_TOKENS, sampled, until)
         answer = await _complete(client, opening.before + question + opening.after, ANSWER_TOKENS, SamplingParams(), until)
         tokens += len(client.target.encode(question + answer, add_special_tokens=False)) if question + answer else 0
-        seed += AT_ONCE
+        seed += CONCURRENT_CHATS
     return tokens
 
 
@@ -93,7 +93,7 @@ def openings(target: TargetModel) -> Sequence[Opening]:
     return [Opening(before, after)]
 
 
-def _write(out: Path, memory: Memory, target: TargetModel) -> None:
+def _write(out: Path, memory: DraftCache, target: TargetModel) -> None:
     origin = Origin(vocabulary_hash(target.tokenizer), target.shape.vocab_size, f"questions that {target.name} asked itself")
     try:
         out.write_bytes(to_bytes(memory.successors, origin))

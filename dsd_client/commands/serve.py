@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from dsd_client.client import Client, ConversationOptions
-from dsd_client.commands.options import AnswerOptions
+from dsd_client.commands.options import GenerationOptions
 from dsd_client.gateway.admission import AdmissionConfig
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.keys import read_keys
@@ -20,7 +20,7 @@ from dsd_core.network.http_server import listening
 
 
 async def serve(
-    options: AnswerOptions,
+    options: GenerationOptions,
     host: str,
     port: int,
     api_key: str | None,

@@ -18,7 +18,7 @@ from dsd_core.model.interface import Model
 from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.network.transport import transport
 
-WIDEST = 400
+MAX_TABLE_WIDTH = 400
 """Maximum width of the status table, in characters."""
 
 
@@ -61,7 +61,7 @@ def _show(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> None:
     for peer in found.peers:
         table.add_row(*_row(peer), style=None if peer.state == "serving" else "dim")
     # Never truncate to the terminal's width: a partial peer id is useless.
-    console.width = max(console.width, console.measure(table, options=console.options.update(max_width=WIDEST)).maximum)
+    console.width = max(console.width, console.measure(table, options=console.options.update(max_width=MAX_TABLE_WIDTH)).maximum)
     console.print(table)
     for each in drafters:
         console.print(f"drafting with {each.holding.model}: {each.addresses[0]}", soft_wrap=True)

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 from dsd_core.errors import OutOfCapacity, UsageError
 
-LONGEST_RETRY_SECONDS = 60.0
+MAX_RETRY_SECONDS = 60.0
 """Maximum retry delay suggested to a rejected client, in seconds."""
-FIRST_GUESS_SECONDS = 2.0
+INITIAL_ESTIMATE_SECONDS = 2.0
 """Assumed duration of a completion before any has been measured, in seconds."""
-WEIGHT_OF_NEWS = 0.2
+EMA_WEIGHT = 0.2
 """Weight of the latest completion in the exponential moving average of their durations."""
 
 
@@ -31,7 +31,7 @@ class Admission:
         self._slots = asyncio.Semaphore(config.running)
         self._admitted = 0
         self.running = 0
-        self._seconds = FIRST_GUESS_SECONDS
+        self._seconds = INITIAL_ESTIMATE_SECONDS
 
     @property
     def waiting(self) -> int:
@@ -68,9 +68,9 @@ class Admission:
                 yield
             finally:
                 self.running -= 1
-                self._seconds += WEIGHT_OF_NEWS * (now() - started - self._seconds)
+                self._seconds += EMA_WEIGHT * (now() - started - self._seconds)
 
     @property
     def retry_seconds(self) -> float:
         """Estimated time until the current queue has drained, in seconds."""
-        return min(LONGEST_RETRY_SECONDS, self._seconds * (1 + self.waiting / self._config.running))
+        return min(MAX_RETRY_SECONDS, self._seconds * (1 + self.waiting / self._config.running))

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import Client, ConversationOptions
 from dsd_client.gateway.admission import Admission
-from dsd_client.less_room import less_room
+from dsd_client.less_room import reduced_capacity
 from dsd_client.results import Chunk, Result
 from dsd_core.errors import DsdError, OutOfCapacity
 
-EVENTS = 64
+MAX_QUEUED_EVENTS = 64
 """Capacity of a request's event queue. A slow reader applies backpressure to the sessions."""
-QUIET_SECONDS = 10.0
+KEEP_ALIVE_SECONDS = 10.0
 """Seconds without an event after which a keep-alive is sent."""
 PROGRESS_SECONDS = 1.0
 """The shortest interval between two reports of prefill progress."""
@@ -22,7 +22,7 @@ MIN_SHARED_PREFILL = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class GenerationRequest:
     """A tokenised request: the prompts and the settings that all choices share. The seed is in `options["sampling"]`."""
 
     prompts: Sequence[Sequence[int]]
@@ -43,7 +43,7 @@ class Question:
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class ChunkEvent:
     """A new chunk of the completion with this index."""
 
     index: int
@@ -60,8 +60,8 @@ class Finished:
 
 
 @dataclass(frozen=True, slots=True)
-class Quiet:
-    """No event arrived for `QUIET_SECONDS`, so a stream should send a keep-alive."""
+class IdleEvent:
+    """No event arrived for `KEEP_ALIVE_SECONDS`, so a stream should send a keep-alive."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,23 +77,23 @@ class Prefilling:
     total: int
 
 
-AnswerEvent = Said | Finished | Quiet | Started | Prefilling
+CompletionEvent = ChunkEvent | Finished | IdleEvent | Started | Prefilling
 
 
-class Answers:
+class CompletionGroup:
     """The concurrent completions of one request. Leaving its `async with` block cancels unfinished ones on every stage."""
 
-    def __init__(self, client: Client, admission: Admission, question: Question) -> None:
+    def __init__(self, client: Client, admission: Admission, question: GenerationRequest) -> None:
         self._client = client
         self._admission = admission
         self._question = question
-        self._events: asyncio.Queue[AnswerEvent | Exception] = asyncio.Queue(EVENTS)
+        self._events: asyncio.Queue[CompletionEvent | Exception] = asyncio.Queue(MAX_QUEUED_EVENTS)
         self._tasks: list[asyncio.Task[None]] = []
         self._is_cancelled = False
         self._prefilled = [asyncio.Event() for _ in question.prompts]
         self._reported_at: float | None = None
 
-    async def __aenter__(self) -> "Answers":
+    async def __aenter__(self) -> "CompletionGroup":
         self._tasks = [asyncio.create_task(self._run_choice(index)) for index in range(self._question.answers)]
         return self
 
@@ -101,7 +101,7 @@ class Answers:
         self._cancel()
         await asyncio.wait(self._tasks)
 
-    async def events(self) -> AsyncGenerator[AnswerEvent, None]:
+    async def events(self) -> AsyncGenerator[CompletionEvent, None]:
         """Yield events until all completions have finished. Raises the error of the first one that fails."""
         unfinished = self._question.answers
         while unfinished:
@@ -129,12 +129,12 @@ class Answers:
             for task in self._tasks:
                 task.cancel()
 
-    async def _next_event(self) -> AnswerEvent | Exception:
+    async def _next_event(self) -> CompletionEvent | Exception:
         try:
-            async with asyncio.timeout(QUIET_SECONDS):
+            async with asyncio.timeout(KEEP_ALIVE_SECONDS):
                 return await self._events.get()
         except TimeoutError:
-            return Quiet()
+            return IdleEvent()
 
     def _report_prefill(self, done: int, total: int) -> None:
         now, before = asyncio.get_running_loop().time(), self._reported_at
@@ -158,12 +158,12 @@ class Answers:
         enough = self._question.enough_tokens or limit
         prompt_tokens = max(map(len, self._question.prompts))
         if limit > enough and prompt_tokens + limit >= self._client.target.shape.max_positions:  # effectively unlimited
-            limit = max(enough, await self._client.answer_room(prompt_tokens))
+            limit = max(enough, await self._client.default_max_tokens(prompt_tokens))
         while True:
             try:
                 return await self._generate_up_to(index, limit)
             except OutOfCapacity as full:
-                limit = less_room(full, limit, enough)
+                limit = reduced_capacity(full, limit, enough)
 
     async def _generate_up_to(self, index: int, max_new_tokens: int) -> None:
         question = self._question
@@ -182,6 +182,6 @@ class Answers:
             async for chunk in chunks:
                 self._prefilled[index // question.choices].set()
                 route = chunk.route
-                await self._events.put(Said(index, chunk))
+                await self._events.put(ChunkEvent(index, chunk))
             finished = Finished(index, answers.result, route)
         await self._events.put(finished)

@@ -15,8 +15,8 @@ from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope, Send
 
 from dsd_client.gateway import page
-from dsd_client.gateway.answers import Question
-from dsd_client.gateway.chunks import Form
+from dsd_client.gateway.answers import GenerationRequest
+from dsd_client.gateway.chunks import ResponseWriter
 from dsd_client.gateway.edge import Edge, respond, while_connected
 from dsd_client.gateway.errors import Unauthorised, failure, failure_of, invalid_body
 from dsd_client.gateway.gateway import Gateway
@@ -132,7 +132,7 @@ def _protected_routes(gateway: Gateway) -> APIRouter:
     return routes
 
 
-async def _complete(gateway: Gateway, request: Request, question: Question, form: Form, *, is_stream: bool | None) -> Any:
+async def _complete(gateway: Gateway, request: Request, question: GenerationRequest, form: ResponseWriter, *, is_stream: bool | None) -> Any:
     """Return a JSON response or an event stream.
 
     A stream's first event is awaited here, so that an early error still gets its own HTTP status.

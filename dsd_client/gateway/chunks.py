@@ -4,9 +4,9 @@ import json
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from dsd_client.gateway.answers import AnswerEvent, Finished, Prefilling, Question, Quiet, Said, Started
+from dsd_client.gateway.answers import ChunkEvent, CompletionEvent, Finished, GenerationRequest, IdleEvent, Prefilling, Started
 from dsd_client.gateway.errors import Failure
-from dsd_client.gateway.forms import ChoiceForm, origins, telemetry, usage
+from dsd_client.gateway.forms import ChoiceFormatter, origins, telemetry, usage
 from dsd_client.gateway.requests import Asked
 from dsd_client.gateway.responses import Usage
 
@@ -14,12 +14,12 @@ DONE = b"data: [DONE]\n\n"
 KEEP_ALIVE = b": keep-alive\n\n"
 
 
-class Form(Protocol):
+class ResponseWriter(Protocol):
     """Serialises the completions of one request, as a single body or as server-sent events."""
 
     def whole(self, answers: Sequence[Finished]) -> Any: ...
 
-    def write(self, event: AnswerEvent) -> bytes: ...
+    def write(self, event: CompletionEvent) -> bytes: ...
 
     def end(self) -> bytes: ...
 
@@ -28,10 +28,10 @@ class Form(Protocol):
         ...
 
 
-class Chunks:
+class ChoicesWriter:
     """Serialises the responses of /v1/chat/completions and /v1/completions."""
 
-    def __init__(self, question: Question, form: ChoiceForm, request: Asked) -> None:
+    def __init__(self, question: GenerationRequest, form: ChoiceFormatter, request: Asked) -> None:
         self._question = question
         self._form = form
         self._request = request
@@ -42,15 +42,15 @@ class Chunks:
         about = telemetry(answers) | (origins(tokens) if tokens is not None else {})
         return {**self._form.whole(answers), "usage": self._usage(answers), "dsd": about}
 
-    def write(self, event: AnswerEvent) -> bytes:
+    def write(self, event: CompletionEvent) -> bytes:
         match event:
             case Started():
                 return b""
-            case Quiet():
+            case IdleEvent():
                 return KEEP_ALIVE
             case Prefilling():  # A comment, because clients expect a choice in every chunk.
                 return f": prefill {event.done}/{event.total}\n\n".encode()
-            case Said():
+            case ChunkEvent():
                 return self._chunk(self._form.part(event), origins(event.chunk.tokens) if self._request.dsd.tokens else None)
             case Finished():
                 self._finished.append(event)
@@ -60,10 +60,10 @@ class Chunks:
     def end(self) -> bytes:
         if not self._request.include_usage:
             return DONE
-        return event_of({**self._form.envelope(), "choices": [], "usage": self._usage(self._finished)}) + DONE
+        return encode_event({**self._form.envelope(), "choices": [], "usage": self._usage(self._finished)}) + DONE
 
     def fail(self, failure: Failure) -> bytes:
-        return event_of(failure.body)
+        return encode_event(failure.body)
 
     def _usage(self, answers: Sequence[Finished]) -> Usage:
         return usage(answers, self._question.choices, self._form.thinking_tokens)
@@ -71,9 +71,9 @@ class Chunks:
     def _chunk(self, choice: dict[str, Any], dsd: dict[str, Any] | None) -> bytes:
         # With include_usage, OpenAI specifies a null usage in every chunk but the last.
         usage = {"usage": None} if self._request.include_usage else {}
-        return event_of({**self._form.envelope(), "choices": [choice], **usage, **({"dsd": dsd} if dsd else {})})
+        return encode_event({**self._form.envelope(), "choices": [choice], **usage, **({"dsd": dsd} if dsd else {})})
 
 
-def event_of(content: Any) -> bytes:
+def encode_event(content: Any) -> bytes:
     """Encode `content` as a server-sent event. The JSON is ASCII, because some clients treat U+2028 as a line break."""
     return b"data: " + json.dumps(content, separators=(",", ":")).encode() + b"\n\n"

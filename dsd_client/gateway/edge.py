@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 MAX_BODY_BYTES = 4 << 20
 """Maximum size of a request body, in bytes."""
-DROPPED_BYTES, DROPPING_SECONDS = 64 << 20, 10.0
+MAX_DRAIN_BYTES, MAX_DRAIN_SECONDS = 64 << 20, 10.0
 """Limits on draining a rejected request's body, in bytes and seconds.
 
 Many clients read the response only after they have sent the whole body.
@@ -102,8 +102,8 @@ class _Body:
     async def drop_rest(self) -> None:
         """Discard the unread body. Closing earlier would reset the connection before many clients read the response."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(DROPPING_SECONDS):
-                while self._is_coming and self._received < DROPPED_BYTES:
+            async with asyncio.timeout(MAX_DRAIN_SECONDS):
+                while self._is_coming and self._received < MAX_DRAIN_BYTES:
                     message = await self._receive()
                     self._is_coming = message.get("more_body", False)
                     self._received += len(message.get("body", b""))

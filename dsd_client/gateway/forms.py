@@ -6,10 +6,10 @@ from dataclasses import asdict, dataclass, field
 from math import isfinite
 from typing import Any, Protocol
 
-from dsd_client.chat.answer_reader import AnswerPart, AnswerReader, text_in, thoughts_in
-from dsd_client.chat.call_reader import CallPart
-from dsd_client.gateway.answers import Finished, Said
-from dsd_client.gateway.log_probabilities import IMPOSSIBLE as IMPOSSIBLE
+from dsd_client.chat.answer_reader import OutputParser, OutputPart, reasoning_in, text_in
+from dsd_client.chat.call_reader import ToolCallFragment
+from dsd_client.gateway.answers import ChunkEvent, Finished
+from dsd_client.gateway.log_probabilities import MIN_LOGPROB as MIN_LOGPROB
 from dsd_client.gateway.log_probabilities import LogProbabilities, finite, likeliest, text_of
 from dsd_client.gateway.responses import (
     AssistantMessage,
@@ -28,13 +28,13 @@ from dsd_core.decoding import events
 Json = dict[str, Any]
 
 
-class ChoiceForm(Protocol):
+class ChoiceFormatter(Protocol):
     """Formats each completion of a request as an entry of OpenAI's `choices`."""
 
     @property
     def thinking_tokens(self) -> int: ...
 
-    def part(self, said: Said) -> Json: ...
+    def part(self, said: ChunkEvent) -> Json: ...
 
     def end(self, finished: Finished) -> Json: ...
 
@@ -56,7 +56,7 @@ class Envelope:
 
 
 @dataclass(slots=True)
-class ChatForm:
+class ChatFormatter:
     """Formats the choices of /v1/chat/completions.
 
     `logprobs` is the number of top tokens to report per position; None disables log-probabilities. `reader` creates a parser
@@ -66,9 +66,9 @@ class ChatForm:
     about: Envelope
     tokenizer: Any
     logprobs: int | None
-    reader: Callable[[], AnswerReader] | None = None
+    reader: Callable[[], OutputParser] | None = None
     _begun: set[int] = field(default_factory=set)
-    _readers: dict[int, AnswerReader] = field(default_factory=dict)
+    _readers: dict[int, OutputParser] = field(default_factory=dict)
 
     @property
     def thinking_tokens(self) -> int:
@@ -77,7 +77,7 @@ class ChatForm:
     def envelope(self) -> Json:
         return self.about.of("chat.completion.chunk")
 
-    def part(self, said: Said) -> Json:
+    def part(self, said: ChunkEvent) -> Json:
         delta: Json = {"content": said.chunk.text}
         if self.reader is not None:
             delta = _delta(self._readers.setdefault(said.index, self.reader()).read(said.chunk.tokens, said.chunk.rest))
@@ -117,10 +117,10 @@ class ChatForm:
 
 
 @dataclass(slots=True)
-class CompletionForm:
+class CompletionFormatter:
     """Formats the choices of /v1/completions.
 
-    `logprobs` is as in `ChatForm`. `echoed` holds the prompt text to prepend to each choice, and is empty without `echo`.
+    `logprobs` is as in `ChatFormatter`. `echoed` holds the prompt text to prepend to each choice, and is empty without `echo`.
     """
 
     about: Envelope
@@ -136,7 +136,7 @@ class CompletionForm:
     def envelope(self) -> Json:
         return self.about.of("text_completion")
 
-    def part(self, said: Said) -> Json:
+    def part(self, said: ChunkEvent) -> Json:
         logprobs = self._logprobs(said.index, said.chunk.tokens)
         text = said.chunk.text if said.index in self._begun else self._prompt(said.index) + said.chunk.text
         self._begun.add(said.index)
@@ -239,12 +239,12 @@ def _reason(finished: Finished, *, has_called: bool = False) -> FinishReason:
     return "tool_calls" if has_called else "stop"
 
 
-def _delta(parts: Sequence[AnswerPart]) -> Json:
+def _delta(parts: Sequence[OutputPart]) -> Json:
     """Merge parsed output into the `delta` of one chunk: reasoning, content and tool call fragments."""
-    text, reasoning = text_in(parts), thoughts_in(parts)
+    text, reasoning = text_in(parts), reasoning_in(parts)
     calls = dict[int, Json]()
     for part in parts:
-        if isinstance(part, CallPart):
+        if isinstance(part, ToolCallFragment):
             beginning = {"id": part.id, "type": "function"} if part.name else {}
             call = calls.setdefault(part.index, {"index": part.index, "function": {"arguments": ""}}) | beginning
             call["function"] |= {"name": part.name} if part.name else {}
@@ -255,7 +255,7 @@ def _delta(parts: Sequence[AnswerPart]) -> Json:
     return delta | ({"tool_calls": list(calls.values())} if calls else {})
 
 
-def _read(tokens: Sequence[Token], reader: AnswerReader) -> Any:
+def _read(tokens: Sequence[Token], reader: OutputParser) -> Any:
     """Parse a finished completion into the fields of an assistant message."""
     said = _delta([*reader.read(tokens), *reader.flush()])
     if not reader.calls:

@@ -12,21 +12,21 @@ from pathlib import Path
 from typing import Any
 
 from dsd_client.chat.messages import InvalidRequest
-from dsd_client.chat.question import ChatQuestion, chat_question
+from dsd_client.chat.question import PreparedChat, prepare_chat
 from dsd_client.client import MAX_NEW_TOKENS, Client, ConversationOptions
 from dsd_client.gateway.admission import Admission, AdmissionConfig
-from dsd_client.gateway.answers import Answers, Finished, Question
+from dsd_client.gateway.answers import CompletionGroup, Finished, GenerationRequest
 from dsd_client.gateway.chunks import DONE as DONE
 from dsd_client.gateway.chunks import KEEP_ALIVE as KEEP_ALIVE
-from dsd_client.gateway.chunks import Chunks, Form
+from dsd_client.gateway.chunks import ChoicesWriter, ResponseWriter
 from dsd_client.gateway.errors import failure, failure_of
-from dsd_client.gateway.forms import ChatForm, CompletionForm, Envelope
+from dsd_client.gateway.forms import ChatFormatter, CompletionFormatter, Envelope
 from dsd_client.gateway.keys import Keys
 from dsd_client.gateway.log_probabilities import LogProbabilities
 from dsd_client.gateway.metrics import Metrics
-from dsd_client.gateway.remembered import RememberedResponses
+from dsd_client.gateway.remembered import ResponseStore
 from dsd_client.gateway.requests import MAX_CHOICES, Asked, ChatRequest, CompletionRequest
-from dsd_client.gateway.response_form import ResponseForm
+from dsd_client.gateway.response_form import OutputItemsWriter
 from dsd_client.gateway.response_requests import Item, ResponseRequest, read_items
 from dsd_core.errors import DsdError, ModelNotFound, PeerLost, PromptTooLong, UsageError
 from dsd_core.grammar.schema import Schema
@@ -74,19 +74,19 @@ class Gateway:
         self._unlisted_names = (client.target.name, self.model.removesuffix(".gguf"))
         self.admission = Admission(config.admission)
         self.metrics = Metrics(self.admission)
-        self.remembered = RememberedResponses()
-        self._open: set[Answers] = set()
+        self.remembered = ResponseStore()
+        self._open: set[CompletionGroup] = set()
 
     # -- requests ----------------------------------------------------------------------------------------------------
 
-    async def chat(self, request: ChatRequest, caller: str = "") -> tuple[Question, Form]:
+    async def chat(self, request: ChatRequest, caller: str = "") -> tuple[GenerationRequest, ResponseWriter]:
         """Validate and tokenise a chat request, and return it with its serialiser. Raises DsdError if it is invalid."""
         question, rendered = await self._prepare_chat(request, caller)
         reader = None if rendered.form.is_plain else rendered.reader
-        form = ChatForm(self._envelope("chatcmpl"), self.client.target.tokenizer, request.best_tokens, reader)
-        return question, Chunks(question, form, request)
+        form = ChatFormatter(self._envelope("chatcmpl"), self.client.target.tokenizer, request.best_tokens, reader)
+        return question, ChoicesWriter(question, form, request)
 
-    async def _prepare_chat(self, request: ChatRequest, caller: str) -> tuple[Question, ChatQuestion]:
+    async def _prepare_chat(self, request: ChatRequest, caller: str) -> tuple[GenerationRequest, PreparedChat]:
         self.require_model(request.model)
         if request.top_logprobs and not request.logprobs:
             raise InvalidRequest("top_logprobs needs logprobs to be true", "top_logprobs")
@@ -94,7 +94,7 @@ class Gateway:
         context = self.client.target.shape.max_positions
         reserved = min(limit if limit > 0 else context, context // TRUNCATION_DIVISOR)
         try:
-            rendered = await chat_question(
+            rendered = await prepare_chat(
                 self.client,
                 request.messages,
                 request.chosen_tools,
@@ -110,7 +110,7 @@ class Gateway:
         question.options["grammar"] = rendered.grammar
         return replace(question, marks=rendered.marks, structure=rendered.structure), rendered
 
-    async def response(self, request: ResponseRequest, caller: str = "") -> tuple[Question, Form]:
+    async def response(self, request: ResponseRequest, caller: str = "") -> tuple[GenerationRequest, ResponseWriter]:
         """Tokenise a /v1/responses request with the stored items that it refers to, and return it with its serialiser.
 
         Raises DsdError if the request is invalid.
@@ -126,13 +126,13 @@ class Gateway:
 
         def remember(body: dict[str, Any]) -> None:
             if request.store is not False:
-                self.remembered.keep(caller, body, [*items, *read_items(body["output"])])
+                self.remembered.put(caller, body, [*items, *read_items(body["output"])])
 
         best = request.best_tokens
         logprobs = None if best is None else LogProbabilities(self.client.target.tokenizer, best)
-        return question, ResponseForm(request, self.model, rendered.reader(), remember, logprobs)
+        return question, OutputItemsWriter(request, self.model, rendered.reader(), remember, logprobs)
 
-    async def completion(self, request: CompletionRequest, caller: str = "") -> tuple[Question, Form]:
+    async def completion(self, request: CompletionRequest, caller: str = "") -> tuple[GenerationRequest, ResponseWriter]:
         """Validate and tokenise a text completion request, and return it with its serialiser.
 
         Raises DsdError if it is invalid.
@@ -145,8 +145,8 @@ class Gateway:
         question = self._prepare(request, caller, prompts, request.token_limit, request.logprobs)
         question.options["schema"] = await self._validated_schema(request)
         echoed = [self._prompt_text(prompt) for prompt in request.prompts if request.echo for _ in range(question.choices)]
-        form = CompletionForm(self._envelope("cmpl"), target.tokenizer, request.logprobs, echoed)
-        return question, Chunks(question, form, request)
+        form = CompletionFormatter(self._envelope("cmpl"), target.tokenizer, request.logprobs, echoed)
+        return question, ChoicesWriter(question, form, request)
 
     def _prompt_text(self, prompt: str | Sequence[int]) -> str:
         return prompt if isinstance(prompt, str) else str(self.client.target.tokenizer.decode(prompt))
@@ -157,7 +157,7 @@ class Gateway:
         Raises InvalidRequest if it is unsupported.
         """
         try:
-            await self.client.require_obeyable(schema=request.schema_wanted)
+            await self.client.compile_constraint(schema=request.schema_wanted)
         except UsageError as error:
             raise InvalidRequest(str(error), request.schema_field) from None
         return request.schema_wanted
@@ -170,7 +170,7 @@ class Gateway:
         limit: int | None,
         logprobs: int | None,
         stop: Sequence[str] = (),
-    ) -> Question:
+    ) -> GenerationRequest:
         choices = request.n or 1
         if choices * len(prompts) > MAX_CHOICES:
             raise InvalidRequest(f"n asks for more than {MAX_CHOICES} completions in total; ask for fewer", "n")
@@ -184,7 +184,7 @@ class Gateway:
         if limit is None:
             limit = default_limit
         max_tokens = min(limit, remaining) if limit > 0 else remaining  # llama.cpp clients send -1 for no limit.
-        return Question(
+        return GenerationRequest(
             prompts=prompts,
             choices=choices,
             max_new_tokens=max_tokens,
@@ -243,7 +243,7 @@ class Gateway:
 
     # -- completions -------------------------------------------------------------------------------------------------
 
-    async def whole(self, question: Question, form: Form, asked_at: float) -> Any:
+    async def whole(self, question: GenerationRequest, form: ResponseWriter, asked_at: float) -> Any:
         """Run all completions of a request and return the response body. Raises DsdError if one of them fails."""
         finished: list[Finished] = []
         async with self._answers(question) as answers, aclosing(answers.events()) as events:
@@ -255,7 +255,7 @@ class Gateway:
         finished.sort(key=lambda one: one.index)
         return form.whole(finished)
 
-    async def stream(self, question: Question, form: Form, asked_at: float) -> AsyncGenerator[bytes, None]:
+    async def stream(self, question: GenerationRequest, form: ResponseWriter, asked_at: float) -> AsyncGenerator[bytes, None]:
         """Yield a request's server-sent events.
 
         An error before the first event is raised; a later one becomes the final event.
@@ -283,9 +283,9 @@ class Gateway:
             yield form.fail(failure(500, "the gateway failed; its log says why"))
 
     @asynccontextmanager
-    async def _answers(self, question: Question) -> AsyncIterator[Answers]:
+    async def _answers(self, question: GenerationRequest) -> AsyncIterator[CompletionGroup]:
         with self.admission.admitted(question.answers):
-            answers = Answers(self.client, self.admission, question)
+            answers = CompletionGroup(self.client, self.admission, question)
             self._open.add(answers)
             try:
                 async with answers:

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from dsd_core.errors import UsageError
-from dsd_core.written_text import encoding_of
+from dsd_core.written_text import detect_encoding
 
-MOST_KEY_BYTES = 1 << 20
+MAX_KEY_BYTES = 1 << 20
 """Maximum size of an API key file, in bytes."""
 
 
@@ -39,14 +39,14 @@ def read_keys(file: Path) -> list[str]:
     """
     try:
         with file.open("rb") as opened:
-            content = opened.read(MOST_KEY_BYTES + 1)
+            content = opened.read(MAX_KEY_BYTES + 1)
     except OSError as error:
         raise UsageError(f"the API keys in {file} cannot be read ({error.strerror}); name a file with --api-keys") from None
-    if len(content) > MOST_KEY_BYTES:
-        raise UsageError(f"{file} has more than {MOST_KEY_BYTES} bytes; name a file with an API key on each line")
+    if len(content) > MAX_KEY_BYTES:
+        raise UsageError(f"{file} has more than {MAX_KEY_BYTES} bytes; name a file with an API key on each line")
     keys = []
     # Not splitlines(): it also breaks at form feeds and U+2028, which would turn the rest of a comment into a key.
-    lines = re.split(r"\r\n?|\n", content.decode(encoding_of(content), errors="replace"))
+    lines = re.split(r"\r\n?|\n", content.decode(detect_encoding(content), errors="replace"))
     for number, line in enumerate(lines, 1):
         key = re.sub(r"(^|\s)#.*", "", line).strip()
         if not re.fullmatch(r"[!-~]*", key):

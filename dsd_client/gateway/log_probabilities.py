@@ -11,7 +11,7 @@ from dsd_client.gateway.responses import TokenLogprob, TopLogprob
 from dsd_client.results import Token
 from dsd_core.decoding.frames import Candidate
 
-IMPOSSIBLE = -9999.0
+MIN_LOGPROB = -9999.0
 """OpenAI's substitute for a log-probability of minus infinity, which JSON cannot represent."""
 
 
@@ -41,7 +41,7 @@ def likeliest(candidates: Sequence[Candidate]) -> Sequence[Candidate]:
 
 
 def finite(log_prob: float | None) -> float:
-    return IMPOSSIBLE if log_prob is None else max(log_prob, IMPOSSIBLE)
+    return MIN_LOGPROB if log_prob is None else max(log_prob, MIN_LOGPROB)
 
 
 def text_of(tokenizer: Any, token: int) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
 from dsd_client.gateway.admission import Admission
-from dsd_client.gateway.answers import AnswerEvent, Finished, Said
+from dsd_client.gateway.answers import ChunkEvent, CompletionEvent, Finished
 from dsd_client.results import Result
 from dsd_core.decoding.events import Origin
 
@@ -60,7 +60,7 @@ class Metrics:
     def request(self, asked_at: float) -> "RequestMeter":
         return RequestMeter(self, asked_at)
 
-    def said(self, tokens: int) -> None:
+    def record_tokens(self, tokens: int) -> None:
         self._drop_expired()
         self._recent.append((_now(), tokens))
 
@@ -91,9 +91,9 @@ class RequestMeter:
         self._asked_at = asked_at
         self._begun = False
 
-    def on_event(self, event: AnswerEvent) -> None:
+    def on_event(self, event: CompletionEvent) -> None:
         match event:
-            case Said():
+            case ChunkEvent():
                 self._on_tokens(event.chunk.tokens)
             case Finished():
                 self._metrics.finished(event.result)
@@ -102,7 +102,7 @@ class RequestMeter:
         if not self._begun and tokens:
             self._begun = True
             self._metrics.first_token(_now() - self._asked_at)
-        self._metrics.said(len(tokens))
+        self._metrics.record_tokens(len(tokens))
 
 
 def _now() -> float:

@@ -10,16 +10,16 @@ from typing import Any
 from dsd_client.gateway.errors import NotRemembered
 from dsd_client.gateway.response_requests import Item, Reference
 
-SECONDS = 3600.0
+RESPONSE_TTL_SECONDS = 3600.0
 """Lifetime of a stored response, in seconds."""
-MOST_RESPONSES, MOST_CHARACTERS = 256, 8 << 20
+MAX_RESPONSES, MAX_CHARACTERS_PER_CALLER = 256, 8 << 20
 """Per-caller limits on the number of stored responses and on their total characters. The oldest are evicted first."""
-MOST_CHARACTERS_IN_ALL = 64 << 20
+MAX_TOTAL_CHARACTERS = 64 << 20
 """Maximum total size of all callers' stored responses, in characters."""
 
 
 @dataclass(frozen=True, slots=True)
-class Remembered:
+class StoredResponse:
     """A stored response with all conversation items up to its end, excluding `instructions`."""
 
     body: dict[str, Any]
@@ -28,23 +28,23 @@ class Remembered:
     characters: int
 
 
-class RememberedResponses:
+class ResponseStore:
     """The stored responses of all callers. The oldest are evicted when a per-caller or global limit is exceeded."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
-        self._stored: OrderedDict[tuple[str, str], Remembered] = OrderedDict()
+        self._stored: OrderedDict[tuple[str, str], StoredResponse] = OrderedDict()
 
-    def keep(self, caller: str, body: dict[str, Any], items: Sequence[Item]) -> None:
+    def put(self, caller: str, body: dict[str, Any], items: Sequence[Item]) -> None:
         characters = len(json.dumps(body)) + sum(len(item.model_dump_json()) for item in items)
-        self._stored[caller, body["id"]] = Remembered(body, items, self._now() + SECONDS, characters)
+        self._stored[caller, body["id"]] = StoredResponse(body, items, self._now() + RESPONSE_TTL_SECONDS, characters)
         own = list(self._entries(caller))
-        while len(own) > MOST_RESPONSES or sum(one.characters for _, one in own) > MOST_CHARACTERS:
+        while len(own) > MAX_RESPONSES or sum(one.characters for _, one in own) > MAX_CHARACTERS_PER_CALLER:
             del self._stored[own.pop(0)[0]]
-        while sum(one.characters for one in self._stored.values()) > MOST_CHARACTERS_IN_ALL:
+        while sum(one.characters for one in self._stored.values()) > MAX_TOTAL_CHARACTERS:
             self._stored.popitem(last=False)
 
-    def find(self, caller: str, response: str, param: str | None = None) -> Remembered:
+    def find(self, caller: str, response: str, param: str | None = None) -> StoredResponse:
         """Return the caller's stored response with this id, or raise NotRemembered for the request field `param`."""
         self._drop_expired()
         if (caller, response) not in self._stored:
@@ -71,7 +71,7 @@ class RememberedResponses:
                 raise NotRemembered("there is no such item here any more; send the item itself", f"input.{place}.id")
         return found
 
-    def _entries(self, caller: str) -> Iterator[tuple[tuple[str, str], Remembered]]:
+    def _entries(self, caller: str) -> Iterator[tuple[tuple[str, str], StoredResponse]]:
         return ((key, one) for key, one in self._stored.items() if key[0] == caller)
 
     def _drop_expired(self) -> None:

@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from copy import deepcopy
 from typing import Any
 
-from dsd_client.chat.answer_reader import AnswerPart, AnswerReader, Thought
-from dsd_client.chat.call_reader import CallPart
-from dsd_client.gateway.answers import AnswerEvent, Finished, Prefilling, Quiet, Said
-from dsd_client.gateway.chunks import KEEP_ALIVE, event_of
+from dsd_client.chat.answer_reader import OutputParser, OutputPart, ReasoningDelta
+from dsd_client.chat.call_reader import ToolCallFragment
+from dsd_client.gateway.answers import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling
+from dsd_client.gateway.chunks import KEEP_ALIVE, encode_event
 from dsd_client.gateway.errors import Failure
 from dsd_client.gateway.forms import Json, telemetry, usage
 from dsd_client.gateway.log_probabilities import LogProbabilities
@@ -23,7 +23,7 @@ TEXTS = {"message": "output_text", "reasoning": "reasoning_text"}
 """The type of an item's text parts and of their events, by the item's type."""
 
 
-class ResponseForm:
+class OutputItemsWriter:
     """Serialises one /v1/responses result.
 
     `on_end` is called with the final body. If `logprobs` is given, text parts include their tokens' log-probabilities.
@@ -33,7 +33,7 @@ class ResponseForm:
         self,
         request: ResponseRequest,
         model: str,
-        reader: AnswerReader,
+        reader: OutputParser,
         on_end: Callable[[Json], None],
         logprobs: LogProbabilities | None = None,
     ) -> None:
@@ -55,19 +55,19 @@ class ResponseForm:
         self._finish(finished)
         return self._body
 
-    def write(self, event: AnswerEvent) -> bytes:
+    def write(self, event: CompletionEvent) -> bytes:
         if not self._sent:
             self._emit("response.created", response=self._snapshot())
             self._emit("response.in_progress", response=self._snapshot())
         match event:
-            case Quiet() | Prefilling() if self._items:
+            case IdleEvent() | Prefilling() if self._items:
                 return KEEP_ALIVE
-            case Quiet():  # Some clients ignore comments, and time out without real events.
+            case IdleEvent():  # Some clients ignore comments, and time out without real events.
                 self._emit("response.in_progress", response=self._snapshot())
             case Prefilling():
                 progress = {"prefilled_tokens": event.done, "prompt_tokens": event.total}
                 self._emit("response.in_progress", response=self._snapshot(), dsd=progress)
-            case Said():
+            case ChunkEvent():
                 self._read(event.chunk.tokens, event.chunk.rest)
             case Finished():
                 self._finish(event)
@@ -107,14 +107,14 @@ class ResponseForm:
         self._pending.clear()
         return self._logprobs.of(emitted)
 
-    def _add_parts(self, parts: Sequence[AnswerPart]) -> None:
+    def _add_parts(self, parts: Sequence[OutputPart]) -> None:
         for part in parts:
             match part:
                 case str():
                     self._add_text("message", part)
-                case Thought():
+                case ReasoningDelta():
                     self._add_text("reasoning", part.text)
-                case CallPart():
+                case ToolCallFragment():
                     self._add_call(part)
 
     def _add_text(self, kind: str, text: str) -> None:
@@ -130,7 +130,7 @@ class ResponseForm:
             whole["logprobs"] += more["logprobs"]
         self._emit_part(f"response.{TEXTS[kind]}.delta", delta=text, **more)
 
-    def _add_call(self, part: CallPart) -> None:
+    def _add_call(self, part: ToolCallFragment) -> None:
         if part.name:
             self._begin("function_call", {"call_id": part.id, "name": part.name, "arguments": ""})
         if part.arguments:
@@ -195,7 +195,7 @@ class ResponseForm:
         written = b""
         for event in self._events:
             numbered = {**event, "sequence_number": self._sent}
-            written += f"event: {event['type']}\n".encode() + event_of(numbered)
+            written += f"event: {event['type']}\n".encode() + encode_event(numbered)
             self._sent += 1
         self._events.clear()
         return written

@@ -5,7 +5,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, StrictBool, TypeAdapter, model_validator
 
-from dsd_client.chat.messages import Body, InvalidRequest, Text, TextAlone, ToolName
+from dsd_client.chat.messages import Body, InvalidRequest, Text, TextOnly, ToolName
 from dsd_client.gateway.requests import MAX_TOOLS, ChatRequest, GenerationFields, JsonSchema, TemplateFields, TokenLimit
 from dsd_client.gateway.requests import Reasoning as Reasoning
 from dsd_core.decoding.frames import MAX_TOP_COUNT
@@ -18,7 +18,7 @@ LOGPROBS = "message.output_text.logprobs"
 
 
 class TextItemPart(Body):
-    type: Annotated[Literal["input_text", "output_text", "text", "refusal"], TextAlone]
+    type: Annotated[Literal["input_text", "output_text", "text", "refusal"], TextOnly]
     text: Text = ""
     refusal: Text = ""
 

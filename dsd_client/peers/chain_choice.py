@@ -6,8 +6,8 @@ from typing import TypeGuard, TypeVar
 
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.stage import Stage, names_of
-from dsd_core.chains.routing import Links, Offer, chain
-from dsd_core.chains.ways import stated_round_trips
+from dsd_core.chains.routing import Links, Offer, fastest_pipeline
+from dsd_core.chains.ways import advertised_round_trips
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused
 from dsd_core.grammar import RELEASE
@@ -25,7 +25,7 @@ Answers = Mapping[Contact, Stage | BaseException]
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
+class RouteConstraints:
     """Requirements and preferences for a pipeline. Stages in `failed` or `serving` are used only as a last resort."""
 
     dtype: DType | None = None
@@ -37,19 +37,19 @@ class Wishes:
     """The llguidance version that the last stage must have, or "" for any."""
 
     @classmethod
-    def of(cls, rule: ChoiceRule) -> "Wishes":
+    def of(cls, rule: ChoiceRule) -> "RouteConstraints":
         """Return the requirements for sampling by `rule`. A stage that misses them would silently sample differently."""
         return cls(protocol=protocol_of(rule), llguidance=RELEASE if rule.grammar else "")
 
     @property
-    def are_lasting(self) -> bool:
+    def are_cacheable(self) -> bool:
         """Whether no constraint is specific to a running session, so that the selected pipeline can be cached."""
-        return self == Wishes(protocol=self.protocol, llguidance=self.llguidance)
+        return self == RouteConstraints(protocol=self.protocol, llguidance=self.llguidance)
 
     def allow(self, stage: Stage) -> bool:
-        return self.dtype in (None, stage.dtype) and not stage.description.draining and self.are_understood_by(stage)
+        return self.dtype in (None, stage.dtype) and not stage.description.draining and self.are_supported_by(stage)
 
-    def are_understood_by(self, stage: Stage) -> bool:
+    def are_supported_by(self, stage: Stage) -> bool:
         description = stage.description
         is_last = description.end_layer == description.num_layers
         is_compatible = description.protocol_version >= self.protocol and self.llguidance in ("", description.llguidance)
@@ -60,10 +60,10 @@ class Wishes:
         return replace(stage.offer, seconds=stage.offer.seconds + penalty)
 
 
-ANY = Wishes()
+ANY = RouteConstraints()
 
 
-def one_of_each(answers: Mapping[Contact, Stage | Failure]) -> dict[Contact, Stage | Failure]:
+def one_per_peer(answers: Mapping[Contact, Stage | Failure]) -> dict[Contact, Stage | Failure]:
     """Keep one probe result per peer, from its address with the lowest round-trip time.
 
     A failed probe of a bare address is dropped if identified peers are known at that address.
@@ -80,8 +80,8 @@ def one_of_each(answers: Mapping[Contact, Stage | Failure]) -> dict[Contact, Sta
     return dict(found.values())
 
 
-def chain_of(
-    stages: Sequence[Stage], failures: Sequence[BaseException] = (), wishes: Wishes = ANY
+def select_pipeline(
+    stages: Sequence[Stage], failures: Sequence[BaseException] = (), wishes: RouteConstraints = ANY
 ) -> tuple[Stage, ...]:
     """Select the pipeline that a new session would use. Raises NoPeers, NotCovered or Refused.
 
@@ -91,7 +91,7 @@ def chain_of(
     if not offers:
         raise failures[0] if failures else NoPeers("no peer has answered; check that one is running")
     try:
-        route = chain(offers, stages[0].description.num_layers, links_of(stages))
+        route = fastest_pipeline(offers, stages[0].description.num_layers, links_of(stages))
     except NotCovered:
         if failures:
             raise failures[0] from None
@@ -114,17 +114,17 @@ def _is_impostor(answer: Stage | BaseException) -> bool:
     return isinstance(answer, Refused) and answer.is_impostor
 
 
-def objections(stages: Sequence[Stage], wishes: Wishes) -> list[Refused]:
+def exclusion_errors(stages: Sequence[Stage], wishes: RouteConstraints) -> list[Refused]:
     """Return an error for each stage that is excluded because it is draining or has an incompatible version."""
     leaving = [
         Refused(f"the peer at {stage.address} is being shut down; join another")
         for stage in stages
         if stage.description.draining
     ]
-    return leaving + [_version_error(stage, wishes) for stage in stages if not wishes.are_understood_by(stage)]
+    return leaving + [_version_error(stage, wishes) for stage in stages if not wishes.are_supported_by(stage)]
 
 
-def _version_error(stage: Stage, wishes: Wishes) -> Refused:
+def _version_error(stage: Stage, wishes: RouteConstraints) -> Refused:
     description = stage.description
     if description.protocol_version < wishes.protocol:
         return Refused(f"the peer at {stage.address} is too old for the requested sampling options; update DSD there")
@@ -132,7 +132,7 @@ def _version_error(stage: Stage, wishes: Wishes) -> Refused:
     return Refused(f"the peer at {stage.address} has {theirs}, this side {wishes.llguidance}; install the same on both")
 
 
-def shortfall(failure: DsdError, answers: Answers, spans: Mapping[Contact, range], num_layers: int) -> DsdError:
+def no_pipeline_error(failure: DsdError, answers: Answers, spans: Mapping[Contact, range], num_layers: int) -> DsdError:
     """Choose the error to report when no pipeline can be formed.
 
     If peers that are still loading will cover the missing layers, according to their advertised `spans`, report that they are
@@ -146,7 +146,7 @@ def shortfall(failure: DsdError, answers: Answers, spans: Mapping[Contact, range
             offers[contact] = Offer(spans.get(contact, range(num_layers)))  # It may not have advertised a span yet.
             loading = answer
     try:
-        chain(offers, num_layers, Links())
+        fastest_pipeline(offers, num_layers, Links())
     except NotCovered as gap:
         return gap if is_loading(failure) else failure
     return loading
@@ -156,7 +156,7 @@ def is_loading(error: BaseException) -> TypeGuard[Refused]:
     return isinstance(error, Refused) and error.is_loading
 
 
-def worth_most(
+def cache_aware_pipeline(
     soonest: tuple[Stage, ...],
     known: Mapping[tuple[PeerName, ...], int],
     stages: Mapping[PeerName, Stage],
@@ -176,7 +176,7 @@ def worth_most(
 
 def links_of(stages: Sequence[Stage]) -> Links[Stage]:
     """Collect the round-trip times that this client measured to the stages, and those that they advertise between them."""
-    stated = stated_round_trips({stage: stage.record for stage in stages if stage.record is not None})
+    stated = advertised_round_trips({stage: stage.record for stage in stages if stage.record is not None})
     return Links({stage: stage.round_trip for stage in stages}, stated)
 
 

@@ -8,14 +8,14 @@ from dataclasses import replace
 
 from dsd_client.peers.chain_choice import (
     Answers,
-    Wishes,
-    chain_of,
+    RouteConstraints,
+    cache_aware_pipeline,
+    exclusion_errors,
     failures_of,
     links_of,
-    objections,
-    one_of_each,
-    shortfall,
-    worth_most,
+    no_pipeline_error,
+    one_per_peer,
+    select_pipeline,
 )
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
@@ -26,17 +26,17 @@ from dsd_core.errors import DsdError, NoPeers, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.channels import break_noticed
+from dsd_core.network.channels import wait_for_disconnect
 from dsd_core.network.shared_channels import SharedChannel
 from dsd_core.tasks import cancel_all
 
 log = logging.getLogger(__name__)
 
-SOON_SECONDS = 1.0
+PROBE_WAIT_SECONDS = 1.0
 """The time to wait for a peer that the pipeline may not need, in seconds."""
 
 
-class ChainFinder:
+class PipelineFinder:
     """Finds pipelines among the peers of a directory, excluding `banned` peers."""
 
     def __init__(self, directory: Directory, dialler: Dialler, banned: BannedPeers) -> None:
@@ -48,14 +48,14 @@ class ChainFinder:
         self._left_out: set[str] = set()
         """The reasons already logged for excluding peers, so that each is logged once."""
 
-    async def find(self, model: ModelShape, wishes: Wishes) -> tuple[Stage, ...]:
+    async def find(self, model: ModelShape, wishes: RouteConstraints) -> tuple[Stage, ...]:
         """Probe the candidates and return the pipeline with the lowest predicted latency. Raises DsdError if there is none."""
         probes = self._probe_all(self._directory.candidates, model)
         # A peer in the lane being replaced may be frozen, so do not wait for it if the others form a pipeline.
         fresh = [task for contact, task in probes.items() if contact.name not in wishes.failed | wishes.serving]
         try:
             for awaited in (fresh or probes.values(), probes.values()):
-                await asyncio.wait(awaited, timeout=SOON_SECONDS)
+                await asyncio.wait(awaited, timeout=PROBE_WAIT_SECONDS)
                 with suppress(DsdError):
                     return self._route(_answers(probes), wishes)
             await asyncio.wait(probes.values())
@@ -64,24 +64,24 @@ class ChainFinder:
             except DsdError as failure:
                 late = [contact for contact in self._directory.late_candidates if contact not in probes]
                 probes |= self._probe_all(late, model)
-                await asyncio.wait(probes.values(), timeout=SOON_SECONDS)
+                await asyncio.wait(probes.values(), timeout=PROBE_WAIT_SECONDS)
                 with suppress(DsdError):
                     return self._route(_answers(probes), wishes)
                 answers = _answers(probes, otherwise=failure)
-                raise shortfall(failure, answers, self._stated_spans(probes), model.num_layers) from None
+                raise no_pipeline_error(failure, answers, self._stated_spans(probes), model.num_layers) from None
         finally:
             await cancel_all(probes.values())
 
-    def _route(self, answers: Answers, wishes: Wishes) -> tuple[Stage, ...]:
+    def _route(self, answers: Answers, wishes: RouteConstraints) -> tuple[Stage, ...]:
         """Select a pipeline from the peers that have responded so far, and log why others are excluded."""
-        answers = one_of_each(answers)
+        answers = one_per_peer(answers)
         described = [answer for answer in answers.values() if isinstance(answer, Stage)]
         stages = [stage for stage in described if stage.peer not in self._banned]
         self._described = {stage.name: stage for stage in stages}
         failures = failures_of(answers)
         failures += [_ban(stage, self._banned.reason(stage.peer)) for stage in described if stage.peer in self._banned]
-        failures += objections(stages, wishes)
-        route = chain_of(stages, failures, wishes)
+        failures += exclusion_errors(stages, wishes)
+        route = select_pipeline(stages, failures, wishes)
         for failure in failures:
             if (reason := str(failure)) not in self._left_out:
                 is_usual = isinstance(failure, Refused) and failure.serves_another_model
@@ -95,15 +95,15 @@ class ChainFinder:
         peers = [(contact, contact.peer or holders.get(contact.address)) for contact in contacts]
         return {contact: records[peer].holding.span for contact, peer in peers if peer and peer in records}
 
-    def worth_most(
-        self, soonest: tuple[Stage, ...], known: Mapping[tuple[PeerName, ...], int], wishes: Wishes
+    def cache_aware_pipeline(
+        self, soonest: tuple[Stage, ...], known: Mapping[tuple[PeerName, ...], int], wishes: RouteConstraints
     ) -> tuple[Stage, ...]:
         """Return the pipeline expected to finish the request first: `soonest`, or one with a cached prefix.
 
         `known` maps pipelines to their number of cached prompt tokens.
         """
         allowed = {name: stage for name, stage in self._described.items() if wishes.allow(stage)}
-        return worth_most(soonest, known, allowed, self.traversal_seconds)
+        return cache_aware_pipeline(soonest, known, allowed, self.traversal_seconds)
 
     def traversal_seconds(self, stages: Sequence[Stage]) -> float:
         """Predict a frame's latency through a pipeline from the latest measurements, in seconds."""
@@ -114,7 +114,7 @@ class ChainFinder:
         ]
         return traversal_seconds(fresh, {stage: stage.offer for stage in fresh}, links_of(fresh))
 
-    async def measured_again(self, stages: Sequence[Stage], times: int) -> list[Stage]:
+    async def remeasure(self, stages: Sequence[Stage], times: int) -> list[Stage]:
         """Probe each stage `times` more times and return the updated stages. An unresponsive one keeps its last values."""
         return await asyncio.gather(*(self._probe_again(stage, times) for stage in stages))
 
@@ -130,7 +130,7 @@ class ChainFinder:
         """Probe all contacts concurrently, and return each peer's stage description or error."""
         contacts = self._dialler.known(contacts)
         answers = await asyncio.gather(*(self._probe_result(contact, model) for contact in contacts))
-        return one_of_each(dict(zip(contacts, answers, strict=True)))
+        return one_per_peer(dict(zip(contacts, answers, strict=True)))
 
     async def _probe_result(self, contact: Contact, model: ModelShape) -> Stage | DsdError:
         try:
@@ -149,7 +149,7 @@ class ChainFinder:
                 if met in self._dialler.round_trips:
                     with suppress(NoPeers):  # It answered before, so it may be only the connection that broke.
                         return await self._asked(met, peer, channel, model)
-                    await break_noticed(used)
+                    await wait_for_disconnect(used)
                 return await self._asked(met, peer, channel, model)
         except DsdError:
             self._dialler.forget_round_trips(met)

@@ -5,14 +5,14 @@ from dataclasses import dataclass
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
-from dsd_core.network.transport import EVERYBODY
+from dsd_core.network.transport import PLAINTEXT_PEER_ID
 
 PeerName = PeerId | Address
 """A peer's unique key: its id, or its address if the id is unknown or the connection is plaintext."""
 
 
 def name_of(address: Address, peer: PeerId | None) -> PeerName:
-    return address if peer is None or peer == EVERYBODY else peer
+    return address if peer is None or peer == PLAINTEXT_PEER_ID else peer
 
 
 @dataclass(frozen=True, slots=True)

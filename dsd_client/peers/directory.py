@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Set
 
 from dsd_client.peers.contact import Contact
-from dsd_client.peers.peer_list import PeerList, few_of_each_span
+from dsd_client.peers.peer_list import PeerList, sample_per_span
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, State
@@ -28,14 +28,14 @@ class Directory:
         """Addresses that more than one peer claims."""
         self._heard_at = -math.inf
 
-    def hear(self, found: PeerList, now: float) -> None:
+    def update_from(self, found: PeerList, now: float) -> None:
         """Update the directory from a peer list received at time `now`."""
         earlier = {**self._earlier, **{peer: (record, self._heard_at) for peer, record in self.serving.items()}}
         self._earlier = {peer: (record, at) for peer, (record, at) in earlier.items() if now - at <= record.ttl_seconds}
         self._heard_at = now
         others = [record for record in found.alive if record.state is not State.SERVING]
-        self.serving = _by_peer(few_of_each_span(record for record in found.alive if record.state is State.SERVING))
-        self.aside = _by_peer(few_of_each_span([*others, *found.suspected]))
+        self.serving = _by_peer(sample_per_span(record for record in found.alive if record.state is State.SERVING))
+        self.aside = _by_peer(sample_per_span([*others, *found.suspected]))
         self._suspected = {record.peer: record.addresses[0] for record in found.suspected}
         claims = Counter(record.addresses[0] for record in (*found.alive, *found.suspected))
         self._disputed = {address for address, count in claims.items() if count > 1}
@@ -56,7 +56,7 @@ class Directory:
         return [Contact.of(record) for record in (*self.aside.values(), *(record for record, _ in self._earlier.values()))]
 
     @property
-    def everybody(self) -> list[Contact]:
+    def all_contacts(self) -> list[Contact]:
         return [*self.candidates, *map(Contact.of, self.aside.values())]
 
     @property
@@ -67,7 +67,7 @@ class Directory:
         """Test whether other peers report a peer as unresponsive. Callers should trust a direct response over this report."""
         return peer in self._suspected or peer in self._suspected.values()
 
-    def lasting(self, answered: Collection[Contact]) -> list[Contact]:
+    def seeds_to_save(self, answered: Collection[Contact]) -> list[Contact]:
         """Return the serving contacts to save as seeds for the next run.
 
         These are the contacts in `answered` and, at an address where no peer responded, the seed peer or the only peer claiming

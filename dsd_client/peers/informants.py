@@ -19,13 +19,13 @@ log = logging.getLogger(__name__)
 
 Found = TypeVar("Found", list[PeerRecord], PeerList)
 
-ASKED = 3
+QUERY_FANOUT = 3
 """The number of peers queried concurrently, since some may be gone or frozen."""
 DRAFTERS_SECONDS = 1.0
 """The timeout for listing drafters, in seconds. It is short because remote drafters are optional."""
 
 
-class Informants:
+class PeerDiscovery:
     """Discovers stages and drafters by querying a new random sample of the known peers each time."""
 
     def __init__(self, directory: Directory, dialler: Dialler, swarm: bytes) -> None:
@@ -87,7 +87,7 @@ class Informants:
 
     def _sample_contacts(self) -> list[Contact]:
         known = self._dialler.known(self._directory.candidates)
-        return random.sample(known, min(len(known), ASKED))
+        return random.sample(known, min(len(known), QUERY_FANOUT))
 
 
 async def _first_answer(queries: Sequence[Coroutine[object, object, Found]]) -> Found | None:

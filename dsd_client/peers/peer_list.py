@@ -23,9 +23,9 @@ log = logging.getLogger(__name__)
 
 CALL_SECONDS = 5.0
 """The timeout of a ListPeers call, in seconds."""
-MAX_ALIKE = 8
+MAX_PEERS_PER_SPAN = 8
 """The maximum number of peers with the same span that are probed."""
-MAX_LOOKED_AT = MAX_CHANNELS // 2
+MAX_PROBED_PEERS = MAX_CHANNELS // 2
 """The maximum number of peers probed in total. Each needs a channel, and half of the channels are left for sessions."""
 MAX_DRAFTERS = 32
 """The maximum number of drafters probed.
@@ -52,7 +52,7 @@ class PeerList:
 async def list_stages(channel: grpc.aio.Channel, manifest_hash: str, swarm: bytes) -> PeerList:
     """List the stages of a model that the peer behind `channel` knows, including loading and draining ones.
 
-    An empty `manifest_hash` selects all models. Only signatures are verified here: `require_true` compares a record with the
+    An empty `manifest_hash` selects all models. Only signatures are verified here: `require_matching_record` compares a record with the
     stage's own description. Raises DsdError if the call fails.
     """
     peers = await _list(channel, bytes.fromhex(manifest_hash), swarm)
@@ -77,18 +77,18 @@ async def _list(channel: grpc.aio.Channel, manifest_hash: bytes, swarm: bytes) -
     return peers.of(lambda record: record.swarm == swarm)
 
 
-def few_of_each_span(records: Iterable[PeerRecord]) -> list[PeerRecord]:
+def sample_per_span(records: Iterable[PeerRecord]) -> list[PeerRecord]:
     """Return a bounded random sample of records to probe, taking one peer of each span before a second of any."""
     alike: defaultdict[range, list[PeerRecord]] = defaultdict(list)
     for record in records:
         alike[record.holding.span].append(record)
-    drawn = [random.sample(same, min(len(same), MAX_ALIKE)) for same in alike.values()]
+    drawn = [random.sample(same, min(len(same), MAX_PEERS_PER_SPAN)) for same in alike.values()]
     random.shuffle(drawn)
     in_turn = chain.from_iterable(zip_longest(*drawn))
-    return [record for record in in_turn if record is not None][:MAX_LOOKED_AT]
+    return [record for record in in_turn if record is not None][:MAX_PROBED_PEERS]
 
 
-def require_true(record: PeerRecord, said: stage_pb2.DescribeResponse) -> None:
+def require_matching_record(record: PeerRecord, said: stage_pb2.DescribeResponse) -> None:
     """Raise ProtocolError unless a stage's description matches its signed record."""
     holding = record.holding
     stated = (holding.manifest_hash, holding.span, holding.num_layers, holding.hidden_size, holding.vocab_size)

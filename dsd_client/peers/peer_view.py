@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from dsd_client.peers.chain_choice import chain_of
+from dsd_client.peers.chain_choice import select_pipeline
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
@@ -132,7 +132,7 @@ class Survey:
 
 async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     """Refresh the peer list and probe each peer of the model. Raises NoPeers if no seed peer was given or saved."""
-    records, answers = await swarm.look_at_all(model)
+    records, answers = await swarm.probe_all(model)
     route, problem = _route([answer for answer in answers.values() if isinstance(answer, Stage)], answers)
     seen = [
         PeerView.of(
@@ -153,7 +153,7 @@ def _route(
     stages: Sequence[Stage], answers: Mapping[Contact, Stage | DsdError]
 ) -> tuple[frozenset[Contact], DsdError | None]:
     try:
-        return frozenset(stage.contact for stage in chain_of(stages)), None
+        return frozenset(stage.contact for stage in select_pipeline(stages)), None
     except NoPeers as error:
         return frozenset(), next((answer for answer in answers.values() if isinstance(answer, DsdError)), error)
     except DsdError as error:

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from dsd_client.peers.contact import Contact, PeerName, name_of
-from dsd_client.peers.peer_list import require_true
+from dsd_client.peers.peer_list import require_matching_record
 from dsd_core.address import Address
 from dsd_core.chains.routing import Offer
-from dsd_core.chains.ways import has_room, stage_seconds
+from dsd_core.chains.ways import has_kv_capacity, stage_seconds
 from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import DsdError, ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
@@ -33,7 +33,7 @@ NEAR_SECONDS = 0.010
 
 Links between two homes are slower, while stages on one slow machine respond in 4 to 6 ms.
 """
-UNKNOWN_NODE_SECONDS = 0.001
+DEFAULT_ROW_SECONDS = 0.001
 """The assumed cost of one more token in a frame, in seconds, for a stage that advertises no measurement."""
 CPU_SALT = secrets.token_bytes(TAG_BYTES)
 """The salt sent to every stage, so that this process can compare their CPU tags."""
@@ -73,9 +73,9 @@ class Stage:
         except DsdError as error:
             raise unreachable(error) from None
         round_trip = clock() - asked_at
-        require_sense(said, address)
+        require_valid_description(said, address)
         if record is not None:
-            require_true(record, said)
+            require_matching_record(record, said)
         require_model(said, address, model)
         return cls(address, peer, channel, said, round_trip, record)
 
@@ -108,12 +108,12 @@ class Stage:
     def offer(self) -> Offer:
         if self.record is None:
             return Offer(self.span)
-        return Offer(self.span, seconds=stage_seconds(self.record), is_full=not has_room(self.record))
+        return Offer(self.span, seconds=stage_seconds(self.record), is_full=not has_kv_capacity(self.record))
 
     @property
     def node_seconds(self) -> float:
         """The stage's marginal cost of one more token in a frame, in seconds."""
-        return (self.record.capacity.node_seconds if self.record else 0.0) or UNKNOWN_NODE_SECONDS
+        return (self.record.capacity.node_seconds if self.record else 0.0) or DEFAULT_ROW_SECONDS
 
     def __hash__(self) -> int:
         return hash(self.name)
@@ -129,12 +129,12 @@ def are_near(stages: Sequence[Stage]) -> bool:
     return max(stage.round_trip for stage in stages) < NEAR_SECONDS
 
 
-def are_here(stages: Sequence[Stage]) -> bool:
+def are_loopback(stages: Sequence[Stage]) -> bool:
     """Test whether all stages have loopback addresses, regardless of any emulated link delay."""
     return all(stage.address.is_loopback for stage in stages)
 
 
-def require_sense(said: stage_pb2.DescribeResponse, address: Address) -> None:
+def require_valid_description(said: stage_pb2.DescribeResponse, address: Address) -> None:
     """Validate a stage's description. Raises ProtocolError if it is inconsistent, or Refused for an incompatible protocol."""
     theirs = versions_from_wire(said.protocol_version, said.oldest_protocol_version)
     VERSIONS.agree(theirs, peer=f"the peer at {address}")

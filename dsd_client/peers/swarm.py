@@ -5,20 +5,20 @@ import logging
 import math
 from collections.abc import AsyncGenerator, Mapping, Sequence
 
-from dsd_client.peers.chain_choice import ANY, Wishes
-from dsd_client.peers.chain_finder import SOON_SECONDS as SOON_SECONDS
-from dsd_client.peers.chain_finder import ChainFinder
+from dsd_client.peers.chain_choice import ANY, RouteConstraints
+from dsd_client.peers.chain_finder import PROBE_WAIT_SECONDS as PROBE_WAIT_SECONDS
+from dsd_client.peers.chain_finder import PipelineFinder
 from dsd_client.peers.contact import Contact, PeerName
-from dsd_client.peers.dialler import MAX_ANSWERED, Dialler
+from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
-from dsd_client.peers.informants import ASKED as ASKED
+from dsd_client.peers.informants import QUERY_FANOUT as QUERY_FANOUT
 from dsd_client.peers.informants import Found as Found
-from dsd_client.peers.informants import Informants
+from dsd_client.peers.informants import PeerDiscovery
 from dsd_client.peers.stage import CALL_SECONDS as CALL_SECONDS
 from dsd_client.peers.stage import Stage
 from dsd_client.remote_drafter import DrafterPeer
 from dsd_core.address import Address
-from dsd_core.chains.needs import WantedModel, served_models
+from dsd_core.chains.needs import SwarmModel, served_models
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.recommendation import recommended_drafter
@@ -32,11 +32,11 @@ from dsd_core.network.transport import Secure, Transport
 
 log = logging.getLogger(__name__)
 
-LOOK_SECONDS = 2.0
+PEER_CACHE_SECONDS = 2.0
 """The time for which a peer list and a selected pipeline stay cached unless something fails, in seconds."""
 PAUSE_SECONDS = 0.3
 """The polling interval while waiting for peers to load or join, in seconds."""
-MEETING_SECONDS = 3.0
+DISCOVERY_WAIT_SECONDS = 3.0
 """The time to wait for uncovered layers before a client's first pipeline, in seconds.
 
 Nodes that were started together may not have discovered each other yet. A longer wait would delay the error when a node really
@@ -63,10 +63,10 @@ class Swarm:
         self._channels = SharedChannels(transport)
         self._dialler = Dialler(transport, self._channels)
         self._directory = Directory(seeds.peers)
-        self._finder = ChainFinder(self._directory, self._dialler, self._banned)
-        self._informants = Informants(self._directory, self._dialler, seeds.swarm or b"")
+        self._finder = PipelineFinder(self._directory, self._dialler, self._banned)
+        self._informants = PeerDiscovery(self._directory, self._dialler, seeds.swarm or b"")
         self._looked_at = -math.inf
-        self._chosen: dict[tuple[ModelShape, Wishes], tuple[float, tuple[Stage, ...]]] = {}
+        self._chosen: dict[tuple[ModelShape, RouteConstraints], tuple[float, tuple[Stage, ...]]] = {}
         """The cached (selection time, pipeline) for each model and set of requirements."""
         self._has_found = False
         """Whether this client has ever found a pipeline."""
@@ -87,7 +87,7 @@ class Swarm:
 
     # -- pipeline selection --------------------------------------------------------------------------------------------
 
-    async def chain(self, model: ModelShape, wishes: Wishes = ANY, *, patience: float = 0.0) -> tuple[Stage, ...]:
+    async def pipeline(self, model: ModelShape, wishes: RouteConstraints = ANY, *, patience: float = 0.0) -> tuple[Stage, ...]:
         """Return the stages of a pipeline for `model`, in order.
 
         An unresponsive peer is awaited only if no pipeline exists without it. Peers that are loading the missing layers are
@@ -119,23 +119,23 @@ class Swarm:
     def _seconds_worth_waiting(self, gap: Refused | NotCovered) -> float:
         if isinstance(gap, Refused):
             return math.inf if gap.is_loading else 0.0
-        return MEETING_SECONDS if self._gossips and not self._has_found else 0.0
+        return DISCOVERY_WAIT_SECONDS if self._gossips and not self._has_found else 0.0
 
-    async def _chain(self, model: ModelShape, wishes: Wishes) -> tuple[Stage, ...]:
-        if not wishes.are_lasting:
+    async def _chain(self, model: ModelShape, wishes: RouteConstraints) -> tuple[Stage, ...]:
+        if not wishes.are_cacheable:
             return await self._choose(model, wishes)
         chosen_at, chosen = self._chosen.get((model, wishes), (-math.inf, ()))
-        is_old = asyncio.get_running_loop().time() - chosen_at >= LOOK_SECONDS
+        is_old = asyncio.get_running_loop().time() - chosen_at >= PEER_CACHE_SECONDS
         if is_old or any(stage.peer in self._banned or stage.channel.is_closed for stage in chosen):
             chosen = await self._choose(model, wishes)
             self._chosen[model, wishes] = asyncio.get_running_loop().time(), chosen
         return chosen
 
-    def choose_anew(self) -> None:
+    def invalidate_pipelines(self) -> None:
         """Discard the cached pipelines after a failure, so that the next selection probes the stages again."""
         self._chosen.clear()
 
-    async def _choose(self, model: ModelShape, wishes: Wishes) -> tuple[Stage, ...]:
+    async def _choose(self, model: ModelShape, wishes: RouteConstraints) -> tuple[Stage, ...]:
         self._require_peers()
         refreshed = await self._refresh_peers(model)
         try:
@@ -144,26 +144,26 @@ class Swarm:
             if refreshed:
                 await self._save_seeds()
 
-    def worth_most(
-        self, soonest: tuple[Stage, ...], known: Mapping[tuple[PeerName, ...], int], wishes: Wishes
+    def cache_aware_pipeline(
+        self, soonest: tuple[Stage, ...], known: Mapping[tuple[PeerName, ...], int], wishes: RouteConstraints
     ) -> tuple[Stage, ...]:
         """Return the pipeline expected to finish the request first: `soonest`, or one with a cached prefix.
 
         `known` maps pipelines to their number of cached prompt tokens.
         """
-        return self._finder.worth_most(soonest, known, wishes)
+        return self._finder.cache_aware_pipeline(soonest, known, wishes)
 
     def traversal_seconds(self, stages: Sequence[Stage]) -> float:
         """Predict a frame's latency through a pipeline from the latest measurements, in seconds."""
         return self._finder.traversal_seconds(stages)
 
-    async def measured_again(self, stages: Sequence[Stage], times: int) -> list[Stage]:
+    async def remeasure(self, stages: Sequence[Stage], times: int) -> list[Stage]:
         """Probe each stage `times` more times and return the updated stages. An unresponsive one keeps its last values."""
-        return await self._finder.measured_again(stages, times)
+        return await self._finder.remeasure(stages, times)
 
     # -- all peers -----------------------------------------------------------------------------------------------------
 
-    async def look_at_all(
+    async def probe_all(
         self, model: ModelShape
     ) -> tuple[Mapping[PeerId, PeerRecord], Mapping[Contact, Stage | DsdError]]:
         """Probe all peers of a model, and return their records and probe results. Raises NoPeers if none is known."""
@@ -181,7 +181,7 @@ class Swarm:
         """
         return self._directory.is_suspected(peer)
 
-    async def served_models(self, *, wait: bool = True) -> list[WantedModel]:
+    async def served_models(self, *, wait: bool = True) -> list[SwarmModel]:
         """List the models that the swarm serves, or none if no peer responds or advertises one.
 
         With `wait`, newly started nodes get time to choose their model.
@@ -221,7 +221,7 @@ class Swarm:
     async def _refresh_peers(self, model: ModelShape) -> bool:
         """Refresh the peer list unless it is recent, and return whether a new list arrived."""
         now = asyncio.get_running_loop().time()
-        if now - self._looked_at < LOOK_SECONDS or not self._gossips:
+        if now - self._looked_at < PEER_CACHE_SECONDS or not self._gossips:
             return False
         found = await self._informants.stages(model.manifest_hash)
         if found is None:
@@ -229,12 +229,12 @@ class Swarm:
             return False
         self._looked_at = now
         found = found.of(lambda record: is_same_model(record.holding, model))
-        self._directory.hear(found, asyncio.get_running_loop().time())
+        self._directory.update_from(found, asyncio.get_running_loop().time())
         return True
 
     async def _save_seeds(self) -> None:
         """Save the serving peers as seeds for the next run."""
-        known = [(contact.address, contact.peer) for contact in self._directory.lasting(self._dialler.answered) if contact.peer]
+        known = [(contact.address, contact.peer) for contact in self._directory.seeds_to_save(self._dialler.answered) if contact.peer]
         if not known and not any(peer for _, peer in self._seeds.peers):
             return  # The peers may still be loading, so only the seed address is known.
         try:

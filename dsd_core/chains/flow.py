@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from heapq import heappop, heappush
 
-NOTHING = 1e-9
+MIN_RATE = 1e-9
 """Rates up to this value, in frames per second, are rounding errors and count as zero."""
 
 
@@ -38,7 +38,7 @@ class Flow:
         residual[new.span.start][new.span.stop] += new.rate
         return self._augment(residual)
 
-    def holes(self, new: Iterable[range] | None = None, *, backward: bool = False) -> list[int]:
+    def missing_layers(self, new: Iterable[range] | None = None, *, backward: bool = False) -> list[int]:
         """Return, for each layer boundary, the fewest layers to add so that more flow can reach it from boundary 0.
 
         With `backward`, count from each boundary to the last one instead. `new` lists the spans that may be added; None allows
@@ -53,7 +53,7 @@ class Flow:
         queue = [(0, start)]
         while queue:  # Dijkstra: residual capacity is free, and each new layer costs one
             hole, here = heappop(queue)
-            near = {there: 0 for there, rate in residual.get(here, {}).items() if rate > NOTHING}
+            near = {there: 0 for there, rate in residual.get(here, {}).items() if rate > MIN_RATE}
             for there, cost in (costs[here] | near).items():
                 if hole + cost < holes[there]:
                     holes[there] = hole + cost
@@ -78,7 +78,7 @@ class Flow:
         while queue and self._num_layers not in came_from:
             here = queue.popleft()
             for there, rate in residual.get(here, {}).items():
-                if rate > NOTHING and there not in came_from:
+                if rate > MIN_RATE and there not in came_from:
                     came_from[there] = here
                     queue.append(there)
         path, here = [], self._num_layers

@@ -9,12 +9,12 @@ from dsd_core.chains.flow import HeldSpan
 from dsd_core.chains.placement import LayerClaim, uncovered_layers
 from dsd_core.membership.record import Holding, PeerRecord, Role, State, is_same_model
 
-LAYER_SECONDS = 0.001
+DEFAULT_LAYER_SECONDS = 0.001
 """The assumed seconds per frame and layer until a peer has measured them. Only its ratio to other costs matters."""
 
 
 @dataclass(frozen=True, slots=True)
-class WantedModel:
+class SwarmModel:
     """The model that a swarm serves."""
 
     manifest_hash: str
@@ -28,12 +28,12 @@ class WantedModel:
     """For each name of a hub model, the commit that most peers serve under it."""
 
 
-def wanted_model(records: Iterable[PeerRecord]) -> WantedModel | None:
+def wanted_model(records: Iterable[PeerRecord]) -> SwarmModel | None:
     """Return the target model that the most peers serve or are loading, or None if there is none."""
     return next(iter(held_models(records)), None)
 
 
-def served_models(records: Sequence[PeerRecord]) -> list[WantedModel]:
+def served_models(records: Sequence[PeerRecord]) -> list[SwarmModel]:
     """Return the target models whose layers are all served or being loaded, the one with the most peers first.
 
     If no model is fully covered, return the partly covered ones.
@@ -42,7 +42,7 @@ def served_models(records: Sequence[PeerRecord]) -> list[WantedModel]:
     return [model for model in found if _is_covered(model, records)] or found
 
 
-def held_models(records: Iterable[PeerRecord]) -> list[WantedModel]:
+def held_models(records: Iterable[PeerRecord]) -> list[SwarmModel]:
     """Return every target model that peers hold a part of, the one with the most peers first.
 
     Peers without a fingerprint are counted with the most common fingerprint of their manifest.
@@ -58,17 +58,17 @@ def held_models(records: Iterable[PeerRecord]) -> list[WantedModel]:
     return [_summary(*key, groups[key]) for key in sorted(groups, key=lambda key: (-len(groups[key]), key))]
 
 
-def _summary(manifest_hash: str, fingerprint: str, holdings: Sequence[Holding]) -> WantedModel:
+def _summary(manifest_hash: str, fingerprint: str, holdings: Sequence[Holding]) -> SwarmModel:
     commits: defaultdict[str, list[str]] = defaultdict(list)
     for holding in holdings:
         if holding.revision:
             commits[holding.model].append(holding.revision)
     names = _most_frequent(holding.model for holding in holdings)
     revisions = {name: _most_frequent(commits[name])[0] for name in names if name in commits}
-    return WantedModel(manifest_hash, names, _most_frequent(holding.dtype for holding in holdings)[0], fingerprint, revisions)
+    return SwarmModel(manifest_hash, names, _most_frequent(holding.dtype for holding in holdings)[0], fingerprint, revisions)
 
 
-def _is_covered(model: WantedModel, records: Sequence[PeerRecord]) -> bool:
+def _is_covered(model: SwarmModel, records: Sequence[PeerRecord]) -> bool:
     records = [record for record in records if is_same_model(record.holding, model)]
     lengths = {record.holding.num_layers for record in records}
     held = {length: [claim.held for claim in claims(records, model.manifest_hash, length)] for length in lengths}
@@ -90,9 +90,9 @@ def claims(records: Iterable[PeerRecord], manifest_hash: str, num_layers: int) -
 
 
 def layer_seconds(records: Iterable[PeerRecord]) -> float:
-    """Return the median seconds per frame and layer over the peers that have measured it, or else LAYER_SECONDS."""
+    """Return the median seconds per frame and layer over the peers that have measured it, or else DEFAULT_LAYER_SECONDS."""
     measured = [_stated_seconds(record) / len(record.holding.span) for record in records if _stated_seconds(record)]
-    return median(measured) if measured else LAYER_SECONDS
+    return median(measured) if measured else DEFAULT_LAYER_SECONDS
 
 
 def _is_active_target(record: PeerRecord) -> bool:

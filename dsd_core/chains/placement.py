@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from dsd_core.chains.flow import Flow, HeldSpan
 from dsd_core.errors import OutOfCapacity
 
-GAIN_TO_MOVE = 4 / 3
+MIN_REBALANCE_GAIN = 4 / 3
 """The factor by which swarm throughput must improve for a serving machine to change layers. Rebalancing displaces all of its
 sessions."""
 
@@ -71,7 +71,7 @@ class LayerClaim:
     is_joining: bool = False
 
 
-def binding(claims: Iterable[LayerClaim], peer: str, elders: frozenset[str] = frozenset()) -> list[HeldSpan]:
+def fixed_spans(claims: Iterable[LayerClaim], peer: str, elders: frozenset[str] = frozenset()) -> list[HeldSpan]:
     """Return the spans that a joining peer treats as fixed: those being served, and those claimed with higher priority.
 
     Priority goes to `elders`, which had made their claims when `peer` arrived, and then to lower peer ids. The first peer keeps
@@ -91,7 +91,7 @@ def choose_span(machine: Machine, size: ModelSize, held: Sequence[HeldSpan]) -> 
     width (wide spans make short pipelines), and finally by a hash of the peer id.
     """
     swarm, allowed = Flow(len(size.layers), held), size.allowed
-    before, after = swarm.holes(allowed), swarm.holes(allowed, backward=True)
+    before, after = swarm.missing_layers(allowed), swarm.missing_layers(allowed, backward=True)
 
     def rank(span: range) -> tuple[int, float, int, bytes]:
         holes = min(before[len(size.layers)], before[span.start] + after[span.stop])
@@ -113,14 +113,14 @@ def choose_span(machine: Machine, size: ModelSize, held: Sequence[HeldSpan]) -> 
 def better_span(machine: Machine, size: ModelSize, current: HeldSpan, others: Sequence[HeldSpan]) -> range | None:
     """Return the span that a serving machine should switch to, or None if it should keep its current one.
 
-    A move must leave fewer layers uncovered or raise throughput by the factor GAIN_TO_MOVE, so an undisturbed swarm converges.
+    A move must leave fewer layers uncovered or raise throughput by the factor MIN_REBALANCE_GAIN, so an undisturbed swarm converges.
     """
     span = choose_span(machine, size, others)
     stay, move = [*others, current], [*others, machine.holding(span)]
     uncovered, uncovered_then = (uncovered_layers(len(size.layers), held, size.allowed) for held in (stay, move))
     if uncovered or uncovered_then:
         return span if uncovered_then < uncovered else None
-    gains = throughput(len(size.layers), move) >= GAIN_TO_MOVE * throughput(len(size.layers), stay)
+    gains = throughput(len(size.layers), move) >= MIN_REBALANCE_GAIN * throughput(len(size.layers), stay)
     return span if gains else None
 
 
@@ -132,7 +132,7 @@ def throughput(num_layers: int, held: Iterable[HeldSpan]) -> float:
 def uncovered_layers(num_layers: int, held: Iterable[HeldSpan], allowed: Iterable[range] | None = None) -> int:
     """Return the fewest layers that must be added, in `allowed` spans, to complete a pipeline."""
     flow = Flow(num_layers, held)
-    return 0 if flow.rate else flow.holes(allowed)[num_layers]
+    return 0 if flow.rate else flow.missing_layers(allowed)[num_layers]
 
 
 def _adjacent_spans(fitting: Set[range], num_layers: int, held: Sequence[HeldSpan]) -> Iterator[range]:

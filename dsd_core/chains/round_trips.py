@@ -6,7 +6,7 @@ from typing import Generic, TypeVar
 
 Peer = TypeVar("Peer", bound=Hashable)
 
-REMEMBERED = 4
+RTT_SAMPLES = 4
 """The number of RTT samples kept per peer. It is small so that a link that slows down is noticed quickly."""
 
 
@@ -14,7 +14,7 @@ class RoundTrips(Generic[Peer]):
     """Estimates each peer's RTT as the minimum of its recent samples, which filters out brief load at either end."""
 
     def __init__(self) -> None:
-        self._seconds: defaultdict[Peer, deque[float]] = defaultdict(lambda: deque(maxlen=REMEMBERED))
+        self._seconds: defaultdict[Peer, deque[float]] = defaultdict(lambda: deque(maxlen=RTT_SAMPLES))
 
     def add(self, peer: Peer, seconds: float) -> None:
         self._seconds[peer].append(seconds)

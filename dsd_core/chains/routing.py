@@ -15,14 +15,14 @@ from dsd_core.errors import NotCovered
 
 Peer = TypeVar("Peer", bound=Hashable)
 
-UNKNOWN_SECONDS = 0.15
+DEFAULT_RTT_SECONDS = 0.15
 """The assumed RTT to an unmeasured peer, in seconds: high enough to favour measured peers without ruling it out."""
-FULL_SECONDS = 10.0
+FULL_PENALTY_SECONDS = 10.0
 """The penalty in seconds for a stage without free KV capacity. Such a stage remains a last resort, because one of its sessions
 may end before ours opens."""
-CLEAR_GAIN = 0.75
+MAX_MIGRATION_RATIO = 0.75
 """A session migrates only to a pipeline whose latency is below this fraction of its current latency."""
-CLEAR_GAIN_SECONDS = 0.005
+MIN_MIGRATION_GAIN_SECONDS = 0.005
 """The minimum latency in seconds that a migration must save. It costs a prefill, and sessions would otherwise flap between
 nearly equal pipelines."""
 
@@ -46,7 +46,7 @@ class Links(Generic[Peer]):
 
     def to(self, peer: Peer) -> float:
         """Return the RTT between the client and `peer`, in seconds."""
-        return self.own.get(peer, UNKNOWN_SECONDS)
+        return self.own.get(peer, DEFAULT_RTT_SECONDS)
 
     def between(self, one: Peer, other: Peer) -> float:
         """Return the RTT between two peers, in seconds.
@@ -66,7 +66,7 @@ class _Route(Generic[Peer]):
     peers: tuple[Peer, ...]
 
 
-def chain(offers: Mapping[Peer, Offer], num_layers: int, links: Links[Peer]) -> tuple[Peer, ...]:
+def fastest_pipeline(offers: Mapping[Peer, Offer], num_layers: int, links: Links[Peer]) -> tuple[Peer, ...]:
     """Return the peers, in layer order, of the complete pipeline with the lowest predicted latency.
 
     Ties go to the peers listed first. Raises NotCovered, naming the first unreachable layer.
@@ -95,9 +95,9 @@ def _hop_seconds(peers: Sequence[Peer], links: Links[Peer]) -> list[float]:
     return [round_trip / 2 for round_trip in (links.to(peers[0]), *between, links.to(peers[-1]))]
 
 
-def is_clearly_sooner(seconds: float, than: float) -> bool:
+def is_worth_migrating(seconds: float, than: float) -> bool:
     """Return whether a latency of `seconds` justifies migrating a session whose current latency is `than`."""
-    return seconds < CLEAR_GAIN * than and than - seconds >= CLEAR_GAIN_SECONDS
+    return seconds < MAX_MIGRATION_RATIO * than and than - seconds >= MIN_MIGRATION_GAIN_SECONDS
 
 
 def _route_to(peer: Peer, boundary: int, routes: Mapping[int, list[_Route[Peer]]], links: Links[Peer]) -> _Route[Peer] | None:
@@ -111,4 +111,4 @@ def _route_to(peer: Peer, boundary: int, routes: Mapping[int, list[_Route[Peer]]
 
 
 def _stage_cost(offer: Offer) -> float:
-    return offer.seconds + (FULL_SECONDS if offer.is_full else 0.0)
+    return offer.seconds + (FULL_PENALTY_SECONDS if offer.is_full else 0.0)

@@ -8,11 +8,11 @@ from dsd_core.membership.record import PeerRecord
 
 Place = TypeVar("Place", bound=Hashable)
 
-FRAME_NODES = 4
+TYPICAL_FRAME_TOKENS = 4
 """The number of tree tokens in a typical frame."""
 
 
-def stated_round_trips(records: Mapping[Place, PeerRecord]) -> dict[tuple[Place, Place], float]:
+def advertised_round_trips(records: Mapping[Place, PeerRecord]) -> dict[tuple[Place, Place], float]:
     """Return the advertised RTT in seconds for pairs of keys of `records`, as measured by the first peer of each pair."""
     places = {handle_of(record.peer): place for place, record in records.items()}
     return {
@@ -25,9 +25,9 @@ def stated_round_trips(records: Mapping[Place, PeerRecord]) -> dict[tuple[Place,
 
 def stage_seconds(record: PeerRecord) -> float:
     """Return the peer's compute time for a typical frame in seconds, or 0 if it has not measured it yet."""
-    return record.capacity.frame_seconds + FRAME_NODES * record.capacity.node_seconds
+    return record.capacity.frame_seconds + TYPICAL_FRAME_TOKENS * record.capacity.node_seconds
 
 
-def has_room(record: PeerRecord) -> bool:
+def has_kv_capacity(record: PeerRecord) -> bool:
     """Return whether the peer's record advertises any free KV capacity."""
     return record.capacity.free_positions > 0

@@ -16,14 +16,14 @@ HASH_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Beginning:
+class PrefixHashes:
     """A token prefix, described by one chained hash per full block and the remaining tokens verbatim."""
 
     blocks: tuple[bytes, ...] = ()
     rest: tuple[TokenId, ...] = ()
 
     @classmethod
-    def of(cls, tokens: Sequence[TokenId]) -> "Beginning":
+    def of(cls, tokens: Sequence[TokenId]) -> "PrefixHashes":
         blocks = block_hashes(np.array(tokens, dtype=np.int64))
         return cls(blocks, tuple(tokens[len(blocks) * BLOCK :]))
 
@@ -31,7 +31,7 @@ class Beginning:
         return len(self.blocks) * BLOCK + len(self.rest)
 
 
-class KeptText:
+class HashedTokens:
     """The tokens of a cached prefix and their block hashes, for matching against new prompts."""
 
     def __init__(self, tokens: NDArray[np.int64]) -> None:
@@ -41,11 +41,11 @@ class KeptText:
     def __len__(self) -> int:
         return len(self.tokens)
 
-    def goes_on_from(self, earlier: "KeptText") -> bool:
+    def starts_with(self, earlier: "HashedTokens") -> bool:
         """Return whether `earlier` is a prefix of these tokens."""
         return np.array_equal(self.tokens[: len(earlier)], earlier.tokens)
 
-    def shared(self, beginning: Beginning) -> int:
+    def match_length(self, beginning: PrefixHashes) -> int:
         """Return the number of leading tokens known to match. A hashed block matches entirely or not at all."""
         blocks = _common(self._blocks, beginning.blocks)
         if blocks < len(beginning.blocks):

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from dsd_core.decoding.events import DraftKind
-from dsd_core.decoding.tree import TreeNode
+from dsd_core.decoding.tree import TreeToken
 
 
 @dataclass(slots=True)
@@ -38,7 +38,7 @@ class Counts:
         changes = {name: getattr(self, name) - getattr(before, name) for name in self.__slots__}
         return Counts(**changes | {"prompt_tokens": self.prompt_tokens, "cached_tokens": self.cached_tokens})
 
-    def decide(self, drafts: Sequence[TreeNode], committed: TreeNode) -> None:
+    def decide(self, drafts: Sequence[TreeToken], committed: TreeToken) -> None:
         """Record which of the drafts for one position, if any, was committed."""
         first = min(drafts, key=lambda draft: draft.rank)
         self.judged = self.judged + Counter((first.kind,))

@@ -6,7 +6,7 @@ from enum import Enum
 
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
 from dsd_core.decoding.frames import NO_TIME, ComputeTime, Frame, Verdict
-from dsd_core.decoding.ids import ROOT, DraftId, LaneId, NodeId, TokenId
+from dsd_core.decoding.ids import ROOT, DraftId, LaneId, TokenId, TreeTokenId
 
 
 class Origin(Enum):
@@ -69,7 +69,7 @@ class DraftedToken:
 class Branch:
     """Consecutive draft tokens after `parent`. `rank` orders the branches of one parent, with 0 the best."""
 
-    parent: NodeId
+    parent: TreeTokenId
     tokens: tuple[DraftedToken, ...]
     rank: int = 0
 
@@ -90,7 +90,7 @@ class LaneOpened:
     held: Sequence[TokenId] = ()
     """The prefix that all of the lane's stages have cached, numbered 1, 2, ... from the root. The part that matches the
     prompt is not sent again."""
-    highest: NodeId = ROOT
+    highest: TreeTokenId = ROOT
     """The highest tree token id in use on any of the lane's stages, whose cached prefixes may differ in length."""
     capacity: int | None = None
     """The lane's KV capacity in tokens, if it may be less than the session needs. Another lane takes over when it fills."""
@@ -124,7 +124,7 @@ class LanePrefilled:
     """Every stage of the lane has accepted the session and prefilled the path to `node`, which is numbered by the lane."""
 
     lane: LaneId
-    node: NodeId = ROOT
+    node: TreeTokenId = ROOT
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +163,7 @@ class Draft:
     """
 
     request: DraftId
-    parents: tuple[NodeId, ...]
+    parents: tuple[TreeTokenId, ...]
     steps: int
     candidates: int = 1
     least: float = 0.0
@@ -191,7 +191,7 @@ class Prune:
     """Tell every stage of a lane to skip these refuted drafts, numbered by the lane. Ignoring it only wastes work."""
 
     lane: LaneId
-    nodes: tuple[NodeId, ...]
+    nodes: tuple[TreeTokenId, ...]
 
 
 @dataclass(frozen=True, slots=True)

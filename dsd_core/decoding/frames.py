@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 
-MAX_ASKED_NODES = 128
+MAX_VERDICT_ROWS = 128
 """The maximum number of rows per frame that request a verdict. Each needs logits for the whole vocabulary."""
 MAX_TOP_COUNT = 20
 """The maximum number of top tokens that a verdict reports."""
@@ -15,11 +15,11 @@ Node = TypeVar("Node")
 
 
 @dataclass(frozen=True, slots=True)
-class FrameNode:
+class FrameRow:
     """One row of a frame: a tree token, its parent, and whether a verdict is requested for it."""
 
-    id: NodeId
-    parent: NodeId
+    id: TreeTokenId
+    parent: TreeTokenId
     token: TokenId
     wants_verdict: bool = True
 
@@ -28,13 +28,13 @@ class FrameNode:
 class Frame:
     """Tree tokens that are sent together. `keep` is the deepest committed tree token, which may be in this frame."""
 
-    nodes: tuple[FrameNode, ...]
-    keep: NodeId
+    nodes: tuple[FrameRow, ...]
+    keep: TreeTokenId
 
 
-def in_frames(nodes: Sequence[Node], asked: int, chunk: int) -> list[Sequence[Node]]:
+def split_into_frames(nodes: Sequence[Node], asked: int, chunk: int) -> list[Sequence[Node]]:
     """Split rows into frames of at most `chunk` rows, or smaller ones if the last `asked` rows request too many verdicts."""
-    most = chunk if asked <= MAX_ASKED_NODES else min(chunk, MAX_ASKED_NODES)
+    most = chunk if asked <= MAX_VERDICT_ROWS else min(chunk, MAX_VERDICT_ROWS)
     return [nodes[start : start + most] for start in range(0, len(nodes), most)]
 
 
@@ -55,7 +55,7 @@ class Verdict:
     (nats, of the distribution sampled from) are there only when the session asked for statistics.
     """
 
-    node: NodeId
+    node: TreeTokenId
     choice: TokenId
     margin: float
     top: tuple[Candidate, ...] = ()

@@ -5,7 +5,7 @@ from typing import NewType
 TokenId = NewType("TokenId", int)
 """An index into the target's vocabulary."""
 
-NodeId = NewType("NodeId", int)
+TreeTokenId = NewType("TreeTokenId", int)
 """The id of a token in a session's tree. Ids only increase; 0 is the root, which stands for the empty prefix."""
 
 DraftId = NewType("DraftId", int)
@@ -14,4 +14,4 @@ DraftId = NewType("DraftId", int)
 LaneId = NewType("LaneId", int)
 """The id of a session's lane, in order of opening. Ids are never reused, so messages from a lost lane can be ignored."""
 
-ROOT = NodeId(0)
+ROOT = TreeTokenId(0)

@@ -3,13 +3,13 @@
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
 
-from dsd_core.decoding.frames import Frame, FrameNode
-from dsd_core.decoding.ids import ROOT, LaneId, NodeId, TokenId
+from dsd_core.decoding.frames import Frame, FrameRow
+from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.round_clock import RoundClock
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.tree import TokenTree, TreeToken
 from dsd_core.errors import ProtocolError
 
-FEED_LAG = 16
+CATCH_UP_LAG = 16
 """The lag in committed tokens at which a standby lane is updated. With less, it would work as hard as a serving lane."""
 
 
@@ -21,7 +21,7 @@ class Lane:
     """
 
     def __init__(
-        self, lane: LaneId, clock: RoundClock, held: Sequence[TokenId] = (), highest: NodeId = ROOT, capacity: int | None = None
+        self, lane: LaneId, clock: RoundClock, held: Sequence[TokenId] = (), highest: TreeTokenId = ROOT, capacity: int | None = None
     ) -> None:
         """Create a lane whose stages have cached the prefix `held` and use no id above `highest` (see LaneOpened)."""
         self.id = lane
@@ -32,24 +32,24 @@ class Lane:
         """The lane-local id of the latest committed token for which a verdict has arrived."""
         self.read_before = 0
         """The number of committed tokens that the stages had cached when the lane opened or the latest request began."""
-        self.refuted: list[NodeId] = []
+        self.refuted: list[TreeTokenId] = []
         """The lane-local ids of refuted drafts in flight that have not been pruned yet."""
         self._prefilled = ROOT
         """The lane-local id of the latest token that the stages reported as prefilled."""
         self.draining = False
         self.overdue = False
-        self.fed: NodeId | None = None
+        self.fed: TreeTokenId | None = None
         """The last token of the catch-up frame in flight, or None if there is none."""
-        self._numbers: dict[NodeId, NodeId] = {ROOT: ROOT}
-        self._nodes: dict[NodeId, NodeId] = {ROOT: ROOT}
-        self._next = NodeId(max(highest, len(held)) + 1)
+        self._numbers: dict[TreeTokenId, TreeTokenId] = {ROOT: ROOT}
+        self._nodes: dict[TreeTokenId, TreeTokenId] = {ROOT: ROOT}
+        self._next = TreeTokenId(max(highest, len(held)) + 1)
 
     @property
     def answered(self) -> bool:
         """Whether the lane has returned a verdict for a committed token."""
         return self._latest > ROOT
 
-    def hear(self, committed: Iterable[NodeId]) -> bool:
+    def record_progress(self, committed: Iterable[TreeTokenId]) -> bool:
         """Record verdicts for committed tokens, by lane-local id, and return whether the lane has made progress.
 
         Repeated verdicts, empty responses and verdicts for drafts alone do not keep a lane alive.
@@ -58,7 +58,7 @@ class Lane:
         self._latest = max([before, *committed])
         return self._latest > before
 
-    def note_prefill(self, tree: TokenTree, number: NodeId, now: float) -> None:
+    def note_prefill(self, tree: TokenTree, number: TreeTokenId, now: float) -> None:
         """Renew the deadline if the prefill has advanced along the committed path. Any other report is ignored."""
         if number > max(self._prefilled, self._latest) and tree.has_committed(self._nodes.get(number)):
             self._prefilled, self.overdue = number, False
@@ -69,7 +69,7 @@ class Lane:
         node = self._nodes.get(self._prefilled, ROOT)
         return max(self.read_before, tree[node].position + 1 if node in tree else 0)
 
-    def computed_prefix(self, tree: TokenTree) -> tuple[NodeId, Sequence[TokenId]]:
+    def computed_prefix(self, tree: TokenTree) -> tuple[TreeTokenId, Sequence[TokenId]]:
         """Return the committed tokens that all its stages are known to have computed, preceded by the last one's number."""
         for node in tree.path_back():
             number = self.number(node.id)
@@ -78,58 +78,58 @@ class Lane:
         return ROOT, ()
 
     @property
-    def leaves(self) -> bool:
+    def is_leaving(self) -> bool:
         """Whether the lane is draining or overdue, and so needs a replacement."""
         return self.draining or self.overdue
 
-    def has_room(self, tree: TokenTree, ahead: int = 0) -> bool:
+    def has_capacity(self, tree: TokenTree, ahead: int = 0) -> bool:
         """Return whether the committed path and `ahead` more tokens fit into the lane's KV capacity."""
         return self.capacity is None or len(tree.path) + ahead <= self.capacity
 
-    def has_seen(self, node: NodeId) -> bool:
+    def has_seen(self, node: TreeTokenId) -> bool:
         return node in self._numbers
 
-    def recognise(self, tree: TokenTree) -> None:
+    def match_cached_prefix(self, tree: TokenTree) -> None:
         """Match the stages' cached prefix against the committed path, excluding the tip, whose verdict is needed."""
         for number, (node, token) in enumerate(zip(tree.path, self._held, strict=False), 1):
             if tree[node].token != token or node == tree.tip.id:
                 break
-            self._numbers[node], self._nodes[NodeId(number)] = NodeId(number), node
+            self._numbers[node], self._nodes[TreeTokenId(number)] = TreeTokenId(number), node
         if tree.path:
             self._held = ()
         self.read_before = len(tree.path) - len(self.missing_path(tree))
 
-    def number(self, node: NodeId) -> NodeId | None:
+    def number(self, node: TreeTokenId) -> TreeTokenId | None:
         """Return the lane-local id of a tree token, or None if it was not sent to this lane."""
         return self._numbers.get(node)
 
-    def drafts(self, tree: TokenTree) -> Iterator[NodeId]:
+    def drafts(self, tree: TokenTree) -> Iterator[TreeTokenId]:
         """Iterate over the tree's drafts that this lane has received. All of them were sent after the tip."""
         tip = tree.tip.id
         if not self.has_seen(tip):
             return iter(())
         return filter(tree.__contains__, takewhile(tip.__ne__, reversed(self._numbers)))
 
-    def node(self, number: NodeId) -> NodeId | None:
+    def node(self, number: TreeTokenId) -> TreeTokenId | None:
         """Return the tree's id for the lane-local id `number`, or None if that token has been dropped."""
         if number >= self._next:
             raise ProtocolError(f"a verdict came for tree token {number}, which was never sent")
         return self._nodes.get(number)
 
-    def missing_path(self, tree: TokenTree) -> list[TreeNode]:
+    def missing_path(self, tree: TokenTree) -> list[TreeToken]:
         """Return the committed tokens that this lane has not received, in order."""
-        missing: list[TreeNode] = []
+        missing: list[TreeToken] = []
         for node in tree.path_back():
             if self.has_seen(node.id):
                 break
             missing.append(node)
         return missing[::-1]
 
-    def missing_drafts(self, tree: TokenTree, drafts: Iterable[NodeId]) -> list[TreeNode]:
+    def missing_drafts(self, tree: TokenTree, drafts: Iterable[TreeTokenId]) -> list[TreeToken]:
         """Return the given drafts and their uncommitted ancestors that this lane has not received, parents first."""
-        missing: dict[NodeId, TreeNode] = {}
+        missing: dict[TreeTokenId, TreeToken] = {}
         for draft in drafts:
-            branch: list[TreeNode] = []
+            branch: list[TreeToken] = []
             node = tree[draft]
             while node.position > tree.tip.position and node.id not in missing and not self.has_seen(node.id):
                 branch.append(node)
@@ -139,21 +139,21 @@ class Lane:
 
     def is_warm(self, tree: TokenTree) -> bool:
         """Return whether the lane has responded and is caught up, so that its next frame takes the usual time."""
-        return self.answered and self.has_seen(tree.above_tip(FEED_LAG - 1))
+        return self.answered and self.has_seen(tree.above_tip(CATCH_UP_LAG - 1))
 
-    def hungers(self, tree: TokenTree) -> bool:
+    def needs_catch_up(self, tree: TokenTree) -> bool:
         """Return whether the lane lags enough to need a catch-up frame, and has none in flight."""
-        enough = FEED_LAG - 1 if self.answered else 0
+        enough = CATCH_UP_LAG - 1 if self.answered else 0
         return self.fed is None and not self.has_seen(tree.above_tip(enough))
 
-    def owes(self, tree: TokenTree) -> bool:
+    def has_pending_verdict(self, tree: TokenTree) -> bool:
         """Return whether a verdict is pending from this lane, for the tip or for a catch-up frame."""
         return self.fed is not None or self.has_seen(tree.tip.id)
 
-    def frame(self, nodes: Iterable[tuple[TreeNode, bool]], keep: TreeNode) -> Frame:
+    def frame(self, nodes: Iterable[tuple[TreeToken, bool]], keep: TreeToken) -> Frame:
         """Build a frame from (tree token, wants verdict) pairs, parents first, and assign their lane-local ids."""
         numbered = tuple(
-            FrameNode(self._number(node.id), self._numbers[node.parent], node.token, wants_verdict)
+            FrameRow(self._number(node.id), self._numbers[node.parent], node.token, wants_verdict)
             for node, wants_verdict in nodes
         )
         return Frame(numbered, keep=self._numbers[keep.id])
@@ -165,9 +165,9 @@ class Lane:
         self._numbers = {node: number for node, number in self._numbers.items() if node in tree}
         self._nodes = {number: node for node, number in self._numbers.items()}
 
-    def _number(self, node: NodeId) -> NodeId:
+    def _number(self, node: TreeTokenId) -> TreeTokenId:
         number = self._next
-        self._next = NodeId(number + 1)
+        self._next = TreeTokenId(number + 1)
         self._numbers[node] = number
         self._nodes[number] = node
         return number

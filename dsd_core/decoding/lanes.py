@@ -11,12 +11,12 @@ once, so the code that opens a lane need not know its role.
 from collections.abc import Iterable, Sequence
 
 from dsd_core.decoding.events import Action, CloseLane, LaneOpened, LanePrefilled, OpenLane, Prune
-from dsd_core.decoding.ids import LaneId, NodeId
+from dsd_core.decoding.ids import LaneId, TreeTokenId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.round_clock import RoundClock
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.tree import TokenTree, TreeToken
 
-ROOM_TO_MOVE = 64
+MIN_FREE_KV_TOKENS = 64
 """The free KV tokens below which a lane counts as nearly full. It can commit that many while its replacement prefills."""
 
 
@@ -46,22 +46,22 @@ class Lanes:
     def opened(self, event: LaneOpened) -> None:
         clock = RoundClock(self._round_seconds)
         lane = self._lanes[event.lane] = Lane(event.lane, clock, event.held, event.highest, event.capacity)
-        lane.recognise(self._tree)
+        lane.match_cached_prefix(self._tree)
         self._opening = max(0, self._opening - 1)
 
     def lost(self, lane: LaneId) -> None:
         self._lanes.pop(lane, None)
 
-    def wait_for_room(self, lane_id: LaneId, now: float) -> None:
+    def wait_for_capacity(self, lane_id: LaneId, now: float) -> None:
         lane = self._lanes.get(lane_id)
         if lane is not None:
-            lane.clock.wait_for_room(now)
+            lane.clock.wait_for_capacity(now)
 
     def note_prefill(self, event: LanePrefilled, now: float) -> None:
         if (lane := self._lanes.get(event.lane)) is not None:
             lane.note_prefill(self._tree, event.node, now)
 
-    def refute(self, drafts: Iterable[TreeNode]) -> int:
+    def refute(self, drafts: Iterable[TreeToken]) -> int:
         """Note drafts that will never be committed, for `prunes`. Returns how many of them had been sent."""
         sent = [draft for draft in drafts if self.have_seen(draft.id)]
         for lane in self._lanes.values():
@@ -77,7 +77,7 @@ class Lanes:
                 lane.refuted.clear()
         return actions
 
-    def await_nothing(self) -> None:
+    def clear_in_flight(self) -> None:
         """Forget everything in flight, at the start or end of a request."""
         for lane in self._lanes.values():
             lane.fed = None
@@ -94,15 +94,15 @@ class Lanes:
         warm = [lane for lane in able if lane.is_warm(self._tree)]
         return tuple(warm[: self._serving] or able[:1])
 
-    def hungry(self) -> list[Lane]:
+    def lagging(self) -> list[Lane]:
         """Return the lanes that need a catch-up frame. The leading lane catches up with its next regular frame instead."""
-        return [lane for lane in self.ranked()[1:] if not lane.leaves and lane.hungers(self._tree)]
+        return [lane for lane in self.ranked()[1:] if not lane.leaves and lane.needs_catch_up(self._tree)]
 
-    def have_seen(self, node: NodeId) -> bool:
+    def have_seen(self, node: TreeTokenId) -> bool:
         """Return whether a tree token has been sent to any lane."""
         return any(lane.has_seen(node) for lane in self._lanes.values())
 
-    def are_asked(self, node: NodeId) -> bool:
+    def is_verifying(self, node: TreeTokenId) -> bool:
         """Return whether a tree token has been sent to a serving lane that is neither draining nor overdue."""
         return any(lane.has_seen(node) for lane in self.serving() if not lane.leaves)
 
@@ -120,11 +120,11 @@ class Lanes:
         A nearly full lane starts draining while it has enough KV capacity to serve until its replacement is ready.
         """
         for lane in self._lanes.values():
-            lane.draining |= not lane.has_room(self._tree, min(ROOM_TO_MOVE, remaining))
-        staying = [lane for lane in self.ranked() if not lane.leaves]
+            lane.draining |= not lane.has_capacity(self._tree, min(MIN_FREE_KV_TOKENS, remaining))
+        staying = [lane for lane in self.ranked() if not lane.is_leaving]
         closing = staying[self._wanted :]
         if any(lane.is_warm(self._tree) for lane in staying):
-            closing += [lane for lane in self._lanes.values() if lane.leaves]
+            closing += [lane for lane in self._lanes.values() if lane.is_leaving]
         there = len(staying) + self._opening
         places = range(there, max(there, self._wanted))
         self._opening += len(places)
@@ -138,4 +138,4 @@ class Lanes:
         return [CloseLane(lane.id) for lane in lanes]
 
     def _owing(self) -> list[Lane]:
-        return [lane for lane in self._lanes.values() if not lane.overdue and lane.owes(self._tree)]
+        return [lane for lane in self._lanes.values() if not lane.overdue and lane.has_pending_verdict(self._tree)]

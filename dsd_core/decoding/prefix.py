@@ -19,7 +19,7 @@ class Trunk(Sequence[TokenId]):
         self._tokens = tokens
         self._length = len(tokens)
 
-    def is_of(self, other: "Trunk") -> bool:
+    def shares_list_with(self, other: "Trunk") -> bool:
         """Return whether both snapshots were taken from the same list."""
         return self._tokens is other._tokens
 
@@ -56,7 +56,7 @@ class Trunk(Sequence[TokenId]):
 def common_prefix(first: Sequence[TokenId], second: Sequence[TokenId]) -> int:
     """Return the length of the common prefix, with a fast path for the usual case that one sequence extends the other."""
     shorter = min(len(first), len(second))
-    if isinstance(first, Trunk) and isinstance(second, Trunk) and first.is_of(second):
+    if isinstance(first, Trunk) and isinstance(second, Trunk) and first.shares_list_with(second):
         return shorter
     if list(first[:shorter]) == list(second[:shorter]):
         return shorter

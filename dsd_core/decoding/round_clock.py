@@ -2,15 +2,15 @@
 
 from dataclasses import dataclass, field
 
-from dsd_core.decoding.ids import NodeId
+from dsd_core.decoding.ids import TreeTokenId
 
-SHORTEST_PATIENCE_SECONDS = 2.0
+MIN_ROUND_TIMEOUT_SECONDS = 2.0
 """The minimum adaptive timeout of a lane, in seconds. A brief network or OS pause should not cause a failover."""
-PATIENT_ROUNDS = 8
+TIMEOUT_ROUNDS = 8
 """A lane's timeout, as a multiple of its smoothed round-trip time."""
 OWN_PAUSE_SECONDS = 0.25
 """A deadline noticed this many seconds late means that the client itself was paused: a running loop is late by milliseconds."""
-LONGEST_WAIT_SECONDS = 900.0
+MAX_CAPACITY_WAIT_SECONDS = 900.0
 """The maximum number of seconds for which a stage may extend its deadline by reporting that it waits for KV capacity."""
 SMOOTHING = 1 / 8
 """The weight of the latest sample in the smoothed round-trip time, as in TCP (RFC 6298)."""
@@ -35,10 +35,10 @@ class RoundClock:
     """The time at which a stage first reported waiting for KV capacity; None once a verdict has arrived."""
     _extended: bool = False
     """Whether the current deadline has already been extended for a pause of the client."""
-    _flights: dict[NodeId, _Flight] = field(default_factory=dict)
+    _flights: dict[TreeTokenId, _Flight] = field(default_factory=dict)
     """The timed frames in flight, keyed by the id of their last row."""
 
-    def sent(self, node: NodeId, now: float, *, is_round: bool = True) -> None:
+    def sent(self, node: TreeTokenId, now: float, *, is_round: bool = True) -> None:
         """Start timing the frame that ends with `node`. A catch-up frame is not a round, but its time bounds that of one."""
         self._flights[node] = _Flight(now, is_round)
 
@@ -52,21 +52,21 @@ class RoundClock:
         """Return whether the deadline has passed. If the client itself was paused, restart the timeout once."""
         if now - self.deadline > OWN_PAUSE_SECONDS and not self._extended:
             self._extended = True
-            self.heard(now)
+            self.restart_timeout(now)
         return now >= self.deadline
 
-    def heard(self, now: float) -> None:
+    def restart_timeout(self, now: float) -> None:
         """Restart the timeout, because the lane has shown that it is alive."""
         self.deadline = now + self._timeout
 
-    def wait_for_room(self, now: float) -> None:
-        """Restart the timeout while a stage waits for KV capacity, for at most LONGEST_WAIT_SECONDS in total."""
+    def wait_for_capacity(self, now: float) -> None:
+        """Restart the timeout while a stage waits for KV capacity, for at most MAX_CAPACITY_WAIT_SECONDS in total."""
         if self._waits_since is None:
             self._waits_since = now
-        if now - self._waits_since < LONGEST_WAIT_SECONDS:
-            self.heard(now)
+        if now - self._waits_since < MAX_CAPACITY_WAIT_SECONDS:
+            self.restart_timeout(now)
 
-    def measure(self, node: NodeId, now: float) -> float | None:
+    def measure(self, node: TreeTokenId, now: float) -> float | None:
         """Record the verdict for `node`, and return the seconds of the round whose frame it ended, or None if it ended none."""
         self._waits_since = None
         flight = self._flights.pop(node, None)
@@ -82,4 +82,4 @@ class RoundClock:
     def _usual_timeout(self) -> float:
         if self._smoothed is None:
             return self.longest
-        return min(self.longest, max(SHORTEST_PATIENCE_SECONDS, PATIENT_ROUNDS * self._smoothed))
+        return min(self.longest, max(MIN_ROUND_TIMEOUT_SECONDS, TIMEOUT_ROUNDS * self._smoothed))

@@ -20,8 +20,8 @@ Invariants:
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from dsd_core.decoding.choice.acceptance import Acceptance, Exact, Forgiven
-from dsd_core.decoding.choice.evidence import CHANCE_TO_FALL as CHANCE_TO_FALL
+from dsd_core.decoding.choice.acceptance import Acceptance, Exact, RelaxedDraft
+from dsd_core.decoding.choice.evidence import LATE_REJECTION_PROBABILITY as LATE_REJECTION_PROBABILITY
 from dsd_core.decoding.choice.evidence import After, LateRule
 from dsd_core.decoding.choice.gain import Gain
 from dsd_core.decoding.counts import Counts
@@ -49,13 +49,13 @@ from dsd_core.decoding.events import (
     Tick,
     VerdictsArrived,
 )
-from dsd_core.decoding.frames import Frame, Verdict, in_frames
-from dsd_core.decoding.ids import ROOT, DraftId, LaneId, NodeId, TokenId
-from dsd_core.decoding.lane import FEED_LAG, Lane
+from dsd_core.decoding.frames import Frame, Verdict, split_into_frames
+from dsd_core.decoding.ids import ROOT, DraftId, LaneId, TokenId, TreeTokenId
+from dsd_core.decoding.lane import CATCH_UP_LAG, Lane
 from dsd_core.decoding.lanes import Lanes
 from dsd_core.decoding.lookahead.policy import Lookahead, Propose, Verify, View
 from dsd_core.decoding.prefix import common_prefix
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.tree import TokenTree, TreeToken
 from dsd_core.errors import PromptTooLong, UsageError
 
 
@@ -88,7 +88,7 @@ class _DraftRequest:
     """A draft request in progress."""
 
     id: DraftId
-    parents: tuple[NodeId, ...]
+    parents: tuple[TreeTokenId, ...]
     steps: int
     candidates: int
     asked_at: float
@@ -167,7 +167,7 @@ class Session:
             return None
         return min((time for time in (self._lanes.deadline, self._wake_at) if time is not None), default=None)
 
-    def read_by(self, lane_id: LaneId) -> tuple[NodeId, Sequence[TokenId]]:
+    def computed_prefix(self, lane_id: LaneId) -> tuple[TreeTokenId, Sequence[TokenId]]:
         """Return the committed prefix that is known to be in a lane's KV caches, as (lane-local id of its end, tokens)."""
         lane = self._lanes.get(lane_id)
         return lane.computed_prefix(self.tree) if lane is not None else (ROOT, ())
@@ -201,7 +201,7 @@ class Session:
                 if (lane := self._lanes.get(event.lane)) is not None:
                     lane.draining = True
             case LaneWaiting():
-                self._lanes.wait_for_room(event.lane, now)
+                self._lanes.wait_for_capacity(event.lane, now)
             case LanePrefilled():
                 self._lanes.note_prefill(event, now)
             case Stop():
@@ -231,8 +231,8 @@ class Session:
             self._guide.begin()
         self.counts.prompt_tokens, self.counts.cached_tokens = len(ask.tokens), 0
         for lane in self._lanes.all:
-            lane.recognise(self.tree)
-        self._lanes.await_nothing()
+            lane.match_cached_prefix(self.tree)
+        self._lanes.clear_in_flight()
         self._completion = _Completion(ask.max_new_tokens, ask.end_tokens, cached=len(ask.tokens))
         if self._acceptance is not None:
             self._completion.relaxed = LateRule(
@@ -240,7 +240,7 @@ class Session:
                 self.tree,
                 # The last token is never drafted: the final verdict supplies it.
                 is_last=lambda node: node.token in ask.end_tokens or self._is_last(node),
-                is_awaited=self._lanes.are_asked,
+                is_awaited=self._lanes.is_verifying,
                 may_branch=self.config.draft_slack > 0,
             )
 
@@ -291,9 +291,9 @@ class Session:
             return
         nodes = [lane.node(verdict.node) for verdict in arrived.verdicts]
         told = zip(arrived.verdicts, nodes, strict=True)
-        if lane.hear(verdict.node for verdict, node in told if self.tree.has_committed(node)):
+        if lane.record_progress(verdict.node for verdict, node in told if self.tree.has_committed(node)):
             lane.overdue = False
-            lane.clock.heard(now)
+            lane.clock.restart_timeout(now)
         self._policy.on_verdicts(lane.id, nodes, arrived.time, now)
         for verdict, node_id in zip(arrived.verdicts, nodes, strict=True):
             if node_id is None:
@@ -316,7 +316,7 @@ class Session:
         if self._recall is not None:
             self._recall.end(self.tree.tokens)
         self.counts.wasted += self._lanes.refute(self.tree.drafts())
-        self._lanes.await_nothing()
+        self._lanes.clear_in_flight()
         return [Finish(reason)]
 
     # -- consequences --------------------------------------------------------------------------------------------------
@@ -356,9 +356,9 @@ class Session:
         self,
         answer: _Completion,
         verdict: Verdict,
-        drafts: Sequence[TreeNode],
-        hit: TreeNode | None,
-        forgiven: Forgiven | None,
+        drafts: Sequence[TreeToken],
+        hit: TreeToken | None,
+        forgiven: RelaxedDraft | None,
     ) -> None:
         tip = self.tree.tip
         if forgiven is not None:
@@ -371,7 +371,7 @@ class Session:
         node = forgiven.node if forgiven else own or self.tree.add(tip.id, verdict.choice)
         drift = forgiven.drift if forgiven else 0.0
         if answer.relaxed is not None:
-            self._gain.committed(forgiven=forgiven is not None, missed=not self._lanes.are_asked(node.id))
+            self._gain.committed(forgiven=forgiven is not None, missed=not self._lanes.is_verifying(node.id))
         if drafts:
             self._policy.on_judged(drafts, node.token)
             self.counts.decide(drafts, node)
@@ -397,7 +397,7 @@ class Session:
         if not lanes:
             return actions
         left, self._leading = self._leading, lanes[0]
-        if left is not None and left is not lanes[0] and (left.leaves or self._lanes.get(left.id) is not left):
+        if left is not None and left is not lanes[0] and (left.is_leaving or self._lanes.get(left.id) is not left):
             self.counts.reroutes += 1
         view = View(
             tree=self.tree,
@@ -420,7 +420,7 @@ class Session:
         self._wake_at = self._policy.wake_at
         return actions
 
-    def _draft_locally(self, parent: TreeNode) -> None:
+    def _draft_locally(self, parent: TreeToken) -> None:
         """Add grammar and lookup drafts after `parent`, unless their verdicts would fall beyond the token limit."""
         if parent.is_led or self._is_last(parent):
             return
@@ -437,7 +437,7 @@ class Session:
                 self.tree.add(parent.id, drafted.token, rank=rank, confidence=drafted.confidence, kind=drafted.kind)
                 self.counts.drafted += 1
 
-    def _add_forced(self, node: TreeNode, forced: Sequence[TokenId]) -> None:
+    def _add_forced(self, node: TreeToken, forced: Sequence[TokenId]) -> None:
         """Add grammar-forced tokens after a tree token as drafts, without calling the drafter."""
         for token in forced:
             if self._is_last(node):
@@ -447,12 +447,12 @@ class Session:
             node.is_led = node.expanded = True
             node = known or self.tree.add(node.id, token)
 
-    def _is_last(self, node: TreeNode) -> bool:
+    def _is_last(self, node: TreeToken) -> bool:
         """Return whether the verdicts for this tree token's children would fall beyond the token limit."""
         assert self._completion is not None
         return node.position + 1 >= self.tree.tip.position + self._completion.remaining
 
-    def _may_follow(self, node: TreeNode, token: TokenId) -> bool:
+    def _may_follow(self, node: TreeToken, token: TokenId) -> bool:
         return self._guide is None or self._guide.allows(self.tree, node, token)
 
     def _draft(self, move: Propose, now: float, *, is_prompt: bool) -> Draft:
@@ -470,12 +470,12 @@ class Session:
         if not nodes:
             return []
         frames: list[Frame] = []
-        for part in in_frames(nodes, 1 + len(drafts), self.config.chunk):
+        for part in split_into_frames(nodes, 1 + len(drafts), self.config.chunk):
             committed = [node for node, _ in part if node.position <= tip.position]
             # `keep` is the deepest committed token that the lane has after this chunk.
             frames.append(lane.frame(part, keep=committed[-1] if committed else tip))
         if path:
-            lane.clock.wait(now, frames_to_catch_up=len(frames) if is_prompt or len(path) >= FEED_LAG else 0)
+            lane.clock.wait(now, frames_to_catch_up=len(frames) if is_prompt or len(path) >= CATCH_UP_LAG else 0)
         # Prefill and catch-up times say nothing about a decode round.
         is_round = not is_prompt and len(path) <= 1
         if is_round:
@@ -488,7 +488,7 @@ class Session:
         """Send committed tokens to standby and lagging lanes. The last row's verdict provides flow control and a liveness
         check."""
         actions: list[Action] = []
-        for lane in self._lanes.hungry():
+        for lane in self._lanes.lagging():
             part = lane.missing_path(self.tree)[: min(self.config.feed, self.config.chunk)]
             last = part[-1]
             lane.fed = last.id

@@ -21,8 +21,8 @@ from typing import cast
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.frames import Frame, FrameNode
-from dsd_core.decoding.ids import ROOT, NodeId, TokenId
+from dsd_core.decoding.frames import Frame, FrameRow
+from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.errors import OutOfCapacity, ProtocolError
 
 MAX_EARLY_PRUNES = 1024
@@ -31,8 +31,8 @@ MAX_EARLY_PRUNES = 1024
 
 @dataclass(slots=True)
 class _Node:
-    id: NodeId
-    parent: NodeId
+    id: TreeTokenId
+    parent: TreeTokenId
     token: TokenId
     position: int
     committed: bool = False
@@ -52,9 +52,9 @@ class Placement:
     """[rows] The id of each live row's parent."""
     positions: NDArray[np.int64]
     """[rows] The position of each live row, which is its depth in the tree."""
-    freed: tuple[NodeId, ...]
+    freed: tuple[TreeTokenId, ...]
     """The previously placed tree tokens whose KV cache entries can be freed."""
-    keep: NodeId
+    keep: TreeTokenId
     """The `keep` for the next stage: the frame's own or, if that was freed, the deepest committed token that stage knows."""
 
 
@@ -64,26 +64,26 @@ class StageTree:
     def __init__(self, capacity: int, read: Sequence[int] = ()) -> None:
         """Start from the cached prefix `read`, whose tokens are committed, placed and numbered 1, 2, ..."""
         self.capacity = capacity
-        self._nodes: dict[NodeId, _Node] = {ROOT: _Node(ROOT, ROOT, TokenId(0), position=-1, committed=True)}
-        ids, tokens = cast(Sequence[NodeId], range(len(read) + 1)), cast(Sequence[TokenId], read)
+        self._nodes: dict[TreeTokenId, _Node] = {ROOT: _Node(ROOT, ROOT, TokenId(0), position=-1, committed=True)}
+        ids, tokens = cast(Sequence[TreeTokenId], range(len(read) + 1)), cast(Sequence[TokenId], read)
         line = map(_Node, ids[1:], ids, tokens, ids, repeat(True), repeat(True))  # must be fast: it adds to TTFT
         self._nodes.update(zip(ids[1:], line, strict=True))
-        self._speculative: dict[NodeId, _Node] = {}
-        self._highest = NodeId(len(read))
+        self._speculative: dict[TreeTokenId, _Node] = {}
+        self._highest = TreeTokenId(len(read))
         self._keep = self._highest
         self._trunk = np.empty(0, dtype=np.int64)
         """The committed tokens as of the latest call of `paths`."""
         self._trunk_end = ROOT
         """The id of the last tree token in `_trunk`."""
-        self._freed: list[NodeId] = []
+        self._freed: list[TreeTokenId] = []
         """Freed tree tokens that had KV cache entries and have not been reported in a placement yet."""
-        self._foreseen: FrameNode | None = None
-        self._pruned_early: set[NodeId] = set()
+        self._foreseen: FrameRow | None = None
+        self._pruned_early: set[TreeTokenId] = set()
         """Pruned tree tokens that have not arrived yet."""
         self.held = len(read)
         """The number of live tree tokens in the KV cache."""
 
-    def __contains__(self, node: NodeId) -> bool:
+    def __contains__(self, node: TreeTokenId) -> bool:
         """Return whether a tree token has been registered and not freed."""
         return node in self._nodes
 
@@ -105,7 +105,7 @@ class StageTree:
         if len(self._nodes) - 1 > self.capacity:
             raise OutOfCapacity(f"the session reserved {self.capacity} positions and needs more; reserve more when opening it")
 
-    def prune(self, nodes: Iterable[NodeId]) -> None:
+    def prune(self, nodes: Iterable[TreeTokenId]) -> None:
         """Skip these refuted drafts when their frames are placed. Committed and freed tokens are ignored."""
         for node in nodes:
             if node <= self._highest and node in self._speculative:
@@ -113,7 +113,7 @@ class StageTree:
             elif node > self._highest and len(self._pruned_early) < MAX_EARLY_PRUNES:
                 self._pruned_early.add(node)
 
-    def foresee(self, node: FrameNode) -> bool:
+    def register_predicted(self, node: FrameRow) -> bool:
         """Register a row that is predicted to be the whole next frame. Return False if it is invalid or does not fit."""
         parent = self._nodes.get(node.parent)
         if parent is None or node.id <= self._highest or len(self._nodes) > self.capacity:
@@ -145,7 +145,7 @@ class StageTree:
             keep=self._keep_of(frame),
         )
 
-    def line(self, end: NodeId | None = None) -> tuple[list[NodeId], NDArray[np.int64]]:
+    def line(self, end: TreeTokenId | None = None) -> tuple[list[TreeTokenId], NDArray[np.int64]]:
         """Return the ids and tokens that are in the KV cache on the path from the root to `end` (by default, to `keep`)."""
         node = self._nodes.get(self._keep if end is None else end, self._nodes[self._keep])
         line: list[_Node] = []
@@ -155,7 +155,7 @@ class StageTree:
         placed = [node for node in reversed(line) if node.placed]
         return [node.id for node in placed], np.array([node.token for node in placed], dtype=np.int64)
 
-    def path(self, node: NodeId) -> NDArray[np.int64]:
+    def path(self, node: TreeTokenId) -> NDArray[np.int64]:
         """Return the token ids from the root to `node` inclusive, for repetition penalties."""
         tokens: list[int] = []
         while node != ROOT:
@@ -163,7 +163,7 @@ class StageTree:
             node = self._nodes[node].parent
         return np.array(tokens[::-1], dtype=np.int64)
 
-    def paths(self, nodes: Sequence[NodeId]) -> list[NDArray[np.int64]]:
+    def paths(self, nodes: Sequence[TreeTokenId]) -> list[NDArray[np.int64]]:
         """Return the token ids from the root to each of `nodes`. Their committed prefix is cached between calls."""
         trunk = self._committed()
         return [self._from(trunk, node) for node in nodes]
@@ -179,21 +179,21 @@ class StageTree:
         self._trunk, self._trunk_end = np.concatenate((known, np.array(new[::-1], dtype=np.int64))), self._keep
         return self._trunk
 
-    def _from(self, trunk: NDArray[np.int64], node: NodeId) -> NDArray[np.int64]:
+    def _from(self, trunk: NDArray[np.int64], node: TreeTokenId) -> NDArray[np.int64]:
         tail: list[int] = []
         while node not in (ROOT, self._keep):
             tail.append(self._nodes[node].token)
             node = self._nodes[node].parent
         return np.concatenate((trunk if node == self._keep else trunk[:0], np.array(tail[::-1], dtype=np.int64)))
 
-    def _keep_of(self, frame: Frame) -> NodeId:
+    def _keep_of(self, frame: Frame) -> TreeTokenId:
         latest = frame.nodes[-1].id if frame.nodes else frame.keep
         node = self._nodes.get(frame.keep, self._nodes[self._keep])
         while node.id > latest:
             node = self._nodes[node.parent]
         return node.id
 
-    def _take_foreseen(self, frame: Frame) -> FrameNode | None:
+    def _take_foreseen(self, frame: Frame) -> FrameRow | None:
         """Return the frame's only row if it is the predicted one. Otherwise free the prediction and return None."""
         foreseen, self._foreseen = self._foreseen, None
         if foreseen is None:
@@ -203,7 +203,7 @@ class StageTree:
         self._free(self._nodes[foreseen.id])
         return None
 
-    def _check_id(self, node: NodeId) -> None:
+    def _check_id(self, node: TreeTokenId) -> None:
         if node <= self._highest:
             raise ProtocolError(f"tree token {node} comes after tree token {self._highest}; the ids of a session only grow")
 
@@ -223,7 +223,7 @@ class StageTree:
         self._keep = keep
         self._free_unrelated(sorted(self._speculative))
 
-    def _commit_down_to(self, keep: NodeId) -> None:
+    def _commit_down_to(self, keep: TreeTokenId) -> None:
         """Mark the path to `keep` committed. When it leaves the old path, the old tail is speculative again."""
         node = self._nodes[keep]
         while not node.committed:
@@ -236,7 +236,7 @@ class StageTree:
             self._speculative[tail.id] = tail
             tail = self._nodes[tail.parent]
 
-    def _free_unrelated(self, speculative: Iterable[NodeId]) -> None:
+    def _free_unrelated(self, speculative: Iterable[TreeTokenId]) -> None:
         """Free the given tree tokens that do not descend from `keep`. Parents must precede their children."""
         for node_id in speculative:
             node = self._speculative[node_id]

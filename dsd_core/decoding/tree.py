@@ -12,16 +12,16 @@ from dataclasses import dataclass, field
 from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.events import DraftKind
 from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, NodeId, TokenId
+from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.prefix import Trunk
 
 
 @dataclass(slots=True)
-class TreeNode:
+class TreeToken:
     """A token in the tree. `rank` orders the candidates for its position: 0 is the drafter's first choice."""
 
-    id: NodeId
-    parent: NodeId
+    id: TreeTokenId
+    parent: TreeTokenId
     token: TokenId
     position: int
     rank: int = 0
@@ -36,20 +36,20 @@ class TreeNode:
     """Whether drafting for the next position is complete."""
     is_led: bool = False
     """Whether the grammar forces the next token, which is then the only child."""
-    children: list[NodeId] = field(default_factory=list)
+    children: list[TreeTokenId] = field(default_factory=list)
 
 
 class TokenTree:
     """A session's tree tokens, indexed by increasing ids. The tip is the deepest committed token."""
 
     def __init__(self) -> None:
-        self._nodes: dict[NodeId, TreeNode] = {ROOT: TreeNode(ROOT, ROOT, TokenId(0), position=-1)}
-        self._path: list[NodeId] = []
+        self._nodes: dict[TreeTokenId, TreeToken] = {ROOT: TreeToken(ROOT, ROOT, TokenId(0), position=-1)}
+        self._path: list[TreeTokenId] = []
         self._tokens: list[TokenId] = []
-        self._next_id = NodeId(1)
+        self._next_id = TreeTokenId(1)
 
     @property
-    def tip(self) -> TreeNode:
+    def tip(self) -> TreeToken:
         return self._nodes[self._path[-1]] if self._path else self._nodes[ROOT]
 
     @property
@@ -60,41 +60,41 @@ class TokenTree:
     def __len__(self) -> int:
         return len(self._nodes)
 
-    def __getitem__(self, node: NodeId) -> TreeNode:
+    def __getitem__(self, node: TreeTokenId) -> TreeToken:
         return self._nodes[node]
 
-    def __contains__(self, node: NodeId) -> bool:
+    def __contains__(self, node: TreeTokenId) -> bool:
         return node in self._nodes
 
-    def has_committed(self, node: NodeId | None) -> bool:
+    def has_committed(self, node: TreeTokenId | None) -> bool:
         """Return whether a tree token is on the committed path."""
         return node in self._nodes and self._nodes[node].position <= self.tip.position
 
     def add(
         self,
-        parent: NodeId,
+        parent: TreeTokenId,
         token: TokenId,
         *,
         rank: int = 0,
         confidence: float = 1.0,
         kind: DraftKind = DraftKind.MODEL,
-    ) -> TreeNode:
+    ) -> TreeToken:
         """Add a token as a child of `parent`, and return it."""
         above = self._nodes[parent]
-        node = TreeNode(self._next_id, parent, token, above.position + 1, rank, confidence, kind)
-        self._next_id = NodeId(self._next_id + 1)
+        node = TreeToken(self._next_id, parent, token, above.position + 1, rank, confidence, kind)
+        self._next_id = TreeTokenId(self._next_id + 1)
         self._nodes[node.id] = node
         above.children.append(node.id)
         return node
 
-    def child(self, parent: NodeId, token: TokenId) -> TreeNode | None:
+    def child(self, parent: TreeTokenId, token: TokenId) -> TreeToken | None:
         """Return the child of `parent` that holds `token`, or None."""
         for child in self._nodes[parent].children:
             if self._nodes[child].token == token:
                 return self._nodes[child]
         return None
 
-    def commit(self, node: TreeNode) -> None:
+    def commit(self, node: TreeToken) -> None:
         """Move the tip to one of its children, and discard the subtrees of the others."""
         assert node.parent == self.tip.id, "tokens commit in order"
         above = self.tip
@@ -111,7 +111,7 @@ class TokenTree:
         self._forget_children(self.tip.id)
         self.tip.expanded = False
 
-    def drafts(self, beside: NodeId | None = None) -> Iterator[TreeNode]:
+    def drafts(self, beside: TreeTokenId | None = None) -> Iterator[TreeToken]:
         """Yield the drafts below the tip breadth-first, leaving out the subtree of the tip's child `beside` if given."""
         queue = [child for child in self.tip.children if child != beside]
         while queue:
@@ -119,33 +119,33 @@ class TokenTree:
             yield node
             queue.extend(node.children)
 
-    def since(self, latest: NodeId) -> Iterable[TreeNode]:
+    def since(self, latest: TreeTokenId) -> Iterable[TreeToken]:
         """Return the tree tokens added after `latest`, oldest first."""
         younger = itertools.takewhile(lambda node: node.id > latest, reversed(self._nodes.values()))
         return reversed(list(younger))
 
     @property
-    def path(self) -> Sequence[NodeId]:
+    def path(self) -> Sequence[TreeTokenId]:
         """The ids of the committed tree tokens, in order. The list is not a copy."""
         return self._path
 
-    def path_back(self) -> Iterator[TreeNode]:
+    def path_back(self) -> Iterator[TreeToken]:
         """Iterate over the committed tree tokens, from the tip backwards."""
         return (self._nodes[node] for node in reversed(self._path))
 
-    def above_tip(self, tokens: int) -> NodeId:
+    def above_tip(self, tokens: int) -> TreeTokenId:
         """Return the id of the committed token `tokens` positions before the tip, or the root if the path is too short."""
         return self._path[-1 - tokens] if tokens < len(self._path) else ROOT
 
-    def contexts(self, nodes: Sequence[NodeId]) -> Contexts:
+    def contexts(self, nodes: Sequence[TreeTokenId]) -> Contexts:
         """Return the drafter's context for each of `nodes`, which must be the tip or its descendants."""
         return Contexts(Trunk(self._tokens), tuple(map(self._tail, nodes)))
 
-    def last_tokens(self, node: NodeId, count: int) -> list[TokenId]:
+    def last_tokens(self, node: TreeTokenId, count: int) -> list[TokenId]:
         """Return up to `count` tokens that end with `node`, which must be the tip or one of its descendants."""
         return [*self._tokens[-count:], *self._tail(node)][-count:]
 
-    def _tail(self, node: NodeId) -> tuple[TokenId, ...]:
+    def _tail(self, node: TreeTokenId) -> tuple[TokenId, ...]:
         """Return the draft tokens on the path from the tip to `node`."""
         tail: list[TokenId] = []
         below = self._nodes[node]
@@ -154,11 +154,11 @@ class TokenTree:
             below = self._nodes[below.parent]
         return tuple(reversed(tail))
 
-    def _forget_children(self, node: NodeId) -> None:
+    def _forget_children(self, node: TreeTokenId) -> None:
         self._forget(self._nodes[node].children)
         self._nodes[node].children = []
 
-    def _forget(self, nodes: Sequence[NodeId]) -> None:
+    def _forget(self, nodes: Sequence[TreeTokenId]) -> None:
         doomed = list(nodes)
         while doomed:
             node = self._nodes.pop(doomed.pop(), None)

@@ -7,11 +7,11 @@ from pathlib import PurePosixPath
 from dsd_core.errors import DsdError, ModelNotFound
 from dsd_core.gguf.conversion.numbers import QUANTISATIONS
 from dsd_core.gguf.weights import part_names
-from dsd_core.model.nearest import advice
+from dsd_core.model.nearest import suggest_name
 
-FAVOURITE = "Q4_K_M"
+DEFAULT_QUANTISATION = "Q4_K_M"
 """The quantisation used when the user names none, as in llama.cpp."""
-BESIDE_MODELS = ("mmproj", "imatrix")
+AUXILIARY_FILE_WORDS = ("mmproj", "imatrix")
 """Words in the file names of vision projectors and importance matrices. A full model may be named "imatrix" too."""
 DRAFT_HEADS = ("mtp", "dflash", "eagle3", "dspark")
 """First words of the names of draft heads. Elsewhere in a name they may belong to a full model."""
@@ -33,21 +33,21 @@ def choose(files: Iterable[str], wanted: str, place: str) -> list[str]:
     if fitting:
         raise _ambiguous(fitting, place)
     known = sorted({quantisation(name) for name in _without_draft_heads(models)})
-    raise ModelNotFound(f"{place} has no {wanted[:100]}; {advice(wanted, known, 'there are: ' + ', '.join(known))}")
+    raise ModelNotFound(f"{place} has no {wanted[:100]}; {suggest_name(wanted, known, 'there are: ' + ', '.join(known))}")
 
 
 def matching(files: Iterable[str], wanted: str) -> list[str]:
     """Return the first part of each model that fits `wanted` best: a quantisation, a file name, or "" for the default."""
     models = models_among(files)
     full_models = _without_draft_heads(models)
-    tag = (wanted or FAVOURITE).lower()
+    tag = (wanted or DEFAULT_QUANTISATION).lower()
     fitting = (
         [name for name in models if tag in (name.lower(), _stem(name).lower())]
         or [name for name in full_models if quantisation(name).lower() == tag]
         or [name for name in full_models if quantisation(name).lower() == f"ud-{tag}"]
         or ([] if wanted else full_models)
     )
-    plain = [name for name in fitting if {*DRAFT_HEADS, *BESIDE_MODELS}.isdisjoint(re.split(r"[-._/]", name.lower()))]
+    plain = [name for name in fitting if {*DRAFT_HEADS, *AUXILIARY_FILE_WORDS}.isdisjoint(re.split(r"[-._/]", name.lower()))]
     fitting = plain or fitting
     # A model that is there both whole and split counts once.
     whole = {(_stem(name), quantisation(name)) for name in fitting if part_names_of(name) == [name]}
@@ -69,7 +69,7 @@ def to_convert(files: Iterable[str], wanted: str, place: str) -> str:
     if not models:
         *others, last = QUANTISATIONS
         made = f"its safetensors can be quantised to {', '.join(others)} or {last}"
-        raise ModelNotFound(f"{place} has no {wanted[:100]}; {advice(wanted, QUANTISATIONS, made)}")
+        raise ModelNotFound(f"{place} has no {wanted[:100]}; {suggest_name(wanted, QUANTISATIONS, made)}")
     return ""
 
 

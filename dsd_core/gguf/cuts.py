@@ -86,7 +86,7 @@ class Cutter:
         return frozenset(span for span in itertools.starmap(range, ends) if not self.allows(span))
 
     @property
-    def is_whole_as_it_is(self) -> bool:
+    def can_use_original_file(self) -> bool:
         """Whether the original file can serve the full model. LongRoPE files cannot: their factors vary with the context size.
         """
         return LONG_ROPE not in self.tensors

@@ -24,13 +24,13 @@ VERSIONS = (2, 3)
 """Supported GGUF versions. llama.cpp has dropped version 1."""
 ALIGNMENT = 32
 """Default alignment of tensor data, in bytes."""
-FIRST_BYTES = 1 << 20
+INITIAL_READ_BYTES = 1 << 20
 """Size in bytes of the first header read. It covers the header of most models, except for the vocabulary."""
 MAX_HEADER_BYTES = 1 << 28
 """Maximum header size in bytes. A vocabulary of 260,000 tokens and its merges take 16 MB."""
 MAX_DIMENSIONS = 4
 """Maximum number of dimensions of a tensor, as in ggml."""
-LONG_STRING = 1 << 16
+MAX_KEY_NAME_BYTES = 1 << 16
 """Maximum length in bytes of a metadata key or tensor name."""
 
 STRING, ARRAY = 8, 9
@@ -232,7 +232,7 @@ class _Cursor:
         self.file = file
         self.name = str(file)
         self.at = 0
-        self.beginning = file.beginning(min(FIRST_BYTES, file.size))
+        self.beginning = file.beginning(min(INITIAL_READ_BYTES, file.size))
 
     def require(self, end: int) -> None:
         """Ensure that the first `end` bytes of the file are buffered."""
@@ -261,7 +261,7 @@ class _Cursor:
 
     def name_of(self, what: str) -> str:
         length = self.count()
-        if length > LONG_STRING:
+        if length > MAX_KEY_NAME_BYTES:
             raise damaged(self.name, f"the name of {what} is {length} bytes long")
         try:
             return self.take(length).decode()

@@ -46,7 +46,7 @@ class Lease:
                 lease.close()
 
     @classmethod
-    def take_free(cls, path: Path) -> "Lease | None":
+    def try_take(cls, path: Path) -> "Lease | None":
         """Acquire the lock exclusively without blocking, or return None if it is already held."""
         lease = cls(path)
         with suppress(OSError):

@@ -96,12 +96,12 @@ def _sample(model: Hyperparameters, weights: Weights) -> bytes:
     return weights.sample(found[0], SAMPLE_BYTES)
 
 
-OF_WEIGHTS = ("split.", "general.alignment")
+WEIGHT_LAYOUT_KEYS = ("split.", "general.alignment")
 
 
 def write_vocabulary(weights: Weights) -> Path:
     """Cache a metadata-only GGUF file, named by its SHA-256, and return its path. Raises StorageFull if writing fails."""
-    places = {key: place for key, place in weights.header.places.items() if not key.startswith(OF_WEIGHTS)}
+    places = {key: place for key, place in weights.header.places.items() if not key.startswith(WEIGHT_LAYOUT_KEYS)}
     beginning = weights.file.beginning(max(place.stop for place in places.values()))
     content = lay_out({key: beginning[place.start : place.stop] for key, place in places.items()}, {}).header
     path = Path(constants.HF_HOME, "dsd", "vocabularies", f"{hashlib.sha256(content).hexdigest()}.gguf")

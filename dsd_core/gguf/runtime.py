@@ -90,7 +90,7 @@ class GgufRuntime:
         return usable_bytes() if self.chosen.kind == CPU else int(self.chosen.free_bytes * (1 - HEADROOM))
 
     def is_at_hand(self, layers: range) -> bool:
-        return self.weights.are_here
+        return self.weights.are_local
 
     def load(self, layers: range, progress: Progress | None = None) -> LlamaSpan:
         file, lease = self.span_file(layers, progress)
@@ -110,7 +110,7 @@ class GgufRuntime:
         A local model that is served whole is normally loaded from its original file, and the lease is None.
         """
         cut, lease = self.cutter.cut(layers), None
-        path = self.weights.local_path if self.cutter.is_whole_as_it_is and len(layers) == self.shape.num_layers else None
+        path = self.weights.local_path if self.cutter.can_use_original_file and len(layers) == self.shape.num_layers else None
         if path is not None:
             self.weights.require_intact()
         else:

@@ -11,7 +11,7 @@ from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.model import GgufModel
 from dsd_core.gguf.weights import Weights, part_names
 from dsd_core.model.names import SHORT_NAMES, HubName, expand_short_name
-from dsd_core.model.nearest import advice
+from dsd_core.model.nearest import suggest_name
 from dsd_core.model.repository import Directory
 
 __all__ = ["GgufModel", "find"]
@@ -104,4 +104,4 @@ def _parts(path: Path) -> list[StoredFile]:
 
 def _missing(name: str) -> ModelNotFound:
     beside = (str(each) for each in Path(name).expanduser().parent.glob("*.gguf"))
-    return ModelNotFound(f"there is no file {name[:200]}; {advice(name, beside, 'check the path')}")
+    return ModelNotFound(f"there is no file {name[:200]}; {suggest_name(name, beside, 'check the path')}")

@@ -31,7 +31,7 @@ from dsd_core.gguf.weights import Weights
 
 IDLE_SECONDS = 24 * 3600.0
 """Seconds for which an unused span file stays cached, so that a restarted node need not download it again."""
-CHECKED_BYTES = 1 << 20
+VERIFY_CHUNK_BYTES = 1 << 20
 """Bytes read at a time during verification, few enough to stay in the CPU cache while they are hashed."""
 _SUM = re.compile(r"([0-9a-f]{64})  (.+)")
 
@@ -73,9 +73,9 @@ def _remove_if_stale(lock: Path, idle_seconds: float) -> None:
     last_used = max(path.stat().st_mtime for path in (lock, served) if path.exists())
     if time.time() - last_used < idle_seconds:
         return
-    if (build_lock := Lease.take_free(lock)) is None:
+    if (build_lock := Lease.try_take(lock)) is None:
         return
-    serving = Lease.take_free(served)
+    serving = Lease.try_take(served)
     try:
         if serving is not None:
             for path in (*_paths_of(lock.with_suffix(".gguf")), served, lock):
@@ -144,8 +144,8 @@ class _SpanBuilder:
     def _verify(self, file: BinaryIO, name: str, checksum: str) -> bool:
         tensor, found = self._layout.tensors[name], hashlib.sha256()
         file.seek(tensor.start)
-        for start in range(0, tensor.nbytes, CHECKED_BYTES):
-            found.update(file.read(min(CHECKED_BYTES, tensor.nbytes - start)))
+        for start in range(0, tensor.nbytes, VERIFY_CHUNK_BYTES):
+            found.update(file.read(min(VERIFY_CHUNK_BYTES, tensor.nbytes - start)))
         if found.hexdigest() != checksum:
             return False
         self._report_progress(tensor.nbytes)

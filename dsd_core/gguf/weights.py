@@ -83,7 +83,7 @@ class Weights:
         return hashlib.sha256(os.fsencode("\n".join(identities))).hexdigest()
 
     @property
-    def are_here(self) -> bool:
+    def are_local(self) -> bool:
         """Whether all weights can be read without network access."""
         return all(file.is_here for file in {place.file for place in self.places.values()})
 

@@ -14,7 +14,7 @@ from dsd_core.model.interface import Tokenizer
 
 COMPILE_SECONDS = 5.0
 """The timeout for compiling a grammar, in seconds. It exceeds the time of any grammar within llguidance's own limits."""
-MOST_COMPILED = 16
+MAX_CACHED_GRAMMARS = 16
 """The maximum number of cached compiled grammars. The least recently used is evicted."""
 
 
@@ -38,7 +38,7 @@ class Grammars:
             if grammar not in self._compiled:
                 self._compiled[grammar] = await self._compile(grammar)
             self._compiled.move_to_end(grammar)
-            if len(self._compiled) > MOST_COMPILED:
+            if len(self._compiled) > MAX_CACHED_GRAMMARS:
                 self._compiled.popitem(last=False)
             return self._compiled[grammar].copy()
 

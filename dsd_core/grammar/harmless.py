@@ -11,29 +11,29 @@ from decimal import Decimal
 from math import prod
 from typing import Any, NoReturn
 
-from dsd_core.decoding.choice.target import LONGEST_GRAMMAR
+from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS
 from dsd_core.errors import UsageError
 
-MOST_REMAINDERS = 10_000
+MAX_REMAINDERS = 10_000
 """The maximum number of remainders that llguidance may track for `multipleOf`: 10,007 take 0.07 s, 1,000,003 take 20 s."""
-MOST_PARTS = 256
+MAX_SUBGRAMMARS = 256
 """The maximum number of subgrammars in a grammar."""
 JOINING = frozenset({"anyOf", "oneOf", "$ref"})
 """Keywords that intersect subschemas with sibling keywords, as `allOf` always does. Their remainder counts then multiply."""
 EMBEDDED = re.compile(r"%(json|regex|lark|import)\b")
 
 
-def require_harmless(text: str) -> None:
+def require_safe_grammar(text: str) -> None:
     """Raise UsageError if a grammar is malformed or would take too long to compile."""
-    if len(text) > LONGEST_GRAMMAR:
-        raise UsageError(f"the schema has {len(text)} characters, over the limit of {LONGEST_GRAMMAR}; shorten it")
+    if len(text) > MAX_GRAMMAR_CHARS:
+        raise UsageError(f"the schema has {len(text)} characters, over the limit of {MAX_GRAMMAR_CHARS}; shorten it")
     try:
         grammar = json.loads(text, parse_constant=_refuse)
     except (ValueError, RecursionError):
         raise UsageError("the grammar is not valid JSON; send it in llguidance's format") from None
     parts = grammar.get("grammars") if isinstance(grammar, dict) else None
-    if not isinstance(parts, list) or not 0 < len(parts) <= MOST_PARTS or not all(isinstance(part, dict) for part in parts):
-        raise UsageError(f"the grammar does not have 1 to {MOST_PARTS} parts; send it in llguidance's format")
+    if not isinstance(parts, list) or not 0 < len(parts) <= MAX_SUBGRAMMARS or not all(isinstance(part, dict) for part in parts):
+        raise UsageError(f"the grammar does not have 1 to {MAX_SUBGRAMMARS} parts; send it in llguidance's format")
     for part in parts:
         if EMBEDDED.search(str(part.get("lark_grammar"))):
             raise UsageError("the grammar has a schema within its rules; give that a part of its own")
@@ -48,8 +48,8 @@ def require_small_multiples(schema: Any) -> None:
         if isinstance(value, int | float) and not isinstance(value, bool):
             remainders.add(_remainders(value))
     worst = prod(remainders) if joins else max(remainders, default=1)
-    if worst > MOST_REMAINDERS:
-        raise UsageError(f"the schema's multipleOf is too large; keep it, and any combined ones, within {MOST_REMAINDERS}")
+    if worst > MAX_REMAINDERS:
+        raise UsageError(f"the schema's multipleOf is too large; keep it, and any combined ones, within {MAX_REMAINDERS}")
 
 
 def _remainders(multiple: float) -> int:

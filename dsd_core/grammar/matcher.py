@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.errors import UsageError
-from dsd_core.grammar.harmless import require_harmless
+from dsd_core.grammar.harmless import require_safe_grammar
 from dsd_core.large_stack import on_large_stack
 
 LIMITS = LLParserLimits(verbose_errors=False, initial_lexer_fuel=200_000, step_lexer_fuel=500_000)
@@ -28,7 +28,7 @@ class Matcher:
 
     def __init__(self, vocabulary: LLTokenizer, grammar: Grammar) -> None:
         """Compile `grammar`, which takes milliseconds, or a second at worst. Raises UsageError if it cannot be enforced."""
-        require_harmless(grammar.text)
+        require_safe_grammar(grammar.text)
         self._ends = np.unique(np.array(grammar.end_tokens, dtype=np.int64))
         self._size = vocabulary.vocab_size
         if not (self._ends.size and self._ends[-1] < self._size):

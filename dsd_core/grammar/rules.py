@@ -4,12 +4,12 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from dsd_core.decoding.choice.target import LONGEST_GRAMMAR
+from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS
 from dsd_core.errors import UsageError
 from dsd_core.grammar.cases import Schema
 from dsd_core.grammar.normalize import normalize
 
-ONE_WAY = {"whitespace_flexible": False, "key_separator": ": ", "item_separator": ", "}
+FIXED_WHITESPACE = {"whitespace_flexible": False, "key_separator": ": ", "item_separator": ", "}
 
 
 class Rules:
@@ -29,8 +29,8 @@ class Rules:
     def add(self, name: str, rule: str) -> str:
         """Define `name` and return it. Raises UsageError once the grammar is too long to send."""
         self._length += len(rule) - len(self._rules.get(name, ""))
-        if self._length > LONGEST_GRAMMAR:
-            raise UsageError(f"the schema's grammar is too long, over the limit of {LONGEST_GRAMMAR} characters; shorten it")
+        if self._length > MAX_GRAMMAR_CHARS:
+            raise UsageError(f"the schema's grammar is too long, over the limit of {MAX_GRAMMAR_CHARS} characters; shorten it")
         self._rules[name] = rule
         return name
 
@@ -44,7 +44,7 @@ class Rules:
 
     def schema(self, schema: Schema) -> str:
         """Return a reference to JSON that llguidance compiles from `schema` itself."""
-        written = json.dumps(written_one_way(schema))
+        written = json.dumps(with_fixed_whitespace(schema))
         return f"@{self._schemas.setdefault(written, f'json_{len(self._schemas)}')}"
 
     def joined(self) -> str:
@@ -58,9 +58,9 @@ class Rules:
         return self._names[prefix, body]
 
 
-def written_one_way(schema: Schema) -> Schema:
+def with_fixed_whitespace(schema: Schema) -> Schema:
     """Return the normalised schema with the options that make llguidance write it as `json.dumps` does."""
-    return {**normalize(schema), "x-guidance": ONE_WAY}
+    return {**normalize(schema), "x-guidance": FIXED_WHITESPACE}
 
 
 def joined_grammar(*parts: Mapping[str, Any]) -> str:

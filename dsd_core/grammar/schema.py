@@ -5,9 +5,9 @@ from typing import Any
 from dsd_core.grammar.cases import MAX_STEPS, Resolver, Schema, accepts
 from dsd_core.grammar.json_syntax import JsonSyntax
 from dsd_core.grammar.normalize import normalize
-from dsd_core.grammar.rules import Rules, joined_grammar, written_one_way
+from dsd_core.grammar.rules import Rules, joined_grammar
 
-__all__ = ["ANY_OBJECT", "Schema", "is_valid", "joined_grammar", "schema_grammar", "written_one_way"]
+__all__ = ["ANY_OBJECT", "Schema", "is_valid", "joined_grammar", "schema_grammar"]
 
 ANY_OBJECT: Schema = {"type": "object"}
 

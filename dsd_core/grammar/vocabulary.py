@@ -14,11 +14,11 @@ def read_vocabulary(tokenizer: Tokenizer, width: int) -> LLTokenizer:
     """Build an llguidance vocabulary for logits of size `width`. This takes tenths of a second, or seconds for the largest."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     source = _OfGguf(tokenizer, width) if backend is None else _OfTransformers(backend.to_str(), tokenizer, width)
-    source.encode = lru_cache(MOST_TEXTS)(source.encode)  # type: ignore[method-assign]
+    source.encode = lru_cache(MAX_CACHED_TEXTS)(source.encode)  # type: ignore[method-assign]
     return LLTokenizer(TokenizerWrapper(source), n_vocab=width, eos_token=source.eos_token_id)
 
 
-MOST_TEXTS = 8192
+MAX_CACHED_TEXTS = 8192
 """The maximum number of cached tokenizations.
 
 Text that a schema forces recurs in every completion. Tokenizing it in a worker process takes 1 ms, or 100 ms if that process

@@ -10,9 +10,9 @@ ROOT = 0
 
 
 @dataclass(slots=True, eq=False)
-class Node:
+class BranchToken:
     id: int
-    parent: "Node | None"
+    parent: "BranchToken | None"
     position: int
     number: int
     """The token's arrival index within its session."""
@@ -25,10 +25,10 @@ class Node:
     """The llama.cpp sequence that ends at this token, if any."""
     row: "Row | None" = None
     """The token's row in the forward pass being planned, if any."""
-    children: "list[Node]" = field(default_factory=list)
+    children: "list[BranchToken]" = field(default_factory=list)
 
     @property
-    def above(self) -> "Node":
+    def above(self) -> "BranchToken":
         assert self.parent is not None, "the root has no parent"
         return self.parent
 
@@ -42,7 +42,7 @@ class Node:
 class Row:
     """A tree token scheduled for a forward pass, with the llama.cpp sequences that it joins."""
 
-    branches: "Branches"
+    branches: "SessionTree"
     number: int
     """The token's arrival index within its session, under which its input is saved for recomputation."""
     index: int | None
@@ -53,30 +53,30 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Arrival:
+class NewTokens:
     """The tree tokens that one frame adds to a session. Parents precede their children."""
 
-    branches: "Branches"
+    branches: "SessionTree"
     nodes: Sequence[int]
     parents: Sequence[int]
     asked: Sequence[int]
     """Indices of the rows that need logits."""
 
 
-class Branches:
+class SessionTree:
     """A session's tree of at most `capacity` tokens, each either in the KV cache or recomputed on demand."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
-        self.root = Node(ROOT, None, position=-1, number=-1, computed=True, cached=True)
+        self.root = BranchToken(ROOT, None, position=-1, number=-1, computed=True, cached=True)
         self.nodes = {ROOT: self.root}
         self.highest = ROOT
         self.number = 0
-        self.tips: dict[int, Node] = {}
+        self.tips: dict[int, BranchToken] = {}
         """The last tree token of each of the session's sequences, by sequence id."""
-        self.parked: dict[int, Node] = {}
+        self.parked: dict[int, BranchToken] = {}
         """Sequences that no leaf needs, each mapped to the last token of the prefix that it still holds."""
-        self.waiting: list[Node] = []
+        self.waiting: list[BranchToken] = []
         """Tree tokens that have arrived but have not been computed yet."""
         self.deepest = -1
         """The highest position that any token of the session has reached."""
@@ -100,12 +100,12 @@ class Branches:
             highest = node
             new.add(node)
 
-    def add(self, arrival: Arrival) -> None:
+    def add(self, arrival: NewTokens) -> None:
         self.is_lost = False
         asked = set(arrival.asked)
         for index, (node, parent_id) in enumerate(zip(arrival.nodes, arrival.parents, strict=True)):
             parent = self.nodes[parent_id]
-            new = Node(node, parent, parent.position + 1, self.number, index, index in asked)
+            new = BranchToken(node, parent, parent.position + 1, self.number, index, index in asked)
             parent.children.append(new)
             self.nodes[node] = new
             self.waiting.append(new)
@@ -117,7 +117,7 @@ class Branches:
         """Start the tree with a cached prefix, with ids 1 to `length`. `number` is the next token's arrival index."""
         node = self.root
         for place in range(length):
-            new = Node(place + 1, node, place, place, computed=True, cached=True)
+            new = BranchToken(place + 1, node, place, place, computed=True, cached=True)
             node.children.append(new)
             self.nodes[new.id] = node = new
         self.highest, self.deepest, self.number = length, length - 1, number
@@ -130,7 +130,7 @@ class Branches:
         self.nodes = {ROOT: self.root} | {node.id: node for node in nodes}
         self.highest = len(line)
 
-    def end(self, sequence: int, node: Node) -> None:
+    def end(self, sequence: int, node: BranchToken) -> None:
         """Record that `sequence` ends at a tree token at which no other sequence ends."""
         self.tips[sequence] = node
         node.sequence = sequence
@@ -140,7 +140,7 @@ class Branches:
         self.unguarded = position if self.unguarded is None else min(position, self.unguarded)
 
 
-def subtree(node: Node) -> Iterator[Node]:
+def subtree(node: BranchToken) -> Iterator[BranchToken]:
     below = [node]
     while below:
         node = below.pop()
@@ -148,14 +148,14 @@ def subtree(node: Node) -> Iterator[Node]:
         below += node.children
 
 
-def sequence_through(node: Node) -> int:
+def sequence_through(node: BranchToken) -> int:
     """Return a sequence that contains the given cached tree token."""
     while node.sequence is None:
         node = next(child for child in node.children if child.cached)
     return node.sequence
 
 
-def common_ancestor(first: Node, second: Node) -> Node:
+def common_ancestor(first: BranchToken, second: BranchToken) -> BranchToken:
     """Return the lowest common ancestor of two tree tokens."""
     while first is not second:
         if first.position > second.position:
@@ -165,7 +165,7 @@ def common_ancestor(first: Node, second: Node) -> Node:
     return first
 
 
-def tail_of(tip: Node, stop: Node) -> list[Node]:
+def tail_of(tip: BranchToken, stop: BranchToken) -> list[BranchToken]:
     """Return `tip` and those of its ancestors below `stop` that no other cached leaf shares, deepest first."""
     tail = [tip]
     while tail[-1].above is not stop and sum(child.cached for child in tail[-1].above.children) == 1:
@@ -173,5 +173,5 @@ def tail_of(tip: Node, stop: Node) -> list[Node]:
     return tail
 
 
-def is_awaited(tip: Node) -> bool:
+def is_awaited(tip: BranchToken) -> bool:
     return any(not child.computed for child in tip.children)

@@ -31,24 +31,24 @@ from numpy.typing import NDArray
 from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.llama.batch_invariance import MAX_ROWS_WITH_BLAS, AppendOnlyCache, use_reference_kernels
 from dsd_core.llama.cpu_turns import CpuTurns, queue_directory, usable_cores
-from dsd_core.llama.devices import CPU, Device, choose, devices_of, has_helper
+from dsd_core.llama.devices import CPU, Device, choose, devices_of, has_accelerator
 from dsd_core.llama.kv_cache import KvCache, State
 from dsd_core.llama.layouts import Batch
 from dsd_core.llama.library import Library, OnTensor
-from dsd_core.llama.messages import Answer, Message
+from dsd_core.llama.messages import Message, RequestHandler
 
 Array = NDArray[Any]
 
 REMOVE, COPY = 0, 1
 """KV cache operation codes, packed as [REMOVE, sequence, start, 0, 0] and [COPY, source, target, start, stop]."""
 
-READ = {"load_mode": 0, "use_mmap": False}
+NO_MMAP = {"load_mode": 0, "use_mmap": False}
 """Model parameters that disable mmap, under their old and new names.
 
 Mapped weights would count as free memory, which would then be given to sessions.
 """
 
-MOST_ROWS = 512
+MAX_PASS_ROWS = 512
 """Maximum rows per forward pass. Larger batches use more memory and are no faster."""
 
 TILE_ROWS = 64
@@ -64,19 +64,19 @@ llama.cpp allocates logits for every output row, even in a span that only return
 """
 
 
-PART = 1024
+SWAP_BLOCK_TOKENS = 1024
 """Tokens per block of a swapped-out prefix, so that a short prefix can be restored without the rest."""
 
 
-def part_of(window: int) -> int:
+def swap_block_tokens(window: int) -> int:
     """Return the tokens per swap block for a sliding window of `window` tokens (0: no window).
 
     llama.cpp does not save cells outside the last token's window, but a truncated prefix needs them again.
     """
-    return window or PART
+    return window or SWAP_BLOCK_TOKENS
 
 
-def answers(library: Library) -> dict[str, Answer]:
+def answers(library: Library) -> dict[str, RequestHandler]:
     span = _Span(library)
     return {
         "load": span.load,
@@ -170,7 +170,7 @@ class _Span:
         return Message("done")
 
     def put_away(self, request: Message) -> Message:
-        fields, step = request.fields, part_of(self._window)
+        fields, step = request.fields, swap_block_tokens(self._window)
         parts = []
         for start in range(0, fields["length"], step):
             self._cache.copy(fields["sequence"], self._spare, start, start + step)
@@ -180,7 +180,7 @@ class _Span:
         return Message("done", {"nbytes": sum(part.nbytes for part in parts)})
 
     def bring_back(self, request: Message) -> Message:
-        fields, step = request.fields, part_of(self._window)
+        fields, step = request.fields, swap_block_tokens(self._window)
         length = fields["length"]
         for part in self._stored[fields["number"]][: -(-length // step)]:
             if not self._cache.write(min(step, length), partial(self._cache.restore_sequence, self._spare, part)):
@@ -211,7 +211,7 @@ class _Span:
         handle = None if device.kind == CPU else self._calls.ggml_backend_dev_get(device.index)
         devices = (C.c_void_p * 2)(handle, None)
         params.devices = C.cast(devices, C.c_void_p)
-        for name, value in READ.items():
+        for name, value in NO_MMAP.items():
             setattr(params, name, value)  # harmless if this release's struct lacks the field
         params.use_extra_bufts = not self._deterministic  # repacked weights
         model: int | None = self._calls.llama_model_load_from_file(os.fsencode(path), params)
@@ -252,12 +252,12 @@ class _Span:
 
     def _max_rows(self) -> int:
         """Return the maximum rows per forward pass. Except in the last span, every row takes space in the logits buffer."""
-        if self._deterministic and has_helper(self._library):
+        if self._deterministic and has_accelerator(self._library):
             return MAX_ROWS_WITH_BLAS
         if self._ends:
-            return MOST_ROWS
+            return MAX_PASS_ROWS
         nbytes = max(OUTPUT_BYTES, self._calls.llama_model_size(self._model) // 16)
-        return min(MOST_ROWS, TILE_ROWS * max(1, int(nbytes // (4 * self._vocabulary * TILE_ROWS))))
+        return min(MAX_PASS_ROWS, TILE_ROWS * max(1, int(nbytes // (4 * self._vocabulary * TILE_ROWS))))
 
     def _decode(self, positions: Array, counts: Array, sequences: Array, marks: Array, rows: Array) -> Array:
         """Run one pass, and return its logits or hidden states. The rows were validated, so a failure ends the process."""

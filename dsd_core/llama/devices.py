@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from dsd_core.errors import UsageError
 from dsd_core.llama.library import Library
-from dsd_core.llama.messages import Answer, Message
+from dsd_core.llama.messages import Message, RequestHandler
 
-CPU, GPU, INTEGRATED, HELPER = 0, 1, 2, 3
+CPU, GPU, INTEGRATED, ACCELERATOR = 0, 1, 2, 3
 """Values of ggml_backend_dev_type. The last is an accelerator that assists the CPU, such as BLAS."""
 
 NAMES = {"mtl": "metal"}
@@ -46,10 +46,10 @@ def devices_of(library: Library) -> list[Device]:
     return found
 
 
-def has_helper(library: Library) -> bool:
+def has_accelerator(library: Library) -> bool:
     calls = library.calls
     devices = map(calls.ggml_backend_dev_get, range(calls.ggml_backend_dev_count()))
-    return any(calls.ggml_backend_dev_type(device) == HELPER for device in devices)
+    return any(calls.ggml_backend_dev_type(device) == ACCELERATOR for device in devices)
 
 
 def choose(devices: Sequence[Device], wanted: str) -> Device:
@@ -69,7 +69,7 @@ def devices_in(reply: Message) -> list[Device]:
     return [Device(*row) for row in reply.fields["devices"]]
 
 
-def answers(library: Library) -> dict[str, Answer]:
+def answers(library: Library) -> dict[str, RequestHandler]:
     """Return the `devices` handler, which lists [name, description, kind, index, total_bytes, free_bytes] per device."""
 
     def devices(_: Message) -> Message:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from dsd_core.errors import ModelNotFound
 from dsd_core.large_stack import on_large_stack
 from dsd_core.llama.library import Library, OnLog
-from dsd_core.llama.messages import Answer, Message
+from dsd_core.llama.messages import Message, RequestHandler
 
 P, I32, SIZE = C.c_void_p, C.c_int32, C.c_size_t
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
@@ -29,7 +29,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
 ERROR = 4
 """The ggml_log_level value for errors."""
 
-LONGEST_PIECE = 1 << 16
+MAX_PIECE_BYTES = 1 << 16
 """Maximum length of one token's text, in bytes."""
 SHORT_TEXT = 1 << 12
 """Maximum bytes of text that are tokenized on the calling thread's stack."""
@@ -49,7 +49,7 @@ class Override(C.Structure):
     _fields_ = (("tag", C.c_int), ("key", C.c_char * 128), ("value", C.c_int64), ("rest", C.c_char * 120))
 
 
-ONE_PART = (Override * 2)(Override(tag=0, key=b"split.count", value=0))
+SINGLE_SHARD = (Override * 2)(Override(tag=0, key=b"split.count", value=0))
 """Metadata overrides that load the first shard, which has the whole vocabulary, alone. An empty entry ends the list."""
 
 
@@ -60,7 +60,7 @@ class LoadedVocabulary:
         self._calls = library.calls
         self._calls.declare(_SIGNATURES)
         self._vocabulary: int | None = None
-        self._buffer = C.create_string_buffer(LONGEST_PIECE)
+        self._buffer = C.create_string_buffer(MAX_PIECE_BYTES)
 
     def load(self, request: Message) -> Message:
         """Load the vocabulary of the GGUF file `path`.
@@ -93,7 +93,7 @@ class LoadedVocabulary:
     def _open(self, path: Path) -> int:
         params = self._calls.llama_model_default_params()
         params.vocab_only = True
-        params.kv_overrides = C.cast(ONE_PART, P)
+        params.kv_overrides = C.cast(SINGLE_SHARD, P)
         with self._errors() as errors:
             model: int | None = self._calls.llama_model_load_from_file(bytes(path), params)
         if not model:
@@ -116,7 +116,7 @@ class LoadedVocabulary:
 
     def _piece(self, vocabulary: int | None, token: int) -> bytes:
         """Return the bytes that a token decodes to."""
-        length = self._calls.llama_token_to_piece(vocabulary, token, self._buffer, LONGEST_PIECE, 0, True)
+        length = self._calls.llama_token_to_piece(vocabulary, token, self._buffer, MAX_PIECE_BYTES, 0, True)
         return C.string_at(self._buffer, max(0, length))
 
     def _metadata(self, model: int, key: str) -> str | None:
@@ -144,7 +144,7 @@ class LoadedVocabulary:
         self._calls.llama_log_set(C.cast(before, OnLog), data)
 
 
-def answers(library: Library) -> dict[str, Answer]:
+def answers(library: Library) -> dict[str, RequestHandler]:
     vocabulary = LoadedVocabulary(library)
     return {"vocabulary": vocabulary.load, "tokenize": vocabulary.tokenize}
 

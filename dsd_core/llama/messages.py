@@ -26,7 +26,7 @@ class Message:
     arrays: Sequence[NDArray[Any]] = ()
 
 
-Answer = Callable[[Message], Message]
+RequestHandler = Callable[[Message], Message]
 """A request handler in the worker. A DsdError is re-raised in the parent; any other exception ends the worker."""
 
 

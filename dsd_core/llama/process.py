@@ -20,7 +20,7 @@ from dsd_core.errors import DsdError, PeerLost, TimedOut
 from dsd_core.llama import library
 from dsd_core.llama.messages import Message, read, write
 
-PATIENCE = 600.0
+WORKER_TIMEOUT_SECONDS = 600.0
 """The default timeout of a worker request in seconds, sized for a frame of the largest models on the slowest machines."""
 
 SPIN_VARIABLE, SPIN = "GOMP_SPINCOUNT", "100000"
@@ -69,7 +69,7 @@ class WorkerProcess:
         """Start a worker and wait until it is ready. Raises UsageError if llama.cpp is missing or unsupported."""
         process = cls(library.find())
         try:
-            process.cuts_windows = process._reply(PATIENCE).fields["cuts_windows"]
+            process.cuts_windows = process._reply(WORKER_TIMEOUT_SECONDS).fields["cuts_windows"]
         except BaseException:
             process.close()
             raise
@@ -84,7 +84,7 @@ class WorkerProcess:
         return self._process.poll() is not None
 
     def ask(self, kind: str, *arrays: NDArray[Any], patience: float | None = None, **fields: Any) -> Message:
-        """Send a request and return the reply, waiting up to `patience` seconds (default: `PATIENCE`).
+        """Send a request and return the reply, waiting up to `patience` seconds (default: `WORKER_TIMEOUT_SECONDS`).
 
         Re-raises the worker's DsdError. Raises PeerLost if the worker exits, and TimedOut if it does not reply.
         """
@@ -93,7 +93,7 @@ class WorkerProcess:
                 write(self._process.stdin, Message(kind, fields, arrays))  # type: ignore[arg-type]
             except (OSError, ValueError):  # the pipe is broken or closed
                 raise self._lost() from None
-            return self._reply(PATIENCE if patience is None else patience)
+            return self._reply(WORKER_TIMEOUT_SECONDS if patience is None else patience)
 
     def close(self) -> None:
         """Kill the worker, even during a request. Closing twice is harmless."""

@@ -23,10 +23,10 @@ from heapq import heappop, heappush
 
 from dsd_core.llama.branches import (
     ROOT,
-    Arrival,
-    Branches,
-    Node,
+    BranchToken,
+    NewTokens,
     Row,
+    SessionTree,
     common_ancestor,
     is_awaited,
     sequence_through,
@@ -64,7 +64,7 @@ class Pass:
     rows: list[Row]
 
 
-class Sequences:
+class SequenceAllocator:
     """An allocator of llama.cpp sequence ids. A session needs at least one, or two with sliding-window attention."""
 
     def __init__(self, count: int, *, remembered: int, window: int = 0) -> None:
@@ -78,19 +78,19 @@ class Sequences:
         self._remembered = remembered
         self._free: list[int] = []
         self._free_guards: list[int] = []
-        self._sessions: list[Branches] = []
+        self._sessions: list[SessionTree] = []
         self._due: list[Operation] = []
         """KV cache operations to apply before the next forward pass."""
         self.grow(count)
 
-    def open(self, capacity: int) -> Branches:
-        branches = Branches(capacity)
+    def open(self, capacity: int) -> SessionTree:
+        branches = SessionTree(capacity)
         if self.window:
             branches.guard = heappop(self._free_guards)
         self._sessions.append(branches)
         return branches
 
-    def open_line(self, capacity: int, length: int) -> Branches:
+    def open_prefix(self, capacity: int, length: int) -> SessionTree:
         """Open a session that starts with a prefix of `length` tokens, with ids 1, 2, ...
 
         The prefix has no saved inputs. The last token's sequence and the guard are empty, and the caller must fill both before
@@ -104,15 +104,15 @@ class Sequences:
             self._due = planner.operations
         return branches
 
-    def copy_line(self, source: Branches, line: Sequence[int], capacity: int) -> Branches:
+    def copy_prefix(self, source: SessionTree, line: Sequence[int], capacity: int) -> SessionTree:
         """Open a session that shares the KV cells of `line`, a fully cached path in another session's tree."""
-        branches = self.open_line(capacity, len(line))
+        branches = self.open_prefix(capacity, len(line))
         for sequence in branches.tips:
             self._due.append(Copy(sequence_through(source.nodes[line[-1]]), sequence, 0, len(line)))
             branches.changed(0)
         return branches
 
-    def keep(self, branches: Branches, line: Sequence[int]) -> None:
+    def keep(self, branches: SessionTree, line: Sequence[int]) -> None:
         """Prune the tree to the fully cached path `line`, renumber it as 1, 2, ..., and invalidate its saved inputs."""
         for node, below in zip((ROOT, *line), (*line, None), strict=True):
             others = [child.id for child in branches.nodes[node].children if child.id != below]
@@ -120,7 +120,7 @@ class Sequences:
         branches.rename(line)
         branches.number += self._remembered
 
-    def cut(self, branches: Branches, length: int) -> None:
+    def cut(self, branches: SessionTree, length: int) -> None:
         """Truncate a cached prefix to `length` tokens."""
         self.free(branches, [length + 1])
         branches.highest = length
@@ -129,7 +129,7 @@ class Sequences:
         """Return an empty pass that applies pending operations and updates all guards, so llama.cpp may allocate cells."""
         return _Planner(self, [], 0, 0).plan()
 
-    def close(self, branches: Branches) -> None:
+    def close(self, branches: SessionTree) -> None:
         for sequence in (*branches.tips, *branches.parked):
             self._release(sequence)
         if branches.guard is not None:
@@ -143,14 +143,14 @@ class Sequences:
             heappush(self._free_guards if self.window and sequence % 2 else self._free, sequence)
         self.count = count
 
-    def free(self, branches: Branches, nodes: Iterable[int]) -> None:
+    def free(self, branches: SessionTree, nodes: Iterable[int]) -> None:
         """Remove the given tree tokens and their descendants. No later token may have one of them as its parent."""
         for node_id in sorted(nodes):
             node = branches.nodes.get(node_id)
             if node is not None and node is not branches.root:
                 self._cut(branches, node)
 
-    def plan(self, arrivals: Sequence[Arrival], *, rows: int, asked: int) -> Iterator[Pass]:
+    def plan(self, arrivals: Sequence[NewTokens], *, rows: int, asked: int) -> Iterator[Pass]:
         """Yield passes of at most `rows` rows, `asked` of them with logits, until all new tokens are computed.
 
         If a session's `is_lost` is set during planning, its remaining tokens are skipped.
@@ -177,22 +177,22 @@ class Sequences:
     def take_free(self) -> int | None:
         return heappop(self._free) if self._free else None
 
-    def unguarded(self) -> list[Branches]:
+    def unguarded(self) -> list[SessionTree]:
         """Return the sessions that have filled the sliding window and whose guard sequence is out of date."""
         return [each for each in self._sessions if each.unguarded is not None and each.deepest + 1 >= self.window > 0]
 
-    def richest(self) -> list[Branches]:
+    def by_sequence_count(self) -> list[SessionTree]:
         """Return the sessions in descending order of the number of sequences that they use."""
         return sorted(self._sessions, key=lambda branches: len(branches.tips), reverse=True)
 
-    def is_forgotten(self, branches: Branches, node: Node) -> bool:
+    def is_forgotten(self, branches: SessionTree, node: BranchToken) -> bool:
         return branches.number - node.number > self._remembered
 
     def _release(self, sequence: int) -> None:
         self._due.append(Remove(sequence, 0))
         heappush(self._free, sequence)
 
-    def _cut(self, branches: Branches, node: Node) -> None:
+    def _cut(self, branches: SessionTree, node: BranchToken) -> None:
         """Remove a tree token and its descendants. Its parent may become the end of a sequence."""
         parent = node.above
         parent.children.remove(node)
@@ -217,20 +217,20 @@ class Sequences:
 class _Planner:
     """The builder of one forward pass, which assigns sequences to waiting tree tokens."""
 
-    def __init__(self, sequences: Sequences, sessions: Sequence[Branches], rows: int, asked: int) -> None:
+    def __init__(self, sequences: SequenceAllocator, sessions: Sequence[SessionTree], rows: int, asked: int) -> None:
         self._sequences = sequences
         self._sessions = sessions
         self._max_rows = rows
         self._max_asked = asked
         self._asked = 0
         self._pass = Pass(sequences.take_due(), [])
-        self._placed: list[Node] = []
+        self._placed: list[BranchToken] = []
 
     @property
     def operations(self) -> list[Operation]:
         return self._pass.operations
 
-    def take_for(self, branches: Branches) -> int:
+    def take_for(self, branches: SessionTree) -> int:
         """Return an empty sequence for a session that has none."""
         sequence = self._take(branches, branches.root, is_bounded=False)
         assert sequence is not None, "there is a sequence for each session"
@@ -247,7 +247,7 @@ class _Planner:
             node.row = None
         return self._pass
 
-    def _place_all(self, branches: Branches, is_bounded: bool) -> None:
+    def _place_all(self, branches: SessionTree, is_bounded: bool) -> None:
         waiting = []
         for at, node in enumerate(branches.waiting):
             if len(self._pass.rows) == self._max_rows:
@@ -257,7 +257,7 @@ class _Planner:
                 waiting.append(node)
         branches.waiting = [] if branches.is_lost else waiting
 
-    def _place(self, branches: Branches, node: Node, is_bounded: bool) -> bool:
+    def _place(self, branches: SessionTree, node: BranchToken, is_bounded: bool) -> bool:
         """Add a tree token to the pass, after any evicted ancestors. Return False if it has to wait."""
         evicted, ancestor = [], node.above
         if not ancestor.computed:
@@ -270,7 +270,7 @@ class _Planner:
             return False
         return all(self._put(branches, each, is_bounded) for each in (*reversed(evicted), node))
 
-    def _put(self, branches: Branches, node: Node, is_bounded: bool) -> bool:
+    def _put(self, branches: SessionTree, node: BranchToken, is_bounded: bool) -> bool:
         """Append a tree token to a sequence that ends at its parent. Return False if no row or sequence is available."""
         is_asked = node.is_asked and not node.computed
         if len(self._pass.rows) == self._max_rows or (is_asked and self._asked == self._max_asked):
@@ -288,7 +288,7 @@ class _Planner:
         self._placed.append(node)
         return True
 
-    def _branch_off(self, branches: Branches, node: Node, is_bounded: bool) -> bool:
+    def _branch_off(self, branches: SessionTree, node: BranchToken, is_bounded: bool) -> bool:
         """Fork a sequence that ends at an inner tree token. Return False if no sequence is available."""
         sequence = self._take(branches, node, is_bounded)
         if sequence is None:
@@ -306,7 +306,7 @@ class _Planner:
         branches.end(sequence, node)
         return True
 
-    def _take(self, branches: Branches, node: Node, is_bounded: bool) -> int | None:
+    def _take(self, branches: SessionTree, node: BranchToken, is_bounded: bool) -> int | None:
         """Return an empty sequence or one that the session parked, evicting a leaf if necessary.
 
         Return None if there is none, or if the eviction left a sequence ending at `node`.
@@ -317,7 +317,7 @@ class _Planner:
         sequence = next(reversed(branches.parked)) if branches.parked else self._sequences.take_free()
         if sequence is not None:
             return sequence
-        others = self._sequences.richest()
+        others = self._sequences.by_sequence_count()
         for other in others:
             if other.parked:
                 sequence, _ = other.parked.popitem()
@@ -329,12 +329,12 @@ class _Planner:
         idle = self._idle_tip(branches)
         return self._evict(branches, idle, node) if idle else None
 
-    def _idle_tip(self, branches: Branches) -> Node | None:
+    def _idle_tip(self, branches: SessionTree) -> BranchToken | None:
         """Choose a leaf outside this pass to evict: preferably one without waiting children, then the cheapest to recompute."""
         idle = [tip for tip in branches.tips.values() if tip.row is None]
         return min(idle, key=lambda tip: (is_awaited(tip), len(tail_of(tip, branches.root)), tip.id), default=None)
 
-    def _evict(self, branches: Branches, tip: Node, stop: Node) -> int | None:
+    def _evict(self, branches: SessionTree, tip: BranchToken, stop: BranchToken) -> int | None:
         """Evict a leaf and its unshared ancestors. Return the freed sequence, or None if it now ends at `stop`."""
         tail = tail_of(tip, stop)
         for node in tail:
@@ -350,7 +350,7 @@ class _Planner:
         branches.end(sequence, stop)
         return None
 
-    def _guard(self, branches: Branches) -> None:
+    def _guard(self, branches: SessionTree) -> None:
         """Update the guard sequence to hold every token of the session that was cached before this pass, once each."""
         start, branches.unguarded = branches.unguarded, None
         assert start is not None, "the guard is out of date"

@@ -7,15 +7,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.errors import ProtocolError, UnsupportedModel
-from dsd_core.llama.branches import Arrival, Row
-from dsd_core.llama.session_memory import LlamaMemory
+from dsd_core.llama.branches import NewTokens, Row
+from dsd_core.llama.session_memory import LlamaSessionCache
 from dsd_core.model.interface import Output, TreeRows
 from dsd_core.wire.hidden import DType, HiddenStates
 
 Inputs = NDArray[Any]
 """A span's input: [rows] int32 token ids, or [rows, hidden_size] float32 hidden states."""
 
-LARGEST = 1e30
+MAX_HIDDEN_MAGNITUDE = 1e30
 """The bound on the magnitude of hidden states.
 
 Larger values overflow float32 within a few layers and corrupt the KV cache for other sessions too.
@@ -36,22 +36,22 @@ def hidden_of(rows: TreeRows, hidden_size: int) -> Inputs:
     shape = (DType.FLOAT32, len(rows.nodes), hidden_size)
     if hidden is not None and hidden.rows and (hidden.dtype, hidden.rows, hidden.width) == shape:
         states = np.frombuffer(hidden.data, np.float32).reshape(hidden.rows, hidden.width)
-        if is_sound(states):
+        if is_in_range(states):
             return states
     raise ProtocolError(f"a later stage takes finite hidden states of size {hidden_size} in float32")
 
 
-def is_sound(states: NDArray[np.float32]) -> bool:
+def is_in_range(states: NDArray[np.float32]) -> bool:
     """Return whether all values are finite and small enough not to overflow in later layers."""
-    return not states.size or bool(states.min() > -LARGEST and states.max() < LARGEST)
+    return not states.size or bool(states.min() > -MAX_HIDDEN_MAGNITUDE and states.max() < MAX_HIDDEN_MAGNITUDE)
 
 
 class SessionFrame:
     """One session's part of a batch."""
 
-    def __init__(self, rows: TreeRows, memory: LlamaMemory, inputs: Inputs, *, ends: bool) -> None:
+    def __init__(self, rows: TreeRows, memory: LlamaSessionCache, inputs: Inputs, *, ends: bool) -> None:
         self.branches = memory.branches
-        self.arrival = Arrival(memory.branches, rows.nodes.tolist(), rows.parents.tolist(), rows.asked if ends else ())
+        self.arrival = NewTokens(memory.branches, rows.nodes.tolist(), rows.parents.tolist(), rows.asked if ends else ())
         self._memory = memory
         self._inputs = inputs
         self._ends = ends
@@ -69,7 +69,7 @@ class SessionFrame:
         indices = [row.index for row in rows]
         if indices == list(range(len(self._inputs))):
             return self._inputs
-        return np.stack([self._memory.recall(row.number) if row.index is None else self._inputs[row.index] for row in rows])
+        return np.stack([self._memory.saved_input(row.number) if row.index is None else self._inputs[row.index] for row in rows])
 
     def take(self, rows: Sequence[Row], output: NDArray[np.float32]) -> None:
         """Store a pass's output for new rows: hidden states for each, or logits for those that need them."""
@@ -85,7 +85,7 @@ class SessionFrame:
     def result(self) -> Output:
         """Return the frame's logits or hidden states. Raises UnsupportedModel if values overflowed float32."""
         assert self._output is not None, "the frame has no output yet"
-        if not is_sound(self._output):
+        if not is_in_range(self._output):
             raise UnsupportedModel("values left the range of float32; serve this model in another number format")
         if self._ends:
             return Output(None, self._output)

@@ -6,16 +6,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.llama.branches import Branches
+from dsd_core.llama.branches import SessionTree
 
-REMEMBERED = 512
+MAX_SAVED_INPUTS = 512
 """The number of recent tokens whose inputs are saved for recomputation. A well-behaved client has far fewer in flight."""
 
 
-class LlamaMemory:
-    """A session's KV cache on the llama.cpp backend. It implements `SessionMemory` and is created by `LlamaSpan.reserve`."""
+class LlamaSessionCache:
+    """A session's KV cache on the llama.cpp backend. It implements `SessionKvCache` and is created by `LlamaSpan.reserve`."""
 
-    def __init__(self, branches: Branches, nbytes: int, release: Callable[["LlamaMemory"], None]) -> None:
+    def __init__(self, branches: SessionTree, nbytes: int, release: Callable[["LlamaSessionCache"], None]) -> None:
         self.branches = branches
         self.nbytes = nbytes
         self.closed = False
@@ -44,10 +44,10 @@ class LlamaMemory:
         self.resize(nodes, nbytes)
         self.is_kept, self._inputs = True, None
 
-    def put_away(self, stored: int, nbytes: int) -> None:
-        self.branches, self.stored, self.nbytes = Branches(self.capacity), stored, nbytes
+    def swap_out(self, stored: int, nbytes: int) -> None:
+        self.branches, self.stored, self.nbytes = SessionTree(self.capacity), stored, nbytes
 
-    def resume(self, branches: Branches, nbytes: int) -> None:
+    def resume(self, branches: SessionTree, nbytes: int) -> None:
         self.branches, self.nbytes = branches, nbytes
         self.is_kept, self.stored = False, None
 
@@ -62,16 +62,16 @@ class LlamaMemory:
         self.nbytes = 0
         self._inputs = None
 
-    def remember(self, inputs: NDArray[Any]) -> None:
+    def save_inputs(self, inputs: NDArray[Any]) -> None:
         """Save the inputs of new tokens in a ring buffer for recomputation. Call this before the tokens are planned."""
         if self._inputs is None:
-            self._inputs = np.empty((REMEMBERED, *inputs.shape[1:]), inputs.dtype)
+            self._inputs = np.empty((MAX_SAVED_INPUTS, *inputs.shape[1:]), inputs.dtype)
         end = self.branches.number + len(inputs)
-        last = inputs[-REMEMBERED:]
-        self._inputs[np.arange(end - len(last), end) % REMEMBERED] = last
+        last = inputs[-MAX_SAVED_INPUTS:]
+        self._inputs[np.arange(end - len(last), end) % MAX_SAVED_INPUTS] = last
 
-    def recall(self, number: int) -> NDArray[Any]:
+    def saved_input(self, number: int) -> NDArray[Any]:
         """Return a tree token's saved input by its arrival index."""
         assert self._inputs is not None, "only what was computed is computed again"
-        again: NDArray[Any] = self._inputs[number % REMEMBERED]
+        again: NDArray[Any] = self._inputs[number % MAX_SAVED_INPUTS]
         return again

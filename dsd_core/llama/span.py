@@ -1,7 +1,7 @@
 r"""A range of a GGUF model's layers, run by llama.cpp in a worker process.
 
-    LlamaSpan --rows--> `Sequences`: assigns rows to sequences --passes--> worker process (context.py)
-             \--reserve--> LlamaMemory: one session's share of the KV cache
+    LlamaSpan --rows--> `SequenceAllocator`: assigns rows to sequences --passes--> worker process (context.py)
+             \--reserve--> LlamaSessionCache: one session's share of the KV cache
 
 All sessions share one KV cache. It is allocated up front and slows down as it fills, so it is resized to follow the sessions'
 reservations. A finished session's cached prefix stays resident until another session computes, and is then swapped out to the
@@ -20,41 +20,41 @@ from numpy.typing import NDArray
 
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel
 from dsd_core.gguf.span_file import SpanFile
-from dsd_core.llama.branches import Branches, Row
-from dsd_core.llama.context import COPY, REMOVE, part_of
+from dsd_core.llama.branches import Row, SessionTree
+from dsd_core.llama.context import COPY, REMOVE, swap_block_tokens
 from dsd_core.llama.cpu_turns import usable_cores
 from dsd_core.llama.devices import CPU, choose, devices_in
 from dsd_core.llama.messages import Message
-from dsd_core.llama.process import PATIENCE, WorkerProcess
-from dsd_core.llama.sequences import Operation, Pass, Remove, Sequences
+from dsd_core.llama.process import WORKER_TIMEOUT_SECONDS, WorkerProcess
+from dsd_core.llama.sequences import Operation, Pass, Remove, SequenceAllocator
 from dsd_core.llama.session_frame import Inputs, SessionFrame, hidden_of, tokens_of
-from dsd_core.llama.session_memory import REMEMBERED, LlamaMemory
+from dsd_core.llama.session_memory import MAX_SAVED_INPUTS, LlamaSessionCache
 from dsd_core.model.file_stamp import file_stamp, require_unchanged
-from dsd_core.model.interface import Output, SessionMemory, TreeRows
+from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 from dsd_core.model.memory import available_bytes
 from dsd_core.wire.hidden import DType
 
-FIRST_CELLS = 4096
+INITIAL_CELLS = 4096
 """The initial KV cache size in tokens, restored when the last session closes."""
-LEAST_CELLS = 512
+MIN_CELLS = 512
 """The smallest initial KV cache size in tokens, used when memory is short."""
 CELL_STEP = 256
 """The granularity of the KV cache size in tokens. llama.cpp rounds up to a multiple of it."""
 
-FEW_SEQUENCES, ALL_SEQUENCES = 64, 254
+INITIAL_SEQUENCES, MAX_SEQUENCES = 64, 254
 """Sequences per context, initially and with many sessions.
 
 llama.cpp allocates a row of logits for each. It allows 256, of which the worker uses two itself.
 """
-SEQUENCES_A_SESSION = 4
-"""The number of sequences per session below which the context is enlarged to `ALL_SEQUENCES`."""
-MOST_SESSIONS = ALL_SEQUENCES // 2
+SEQUENCES_PER_SESSION = 4
+"""The number of sequences per session below which the context is enlarged to `MAX_SEQUENCES`."""
+MAX_SESSIONS = MAX_SEQUENCES // 2
 """Maximum concurrent sessions. With sliding-window attention, each needs two sequences."""
 
-SLOWEST_DISK = 20e6
+MIN_DISK_BYTES_PER_SECOND = 20e6
 """The lowest expected disk throughput in bytes per second, which sets the timeout for loading weights."""
 
-BYTES_A_CORE = 8 << 20
+MIN_BYTES_PER_THREAD = 8 << 20
 """Minimum bytes of weights per thread for a small model. Below this, synchronisation costs more than a thread saves."""
 
 
@@ -75,9 +75,9 @@ class LlamaSpan:
         self._device = device
         self._deterministic = deterministic
         self._threads = _threads()
-        self._memories: list[LlamaMemory] = []
+        self._memories: list[LlamaSessionCache] = []
         """The sessions and cached prefixes that are resident in the KV cache."""
-        self._stored: list[LlamaMemory] = []
+        self._stored: list[LlamaSessionCache] = []
         """The cached prefixes that are swapped out to the worker's host memory."""
         self._numbers = count()
         self._start()
@@ -94,18 +94,18 @@ class LlamaSpan:
         free = available_bytes() if self._free_bytes is None else self._free_bytes
         return None if free is None else max(0, (free + self.kv_bytes(self._cells)) // 2 - self.kv_bytes(self._reserved))
 
-    def reserve(self, nodes: int) -> SessionMemory:
+    def reserve(self, nodes: int) -> SessionKvCache:
         """Reserve KV cache for a session of `nodes` tokens, restarting a dead worker first. Raises OutOfCapacity."""
         if self._worker.ended:
             require_unchanged(self._file.path, self._stamp)
             self.close()
             self._start()
         self._ensure_capacity(nodes)
-        memory = LlamaMemory(self._sequences.open(nodes), self.kv_bytes(nodes), self._release)
+        memory = LlamaSessionCache(self._sequences.open(nodes), self.kv_bytes(nodes), self._release)
         self._memories.append(memory)
         return memory
 
-    def grow(self, memory: SessionMemory, nodes: int) -> None:
+    def grow(self, memory: SessionKvCache, nodes: int) -> None:
         """Raise a session's capacity to `nodes` tokens.
 
         Like `keep`, `resume` and `copy`, raises PeerLost if llama.cpp exits.
@@ -114,7 +114,7 @@ class LlamaSpan:
         self._ensure_capacity(nodes - own.capacity, sessions=0)
         own.resize(nodes, self.kv_bytes(nodes))
 
-    def keep(self, memory: SessionMemory, line: Sequence[int]) -> None:
+    def keep(self, memory: SessionKvCache, line: Sequence[int]) -> None:
         """Retain the path `line` as a cached prefix, or release the session's KV cache if part of the path was evicted."""
         own = _open(memory)
         if not line or not _are_cached(own, line):
@@ -123,7 +123,7 @@ class LlamaSpan:
         own.keep(len(line), self.kv_bytes(len(line)))
         self._shrink()
 
-    def resume(self, memory: SessionMemory, kept: int, nodes: int) -> None:
+    def resume(self, memory: SessionKvCache, kept: int, nodes: int) -> None:
         own = _open(memory)
         if own.stored is None:
             self._resume_in_cache(own, kept, nodes)
@@ -134,17 +134,17 @@ class LlamaSpan:
         own.resume(branches, self.kv_bytes(nodes))
         self._ask("forget", number=stored)
 
-    def copy(self, memory: SessionMemory, line: Sequence[int], nodes: int) -> SessionMemory:
+    def copy(self, memory: SessionKvCache, line: Sequence[int], nodes: int) -> SessionKvCache:
         """Open a session of `nodes` tokens that starts with the prefix `line`. Resident KV cells are shared, not duplicated."""
         source = _open(memory)
         self._ensure_capacity(nodes)
         if source.closed or (source.stored is None and not _are_cached(source, line)):
             raise OutOfCapacity("part of the prefix has left the cache; prefill it again")
         if source.stored is None:
-            branches = self._sequences.copy_line(source.branches, line, nodes)
+            branches = self._sequences.copy_prefix(source.branches, line, nodes)
         else:
             branches = self._swap_in(source, len(line), nodes)
-        copied = LlamaMemory(branches, self.kv_bytes(nodes), self._release)
+        copied = LlamaSessionCache(branches, self.kv_bytes(nodes), self._release)
         self._memories.append(copied)
         return copied
 
@@ -169,7 +169,7 @@ class LlamaSpan:
                 self._discard(frame)
 
     def use_few_cores(self) -> None:
-        self._threads = max(1, min(self._threads, self.weight_bytes // BYTES_A_CORE))
+        self._threads = max(1, min(self._threads, self.weight_bytes // MIN_BYTES_PER_THREAD))
         self._ask("threads", threads=self._threads)
 
     def close(self) -> None:
@@ -181,8 +181,8 @@ class LlamaSpan:
         self._worker = WorkerProcess.start()
         try:
             self._load()
-            self._cells, cells = 0, FIRST_CELLS
-            while cells > LEAST_CELLS and not self._fits(cells):
+            self._cells, cells = 0, INITIAL_CELLS
+            while cells > MIN_CELLS and not self._fits(cells):
                 cells //= 2
             self._empty_cache(cells)
             if self._deterministic:
@@ -205,7 +205,7 @@ class LlamaSpan:
             raise OutOfCapacity(f"layers {layers} need {file.weight_bytes} bytes and {free} are free; serve fewer layers")
         loaded = self._worker.ask(
             "load",
-            patience=PATIENCE + file.weight_bytes / SLOWEST_DISK,
+            patience=WORKER_TIMEOUT_SECONDS + file.weight_bytes / MIN_DISK_BYTES_PER_SECOND,
             path=str(file.path),
             entry=file.entry,
             exit=file.exit,
@@ -220,7 +220,7 @@ class LlamaSpan:
     def _begin(self, rows: TreeRows) -> SessionFrame | DsdError:
         """Free pruned tokens and validate the new rows. Return the frame to compute, or the error."""
         memory = rows.memory
-        assert isinstance(memory, LlamaMemory), "the KV cache belongs to this backend"
+        assert isinstance(memory, LlamaSessionCache), "the KV cache belongs to this backend"
         if memory.closed:
             return PeerLost("the session's KV cache is gone; open it again")
         self._sequences.free(memory.branches, rows.freed)
@@ -232,7 +232,7 @@ class LlamaSpan:
         memory.remember(inputs)
         return SessionFrame(rows, memory, inputs, ends=self.ends)
 
-    def _run(self, planned: Pass, frames: Mapping[Branches, SessionFrame]) -> None:
+    def _run(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame]) -> None:
         """Run one forward pass and distribute its output to the sessions' frames."""
         rows = planned.rows
         marks = [row.is_asked or not self.ends for row in rows]
@@ -259,7 +259,7 @@ class LlamaSpan:
             return frame
         if frame.branches.is_lost:
             self._discard(frame)
-            return OutOfCapacity(f"cannot recompute a branch older than {REMEMBERED} tokens; use fewer branches")
+            return OutOfCapacity(f"cannot recompute a branch older than {MAX_SAVED_INPUTS} tokens; use fewer branches")
         try:
             return frame.result()
         except UnsupportedModel as error:
@@ -287,7 +287,7 @@ class LlamaSpan:
 
     # -- prefix cache --------------------------------------------------------------------------------------------------
 
-    def _resume_in_cache(self, memory: LlamaMemory, kept: int, nodes: int) -> None:
+    def _resume_in_cache(self, memory: LlamaSessionCache, kept: int, nodes: int) -> None:
         memory.is_kept = False  # or it could be swapped out to free capacity for itself
         try:
             self._ensure_capacity(nodes - memory.capacity, sessions=0)
@@ -301,7 +301,7 @@ class LlamaSpan:
         for memory in [each for each in self._memories if each.is_kept]:
             self._swap_out(memory)
 
-    def _swap_out(self, memory: LlamaMemory) -> None:
+    def _swap_out(self, memory: LlamaSessionCache) -> None:
         """Swap a cached prefix out of the KV cache, where it slows all sessions. Drop it if host memory is short."""
         free = available_bytes()
         if free is not None and memory.nbytes > free:
@@ -312,13 +312,13 @@ class LlamaSpan:
         self._memories.remove(memory)
         self._stored.append(memory)
         self._sequences.close(memory.branches)
-        memory.put_away(number, reply.fields["nbytes"])
+        memory.swap_out(number, reply.fields["nbytes"])
 
-    def _swap_in(self, memory: LlamaMemory, kept: int, nodes: int) -> Branches:
+    def _swap_in(self, memory: LlamaSessionCache, kept: int, nodes: int) -> SessionTree:
         """Restore the first `kept` tokens of a swapped-out prefix for a session, keeping the copy. Raises OutOfCapacity."""
-        part = part_of(self._window)
+        part = swap_block_tokens(self._window)
         self._ensure_capacity(max(nodes, min(memory.capacity, -(-kept // part) * part)))  # only whole blocks can be restored
-        branches = self._sequences.open_line(nodes, kept)
+        branches = self._sequences.open_prefix(nodes, kept)
         if kept:
             self._run(self._sequences.settle(), {})
             sequences = [branches.nodes[kept].sequence, *([] if branches.guard is None else [branches.guard])]
@@ -335,11 +335,11 @@ class LlamaSpan:
     def _ensure_capacity(self, nodes: int, sessions: int = 1) -> None:
         """Ensure that the KV cache fits `nodes` more tokens and `sessions` more sessions. Raises OutOfCapacity."""
         needed, sequences = self._needs(nodes, sessions)
-        if needed > self._cells or sequences > self._sequences.count or len(self._memories) + sessions > MOST_SESSIONS:
+        if needed > self._cells or sequences > self._sequences.count or len(self._memories) + sessions > MAX_SESSIONS:
             self._swap_out_prefixes()
             needed, sequences = self._needs(nodes, sessions)
-        if len(self._memories) + sessions > MOST_SESSIONS:
-            raise OutOfCapacity(f"{MOST_SESSIONS} sessions are open, and llama.cpp has no sequences for more; ask another node")
+        if len(self._memories) + sessions > MAX_SESSIONS:
+            raise OutOfCapacity(f"{MAX_SESSIONS} sessions are open, and llama.cpp has no sequences for more; ask another node")
         if needed <= self._cells and sequences == self._sequences.count:
             return
         if needed > self._cells and not self._fits(needed):
@@ -355,15 +355,15 @@ class LlamaSpan:
         """Return the cells and sequences needed after adding `nodes` tokens and `sessions` sessions."""
         slack = CELL_STEP if self._deterministic else 0  # a full append-only cache would be compacted at every pass
         cells = -(-(self._reserved + nodes + slack) // CELL_STEP) * CELL_STEP
-        are_few = (len(self._memories) + sessions) * SEQUENCES_A_SESSION > self._sequences.count
-        return cells, ALL_SEQUENCES if are_few else self._sequences.count
+        are_few = (len(self._memories) + sessions) * SEQUENCES_PER_SESSION > self._sequences.count
+        return cells, MAX_SEQUENCES if are_few else self._sequences.count
 
     def _fits(self, cells: int) -> bool:
         """Return whether a KV cache of `cells` cells fits in memory beside a temporary copy of the current contents."""
         free = available_bytes() if self._free_bytes is None else self._free_bytes
         return free is None or self.kv_bytes(cells + self._reserved) <= free + self.kv_bytes(self._cells)
 
-    def _release(self, memory: LlamaMemory) -> None:
+    def _release(self, memory: LlamaSessionCache) -> None:
         if memory.stored is not None:
             self._stored.remove(memory)
             with suppress(DsdError):  # a dead worker has freed it too
@@ -377,16 +377,16 @@ class LlamaSpan:
         """Shrink the KV cache if no session is active."""
         if not all(memory.is_kept for memory in self._memories):
             return
-        wanted = max(FIRST_CELLS, 2 * self._needs(0, 0)[0])
+        wanted = max(INITIAL_CELLS, 2 * self._needs(0, 0)[0])
         with suppress(DsdError):  # the next session handles a dead worker
             if self._memories and self._cells > 2 * wanted:
                 self._resize(wanted, self._sequences.count)
-            elif not self._memories and (self._cells, self._sequences.count) > (FIRST_CELLS, FEW_SEQUENCES):
-                self._empty_cache(FIRST_CELLS)
+            elif not self._memories and (self._cells, self._sequences.count) > (INITIAL_CELLS, INITIAL_SEQUENCES):
+                self._empty_cache(INITIAL_CELLS)
 
     def _empty_cache(self, cells: int) -> None:
-        self._resize(cells, FEW_SEQUENCES, empty=True)
-        self._sequences = Sequences(FEW_SEQUENCES, remembered=REMEMBERED, window=self._window)
+        self._resize(cells, INITIAL_SEQUENCES, empty=True)
+        self._sequences = SequenceAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=self._window)
 
     def _clean(self) -> None:
         """Rebuild the KV cache without its freed cells, whose non-finite values corrupt other rows even when masked."""
@@ -408,15 +408,15 @@ def _threads() -> int:
     return len(usable_cores())
 
 
-def _open(memory: SessionMemory) -> LlamaMemory:
+def _open(memory: SessionKvCache) -> LlamaSessionCache:
     """Return a session's KV cache as this backend's type. Raises PeerLost if it is closed."""
-    assert isinstance(memory, LlamaMemory), "the KV cache belongs to this backend"
+    assert isinstance(memory, LlamaSessionCache), "the KV cache belongs to this backend"
     if memory.closed:
         raise PeerLost("the session's KV cache is gone; open it again")
     return memory
 
 
-def _are_cached(memory: LlamaMemory, line: Sequence[int]) -> bool:
+def _are_cached(memory: LlamaSessionCache, line: Sequence[int]) -> bool:
     nodes = memory.branches.nodes
     return all(node in nodes and nodes[node].cached for node in line)
 
@@ -427,9 +427,9 @@ def _packed(operation: Operation) -> tuple[int, int, int, int, int]:
     return COPY, operation.source, operation.target, operation.start, operation.stop
 
 
-def _inputs_of(rows: Sequence[Row], frames: Mapping[Branches, SessionFrame]) -> Inputs:
+def _inputs_of(rows: Sequence[Row], frames: Mapping[SessionTree, SessionFrame]) -> Inputs:
     """Gather the inputs of a pass from the sessions' frames, in row order."""
-    places: dict[Branches, list[int]] = {}
+    places: dict[SessionTree, list[int]] = {}
     for place, row in enumerate(rows):
         places.setdefault(row.branches, []).append(place)
     parts = [frames[branches].inputs_of([rows[place] for place in indices]) for branches, indices in places.items()]
@@ -442,10 +442,10 @@ def _inputs_of(rows: Sequence[Row], frames: Mapping[Branches, SessionFrame]) -> 
 
 
 def _scatter_output(
-    output: NDArray[np.float32], rows: Sequence[Row], marks: Sequence[bool], frames: Mapping[Branches, SessionFrame]
+    output: NDArray[np.float32], rows: Sequence[Row], marks: Sequence[bool], frames: Mapping[SessionTree, SessionFrame]
 ) -> None:
     """Distribute `output`, which has one row per marked input row, to the frames. Recomputed rows are discarded."""
-    shares: dict[Branches, tuple[list[Row], list[int]]] = {}
+    shares: dict[SessionTree, tuple[list[Row], list[int]]] = {}
     place = 0
     for row, is_marked in zip(rows, marks, strict=True):
         if row.index is not None:

@@ -3,7 +3,7 @@
 It reads requests from stdin and replies on stdout, one at a time (`messages.py`). It exits when stdin closes, even during a
 request, so it never outlives its parent. llama.cpp's errors and assertion messages go to stderr.
 
-`OFFERS` lists functions that take the loaded library and return handlers by request kind. To add a kind, write such a
+`HANDLER_FACTORIES` lists functions that take the loaded library and return handlers by request kind. To add a kind, write such a
 function, which may keep state between requests, and add it to the tuple:
 
     def answers(library: Library) -> dict[str, Answer]:
@@ -27,9 +27,9 @@ from typing import BinaryIO
 from dsd_core.errors import DsdError
 from dsd_core.llama import context, devices, loaded_vocabulary
 from dsd_core.llama.library import Library, OnLog, open_library
-from dsd_core.llama.messages import Answer, Message, read, write
+from dsd_core.llama.messages import Message, RequestHandler, read, write
 
-OFFERS: tuple[Callable[[Library], dict[str, Answer]], ...] = (devices.answers, context.answers, loaded_vocabulary.answers)
+HANDLER_FACTORIES: tuple[Callable[[Library], dict[str, RequestHandler]], ...] = (devices.answers, context.answers, loaded_vocabulary.answers)
 
 ERROR, CONTINUED = 4, 5
 """Values of ggml_log_level. Levels below ERROR log every tensor; CONTINUED inherits the previous line's level."""
@@ -41,7 +41,7 @@ def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
         library = open_library(path, _on_log)
     except DsdError as error:
         return write(replies, _refusal(error))
-    answers = {kind: answer for offer in OFFERS for kind, answer in offer(library).items()}
+    answers = {kind: answer for offer in HANDLER_FACTORIES for kind, answer in offer(library).items()}
     write(replies, Message("ready", {"cuts_windows": library.release.cuts_windows}))
     for request in requests:
         try:

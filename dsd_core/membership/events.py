@@ -11,7 +11,7 @@ from dsd_core.membership.record import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class GossipDigest:
     """A digest of the sender's records: the sequence numbers of recent ones, and of all with handles in [first, end).
 
     An empty `end` means that the range has no upper bound.
@@ -23,7 +23,7 @@ class Held:
 
 
 @dataclass(frozen=True, slots=True)
-class Passed:
+class ForwardedRecord:
     """A forwarded peer record, with the seconds since it was signed."""
 
     signed: SignedRecord
@@ -34,9 +34,9 @@ class Passed:
 class Gossip:
     """The payload of a gossip request or response."""
 
-    held: Held | None = None
+    held: GossipDigest | None = None
     """The digest that the receiver compares with its table. It is None in responses and in pushes of records."""
-    records: tuple[Passed, ...] = ()
+    records: tuple[ForwardedRecord, ...] = ()
     wanted: tuple[Handle, ...] = ()
     """In a response, the handles of the peers whose records the responder lacks."""
     suspected: Mapping[Handle, int] = field(default_factory=dict)
@@ -67,14 +67,14 @@ class Introduced:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class GossipReceived:
     """A gossip request arrived, and its signatures have been verified."""
 
     gossip: Gossip
 
 
 @dataclass(frozen=True, slots=True)
-class Answered:
+class ExchangeSucceeded:
     """The response to an `Exchange` arrived, and its signatures have been verified."""
 
     peer: PeerId
@@ -82,28 +82,28 @@ class Answered:
 
 
 @dataclass(frozen=True, slots=True)
-class Unanswered:
+class ExchangeFailed:
     """An `Exchange` got no response."""
 
     peer: PeerId
 
 
 @dataclass(frozen=True, slots=True)
-class Vouched:
+class ProbeFinished:
     """An indirect probe finished. `alive` is True if any helper reached the peer."""
 
     peer: PeerId
     alive: bool
 
 
-Event = Tick | Published | Introduced | Asked | Answered | Unanswered | Vouched
+Event = Tick | Published | Introduced | GossipReceived | ExchangeSucceeded | ExchangeFailed | ProbeFinished
 
 # -- actions -----------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """Send gossip to a peer. The outcome is reported as `Answered` or `Unanswered`."""
+    """Send gossip to a peer. The outcome is reported as `ExchangeSucceeded` or `ExchangeFailed`."""
 
     peer: PeerId
     addresses: tuple[Address, ...]
@@ -112,7 +112,7 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class ProbeThrough:
-    """Ask each helper to probe an unresponsive peer. The outcome is reported as `Vouched`."""
+    """Ask each helper to probe an unresponsive peer. The outcome is reported as `ProbeFinished`."""
 
     helpers: tuple[PeerId, ...]
     peer: PeerId
@@ -134,7 +134,7 @@ class Publish:
 
 
 @dataclass(frozen=True, slots=True)
-class Usurped:
+class KeyConflict:
     """Another node is signing records with this peer's key, at different addresses."""
 
     addresses: tuple[Address, ...]
@@ -155,4 +155,4 @@ class Lost:
     is_dead: bool
 
 
-Action = Exchange | ProbeThrough | Reply | Publish | Usurped | Found | Lost
+Action = Exchange | ProbeThrough | Reply | Publish | KeyConflict | Found | Lost

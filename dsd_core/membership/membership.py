@@ -21,24 +21,24 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.membership.events import (
     Action,
-    Answered,
-    Asked,
     Event,
     Exchange,
+    ExchangeFailed,
+    ExchangeSucceeded,
+    ForwardedRecord,
     Found,
     Gossip,
-    Held,
+    GossipDigest,
+    GossipReceived,
     Introduced,
+    KeyConflict,
     Lost,
-    Passed,
+    ProbeFinished,
     ProbeThrough,
     Publish,
     Published,
     Reply,
     Tick,
-    Unanswered,
-    Usurped,
-    Vouched,
 )
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.record import PeerRecord, SignedRecord
@@ -55,7 +55,7 @@ MAX_OUTSIDERS = 64
 """The maximum number of non-members whose addresses are kept. Beyond it, a random one is evicted."""
 HELPERS = 3
 """The number of peers asked to probe an unresponsive peer before it is suspected."""
-TOLD_AT_ONCE = 3
+PUSH_FANOUT = 3
 """The number of peers that our new record is pushed to immediately. The rest get it in later rounds."""
 SLICE = 8
 """The number of records compared per round in addition to recent updates, so that missed updates are eventually repaired."""
@@ -124,13 +124,13 @@ class Membership:
                 return self._on_published(signed, now)
             case Introduced(peer, addresses):
                 return self._on_introduced(peer, addresses)
-            case Asked(gossip):
+            case GossipReceived(gossip):
                 return [*self._learn(gossip, now), Reply(self._answer(gossip, now))]
-            case Answered(peer, gossip):
+            case ExchangeSucceeded(peer, gossip):
                 return self._on_answered(peer, gossip, now)
-            case Unanswered(peer):
+            case ExchangeFailed(peer):
                 return self._on_unanswered(peer, now)
-            case Vouched(peer, alive):
+            case ProbeFinished(peer, alive):
                 return [] if alive else self._on_silence(handle_of(peer), now)
 
     # -- rounds --------------------------------------------------------------------------------------------------------
@@ -179,13 +179,13 @@ class Membership:
     def _exchange(self, peer: PeerId, addresses: tuple[Address, ...]) -> Exchange:
         return Exchange(peer, addresses, Gossip(held=self._held(), suspected=self._suspected()))
 
-    def _held(self) -> Held:
+    def _held(self) -> GossipDigest:
         if self._cursor >= len(self.table):
             self._cursor = 0
         first, end, self._compared = self.table.slice(self._cursor, SLICE)
         self._cursor += SLICE
         mine = [self._me] if self.table.get(self._me) else []
-        return Held(self.table.sequences(chain(self._compared, self._news, mine)), first, end)
+        return GossipDigest(self.table.sequences(chain(self._compared, self._news, mine)), first, end)
 
     def _suspected(self) -> dict[Handle, int]:
         return self.table.sequences(islice(self.table.suspected, MAX_SUSPECTED))
@@ -196,10 +196,10 @@ class Membership:
 
     def _on_published(self, signed: SignedRecord, now: float) -> list[Action]:
         """Store this peer's new record and push it to a few members without waiting for the next round."""
-        passed = Passed(signed, 0.0)
+        passed = ForwardedRecord(signed, 0.0)
         self._admit(passed, now)
         gossip = Gossip(records=(passed,))
-        return [Exchange(other.peer, other.addresses, gossip) for other in self._sample_members(TOLD_AT_ONCE)]
+        return [Exchange(other.peer, other.addresses, gossip) for other in self._sample_members(PUSH_FANOUT)]
 
     # -- what others say -----------------------------------------------------------------------------------------------
 
@@ -226,7 +226,7 @@ class Membership:
             actions += self._suspect(handle, sequence, now)
         return actions
 
-    def _receive_record(self, passed: Passed, now: float) -> list[Action]:
+    def _receive_record(self, passed: ForwardedRecord, now: float) -> list[Action]:
         record = passed.signed.record
         if record.peer == self._myself:
             return self._on_own_record(record)
@@ -237,7 +237,7 @@ class Membership:
             return []
         return [Found(record.peer)] if is_new else []
 
-    def _admit(self, passed: Passed, now: float) -> None:
+    def _admit(self, passed: ForwardedRecord, now: float) -> None:
         record = passed.signed.record
         self.table.admit(passed.signed, passed.age_seconds, now)
         self._news[record.handle] = now - passed.age_seconds
@@ -248,7 +248,7 @@ class Membership:
         mine = self.table.get(self._me)
         if mine is None or record.sequence <= mine.sequence:
             return []
-        usurped = [Usurped(record.addresses)] if record.addresses != mine.record.addresses else []
+        usurped = [KeyConflict(record.addresses)] if record.addresses != mine.record.addresses else []
         return [*usurped, self._publish(record.sequence)]
 
     def _answer(self, gossip: Gossip, now: float) -> Gossip:
@@ -314,8 +314,8 @@ class Membership:
             del self._outsiders[list(self._outsiders)[self._draw(len(self._outsiders))]]
 
 
-def _passed(member: Member, now: float) -> Passed:
-    return Passed(member.signed, now - member.signed_at)
+def _passed(member: Member, now: float) -> ForwardedRecord:
+    return ForwardedRecord(member.signed, now - member.signed_at)
 
 
 def _shuffle(handles: list[Handle], draw: Draw) -> None:

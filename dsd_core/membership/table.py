@@ -42,7 +42,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Gone:
+class Tombstone:
     """A tombstone for a removed peer. Its records up to and including `sequence` are rejected."""
 
     sequence: int
@@ -63,7 +63,7 @@ class Table:
         self._order: list[Handle] = []
         self.suspected: dict[Handle, float] = {}
         """The unresponsive members, each with its deadline for refuting the suspicion."""
-        self._gone: dict[Handle, Gone] = {}
+        self._gone: dict[Handle, Tombstone] = {}
         """The tombstones of removed peers, oldest first."""
 
     def __len__(self) -> int:
@@ -81,7 +81,7 @@ class Table:
     def get(self, handle: Handle) -> Member | None:
         return self._members.get(handle)
 
-    def gone(self, handle: Handle) -> Gone | None:
+    def gone(self, handle: Handle) -> Tombstone | None:
         return self._gone.get(handle)
 
     def check(self, signed: SignedRecord, now: float) -> None:
@@ -120,7 +120,7 @@ class Table:
         member = self._members.pop(handle)
         self.suspected.pop(handle, None)
         del self._order[bisect_left(self._order, handle)]
-        self._gone[handle] = Gone(member.sequence, is_dead)
+        self._gone[handle] = Tombstone(member.sequence, is_dead)
         if len(self._gone) > MAX_GONE:
             del self._gone[next(iter(self._gone))]
         return member

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 NAME = "dsd_tree"
 
-FOLDED_ROWS = 512
+MAX_FOLDED_ROWS = 512
 """Maximum rows (tokens times heads per KV head) for folding a GQA group into one query matrix. Up to this size, repeating the
 mask for each head costs less than reading the keys once per head.
 """
@@ -81,7 +81,7 @@ def tree_attention(
     heads, rows = query.shape[1:3]
     key_heads = key.shape[1]
     group = heads // key_heads
-    if group * rows <= FOLDED_ROWS:
+    if group * rows <= MAX_FOLDED_ROWS:
         mask = tree_mask.within(sliding_window, group)
         query = query.reshape(1, key_heads, group * rows, -1)
     else:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dsd_core.errors import InvalidWeights
-from dsd_core.written_text import encoding_of
+from dsd_core.written_text import detect_encoding
 
 CHECKSUMS = "SHA256SUMS"
 _LINE = re.compile(r"[ \t]*(?P<escaped>\\?)(?P<sum>[0-9a-fA-F]{64})[ \t][ *]?(?P<name>.+)", re.DOTALL)
@@ -19,7 +19,7 @@ _ESCAPES = {r"\\": "\\", r"\n": "\n", r"\r": "\r"}
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 
 
-def listed(directory: Path, file: str) -> str | None:
+def listed_checksum(directory: Path, file: str) -> str | None:
     """Return a file's SHA-256 from the directory's SHA256SUMS (in `sha256sum --check` format), or None if there is no list.
 
     Raises InvalidWeights if the list is unreadable, contradicts itself, or omits the file, which means that one of them
@@ -43,7 +43,7 @@ def listed(directory: Path, file: str) -> str | None:
 
 def _lines(content: bytes) -> Iterator[tuple[str, str]]:
     """Yield (file name or path, hex SHA-256) for each entry of a SHA256SUMS file."""
-    encoding = encoding_of(content)
+    encoding = detect_encoding(content)
     text = content.decode(encoding, "surrogateescape" if encoding == "utf-8-sig" else "replace")  # file names may be any bytes
     for line in text.split("\n"):
         match = _TAGGED_LINE.fullmatch(line.removesuffix("\r")) or _LINE.fullmatch(line.removesuffix("\r"))
@@ -61,7 +61,7 @@ def write_checksums(directory: Path) -> None:
     (directory / CHECKSUMS).write_text("".join(sums), "utf-8")
 
 
-def of_blob(path: Path) -> str | None:
+def blob_checksum(path: Path) -> str | None:
     """Return the SHA-256 of a file in the hub cache from its blob's name, or None. Only large files are named that way.
 
     Only the first symlink is followed: the blob may itself link to a shared blob that is named by another kind of hash.

@@ -18,9 +18,9 @@ from dsd_core.model import attention, shortcuts
 from dsd_core.model.checkpoint import Checkpoint, Piece, Progress
 from dsd_core.model.families import Family, family_of, span_config
 from dsd_core.model.linear import PLAIN, Layout, Layouts
-from dsd_core.model.memory import available_bytes, give_back
+from dsd_core.model.memory import available_bytes, trim_heap
 from dsd_core.model.repository import one_line
-from dsd_core.model.shortcuts import AskedRows
+from dsd_core.model.shortcuts import SelectedRowsMlp
 from dsd_core.model.stored_model import StoredModel
 
 
@@ -34,7 +34,7 @@ class Decoder:
     """Name of the `forward` argument that takes the KV cache."""
     head: Layout | None
     """The LM head, which maps hidden states to logits; None except in the last span."""
-    last_mlp: AskedRows | None
+    last_mlp: SelectedRowsMlp | None
     """The final layer's MLP, which can skip rows that need no logits; None except in the last span."""
     weight_bytes: int
 
@@ -60,8 +60,8 @@ def load_decoder(
     layouts.replace_in(base)
     laid_out_head = None if head is None else _lay_out_head(base, head, layouts)
     last_mlp = None if head is None else _replace_last_mlp(base)
-    give_back()
-    forward = shortcuts.take(base)
+    trim_heap()
+    forward = shortcuts.apply_fast_paths(base)
     return Decoder(base, forward, cache_name(forward), laid_out_head, last_mlp, weight_bytes)
 
 
@@ -88,8 +88,8 @@ def _lay_out_head(base: Any, head: torch.Tensor, layouts: Layouts) -> Layout:
     return laid_out
 
 
-def _replace_last_mlp(base: Any) -> AskedRows:
-    base.layers[-1].mlp = AskedRows(base.layers[-1].mlp)
+def _replace_last_mlp(base: Any) -> SelectedRowsMlp:
+    base.layers[-1].mlp = SelectedRowsMlp(base.layers[-1].mlp)
     return base.layers[-1].mlp  # type: ignore[no-any-return]
 
 

@@ -11,12 +11,12 @@ from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
 from dsd_core.decoding.drafting.belief import Belief, Sharpness
 from dsd_core.decoding.drafting.contexts import Candidates, Contexts
 from dsd_core.decoding.drafting.draft_tree import DraftTree
-from dsd_core.decoding.frames import Frame, FrameNode
+from dsd_core.decoding.frames import Frame, FrameRow
 from dsd_core.decoding.stage_tree import Placement
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.interface import Span, TreeRows, compute_alone
 
-GROWTH = 512
+KV_GROWTH_TOKENS = 512
 """Initial size and minimum growth of a drafter's KV cache, in tokens. Most short conversations fit. Larger caches grow by a
 quarter, since each growth copies the whole cache.
 """
@@ -48,7 +48,7 @@ class ModelDrafter:
         self._vocab_size = vocab_size
         self._span = span
         self._rule = rule
-        self._memory = span.reserve(min(capacity, GROWTH))
+        self._memory = span.reserve(min(capacity, KV_GROWTH_TOKENS))
         self._is_out_of_memory = False
         self._tree = DraftTree(capacity, positions or capacity)
         self._sharpness = sharpness or Sharpness()
@@ -75,7 +75,7 @@ class ModelDrafter:
         held, limit = self._tree.stage.held, self._tree.stage.capacity
         if held > self._memory.capacity:
             try:
-                self._span.grow(self._memory, min(limit, held + max(GROWTH, held // 4)))
+                self._span.grow(self._memory, min(limit, held + max(KV_GROWTH_TOKENS, held // 4)))
             except OutOfCapacity:
                 self._is_out_of_memory = True
                 self._memory.close()
@@ -89,7 +89,7 @@ class ModelDrafter:
             belief = self._believe(frame.nodes[row], here[: self._vocab_size], int(placement.positions[row]) + 1)
             self._tree.remember(frame.nodes[row].id, belief)
 
-    def _believe(self, node: FrameNode, logits: NDArray[np.float32], position: int) -> Belief:
+    def _believe(self, node: FrameRow, logits: NDArray[np.float32], position: int) -> Belief:
         rule = self._rule
         history = _within(self._tree.stage.path(node.id), logits.size) if rule.needs_history else NO_HISTORY
         perturbed = scores(

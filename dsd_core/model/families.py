@@ -119,7 +119,7 @@ def max_positions(config: Any) -> int:
     return _longest(config, [rope for rope in _ropes(config) if not _states_scaled_length(config, rope)])
 
 
-def formerly_stated_positions(config: Any) -> int:
+def legacy_max_positions(config: Any) -> int:
     """Return the context length as earlier releases compute it: they apply a RoPE factor even if it is already included."""
     return _longest(config, _ropes(config))
 

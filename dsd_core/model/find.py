@@ -8,16 +8,16 @@ from itertools import islice
 from pathlib import Path
 
 from dsd_core import embedded
-from dsd_core.chains.needs import WantedModel
+from dsd_core.chains.needs import SwarmModel
 from dsd_core.errors import InvalidWeights, ModelNotFound, ModelUnavailable, UnsupportedModel
 from dsd_core.gguf.source import find
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Model
-from dsd_core.model.names import HubName, expand_short_name, is_commit, is_hub_name, without_address
+from dsd_core.model.names import HubName, expand_short_name, is_commit, is_hub_name, strip_hub_url
 
 log = logging.getLogger(__name__)
 
-TRIED_NAMES = 3
+MAX_TRIED_NAMES = 3
 """Maximum number of peer-announced names or commits to try for a model. Each may cost a hub request."""
 
 
@@ -26,7 +26,7 @@ def find_model(name: str, commit: str = "") -> Model:
 
     Raises ModelNotFound, UnsupportedModel, or InvalidWeights where its files are malformed.
     """
-    name = without_address(name)
+    name = strip_hub_url(name)
     hub = pinnable(name) if commit else None
     exact = str(replace(hub, revision=commit)) if hub else name
     if (found := find(exact)) is not None:
@@ -43,7 +43,7 @@ def pinnable(name: str) -> HubName | None:
     return None if hub is None or is_local or is_commit(hub.revision) else hub
 
 
-def find_pinned(name: str, served: Sequence[WantedModel], last_commit: str = "") -> Model:
+def find_pinned(name: str, served: Sequence[SwarmModel], last_commit: str = "") -> Model:
     """Find a model that the user named: at the commit that the swarm serves, else at `last_commit`, else at the newest."""
     hub = pinnable(name)
     if hub is None:
@@ -52,7 +52,7 @@ def find_pinned(name: str, served: Sequence[WantedModel], last_commit: str = "")
 
     own = _find_at(name, last_commit) if last_commit else None
     unconfirmed = ""
-    for wanted, commit in islice(_announced_commits(hub, served), TRIED_NAMES):
+    for wanted, commit in islice(_announced_commits(hub, served), MAX_TRIED_NAMES):
         if own is not None and is_same_model(own.shape, wanted):
             return own
         if not is_in_history(hub.repository_id, hub.revision or "main", commit):
@@ -66,7 +66,7 @@ def find_pinned(name: str, served: Sequence[WantedModel], last_commit: str = "")
     return found
 
 
-def _announced_commits(hub: HubName, served: Sequence[WantedModel]) -> Iterator[tuple[WantedModel, str]]:
+def _announced_commits(hub: HubName, served: Sequence[SwarmModel]) -> Iterator[tuple[SwarmModel, str]]:
     """Yield the commits of the same repository that peers serve. An explicit branch or tag matches only itself."""
     for wanted in served:
         for name, commit in wanted.revisions.items():
@@ -92,10 +92,10 @@ def _find_at(name: str, commit: str, *, has_fallback: bool = False) -> Model | N
 
 
 def _hub_name(name: str) -> HubName | None:
-    return HubName.parse(expand_short_name(without_address(name)))
+    return HubName.parse(expand_short_name(strip_hub_url(name)))
 
 
-def find_wanted(wanted: WantedModel | None) -> Model:
+def find_wanted(wanted: SwarmModel | None) -> Model:
     """Find the model that a swarm serves, or the embedded model if `wanted` is None.
 
     Candidates are matched by hash, since peers may use different names for one model and their names are untrusted. Raises
@@ -104,7 +104,7 @@ def find_wanted(wanted: WantedModel | None) -> Model:
     if wanted is None:
         return find_model(embedded.TARGET_NAME)
     unavailable: ModelUnavailable | None = None
-    names = [*filter(_may_be_tried, wanted.names[:TRIED_NAMES]), embedded.TARGET_NAME]
+    names = [*filter(_may_be_tried, wanted.names[:MAX_TRIED_NAMES]), embedded.TARGET_NAME]
     # The announced commit may have been squashed away, while the newest one still has the same weights.
     pinned = [(name, wanted.revisions[name]) for name in names if name in wanted.revisions]
     for name, commit in [*pinned, *((name, "") for name in names)]:

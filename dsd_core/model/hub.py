@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dsd_core.errors import InvalidWeights, ModelNotFound
-from dsd_core.model.checksums import of_blob
+from dsd_core.model.checksums import blob_checksum
 from dsd_core.model.download import download
 from dsd_core.model.hub_cache import recall
 from dsd_core.model.hub_errors import hub_errors
@@ -82,7 +82,7 @@ class HubRepository:
         return self._remote(file).sample(start, count)
 
     def checksum(self, file: str) -> str | None:
-        return of_blob(self.directory / file)
+        return blob_checksum(self.directory / file)
 
     def _remote(self, file: str) -> HubFile:
         return HubFile(Listing(self.repository_id, self.commit, {file: self.sizes.get(file, 0)}, {}), file)

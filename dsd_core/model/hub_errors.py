@@ -10,7 +10,7 @@ from huggingface_hub import constants, errors
 
 from dsd_core.errors import ModelNotFound, ModelUnavailable, StorageFull
 from dsd_core.model.download import NetworkError
-from dsd_core.model.nearest import advice, known_models
+from dsd_core.model.nearest import known_models, suggest_name
 from dsd_core.model.repository import one_line
 
 log = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ def _requested_pause(error: Exception) -> int:
 
 def not_cached(repository_id: str) -> ModelNotFound:
     """Build the error for a model that the cache lacks while the hub is unreachable."""
-    what_to_do = advice(repository_id, known_models(repository_id), "check the name, or go online once to fetch it")
+    what_to_do = suggest_name(repository_id, known_models(repository_id), "check the name, or go online once to fetch it")
     kind = ModelNotFound if constants.HF_HUB_OFFLINE else ModelUnavailable
     return kind(f"{repository_id} is not in the local cache and the hub cannot be reached; {what_to_do}")
 
@@ -71,7 +71,7 @@ def hub_errors(repository_id: str, file: str) -> Iterator[None]:
         raise ModelNotFound(f"{repository_id} is gated; accept its terms on the hub and set HF_TOKEN") from error
     except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError, errors.HFValidationError) as error:
         otherwise = "check the id and revision, and HF_TOKEN if it is private"
-        what_to_do = advice(repository_id, known_models(repository_id), otherwise)
+        what_to_do = suggest_name(repository_id, known_models(repository_id), otherwise)
         raise ModelNotFound(f"the hub has no model {repository_id}; {what_to_do}") from error
     except (OSError, RuntimeError, NetworkError) as error:
         if isinstance(error, OSError) and error.errno in StorageFull.NUMBERS:

@@ -1,6 +1,6 @@
 r"""The backend-independent model interface used by nodes, drafters and clients.
 
-    Model --runtime--> Runtime --load--> Span --reserve--> SessionMemory
+    Model --runtime--> Runtime --load--> Span --reserve--> SessionKvCache
       \--tokenizer--> Tokenizer               \--compute--> hidden states, or logits
 
 Two backends implement it: PyTorch for safetensors, and llama.cpp for GGUF. Callers do not depend on which one they have.
@@ -25,7 +25,7 @@ Progress = Callable[[int, int], None]
 """A progress callback, called with the bytes loaded so far and the total bytes to load."""
 
 
-class SessionMemory(Protocol):
+class SessionKvCache(Protocol):
     """The KV cache of one session's token tree on one span, reserved when the session opens and freed by `close`."""
 
     @property
@@ -46,7 +46,7 @@ class SessionMemory(Protocol):
 class TreeRows:
     """One session's input to a forward pass: one row per new tree token, with parents before their children."""
 
-    memory: SessionMemory
+    memory: SessionKvCache
     nodes: NDArray[np.int64]
     """Increasing ids of the new tree tokens, shape [rows]. Id 0 is the root (the empty prefix) and never appears here."""
     parents: NDArray[np.int64]
@@ -64,7 +64,7 @@ class TreeRows:
 
     @classmethod
     def placed(
-        cls, memory: SessionMemory, frame: Frame, placement: Placement, hidden: HiddenStates | None = None
+        cls, memory: SessionKvCache, frame: Frame, placement: Placement, hidden: HiddenStates | None = None
     ) -> "TreeRows":
         """Build the rows of a placed frame whose tree tokens are all live. Rows that want a verdict request logits."""
         tokens = np.array([node.token for node in frame.nodes], dtype=np.int64)
@@ -116,26 +116,26 @@ class Span(Protocol):
     def room(self) -> int | None:
         """Return the bytes of memory available for KV caches, or None if unknown."""
 
-    def reserve(self, nodes: int) -> SessionMemory:
+    def reserve(self, nodes: int) -> SessionKvCache:
         """Allocate one session's KV cache for `nodes` tree tokens. Raises OutOfCapacity if it does not fit."""
 
-    def grow(self, memory: SessionMemory, nodes: int) -> None:
+    def grow(self, memory: SessionKvCache, nodes: int) -> None:
         """Grow a KV cache to a total of `nodes` tree tokens. On OutOfCapacity, the cache is unchanged."""
 
-    def keep(self, memory: SessionMemory, line: Sequence[int]) -> None:
+    def keep(self, memory: SessionKvCache, line: Sequence[int]) -> None:
         """Turn a finished session's KV cache into a cached prefix that holds only `line`, renumbered 1, 2, ...
 
         `line` is a path of tree tokens that starts at a child of the root. The cache is not computed on until `resume`, so the
         backend may move it. The backend may also evict it at any time, which leaves it closed with capacity 0.
         """
 
-    def resume(self, memory: SessionMemory, kept: int, nodes: int) -> None:
+    def resume(self, memory: SessionKvCache, kept: int, nodes: int) -> None:
         """Reuse a cached prefix for a new session: retain its first `kept` tokens, with capacity for `nodes` tree tokens.
 
         On OutOfCapacity, the cache is unchanged.
         """
 
-    def copy(self, memory: SessionMemory, line: Sequence[int], nodes: int) -> SessionMemory:
+    def copy(self, memory: SessionKvCache, line: Sequence[int], nodes: int) -> SessionKvCache:
         """Allocate a KV cache for `nodes` tree tokens that starts with a copy of `line`, renumbered 1, 2, ...
 
         `line` is a path that starts at a child of the root. `memory` may be a cached prefix or belong to a running session.

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model.memory import available_bytes, give_back_pages, private_block
+from dsd_core.model.memory import available_bytes, private_block, release_pages
 from dsd_core.model.slots import TreeSlots
 
 
@@ -106,7 +106,7 @@ class KvStore:
             new[:, :, used:].zero_()
         self._layers[number] = _halves(block)
         if self._device.type == "cpu":
-            give_back_pages(old[0].data_ptr(), old[0].nbytes + old[1].nbytes)
+            release_pages(old[0].data_ptr(), old[0].nbytes + old[1].nbytes)
 
     def _require_open(self) -> None:
         if not self._layers:

@@ -14,9 +14,9 @@ from torch import nn
 
 Rows = torch.Tensor
 """The input of a linear layer, shape [..., inputs], in the dtype of its weight."""
-SMALLEST = 100_000
+MIN_TUNED_ELEMENTS = 100_000
 """Minimum number of elements for a matrix to be autotuned. Smaller ones take negligible time."""
-FRAME_NODES = (1, 1, 4)
+TIMED_FRAME_ROWS = (1, 1, 4)
 """Token counts of the frames that are timed. Single-token decoding counts twice, since it is the baseline. Using oneDNN for all
 weights would make prefill 3 to 5 % faster, but decoding 20 % slower.
 """
@@ -38,7 +38,7 @@ class Layout(nn.Module):
         return nn.functional.linear(rows, self.weight, self.bias)
 
 
-class ByColumns(Layout):
+class ColumnMajor(Layout):
     """A linear layer whose weight is stored in column-major order."""
 
     def __init__(self, weight: torch.Tensor, bias: torch.Tensor | None) -> None:
@@ -49,7 +49,7 @@ class Packed(Layout):
     """A linear layer that uses oneDNN instead of PyTorch's BLAS, with its weight prepacked in blocks for small batches."""
 
     def __init__(self, weight: torch.Tensor, bias: torch.Tensor | None) -> None:
-        super().__init__(torch.ops.mkldnn._reorder_linear_weight(weight, max(FRAME_NODES)), bias)
+        super().__init__(torch.ops.mkldnn._reorder_linear_weight(weight, max(TIMED_FRAME_ROWS)), bias)
         self._multiply = torch.ops.mkldnn._linear_pointwise.default  # the lookup costs as much as a small matmul
 
     def forward(self, rows: Rows) -> torch.Tensor:
@@ -58,7 +58,7 @@ class Packed(Layout):
 
 
 Kinds = tuple[type[Layout], ...]
-PLAIN: Kinds = (Layout, ByColumns)
+PLAIN: Kinds = (Layout, ColumnMajor)
 """Layouts that hold a weight as an ordinary tensor."""
 
 
@@ -88,14 +88,14 @@ class Layouts:
 
 
 def _is_tuned(weight: torch.Tensor) -> bool:
-    return weight.device.type == "cpu" and weight.numel() >= SMALLEST
+    return weight.device.type == "cpu" and weight.numel() >= MIN_TUNED_ELEMENTS
 
 
 @torch.inference_mode()
 def _seconds(kind: type[Layout], weight: torch.Tensor, bias: torch.Tensor | None) -> float:
     try:
         layout = kind(weight, bias)
-        return sum(_seconds_for(layout, torch.ones(tokens, weight.shape[1], dtype=weight.dtype)) for tokens in FRAME_NODES)
+        return sum(_seconds_for(layout, torch.ones(tokens, weight.shape[1], dtype=weight.dtype)) for tokens in TIMED_FRAME_ROWS)
     except RuntimeError:  # oneDNN needs 16-bit float instructions that some CPUs lack
         if kind is Layout:
             raise

@@ -76,7 +76,7 @@ def private_block(nbytes: int) -> mmap.mmap:
     return block
 
 
-def give_back_pages(address: int, nbytes: int) -> None:
+def release_pages(address: int, nbytes: int) -> None:
     """Release the pages of part of a private mapping immediately, discarding their contents.
 
     This works only on Linux. Other systems reclaim the whole mapping when its last reference is dropped.
@@ -88,7 +88,7 @@ def give_back_pages(address: int, nbytes: int) -> None:
             ctypes.CDLL(None).madvise(ctypes.c_void_p(start * mmap.PAGESIZE), size, mmap.MADV_DONTNEED)
 
 
-def give_back() -> None:
+def trim_heap() -> None:
     """Return freed heap memory to the operating system with glibc's `malloc_trim`.
 
     After a first session this releases about 11 MiB and takes a millisecond.

@@ -49,7 +49,7 @@ def is_commit(revision: str) -> bool:
     return re.fullmatch("[0-9a-f]{40}", revision) is not None
 
 
-def without_address(model: str) -> str:
+def strip_hub_url(model: str) -> str:
     """Strip the host from a model page's URL or from an Ollama-style hf.co/OWNER/NAME. Other names are unchanged."""
     match = _ADDRESS.fullmatch(model)
     return match["model"] if match else model

@@ -7,18 +7,18 @@ from pathlib import Path
 from dsd_core import embedded
 from dsd_core.model.names import SHORT_NAMES
 
-CLOSE = 0.6
+MIN_SIMILARITY = 0.6
 """Minimum similarity, from 0 to 1, for a name to be suggested. This is difflib's default."""
 
 
-def advice(name: str, known: Iterable[str], otherwise: str) -> str:
+def suggest_name(name: str, known: Iterable[str], otherwise: str) -> str:
     """Return "did you mean ...?" with the closest known name, or `otherwise` if none is similar enough."""
     by_lower = {each.lower(): each for each in known if each != name}
-    near = get_close_matches(name.lower(), by_lower, n=1, cutoff=CLOSE)
+    near = get_close_matches(name.lower(), by_lower, n=1, cutoff=MIN_SIMILARITY)
     return f"did you mean {by_lower[near[0]]}?" if near else otherwise
 
 
-def directories_beside(path: Path) -> list[str]:
+def sibling_model_directories(path: Path) -> list[str]:
     """Return the model directories in the parent directory of `path`."""
     try:
         return [str(each.parent) for each in path.parent.glob("*/config.json")]
@@ -28,7 +28,7 @@ def directories_beside(path: Path) -> list[str]:
 
 def known_models(name: str) -> list[str]:
     """Return the candidates for a misspelt model name: aliases, embedded and cached models, and sibling directories."""
-    return [*SHORT_NAMES, *embedded.DIRECTORIES, *cached_models(), *directories_beside(Path(name))]
+    return [*SHORT_NAMES, *embedded.DIRECTORIES, *cached_models(), *sibling_model_directories(Path(name))]
 
 
 def cached_models() -> list[str]:

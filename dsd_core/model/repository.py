@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from dsd_core.errors import InvalidWeights
-from dsd_core.model.checksums import listed
+from dsd_core.model.checksums import listed_checksum
 from dsd_core.model.weight_header import StoredTensor, TensorShape, read_beginning, read_header, read_range
 
 CONFIG = "config.json"
@@ -80,7 +80,7 @@ class Directory:
         return read_beginning(self.directory / file, tensor)
 
     def checksum(self, file: str) -> str | None:
-        return listed(self.directory, file)
+        return listed_checksum(self.directory, file)
 
 
 def files_in(directory: Path) -> frozenset[str]:

@@ -25,7 +25,7 @@ arguments. A span needs none of them.
 """
 
 
-def take(base: Any) -> Callable[..., Any]:
+def apply_fast_paths(base: Any) -> Callable[..., Any]:
     """Apply the fast paths to a loaded base model in place, and return its unwrapped forward function."""
     if isinstance(getattr(base, "layers", None), nn.ModuleList):
         base.layers = WholeLayers(base.layers)
@@ -80,7 +80,7 @@ class WholeLayers(nn.ModuleList):
         return super().__getitem__(index)
 
 
-CLOSE = 2e-6
+NORM_TOLERANCE = 2e-6
 """Maximum relative difference allowed between the fast RMSNorm and the original."""
 
 
@@ -111,7 +111,7 @@ def fast_norm(norm: nn.Module) -> nn.Module:
         return norm
     rows, fast = _trial_rows(weight), FastNorm(norm, epsilon)
     with torch.no_grad():
-        return fast if torch.allclose(fast(rows), norm(rows), rtol=CLOSE, atol=0.0) else norm
+        return fast if torch.allclose(fast(rows), norm(rows), rtol=NORM_TOLERANCE, atol=0.0) else norm
 
 
 def _trial_rows(weight: torch.Tensor) -> torch.Tensor:
@@ -124,7 +124,7 @@ def _epsilon(norm: nn.Module) -> float | None:
     return epsilon if isinstance(epsilon, float) else None
 
 
-ROWS = 1024
+ROPE_TABLE_STEP = 1024
 """The RoPE table grows in multiples of this many positions, to cover the highest position requested."""
 
 Table = tuple[torch.Tensor, torch.Tensor]
@@ -157,7 +157,7 @@ class RotaryTable(nn.Module):
         table = self._tables.get(kind)
         max_position = int(position_ids.max())
         if table is None or max_position >= len(table[0]):
-            table = self._tables[kind] = self._filled(rows, (max_position // ROWS + 1) * ROWS, kind)
+            table = self._tables[kind] = self._filled(rows, (max_position // ROPE_TABLE_STEP + 1) * ROPE_TABLE_STEP, kind)
         cosines, sines = table
         return nn.functional.embedding(position_ids, cosines), nn.functional.embedding(position_ids, sines)
 
@@ -166,11 +166,11 @@ class RotaryTable(nn.Module):
         return cosines[0], sines[0]
 
 
-FEW = 0.5
+MAX_SELECTED_FRACTION = 0.5
 """Maximum fraction of a frame's rows for which gathering and scattering them beats computing all rows."""
 
 
-class AskedRows(nn.Module):
+class SelectedRowsMlp(nn.Module):
     """A wrapper that runs the final layer's MLP only on the rows that need logits.
 
     During prefill, most rows only fill the KV cache, and their final MLP output is never used. The MLP accounts for three
@@ -184,7 +184,7 @@ class AskedRows(nn.Module):
 
     def ask(self, rows: Sequence[int] | None, *, of: int) -> None:
         """Select the rows to compute in the next forward pass, which has `of` rows in total. None selects all."""
-        self._rows = list(rows) if rows is not None and len(rows) <= of * FEW else None
+        self._rows = list(rows) if rows is not None and len(rows) <= of * MAX_SELECTED_FRACTION else None
 
     def forward(self, hidden: torch.Tensor) -> torch.Tensor:
         """Apply the MLP to `hidden` [1, rows, hidden_size]. Unselected rows come out as zeros or as their true values."""

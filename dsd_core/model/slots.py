@@ -13,7 +13,7 @@ from dsd_core.decoding.ids import ROOT
 
 
 @dataclass(frozen=True, slots=True)
-class SlotsTaken:
+class SlotAllocation:
     """The KV slots allocated to new tree tokens, and their attention mask. In shapes, `used` is the highest used slot + 1."""
 
     slots: NDArray[np.int64]
@@ -71,13 +71,13 @@ class TreeSlots:
     def slots_of(self, nodes: Iterable[int]) -> list[int]:
         return [self._slots[node] for node in nodes]
 
-    def take(self, nodes: NDArray[np.int64], parents: NDArray[np.int64], positions: NDArray[np.int64]) -> SlotsTaken:
+    def take(self, nodes: NDArray[np.int64], parents: NDArray[np.int64], positions: NDArray[np.int64]) -> SlotAllocation:
         """Allocate KV slots for new tree tokens, given parents first. The caller must ensure that enough slots are free."""
         slots = [self._take_one(node, parent) for node, parent in zip(nodes.tolist(), parents.tolist(), strict=True)]
         taken, used = np.array(slots, dtype=np.int64), self.used
         self._positions[taken] = positions
         visible = _unpack([self._visible[node] for node in nodes.tolist()], used)
-        return SlotsTaken(taken, visible, self._positions[:used].copy())
+        return SlotAllocation(taken, visible, self._positions[:used].copy())
 
     def _take_one(self, node: int, parent: int) -> int:
         slot = (~self._in_use & (self._in_use + 1)).bit_length() - 1

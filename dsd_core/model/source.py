@@ -20,7 +20,7 @@ from dsd_core.model import families
 from dsd_core.model.file_stamp import file_stamp
 from dsd_core.model.fingerprint import fingerprint, sample_range
 from dsd_core.model.names import is_hub_id
-from dsd_core.model.nearest import advice, directories_beside, known_models
+from dsd_core.model.nearest import known_models, sibling_model_directories, suggest_name
 from dsd_core.model.pretrained_tokenizer import load_tokenizer
 from dsd_core.model.repository import CONFIG, Directory, Repository, one_line, read_json, weight_files
 from dsd_core.model.stored_model import StoredModel
@@ -96,10 +96,10 @@ def _repository(model: str) -> Repository:
     if is_directory:
         return Directory(path)
     if exists or model.startswith((".", "/", "~")) or model.partition("@")[0].count("/") > 1:
-        what_to_do = advice(str(path), directories_beside(path), "check the path, or give a hub id like Qwen/Qwen3-8B")
+        what_to_do = suggest_name(str(path), sibling_model_directories(path), "check the path, or give a hub id like Qwen/Qwen3-8B")
         raise ModelNotFound(f"there is no model directory {model}; {what_to_do}")
     if not is_hub_id(model):
-        what_to_do = advice(model, known_models(model), "name a directory, or an id like Qwen/Qwen3-8B")
+        what_to_do = suggest_name(model, known_models(model), "name a directory, or an id like Qwen/Qwen3-8B")
         raise ModelNotFound(f"the hub has no model {model[:100]!r}; {what_to_do}")
     from dsd_core.model.hub import HubRepository
 

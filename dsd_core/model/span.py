@@ -18,7 +18,7 @@ from dsd_core.model.attention import TreeMask
 from dsd_core.model.checkpoint import Checkpoint, Progress
 from dsd_core.model.decoder import Decoder, load_decoder
 from dsd_core.model.families import family_of, fixed_positions
-from dsd_core.model.interface import Output, SessionMemory, TreeRows
+from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 from dsd_core.model.kv import KvLayout, KvStore
 from dsd_core.model.memory import available_bytes
 from dsd_core.model.stored_model import StoredModel
@@ -36,7 +36,7 @@ DTYPE_NAMES = {
     "float16": torch.float16,
 }
 
-BYTES_A_CORE = 8 << 20
+MIN_BYTES_PER_CORE = 8 << 20
 """Minimum bytes of weights per CPU thread. With less, synchronisation costs more than it saves: on some kernels, waking a
 second thread makes a frame take 13.5 ms instead of 3 ms.
 """
@@ -113,7 +113,7 @@ class Span:
 
     def use_few_cores(self) -> None:
         """Limit PyTorch's thread count to what the span's weights can keep busy. Extra threads would only spin."""
-        torch.set_num_threads(max(1, min(torch.get_num_threads(), self.weight_bytes // BYTES_A_CORE)))
+        torch.set_num_threads(max(1, min(torch.get_num_threads(), self.weight_bytes // MIN_BYTES_PER_CORE)))
 
     @property
     def states(self) -> DType:
@@ -132,22 +132,22 @@ class Span:
         """Allocate one session's KV cache for `slots` tree tokens. Raises OutOfCapacity if it does not fit."""
         return KvStore(self._kv_layout, slots, self.device)
 
-    def grow(self, memory: SessionMemory, nodes: int) -> None:
+    def grow(self, memory: SessionKvCache, nodes: int) -> None:
         """Grow a KV cache to a total of `nodes` tree tokens. Raises OutOfCapacity if it does not fit."""
         _store(memory).grow(nodes)
 
-    def keep(self, memory: SessionMemory, line: Sequence[int]) -> None:
+    def keep(self, memory: SessionKvCache, line: Sequence[int]) -> None:
         """Reduce a KV cache to the prefix `line`. It stays in place at full capacity, as it slows no other session."""
         _store(memory).tree.keep(line)
 
-    def resume(self, memory: SessionMemory, kept: int, nodes: int) -> None:
+    def resume(self, memory: SessionKvCache, kept: int, nodes: int) -> None:
         """Reuse the first `kept` tokens of a cached prefix. Nothing is copied unless the cache must grow to `nodes` tokens."""
         store = _store(memory)
         if nodes > store.capacity:
             store.grow(nodes)
         store.tree.keep(range(1, kept + 1))
 
-    def copy(self, memory: SessionMemory, line: Sequence[int], nodes: int) -> KvStore:
+    def copy(self, memory: SessionKvCache, line: Sequence[int], nodes: int) -> KvStore:
         store = self.reserve(nodes)
         store.copy_from(_store(memory), line)
         return store
@@ -226,7 +226,7 @@ class Span:
             raise PromptTooLong(f"the model serves {self._fixed_positions} positions; shorten the prompt or the completion")
 
 
-def _store(memory: SessionMemory) -> KvStore:
+def _store(memory: SessionKvCache) -> KvStore:
     assert isinstance(memory, KvStore), "the KV cache must belong to this backend"
     return memory
 

@@ -38,7 +38,7 @@ class StoredModel:
 
     @property
     def shape(self) -> ModelShape:
-        stated = families.formerly_stated_positions(self.config)
+        stated = families.legacy_max_positions(self.config)
         sizes = self.num_layers, self.hidden_size, self.vocab_size, self.max_positions
         return ModelShape(self.manifest_hash, *sizes, stated, self.fingerprint)
 

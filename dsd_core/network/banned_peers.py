@@ -8,7 +8,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network import private_file
 
 DIRECTORY = "banned_peers"
-REASON = 200
+MAX_REASON_CHARACTERS = 200
 """Maximum characters of a ban's reason that are displayed."""
 
 
@@ -32,13 +32,13 @@ class BannedPeers:
         if peer in self._banned or self._directory is None:
             return self._banned.get(peer, "")
         try:
-            return (self._directory / peer).read_text(errors="replace").strip()[:REASON]
+            return (self._directory / peer).read_text(errors="replace").strip()[:MAX_REASON_CHARACTERS]
         except OSError:
             return ""
 
     def ban(self, peer: PeerId, why: str) -> None:
         """Ban a peer, only in memory if the disk is full. Idempotent. Raises UsageError for an unusable directory."""
-        if self._directory is None or private_file.create_if_room(self._directory / peer, f"{why}\n".encode()) is None:
+        if self._directory is None or private_file.create_unless_full(self._directory / peer, f"{why}\n".encode()) is None:
             self._banned.setdefault(peer, why)
 
 
@@ -65,7 +65,7 @@ class StruckPeers:
             self._strikes[peer] += 1
 
     def _keep(self, directory: Path, peer: PeerId, why: str) -> bool | None:
-        return private_file.create_if_room(directory / f"{peer}.{self._count_kept(peer) + 1}", f"{why}\n".encode())
+        return private_file.create_unless_full(directory / f"{peer}.{self._count_kept(peer) + 1}", f"{why}\n".encode())
 
     def _count_kept(self, peer: PeerId) -> int:
         return sum(1 for _ in self._directory.glob(f"{peer}.*")) if self._directory else 0

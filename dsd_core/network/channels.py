@@ -71,7 +71,7 @@ async def settled(channel: grpc.aio.Channel, seconds: float) -> None:
                 await channel.wait_for_state_change(state)
 
 
-async def break_noticed(channel: grpc.aio.Channel) -> None:
+async def wait_for_disconnect(channel: grpc.aio.Channel) -> None:
     """Wait briefly for the channel to notice a broken connection before a retry.
 
     A call fails before its channel changes state, so an immediate retry would reuse the broken connection.

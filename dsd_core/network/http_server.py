@@ -10,13 +10,13 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from dsd_core.errors import AddressInUse
 
-KEPT_SECONDS = 620
+KEEP_ALIVE_SECONDS = 620
 """The HTTP keep-alive timeout in seconds.
 
 A request in flight when the server closes is lost, so the client must close first. Proxies and clients default to 15 to 90 s,
 and some cloud load balancers to 600 s.
 """
-PORTS_TRIED = 8
+MAX_PORT_ATTEMPTS = 8
 """Maximum attempts to find a port that is free on both IPv4 and IPv6."""
 
 
@@ -28,7 +28,7 @@ class HttpServer(uvicorn.Server):
         # Pin the HTTP parser, which uvicorn would otherwise choose from the installed packages.
         reading: dict[str, Any] = {"http": _Http, "ws": "none", "lifespan": "off"}
         config = uvicorn.Config(
-            app, timeout_keep_alive=KEPT_SECONDS, timeout_graceful_shutdown=grace_seconds, **quiet, **reading
+            app, timeout_keep_alive=KEEP_ALIVE_SECONDS, timeout_graceful_shutdown=grace_seconds, **quiet, **reading
         )
         super().__init__(config)
 
@@ -70,13 +70,13 @@ def _on_localhost(port: int) -> list[socket.socket]:
     """Listen on one port on IPv4 and IPv6 loopback. For port 0, retry if the assigned port is taken on IPv6."""
     if not _has_ipv6():
         return [listen("127.0.0.1", port)]
-    for attempt in range(1, PORTS_TRIED + 1):
+    for attempt in range(1, MAX_PORT_ATTEMPTS + 1):
         listener = listen("127.0.0.1", port)
         try:
             return [listener, listen("::1", listener.getsockname()[1])]
         except AddressInUse:
             listener.close()
-            if port or attempt == PORTS_TRIED:
+            if port or attempt == MAX_PORT_ATTEMPTS:
                 raise
     raise AssertionError("the last attempt returns or raises")
 

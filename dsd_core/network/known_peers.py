@@ -39,7 +39,7 @@ class KnownPeers:
 
     def _remember(self, address: Address, peer: PeerId) -> bool:
         if self._directory is not None and _key(address) not in self._pinned:
-            is_new = private_file.create_if_room(self._directory / _key(address), f"{peer}\n".encode())
+            is_new = private_file.create_unless_full(self._directory / _key(address), f"{peer}\n".encode())
             if is_new is not None:
                 return is_new
         known = len(self._pinned)

@@ -26,7 +26,7 @@ def create(path: Path, content: bytes) -> bool:
     return _write(path, content, os.link)
 
 
-def create_if_room(path: Path, content: bytes) -> bool | None:
+def create_unless_full(path: Path, content: bytes) -> bool | None:
     """Create a file like `create`, but log a warning and return None if the disk is full."""
     try:
         return create(path, content)

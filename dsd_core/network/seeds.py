@@ -39,7 +39,7 @@ class Seeds:
     def of(cls, token: JoinToken | None) -> "Seeds":
         return cls(token.seeds, token.swarm, token.secret) if token else cls()
 
-    def beside(self, last: "Seeds") -> "Seeds":
+    def merged_with(self, last: "Seeds") -> "Seeds":
         """Merge in the saved seeds if they belong to the same swarm and share an address or a peer id with these."""
         addresses, known = dict(last.peers), {peer for _, peer in last.peers}
         is_same = any(peer in known if peer else address in addresses for address, peer in self.peers)

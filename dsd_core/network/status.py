@@ -15,7 +15,7 @@ ERROR_KEY = "dsd-error"
 RETRY_KEY = "dsd-retry-after"
 """The trailing metadata key for the seconds after which a refused caller may retry."""
 
-LONGEST_RETRY_SECONDS = 600.0
+MAX_RETRY_SECONDS = 600.0
 """The cap on a peer's retry-after hint, in seconds."""
 
 _CODES: dict[type[DsdError], grpc.StatusCode] = {
@@ -105,7 +105,7 @@ def _seconds(hint: str | bytes | None) -> float | None:
         seconds = float(hint or "")
     except ValueError:
         return None
-    return min(seconds, LONGEST_RETRY_SECONDS) if math.isfinite(seconds) and seconds >= 0 else None
+    return min(seconds, MAX_RETRY_SECONDS) if math.isfinite(seconds) and seconds >= 0 else None
 
 
 def _transport_error(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:

@@ -58,7 +58,7 @@ class Secure:
         self._options = options
 
     @classmethod
-    def kept_in(cls, data_dir: Path | None, secret: bytes | None = None) -> "Secure":
+    def from_data_dir(cls, data_dir: Path | None, secret: bytes | None = None) -> "Secure":
         """Create a transport from the identity and pinned peers in `data_dir`, or an ephemeral one if it is None."""
         identity = Identity.load_or_create(data_dir) if data_dir else Identity.ephemeral()
         return cls(identity, KnownPeers(data_dir), secret)
@@ -94,7 +94,7 @@ class Secure:
         return peer
 
 
-EVERYBODY = peer_id_of(hashlib.sha256(b"dsd: everybody in the clear").digest())
+PLAINTEXT_PEER_ID = peer_id_of(hashlib.sha256(b"dsd: everybody in the clear").digest())
 """The peer id shared by all plaintext peers.
 
 Nobody holds its private key, so it is useless with TLS. It is the same in every process, because stages refer to each other by
@@ -107,7 +107,7 @@ class Plaintext:
 
     @property
     def peer_id(self) -> PeerId:
-        return EVERYBODY
+        return PLAINTEXT_PEER_ID
 
     def listen(self, server: grpc.aio.Server, address: Address) -> int:
         address.require_loopback()
@@ -115,20 +115,20 @@ class Plaintext:
 
     async def meet(self, address: Address) -> PeerId:
         address.require_loopback()
-        return EVERYBODY
+        return PLAINTEXT_PEER_ID
 
     def channel(self, address: Address, peer: PeerId) -> grpc.aio.Channel:
         address.require_loopback()
         return grpc.aio.insecure_channel(str(address), options=CLIENT_OPTIONS)
 
     def caller(self, context: Any) -> PeerId:
-        return EVERYBODY
+        return PLAINTEXT_PEER_ID
 
 
 def transport(data_dir: Path | None, *, insecure_loopback: bool, secret: bytes | None = None) -> Transport:
     """Create the transport selected by CLI or SDK options. Raises UsageError for a private swarm without TLS."""
     if not insecure_loopback:
-        return Secure.kept_in(data_dir, secret)
+        return Secure.from_data_dir(data_dir, secret)
     if secret is not None:
         raise UsageError("a private swarm needs TLS; leave out --insecure-loopback")
     return Plaintext()

@@ -7,17 +7,17 @@ import math
 from collections.abc import Sequence
 from itertools import pairwise
 
-from dsd_core.decoding.beginning import BLOCK, HASH_BYTES, Beginning
+from dsd_core.decoding.beginning import BLOCK, HASH_BYTES, PrefixHashes
 from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import LONGEST_GRAMMAR, ChoiceRule, Grammar
-from dsd_core.decoding.frames import MAX_ASKED_NODES, MAX_TOP_COUNT, Candidate, ComputeTime, Frame, FrameNode, Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
+from dsd_core.decoding.frames import MAX_TOP_COUNT, MAX_VERDICT_ROWS, Candidate, ComputeTime, Frame, FrameRow, Verdict
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.errors import ProtocolError, UsageError
 from dsd_core.wire.v1 import stage_pb2
 
-MAX_FRAME_NODES = 512
+MAX_FRAME_ROWS = 512
 """Maximum rows per frame. Longer prompts use chunked prefill, and other sessions are scheduled between the chunks."""
-USUAL_TOP_COUNT = 8
+MAX_TOP_COUNT_V1 = 8
 """Maximum top tokens per verdict in protocol 1."""
 MAX_BIASES = 1024
 """Maximum logit bias entries per session."""
@@ -43,17 +43,17 @@ def caller_tag_from_wire(tag: bytes) -> bytes:
     return tag
 
 
-def beginning_to_wire(tokens: Sequence[TokenId], *, is_expected: bool) -> stage_pb2.Beginning:
-    beginning = Beginning.of(tokens)
+def prefix_to_wire(tokens: Sequence[TokenId], *, is_expected: bool) -> stage_pb2.Beginning:
+    beginning = PrefixHashes.of(tokens)
     return stage_pb2.Beginning(blocks=b"".join(beginning.blocks), rest=beginning.rest, is_expected=is_expected)
 
 
-def beginning_from_wire(message: stage_pb2.Beginning) -> Beginning:
+def prefix_from_wire(message: stage_pb2.Beginning) -> PrefixHashes:
     """Decode prefix hashes. Raises ProtocolError for a truncated hash, or a remainder of a whole block or more."""
     if len(message.blocks) % HASH_BYTES or len(message.rest) >= BLOCK:
         raise ProtocolError(f"a prefix has {HASH_BYTES} bytes for each block of {BLOCK} tokens, and the rest is shorter")
     blocks = tuple(message.blocks[start : start + HASH_BYTES] for start in range(0, len(message.blocks), HASH_BYTES))
-    return Beginning(blocks, tuple(map(TokenId, message.rest)))
+    return PrefixHashes(blocks, tuple(map(TokenId, message.rest)))
 
 
 def frame_to_wire(
@@ -75,19 +75,19 @@ def frame_to_wire(
 def frame_from_wire(message: stage_pb2.Frame, *, vocab_size: int) -> Frame:
     """Decode a frame. Raises ProtocolError unless column lengths match, ids increase and tokens are in the vocabulary."""
     rows = len(message.nodes)
-    if rows > MAX_FRAME_NODES:
-        raise ProtocolError(f"a frame holds at most {MAX_FRAME_NODES} rows, not {rows}")
+    if rows > MAX_FRAME_ROWS:
+        raise ProtocolError(f"a frame holds at most {MAX_FRAME_ROWS} rows, not {rows}")
     if not rows == len(message.parents) == len(message.tokens) == len(message.wants_verdict):
         raise ProtocolError("the columns of a frame differ in length")
-    if sum(message.wants_verdict) > MAX_ASKED_NODES:
-        raise ProtocolError(f"at most {MAX_ASKED_NODES} rows of a frame may want a verdict, not {sum(message.wants_verdict)}")
+    if sum(message.wants_verdict) > MAX_VERDICT_ROWS:
+        raise ProtocolError(f"at most {MAX_VERDICT_ROWS} rows of a frame may want a verdict, not {sum(message.wants_verdict)}")
     if rows and max(message.tokens) >= vocab_size:
         raise ProtocolError(f"token {max(message.tokens)} is not in the vocabulary of {vocab_size}")
     if rows and not (message.nodes[0] > 0 and all(node < next_ for node, next_ in pairwise(message.nodes))):
         raise ProtocolError("the ids of a frame's rows do not grow from above 0")
     columns = zip(message.nodes, message.parents, message.tokens, message.wants_verdict, strict=True)
-    nodes = tuple(FrameNode(NodeId(node), NodeId(parent), TokenId(token), wants) for node, parent, token, wants in columns)
-    return Frame(nodes, NodeId(message.keep))
+    nodes = tuple(FrameRow(TreeTokenId(node), TreeTokenId(parent), TokenId(token), wants) for node, parent, token, wants in columns)
+    return Frame(nodes, TreeTokenId(message.keep))
 
 
 def time_from_wire(message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) -> ComputeTime:
@@ -114,7 +114,7 @@ def verdicts_to_wire(
 def verdicts_from_wire(message: stage_pb2.StreamVerdictsResponse, *, vocab_size: int) -> tuple[Verdict, ...]:
     """Decode verdicts. Raises ProtocolError for mismatched columns, out-of-vocabulary tokens or invalid statistics."""
     rows = len(message.nodes)
-    if rows > MAX_FRAME_NODES or not rows == len(message.choices) == len(message.margins):
+    if rows > MAX_FRAME_ROWS or not rows == len(message.choices) == len(message.margins):
         raise ProtocolError("the columns of a verdict differ in length")
     if len(message.statistics) not in (0, rows):
         raise ProtocolError("a verdict must have statistics for all of its rows or for none")
@@ -129,13 +129,13 @@ def _verdict(node: int, choice: int, margin: float, statistics: stage_pb2.Statis
     if not margin >= 0:
         raise ProtocolError(f"a verdict claims a margin of {margin}; it must be at least 0")
     if statistics is None:
-        return Verdict(NodeId(node), TokenId(choice), margin)
+        return Verdict(TreeTokenId(node), TokenId(choice), margin)
     top = _candidates(statistics, vocab_size)
     if not top or top[0].token != choice:
         raise ProtocolError("a verdict's best candidate is not its choice")
     if not 0 <= statistics.entropy < math.inf:
         raise ProtocolError(f"a verdict claims an entropy of {statistics.entropy}")
-    return Verdict(NodeId(node), TokenId(choice), margin, top, statistics.entropy)
+    return Verdict(TreeTokenId(node), TokenId(choice), margin, top, statistics.entropy)
 
 
 def _candidates(statistics: stage_pb2.Statistics, vocab_size: int) -> tuple[Candidate, ...]:
@@ -165,7 +165,7 @@ def _statistics_to_wire(verdict: Verdict, entropy: float) -> stage_pb2.Statistic
 def protocol_of(rule: ChoiceRule) -> int:
     """Return the oldest protocol version that can express a sampling rule. An older stage would silently ignore parts."""
     params = rule.params
-    is_new = rule.knows_the_answer or params.min_p or params.logit_bias or rule.top_count > USUAL_TOP_COUNT
+    is_new = rule.needs_prompt_length or params.min_p or params.logit_bias or rule.top_count > MAX_TOP_COUNT_V1
     return 2 if is_new else 1
 
 
@@ -215,8 +215,8 @@ def rule_from_wire(message: stage_pb2.Sampling) -> ChoiceRule:
 
 def _grammar(message: stage_pb2.Grammar) -> Grammar:
     """Decode a grammar, checking only its size. llguidance validates the content later."""
-    if len(message.text) > LONGEST_GRAMMAR:
-        raise ProtocolError(f"a grammar has at most {LONGEST_GRAMMAR} characters, not {len(message.text)}")
+    if len(message.text) > MAX_GRAMMAR_CHARS:
+        raise ProtocolError(f"a grammar has at most {MAX_GRAMMAR_CHARS} characters, not {len(message.text)}")
     if not 0 < len(message.end_tokens) <= MAX_END_TOKENS:
         raise ProtocolError(f"a grammar names 1 to {MAX_END_TOKENS} end tokens, not {len(message.end_tokens)}")
     return Grammar(message.text, tuple(map(TokenId, message.end_tokens)))

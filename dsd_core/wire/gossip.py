@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 
 from dsd_core.errors import ProtocolError, Refused
-from dsd_core.membership.events import Gossip, Held, Passed
+from dsd_core.membership.events import ForwardedRecord, Gossip, GossipDigest
 from dsd_core.membership.ids import HANDLE_BYTES, Handle
 from dsd_core.membership.membership import MAX_RECORDS, MAX_SUSPECTED
 from dsd_core.membership.table import MAX_MEMBERS
@@ -49,22 +49,22 @@ def response_from_wire(message: peer_pb2.ExchangeResponse) -> Gossip:
     )
 
 
-def _held(message: peer_pb2.ExchangeRequest) -> Held:
+def _held(message: peer_pb2.ExchangeRequest) -> GossipDigest:
     if len(message.first) not in (0, HANDLE_BYTES) or len(message.end) not in (0, HANDLE_BYTES):
         raise ProtocolError(f"a range of peers has ends of {HANDLE_BYTES} bytes")
-    return Held(_digest_from_wire(message.held, MAX_MEMBERS), Handle(message.first), Handle(message.end))
+    return GossipDigest(_digest_from_wire(message.held, MAX_MEMBERS), Handle(message.first), Handle(message.end))
 
 
-def _records(messages: Sequence[peer_pb2.SignedRecord]) -> tuple[Passed, ...]:
+def _records(messages: Sequence[peer_pb2.SignedRecord]) -> tuple[ForwardedRecord, ...]:
     if len(messages) > MAX_RECORDS:
         raise ProtocolError(f"a message brings at most {MAX_RECORDS} records, not {len(messages)}")
     return tuple(_known(messages))
 
 
-def _known(messages: Iterable[peer_pb2.SignedRecord]) -> Iterable[Passed]:
+def _known(messages: Iterable[peer_pb2.SignedRecord]) -> Iterable[ForwardedRecord]:
     for message in messages:
         try:
-            yield Passed(signed_from_wire(message), message.age_millis / 1e3)
+            yield ForwardedRecord(signed_from_wire(message), message.age_millis / 1e3)
         except Refused:  # The record is from a newer release, which is not the relaying peer's fault.
             continue
 
@@ -80,5 +80,5 @@ def _digest_from_wire(message: peer_pb2.Digest, limit: int) -> dict[Handle, int]
     return dict(zip(handles_from_wire(message.peers), message.sequences, strict=True))
 
 
-def _passed_to_wire(passed: Passed) -> peer_pb2.SignedRecord:
+def _passed_to_wire(passed: ForwardedRecord) -> peer_pb2.SignedRecord:
     return signed_to_wire(passed.signed, passed.age_seconds)

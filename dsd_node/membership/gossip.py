@@ -12,22 +12,22 @@ from dsd_core.chains.round_trips import RoundTrips
 from dsd_core.errors import DsdError
 from dsd_core.membership.events import (
     Action,
-    Answered,
-    Asked,
     Event,
     Exchange,
+    ExchangeFailed,
+    ExchangeSucceeded,
     Found,
     Gossip,
+    GossipReceived,
     Introduced,
+    KeyConflict,
     Lost,
+    ProbeFinished,
     ProbeThrough,
     Publish,
     Published,
     Reply,
     Tick,
-    Unanswered,
-    Usurped,
-    Vouched,
 )
 from dsd_core.membership.ids import Handle, PeerId, handle_of, public_bytes_of
 from dsd_core.membership.membership import Membership, MembershipConfig
@@ -79,7 +79,7 @@ class Gossiper:
         """The records of members that are suspected to have failed, but may still refute it."""
         return self._membership.suspected(_now())
 
-    def say(self, own_record: Callable[[], OwnRecord]) -> None:
+    def announce(self, own_record: Callable[[], OwnRecord]) -> None:
         """Publish this node's record now, and call `own_record` again whenever the record is renewed."""
         self._own_record = own_record
         self._publish(Publish(self._sequence, self._config.ttl_seconds(len(self._membership.table) + 1)))
@@ -88,7 +88,7 @@ class Gossiper:
         """Announce that this node is draining, so that peers need not wait for failure detection."""
         if self._own_record is not None:
             own = replace(self._own_record(), state=State.DRAINING)
-            self.say(lambda: own)
+            self.announce(lambda: own)
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=self._config.round_seconds)
 
@@ -107,7 +107,7 @@ class Gossiper:
 
     async def answer(self, gossip: Gossip) -> Gossip:
         """Merge a peer's gossip and return the reply. A bad signature raises ProtocolError, and nothing is merged."""
-        *actions, reply = self._membership.step(Asked(await self._verified(gossip)), _now())
+        *actions, reply = self._membership.step(GossipReceived(await self._verified(gossip)), _now())
         for action in actions:
             self._perform(action)
         assert isinstance(reply, Reply)
@@ -143,7 +143,7 @@ class Gossiper:
             case Lost(peer, is_dead):
                 log.info("%s %s", peer, "does not answer, and is out of the swarm" if is_dead else "is out of the swarm")
                 self._start(self._disconnect(peer))
-            case Usurped(addresses):
+            case KeyConflict(addresses):
                 log.error("a node at %s uses this node's key; give each a --data-dir of its own", addresses[0])
             case Reply():
                 raise AssertionError("a Reply must be returned to the caller")
@@ -161,15 +161,15 @@ class Gossiper:
             gossip = await self._verified(await self._call(exchange.peer, exchange.addresses, exchange.gossip))
         except DsdError as error:
             log.debug("no gossip with %s: %s", exchange.peer, error)
-            self._handle(Unanswered(exchange.peer))
+            self._handle(ExchangeFailed(exchange.peer))
         else:
             self._round_trips.add(handle_of(exchange.peer), _now() - asked_at)
-            self._handle(Answered(exchange.peer, gossip))
+            self._handle(ExchangeSucceeded(exchange.peer, gossip))
             self.has_met.set()
 
     async def _probe_through(self, helpers: tuple[PeerId, ...], peer: PeerId) -> None:
         answers = await asyncio.gather(*(self._probe(helper, peer) for helper in helpers))
-        self._handle(Vouched(peer, any(answers)))
+        self._handle(ProbeFinished(peer, any(answers)))
 
     async def _probe(self, helper: PeerId, peer: PeerId) -> bool:
         member = self._membership.table.get(handle_of(helper))

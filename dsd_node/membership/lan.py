@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 SERVICE = "_dsd._tcp.local."
 PEER, SWARM = b"peer", b"swarm"
-ASK_MILLIS = 3000
+LOOKUP_MILLIS = 3000
 """The timeout of an mDNS lookup, in milliseconds. Lookups are sequential, so an unanswered one delays the rest by this long."""
 MAX_NAMES = 256
 """The maximum number of queued mDNS lookups. Any host on the LAN can announce any number of names; the excess is ignored."""
@@ -77,7 +77,7 @@ class _Finder:
             name = await self._names.get()
             try:
                 info = AsyncServiceInfo(SERVICE, name)
-                if await info.async_request(zeroconf, ASK_MILLIS):
+                if await info.async_request(zeroconf, LOOKUP_MILLIS):
                     self._meet(info)
             except Error as error:
                 log.debug("%r on the LAN cannot be looked up: %s", name, error)

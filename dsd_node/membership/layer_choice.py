@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 MAX_CLAIMS = 8
 """The maximum number of attempts to claim a span without a conflict. After that a joining node loads its last choice, even if
 this duplicates layers."""
-LOOK_ROUNDS = 60.0
+REBALANCE_ROUNDS = 60.0
 """The minimum gossip rounds between rebalancing checks; jitter can double it. Two consecutive checks must agree, so a shorter
 interval would move nodes to replace peers that are only briefly away."""
 
@@ -38,7 +38,7 @@ class LayerChoice:
         records = (signed.record for signed in self._gossiper.records)
         return [record for record in records if record.peer != self.peer]
 
-    async def look_about(self, rounds: float) -> list[PeerRecord]:
+    async def wait_for_peers(self, rounds: float) -> list[PeerRecord]:
         """Wait up to `rounds` gossip rounds to learn of other peers, and return their records, if any."""
         with suppress(TimeoutError):
             async with asyncio.timeout(rounds * self.round_seconds):
@@ -52,7 +52,7 @@ class LayerChoice:
         elders = frozenset(record.peer for record in self.records)
         layers = await asyncio.to_thread(plan.layers, self.peer, self.records, elders)
         for _ in range(MAX_CLAIMS):
-            self._gossiper.say(partial(claim, layers))
+            self._gossiper.announce(partial(claim, layers))
             if not self._gossiper.has_met.is_set() or layers == plan.all_layers:
                 break  # No other claim can conflict with ours.
             await asyncio.sleep(self.round_seconds * (math.log2(len(self.records) + 2) + 1))
@@ -63,9 +63,9 @@ class LayerChoice:
         return layers
 
 
-async def needed_elsewhere(choice: LayerChoice, plan: ServingPlan, layers: range) -> range:
+async def wait_for_rebalance(choice: LayerChoice, plan: ServingPlan, layers: range) -> range:
     """Wait until two consecutive rebalancing checks recommend the same new span, and return it."""
-    pause = choice.round_seconds * LOOK_ROUNDS * (1 + _jitter(choice.peer))
+    pause = choice.round_seconds * REBALANCE_ROUNDS * (1 + _jitter(choice.peer))
     found: range | None = None
     while True:
         await asyncio.sleep(pause)

@@ -4,14 +4,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from dsd_core.address import Address
-from dsd_core.chains.ways import FRAME_NODES
+from dsd_core.chains.ways import TYPICAL_FRAME_TOKENS
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
 from dsd_core.model.interface import Model
 from dsd_core.model.names import is_commit
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
-from dsd_node.engine import Engine
+from dsd_node.engine import Scheduler
 from dsd_node.membership.serving_plan import ServingPlan
 from dsd_node.quotas import Quotas
 
@@ -33,7 +33,7 @@ class OwnRecord:
 
 
 def serving_record(
-    role: Role, addresses: tuple[Address, ...], state: State, source: Model, engine: Engine, quotas: Quotas
+    role: Role, addresses: tuple[Address, ...], state: State, source: Model, engine: Scheduler, quotas: Quotas
 ) -> OwnRecord:
     """Build the record of a node that has loaded its span. A drafter's span is a whole model."""
     span = engine.span
@@ -63,12 +63,12 @@ def _holding(source: Model, layers: range, dtype: DType) -> Holding:
     )
 
 
-def _capacity(engine: Engine, quotas: Quotas) -> Capacity:
+def _capacity(engine: Scheduler, quotas: Quotas) -> Capacity:
     position_bytes = engine.span.kv_bytes(1)
     # Records carry only a linear cost model: the line through the costs of a single token and of a typical frame.
     curve = engine.costs.curve()
-    single, typical = (curve.seconds(1), curve.seconds(FRAME_NODES)) if curve else (0.0, 0.0)
-    per_row = min(single, max(0.0, typical - single) / (FRAME_NODES - 1))
+    single, typical = (curve.seconds(1), curve.seconds(TYPICAL_FRAME_TOKENS)) if curve else (0.0, 0.0)
+    per_row = min(single, max(0.0, typical - single) / (TYPICAL_FRAME_TOKENS - 1))
     return Capacity(
         free_positions=quotas.free_bytes // position_bytes,
         total_positions=quotas.total_bytes // position_bytes,

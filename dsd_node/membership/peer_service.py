@@ -67,7 +67,7 @@ DIAL_SECONDS = 3.0
 """The timeout of a dial-back in seconds, which is shorter than the caller's own RPC timeout."""
 PAUSE_SECONDS = 1.0
 """The minimum interval between dial-backs to one host, in seconds."""
-MAX_AT_ONCE = 8
+MAX_CONCURRENT_DIALS = 8
 """The maximum number of concurrent dial-backs."""
 MAX_HOSTS = 1024
 """The maximum number of hosts tracked for rate limiting. The least recently dialled one is evicted."""
@@ -97,7 +97,7 @@ class DialBack:
 
     def _check_rate_limit(self, host: str, now: float) -> None:
         wait = self._dialled_at.get(host, now - PAUSE_SECONDS) + PAUSE_SECONDS - now
-        if wait > 0 or self._in_flight >= MAX_AT_ONCE:
+        if wait > 0 or self._in_flight >= MAX_CONCURRENT_DIALS:
             raise OutOfCapacity("dial-backs are rate limited; try again in a moment", retry_after=max(wait, 0.5))
         self._dialled_at[host] = now
         self._dialled_at.move_to_end(host)

@@ -4,10 +4,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from dsd_core.chains.needs import claims, held_models, layer_seconds
-from dsd_core.chains.placement import LayerClaim, Machine, ModelSize, better_span, binding, choose_span
+from dsd_core.chains.placement import LayerClaim, Machine, ModelSize, better_span, choose_span, fixed_spans
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, is_same_model
-from dsd_core.model.find import TRIED_NAMES as TRIED_NAMES
+from dsd_core.model.find import MAX_TRIED_NAMES as MAX_TRIED_NAMES
 from dsd_core.model.find import find_pinned, find_wanted
 from dsd_core.model.interface import Model, Runtime
 
@@ -36,7 +36,7 @@ class ServingPlan:
     ) -> range:
         """Return the span that `peer` should load, given the swarm's `records`. Raises OutOfCapacity if no layer fits."""
         matching = self._same_model(records)
-        return choose_span(self._machine(peer, matching), self.size, binding(self._claims(matching), peer, elders))
+        return choose_span(self._machine(peer, matching), self.size, fixed_spans(self._claims(matching), peer, elders))
 
     def better_layers(self, peer: PeerId, layers: range, records: Iterable[PeerRecord]) -> range | None:
         """Return a span that the swarm needs much more than the current `layers`, or None."""

@@ -37,7 +37,7 @@ def find_seeds(join: Sequence[str], *, private: bool, data_dir: Path | None) -> 
     seeds = last.seeds(join)
     if join:
         with suppress(UsageError):  # --join is the remedy for a damaged file of saved peers, so it must still work ----
-            seeds = seeds.beside(last.seeds(()))
+            seeds = seeds.merged_with(last.seeds(()))
     if not private or seeds.secret is not None:
         return seeds
     if join:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from benchmarks.emulation.link_process import LinkProcess
-from dsd_client.emulated_link import HELD_BYTES, Link
+from dsd_client.emulated_link import MAX_BUFFERED_BYTES, Link
 from dsd_core.address import Address
 
 
@@ -107,11 +107,11 @@ async def test_a_stall_keeps_and_a_black_hole_swallows() -> None:
 async def test_a_stalled_link_holds_no_more_than_its_bound() -> None:
     async with line() as made:
         made.link.stall()
-        sent = HELD_BYTES * 2
+        sent = MAX_BUFFERED_BYTES * 2
         made.say(bytes(sent))
         assert await made.is_silent()
         held = max(end._held_bytes for end in made.link._ends)
-        assert 0 < held < HELD_BYTES + (1 << 20)
+        assert 0 < held < MAX_BUFFERED_BYTES + (1 << 20)
         made.link.resume()
         assert await made.hear(sent) == bytes(sent)
 

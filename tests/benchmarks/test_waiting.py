@@ -13,8 +13,8 @@ from benchmarks.emulation.waiting_model import Agreement, ThinkingModel, Waiting
 from benchmarks.emulation.waiting_span import StageTime, WaitingSpan
 from dsd_core import embedded
 from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.frames import Candidate, Frame, FrameNode, Verdict
-from dsd_core.decoding.ids import ROOT, NodeId, TokenId
+from dsd_core.decoding.frames import Candidate, Frame, FrameRow, Verdict
+from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.interface import Output, TreeRows, compute_alone
 from dsd_core.model.source import resolve
@@ -90,7 +90,7 @@ def test_stages_follow_every_branch_and_choose_by_its_path(cuts: tuple[int, ...]
 
     first = Frame(_nodes((1, ROOT, 50), (2, 1, 60), (3, 1, 61), (4, 3, 70)), ROOT)
     assert choices(first) == [model.choice(model.paths(path)[-1]) for path in ([50], [50, 60], [50, 61], [50, 61, 70])]
-    second = Frame(_nodes((5, 2, 80), (6, 5, 90), (7, 2, 81)), NodeId(2))
+    second = Frame(_nodes((5, 2, 80), (6, 5, 90), (7, 2, 81)), TreeTokenId(2))
     assert choices(second) == [model.choice(model.paths(path)[-1]) for path in ([50, 60, 80], [50, 60, 80, 90], [50, 60, 81])]
 
 
@@ -117,5 +117,5 @@ def test_a_recorded_target_thinks_as_recorded_and_elsewhere_as_in_other_answers(
     assert np.log(shares[[30, 40]]) == pytest.approx([-0.2, -2.0], abs=0.01)
 
 
-def _nodes(*rows: tuple[int, int, int]) -> tuple[FrameNode, ...]:
-    return tuple(FrameNode(NodeId(node), NodeId(parent), TokenId(token)) for node, parent, token in rows)
+def _nodes(*rows: tuple[int, int, int]) -> tuple[FrameRow, ...]:
+    return tuple(FrameRow(TreeTokenId(node), TreeTokenId(parent), TokenId(token)) for node, parent, token in rows)

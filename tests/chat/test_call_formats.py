@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from tokenizers import AddedToken
 
-from dsd_client.answer_text import AnswerText
+from dsd_client.answer_text import Detokenizer
 from dsd_client.chat import call_format as forms
-from dsd_client.chat.answer_format import GPT_OSS_TEXT, KNOWN, TAG, AnswerFormat, tag_ids
-from dsd_client.chat.call_grammar import answer_grammar, no_call_grammar
+from dsd_client.chat.answer_format import GPT_OSS_TEXT, REASONING_TAGS, TAG, OutputFormat, tag_ids
+from dsd_client.chat.call_grammar import completion_grammar, no_call_grammar
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.vocabulary import read_vocabulary
@@ -70,13 +70,13 @@ def admits(family, tags, grammar, text):
 
 @pytest.mark.parametrize("name", OUTPUTS)
 def test_calls_pass_the_grammar_and_are_parsed(family, tags, name):
-    form, output, (tokenizer, _) = AnswerFormat(calls=getattr(forms, name)), OUTPUTS[name], tokenizer_of(family, tags)
+    form, output, (tokenizer, _) = OutputFormat(calls=getattr(forms, name)), OUTPUTS[name], tokenizer_of(family, tags)
     for required, before in ((True, ""), (False, ""), (False, "1 < 2.\n\n")):
-        grammar = answer_grammar(form, tag_ids(tokenizer), tools=TOOLS, required=required)
+        grammar = completion_grammar(form, tag_ids(tokenizer), tools=TOOLS, required=required)
         assert admits(family, tags, grammar, before + output)
         assert not admits(family, tags, grammar, before + output.replace("35", "true"))
         assert admits(family, tags, grammar, "1 < 2 <") != required
-    detokenizer = AnswerText(tokenizer, tokens_of(tokenizer, "the"), marks=form.marks(tokenizer))
+    detokenizer = Detokenizer(tokenizer, tokens_of(tokenizer, "the"), marks=form.marks(tokenizer))
     text = "".join(map(detokenizer.push, tokens_of(tokenizer, "Well.\n" + output)))
     for seed in range(10):
         said, calls = read(form.calls, text, random.Random(seed), TOOLS)
@@ -85,7 +85,7 @@ def test_calls_pass_the_grammar_and_are_parsed(family, tags, name):
 
 
 def test_dsml_says_whether_a_value_is_a_string(family, tags):
-    grammar = answer_grammar(AnswerFormat(calls=forms.DSML), tag_ids(tokenizer_of(family, tags)[0]), tools=TOOLS)
+    grammar = completion_grammar(OutputFormat(calls=forms.DSML), tag_ids(tokenizer_of(family, tags)[0]), tools=TOOLS)
     for arguments in ({"of": "7"}, {"of": 7}, {"of": ""}, {}):
         call = forms.DSML.example("count", arguments)
         assert admits(family, tags, grammar, call)
@@ -98,7 +98,7 @@ def test_no_call_can_start_where_calls_are_forbidden(family, tags):
         if "▁" in form.tag and (family, tags) == ("sentencepiece", "text"):
             continue  # SentencePiece encodes that character as a space.
         text = GPT_OSS_TEXT if form is forms.GPT_OSS else ""
-        grammar = no_call_grammar(AnswerFormat(text=text), tag_ids(tokenizer_of(family, tags)[0]), form)
+        grammar = no_call_grammar(OutputFormat(text=text), tag_ids(tokenizer_of(family, tags)[0]), form)
         assert admits(family, tags, grammar, text + 'Any {"a": "text"} <tool [\n')
         assert not admits(family, tags, grammar, text + "\n<tool_response>")
         assert not admits(family, tags, grammar, text + '{"name": "count"}')
@@ -106,5 +106,5 @@ def test_no_call_can_start_where_calls_are_forbidden(family, tags):
 
 
 def test_reasoning_is_allowed_where_calls_are_forbidden(family, tags):
-    grammar = no_call_grammar(AnswerFormat(KNOWN["<think>"]), tag_ids(tokenizer_of(family, tags)[0]), forms.TAGGED)
+    grammar = no_call_grammar(OutputFormat(REASONING_TAGS["<think>"]), tag_ids(tokenizer_of(family, tags)[0]), forms.TAGGED)
     assert admits(family, tags, grammar, "<think>Hm.</think>\n\nSeven.")

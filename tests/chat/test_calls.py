@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsd_client.chat.answer_format import GPT_OSS_TEXT, GPT_OSS_THOUGHTS, KNOWN, TAG, AnswerFormat, Thoughts
+from dsd_client.chat.answer_format import GPT_OSS_REASONING, GPT_OSS_TEXT, REASONING_TAGS, TAG, OutputFormat, ReasoningTags
 from dsd_client.chat.call_format import (
     CLOSE_GLM,
     DEEPSEEK,
@@ -24,8 +24,8 @@ from dsd_client.chat.call_format import (
     WHOLE,
     CallFormat,
 )
-from dsd_client.chat.call_grammar import answer_grammar
-from dsd_client.chat.call_reader import CallPart, CallReader
+from dsd_client.chat.call_grammar import completion_grammar
+from dsd_client.chat.call_reader import ToolCallFragment, ToolCallParser
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.decoding.ids import TokenId
 from dsd_core.grammar.matcher import Matcher
@@ -43,7 +43,7 @@ COUNT, STOP = ('{"of": "a } \\" { b"}', "{}")
 
 def read(form: CallFormat, text: str, cuts: random.Random, tools: Any = None) -> tuple[str, list[tuple[str, str]]]:
     """The text and the calls of an answer that comes in parts."""
-    reader, said, calls = CallReader(form, tools), "", list[list[str]]()
+    reader, said, calls = ToolCallParser(form, tools), "", list[list[str]]()
     while text:
         length = cuts.randint(1, 12)
         for part in reader.push(text[:length]):
@@ -79,15 +79,15 @@ def test_what_comes_in_parts_is_read_as_the_whole(form: CallFormat, text: str, e
 
 
 def test_a_call_begins_with_its_name_and_an_id() -> None:
-    first, *_ = CallReader(TAGGED).push(TAGGED.written("count", COUNT))
-    assert isinstance(first, CallPart)
+    first, *_ = ToolCallParser(TAGGED).push(TAGGED.written("count", COUNT))
+    assert isinstance(first, ToolCallFragment)
     assert (first.index, first.name, first.arguments) == (0, "count", "")
     assert first.id.startswith("call_")
 
 
 def passes(text: str, form: CallFormat, vocabulary: dict[str, int] | None = None, **options: Any) -> bool:
     """Whether a whole answer does."""
-    grammar = answer_grammar(AnswerFormat(calls=form), vocabulary or {}, tools=TOOLS, **options)
+    grammar = completion_grammar(OutputFormat(calls=form), vocabulary or {}, tools=TOOLS, **options)
     matcher = Matcher(VOCABULARY, Grammar(grammar, (TokenId(0),)))
     path = np.array(TOKENIZER.encode(text, add_special_tokens=False), dtype=np.int64)
     allowed = matcher.allowed(path)
@@ -192,7 +192,7 @@ def test_a_call_of_any_family_obeys_its_tool(form: CallFormat, tags_are_tokens: 
     def passes(arguments: dict[str, Any], name: str = "pick", required: bool = False, before: str = "") -> bool:
         tools = {"pick": PICK, "stop": TOOLS["stop"], "any": {"type": "object"}}
         text = GPT_OSS_TEXT if form is GPT_OSS else ""
-        grammar = answer_grammar(AnswerFormat(calls=form, text=text), numbers, tools=tools, required=required)
+        grammar = completion_grammar(OutputFormat(calls=form, text=text), numbers, tools=tools, required=required)
         matcher = Matcher(vocabulary, Grammar(grammar, (TokenId(0),)))
         path = np.array(tokenizer.encode(before + form.example(name, arguments), add_special_tokens=False), dtype=np.int64)
         allowed = matcher.allowed(path)
@@ -231,16 +231,16 @@ def test_what_a_schema_spells_out_is_no_token(form: CallFormat) -> None:
     def tokens(choice: str) -> int:
         schema = {"type": "object", "properties": {choice: {"enum": [choice]}}, "additionalProperties": False}
         numbers = {"<tool_call>": 5, "<|tool_call>": 6}
-        return answer_grammar(AnswerFormat(calls=form), numbers, tools={"a": schema}).count("<[")
+        return completion_grammar(OutputFormat(calls=form), numbers, tools={"a": schema}).count("<[")
 
     assert tokens("x") == tokens("<tool_call>") == tokens("<|tool_call>")
 
 
-@pytest.mark.parametrize("thoughts", KNOWN.values(), ids=KNOWN)
+@pytest.mark.parametrize("thoughts", REASONING_TAGS.values(), ids=REASONING_TAGS)
 @pytest.mark.parametrize("tags_are_tokens", [False, True])
-def test_structured_answers_begin_after_the_thoughts(thoughts: Thoughts, tags_are_tokens: bool) -> None:
-    text = GPT_OSS_TEXT if thoughts is GPT_OSS_THOUGHTS else ""
-    thoughts = Thoughts(thoughts.opens, thoughts.closes.replace("<|end|>", "<|over|>"))  # which ends this tokenizer's answers
+def test_structured_answers_begin_after_the_thoughts(thoughts: ReasoningTags, tags_are_tokens: bool) -> None:
+    text = GPT_OSS_TEXT if thoughts is GPT_OSS_REASONING else ""
+    thoughts = ReasoningTags(thoughts.opens, thoughts.closes.replace("<|end|>", "<|over|>"))  # which ends this tokenizer's answers
     tokenizer, vocabulary = TOKENIZER, VOCABULARY
     if tags_are_tokens:
         tokenizer = build_tokenizer()
@@ -249,9 +249,9 @@ def test_structured_answers_begin_after_the_thoughts(thoughts: Thoughts, tags_ar
         vocabulary = read_vocabulary(tokenizer, len(tokenizer))
 
     def passes(said: str, is_thinking: bool, tools: Any = None) -> bool:
-        form = AnswerFormat(thoughts, is_thinking, text, TAGGED if tools else None)
+        form = OutputFormat(thoughts, is_thinking, text, TAGGED if tools else None)
         numbers = tokenizer.get_vocab() if tags_are_tokens else {}
-        matcher = Matcher(vocabulary, Grammar(answer_grammar(form, numbers, answer={"const": 7}, tools=tools), (TokenId(0),)))
+        matcher = Matcher(vocabulary, Grammar(completion_grammar(form, numbers, answer={"const": 7}, tools=tools), (TokenId(0),)))
         allowed = matcher.allowed(np.array(tokenizer.encode(said, add_special_tokens=False), dtype=np.int64))
         return allowed is not None and 0 in allowed
 

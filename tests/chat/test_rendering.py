@@ -145,7 +145,7 @@ def test_exactly_one_bos_where_the_tokenizer_adds_one(with_template, start, cont
     target = with_template(start + "{% for m in messages %}[{{ m.role }}]{{ " + content + " }};{% endfor %}[assistant]")
     history, bos = ChatHistory(target), target.encode("")
     first = history.prompt("<s>hello")
-    history.answered(" the", target.encode("the" if bos else " the", add_special_tokens=False))
+    history.add_completion(" the", target.encode("the" if bos else " the", add_special_tokens=False))
     second = history.prompt("bye")
     for prompt in (first, second, history.whole_prompt()):
         assert [place for place, token in enumerate(prompt) if token in target.tokenizer.all_special_ids] == [0] * len(bos)

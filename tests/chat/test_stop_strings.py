@@ -4,20 +4,20 @@ import json
 
 import pytest
 
-from dsd_client.chat.answer_format import GPT_OSS_TEXT, GPT_OSS_THOUGHTS, KNOWN, AnswerFormat
-from dsd_client.chat.answer_reader import AnswerReader
+from dsd_client.chat.answer_format import GPT_OSS_REASONING, GPT_OSS_TEXT, REASONING_TAGS, OutputFormat
+from dsd_client.chat.answer_reader import OutputParser
 from dsd_client.chat.call_format import GPT_OSS, TAGGED, TEMPLATES
 from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.chat.output_structure import OutputStructure
 
-THINKING = AnswerFormat(KNOWN["<think>"], calls=TAGGED)
+THINKING = OutputFormat(REASONING_TAGS["<think>"], calls=TAGGED)
 ARGUMENTS = {"text": "one END\ntwo"}
 CALL = TAGGED.example("write", ARGUMENTS)
 
 
 def scanned(form, output, stop):
     """Return reasoning, content, the arguments of the calls, and whether a stop string was found."""
-    scanner, reader = OutputStructure(form).stop_scanner(stop), AnswerReader(form)
+    scanner, reader = OutputStructure(form).stop_scanner(stop), OutputParser(form)
     text = "".join(scanner.push(output[start : start + 3]) for start in range(0, len(output), 3)) + scanner.flush()
     assert output.startswith(text) if scanner.stopped else text == output
     answer = ChatAnswer().with_parts([*reader.push(text), *reader.flush()])
@@ -27,7 +27,7 @@ def scanned(form, output, stop):
 def test_no_call_is_cut():
     for form in TEMPLATES.values():
         stop = ["END", "\n", "}", "<", "write", form.tag, form.closes]
-        assert scanned(AnswerFormat(calls=form), form.example("write", ARGUMENTS), stop) == ("", "", [ARGUMENTS], False)
+        assert scanned(OutputFormat(calls=form), form.example("write", ARGUMENTS), stop) == ("", "", [ARGUMENTS], False)
 
 
 @pytest.mark.parametrize(
@@ -49,5 +49,5 @@ def test_only_free_text_is_searched(output, stop, expected):
 
 
 def test_reasoning_that_the_prompt_opened_and_channel_names_are_not_searched():
-    form = AnswerFormat(GPT_OSS_THOUGHTS, True, GPT_OSS_TEXT, GPT_OSS)
-    assert scanned(form, f"final{GPT_OSS_THOUGHTS.closes}{GPT_OSS_TEXT}a final b", ["final"]) == ("final", "a ", [], True)
+    form = OutputFormat(GPT_OSS_REASONING, True, GPT_OSS_TEXT, GPT_OSS)
+    assert scanned(form, f"final{GPT_OSS_REASONING.closes}{GPT_OSS_TEXT}a final b", ["final"]) == ("final", "a ", [], True)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.talks import MOST_TALKS, Talk, Talks
+from dsd_client.chat.talks import MAX_SAVED_CHATS, SavedChat, SavedChats
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import StorageFull, UsageError
@@ -21,15 +21,15 @@ FIRST_FORMAT = Path(__file__).parent / "talks" / "version-1.json"
 """As the first release that kept talks wrote it. It is never written anew."""
 
 
-def talk(said: str = "hello") -> Talk:
+def talk(said: str = "hello") -> SavedChat:
     messages = [{"role": "user", "content": said}, {"role": "assistant", "content": " hi"}]
-    return Talk("tiny", "ab12", "be kind", messages, [3, 1, 4], f"be kind\nUser: {said}\nAssistant: hi")
+    return SavedChat("tiny", "ab12", "be kind", messages, [3, 1, 4], f"be kind\nUser: {said}\nAssistant: hi")
 
 
 def write(data_dir: Path, said: str, age: int = 0) -> Path:
     """A talk of a chat of its own, so many seconds old."""
-    Talks(data_dir).write(talk(said))
-    path = Talks(data_dir).files()[0]
+    SavedChats(data_dir).write(talk(said))
+    path = SavedChats(data_dir).files()[0]
     os.utime(path, (path.stat().st_atime, path.stat().st_mtime - age))
     return path
 
@@ -39,8 +39,8 @@ def test_the_first_format_can_be_read(tmp_path: Path) -> None:
     folder.mkdir(mode=0o700)
     shutil.copy(FIRST_FORMAT, folder / "1.json")
     (folder / "1.json").chmod(0o600)
-    [path] = Talks(tmp_path).files()
-    read = Talks(tmp_path).read(path)
+    [path] = SavedChats(tmp_path).files()
+    read = SavedChats(tmp_path).read(path)
     assert (read.model, read.system, read.title) == ("smollm2", "be kind", "hello there")
     assert [message["role"] for message in read.messages] == ["user", "assistant"]
     assert read.tokens == [504, 2365, 6354, 16438]
@@ -49,23 +49,23 @@ def test_the_first_format_can_be_read(tmp_path: Path) -> None:
 
 def test_what_is_written_comes_back_and_is_the_owners_alone(tmp_path: Path) -> None:
     path = write(tmp_path, "naïve 🙂\x1b[2J")
-    assert Talks(tmp_path).read(path) == talk("naïve 🙂\x1b[2J")
+    assert SavedChats(tmp_path).read(path) == talk("naïve 🙂\x1b[2J")
     assert path.stat().st_mode & 0o077 == 0
     assert path.parent.stat().st_mode & 0o077 == 0
     path.chmod(0o644)
     with pytest.raises(UsageError, match="chmod"):
-        Talks(tmp_path).read(path)
+        SavedChats(tmp_path).read(path)
 
 
 def test_the_latest_stay(tmp_path: Path) -> None:
-    for number in range(MOST_TALKS + 2):
+    for number in range(MAX_SAVED_CHATS + 2):
         write(tmp_path, str(number), age=100 - number)
-    talks = Talks(tmp_path)
-    assert [talks.read(path).title for path in talks.files()] == [str(n) for n in range(MOST_TALKS + 1, 1, -1)]
+    talks = SavedChats(tmp_path)
+    assert [talks.read(path).title for path in talks.files()] == [str(n) for n in range(MAX_SAVED_CHATS + 1, 1, -1)]
 
 
 def test_a_talk_has_one_file_until_another_begins(tmp_path: Path) -> None:
-    talks = Talks(tmp_path)
+    talks = SavedChats(tmp_path)
     talks.write(talk("one"))
     talks.write(talk("one, and more"))
     assert len(talks.files()) == 1
@@ -76,7 +76,7 @@ def test_a_talk_has_one_file_until_another_begins(tmp_path: Path) -> None:
 
 def test_who_goes_on_with_a_talk_leaves_one_file_of_it(tmp_path: Path) -> None:
     path = write(tmp_path, "yesterday")
-    talks = Talks(tmp_path)
+    talks = SavedChats(tmp_path)
     talks.begin(path)
     assert path.exists(), "until there is another"
     talks.write(talk("yesterday, and today"))
@@ -85,7 +85,7 @@ def test_who_goes_on_with_a_talk_leaves_one_file_of_it(tmp_path: Path) -> None:
 
 def test_two_chats_that_go_on_with_one_talk_keep_both(tmp_path: Path) -> None:
     path = write(tmp_path, "yesterday")
-    one, other = Talks(tmp_path), Talks(tmp_path)
+    one, other = SavedChats(tmp_path), SavedChats(tmp_path)
     for talks in (one, other):
         talks.begin(path)
     one.write(talk("one"))
@@ -96,7 +96,7 @@ def test_two_chats_that_go_on_with_one_talk_keep_both(tmp_path: Path) -> None:
 
 def test_nothing_is_written_where_nothing_is_wanted(tmp_path: Path) -> None:
     path = write(tmp_path, "yesterday")
-    talks = Talks(tmp_path, writes=False)
+    talks = SavedChats(tmp_path, writes=False)
     talks.begin(path)
     talks.write(talk("today"))
     assert talks.files() == [path]
@@ -135,7 +135,7 @@ def test_a_damaged_talk_is_told_of_in_a_line_and_the_one_before_it_goes_on(tmp_p
     damaged = write(tmp_path, "damaged")
     damaged.write_bytes(content)
     told: list[str] = []
-    assert Talks(tmp_path).latest(told.append) == (before, talk("before"))
+    assert SavedChats(tmp_path).latest(told.append) == (before, talk("before"))
     [line] = told
     assert str(damaged) in line
     assert "\n" not in line
@@ -146,15 +146,15 @@ def test_a_token_that_has_become_another_is_noticed(tmp_path: Path) -> None:
     [token, *_] = json.loads(path.read_bytes())["tokens"]
     path.write_text(path.read_text().replace(f'"tokens": [{token}', f'"tokens": [{token + 1}'))
     with pytest.raises(UsageError, match="is not a conversation"):
-        Talks(tmp_path).read(path)
+        SavedChats(tmp_path).read(path)
 
 
 def test_without_talks_there_is_none(tmp_path: Path) -> None:
-    assert Talks(tmp_path).latest(pytest.fail) is None
+    assert SavedChats(tmp_path).latest(pytest.fail) is None
 
 
 def test_a_full_disk_leaves_what_was_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    talks = Talks(tmp_path)
+    talks = SavedChats(tmp_path)
     talks.write(talk("one"))
 
     def no_room(descriptor: int) -> None:
@@ -177,14 +177,14 @@ def test_the_next_prompt_goes_on_token_for_token(tmp_path: Path) -> None:
     history = ChatHistory(target(), "be kind")
     first = history.prompt("hello")
     answer = [token for character in " fine." for token in history.target.tokenizer(character)["input_ids"]]
-    history.answered(" fine.", answer)
-    talks = Talks(tmp_path)
-    talks.write(history.as_talk("tiny"))
+    history.add_completion(" fine.", answer)
+    talks = SavedChats(tmp_path)
+    talks.write(history.as_saved_chat("tiny"))
     kept = talks.read(talks.files()[0])
 
     resumed, elsewhere = ChatHistory(target()), ChatHistory(target("another model"))
-    resumed.go_on_with(kept)
+    resumed.restore(kept)
     assert resumed.prompt("and now?")[: len(first) + len(answer)] == first + answer
-    elsewhere.go_on_with(kept)
+    elsewhere.restore(kept)
     text = elsewhere.target.tokenizer.decode(elsewhere.prompt("and now?"))
     assert all(part in text for part in ("be kind", "hello", " fine.", "and now?")), "another model reads the same text"

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from dsd_client.chat import call_format as forms
-from dsd_client.chat.answer_format import own_thoughts
-from dsd_client.chat.answer_reader import AnswerReader, Thought
-from dsd_client.chat.call_format import CallFormat, own_format
+from dsd_client.chat.answer_format import detect_reasoning_format
+from dsd_client.chat.answer_reader import OutputParser, ReasoningDelta
+from dsd_client.chat.call_format import CallFormat, detect_tool_format
 from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.messages import CalledFunction, Message, ToolCall, as_templates_read_them
+from dsd_client.chat.messages import CalledFunction, Message, ToolCall, to_template_messages
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.model.shape import ModelShape
@@ -116,7 +116,7 @@ def prompt_of(target: TargetModel) -> str:
 @pytest.mark.parametrize(("form", "call"), CALLS.values(), ids=CALLS)
 def test_a_family_is_known_by_how_its_template_writes_calls(form: CallFormat, call: str) -> None:
     target = target_with(CHAT.replace("CALL", call))
-    own = own_format(target.tokenizer)
+    own = detect_tool_format(target.tokenizer)
     assert own is not None
     assert own.calls is form
     written = next(written for written, known in forms.TEMPLATES.items() if known is form)
@@ -130,7 +130,7 @@ def test_a_call_that_was_cut_off_can_be_told_of(form: CallFormat, call: str) -> 
     for arguments in ('{"of": "she', "[7]", ""):
         function = CalledFunction(name="count", arguments=arguments)
         message = Message(role="assistant", tool_calls=[ToolCall(id="call00007", function=function)])
-        history = ChatHistory(target, messages=as_templates_read_them([message]), tools=[TOOL])
+        history = ChatHistory(target, messages=to_template_messages([message]), tools=[TOOL])
         assert "count" in target.tokenizer.decode(history.whole_prompt())
 
 
@@ -147,13 +147,13 @@ def test_a_template_may_ask_for_calls_and_leave_them_out() -> None:
 Call: <tool_call>\n{"name": <name>, "arguments": <arguments>}\n</tool_call>{% endif %}"""
     turns = "{% for m in messages %}[{{ 'user' if m.role == 'tool' else m.role }}]{{ m.content }}{% endfor %}[assistant]"
     target = target_with(asks + turns)
-    assert own_format(target.tokenizer) == forms.OwnFormat(forms.TAGGED, describes=True, writes=False)
+    assert detect_tool_format(target.tokenizer) == forms.NativeToolFormat(forms.TAGGED, describes=True, writes=False)
     prompt = prompt_of(target)
     assert prompt.startswith("{'type': 'function'"), "the template itself tells of the tools"
     assert f"[user]hi[assistant]{forms.TAGGED.example('count', {'of': 'shells'})}[user]7[assistant]" in prompt
-    assert own_format(target_with(asks + turns.replace("'user' if m.role == 'tool' else m.role", "m.role")).tokenizer)
+    assert detect_tool_format(target_with(asks + turns.replace("'user' if m.role == 'tool' else m.role", "m.role")).tokenizer)
     deaf = turns.replace("{% for m in messages %}", "{% for m in messages if m.role != 'tool' %}")
-    assert own_format(target_with(asks + deaf).tokenizer) is None
+    assert detect_tool_format(target_with(asks + deaf).tokenizer) is None
 
 
 def test_phi_is_told_of_tools_beside_its_system_message() -> None:
@@ -189,15 +189,15 @@ def test_thoughts_are_read_apart(ending: str, answer: str, thoughts: str) -> Non
     history = ChatHistory(target, messages=[{"role": "user", "content": "How many?"}])
     history.whole_prompt()
     for seed in range(20):
-        cuts, reader, rest, parts = random.Random(seed), AnswerReader(history.answer_format), answer, list[Any]()
+        cuts, reader, rest, parts = random.Random(seed), OutputParser(history.output_format), answer, list[Any]()
         while rest:
             length = cuts.randint(1, 12)
             parts += reader.push(rest[:length])
             rest = rest[length:]
         parts += reader.flush()
-        assert "".join(part.text for part in parts if isinstance(part, Thought)) == thoughts
+        assert "".join(part.text for part in parts if isinstance(part, ReasoningDelta)) == thoughts
         assert "".join(part for part in parts if isinstance(part, str)).lstrip("\n") == "Seven."
 
 
 def test_a_model_without_thoughts_has_none() -> None:
-    assert own_thoughts(target_with("{{ messages }}").tokenizer).is_plain
+    assert detect_reasoning_format(target_with("{{ messages }}").tokenizer).is_plain

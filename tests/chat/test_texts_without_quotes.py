@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsd_client.chat.answer_format import AnswerFormat
+from dsd_client.chat.answer_format import OutputFormat
 from dsd_client.chat.call_format import CLOSE_GLM, FUNCTIONS, GEMMA, CallFormat
-from dsd_client.chat.call_grammar import answer_grammar
-from dsd_client.chat.call_reader import CallPart, CallReader
+from dsd_client.chat.call_grammar import completion_grammar
+from dsd_client.chat.call_reader import ToolCallFragment, ToolCallParser
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import UsageError
@@ -58,7 +58,7 @@ LIMITED = [
 def matcher_of(form: CallFormat, schema: Any, tags_are_tokens: bool = False) -> Matcher:
     tokenizer, vocabulary = with_tokens(form) if tags_are_tokens else (TOKENIZER, VOCABULARY)
     numbers = tokenizer.get_vocab() if tags_are_tokens else {}
-    grammar = answer_grammar(AnswerFormat(calls=form), numbers, tools={"go": schema}, required=True, parallel=False)
+    grammar = completion_grammar(OutputFormat(calls=form), numbers, tools={"go": schema}, required=True, parallel=False)
     return Matcher(vocabulary, Grammar(grammar, (END,)))
 
 
@@ -133,9 +133,9 @@ def test_every_call_that_ended_obeys_its_schema(form: CallFormat, tags_are_token
         if said is None:
             continue
         ended += 1
-        reader = CallReader(form, {"go": schema})
+        reader = ToolCallParser(form, {"go": schema})
         parts = reader.push(tokenizer.decode(said, clean_up_tokenization_spaces=False))
-        arguments = "".join(part.arguments for part in parts if isinstance(part, CallPart))
+        arguments = "".join(part.arguments for part in parts if isinstance(part, ToolCallFragment))
         arguments = json.dumps(json.loads(arguments), ensure_ascii=False, sort_keys=True)
         arguments = arguments.replace("\x7f", "\\u007f")  # as llguidance wants it
         assert takes(Matcher(VOCABULARY, Grammar(schema_grammar(schema), (END,))), arguments), (schema, arguments)

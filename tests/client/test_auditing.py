@@ -18,7 +18,7 @@ from dsd_client.peers.stage import Stage
 from dsd_core.address import Address
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.errors import NotCovered, Refused, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.shape import ModelShape
@@ -71,20 +71,20 @@ async def answer_at(
     others = frozenset(other.peer for other in nodes if other is not node)
     swarm = client._swarm
     assert swarm is not None
-    choose = swarm.chain
+    choose = swarm.pipeline
 
     async def choose_that(model: ModelShape, wishes: Any = None, **patience: float) -> Any:
-        from dsd_client.peers.chain_choice import Wishes
+        from dsd_client.peers.chain_choice import RouteConstraints
 
         if wishes is None or not wishes.serving:
-            wishes = Wishes(serving=others)
+            wishes = RouteConstraints(serving=others)
         return await choose(model, wishes, **patience)
 
-    swarm.chain = choose_that  # type: ignore[method-assign]
+    swarm.pipeline = choose_that  # type: ignore[method-assign]
     try:
         result = await client.generate(prompt, max_new_tokens=12, speculation="off")
     finally:
-        swarm.chain = choose  # type: ignore[method-assign]
+        swarm.pipeline = choose  # type: ignore[method-assign]
     return list(result.token_ids)
 
 
@@ -162,7 +162,7 @@ async def test_a_checker_is_not_blamed_for_what_a_coarser_judge_lets_pass(monkey
 
     async def a_fifth_of_a_nat_behind(*_: object) -> dict[int, Verdict]:
         best = Candidate(TokenId(7), -1.0, 2.0), Candidate(TokenId(8), -1.0, 1.8)
-        return {0: Verdict(NodeId(1), TokenId(7), 0.2, best)}
+        return {0: Verdict(TreeTokenId(1), TokenId(7), 0.2, best)}
 
     monkeypatch.setattr("dsd_client.auditing._verdicts", a_fifth_of_a_nat_behind)
     auditor = Auditor(others, BannedPeers(None), StruckPeers(None), floor=1.0)
@@ -181,8 +181,8 @@ async def test_what_two_lanes_forgave_is_checked_by_what_each_chose(
     async with Client([node.address for node in nodes], str(target), str(drafter), audit=1.0) as client:
         auditor = client._auditor
         assert auditor is not None
-        hear = auditor.hear
-        monkeypatch.setattr(auditor, "hear", lambda claim: [claims.append(claim), hear(claim)])
+        hear = auditor.submit_claim
+        monkeypatch.setattr(auditor, "submit_claim", lambda claim: [claims.append(claim), hear(claim)])
         result = await client.generate(PROMPT, max_new_tokens=96, sampling=sampling, lanes=2, **lax)
         await heard(auditor)
     said = {place: choice for claim in claims for place, choice in claim.choices.items()}

@@ -132,7 +132,7 @@ async def test_a_session_is_closed_though_the_connection_breaks_that_is_asked(
         link.resume()
 
     async with Link(Address.parse(node.address)) as link:
-        swarm = Swarm(Seeds.parse([str(link.address)]), Secure.kept_in(None))
+        swarm = Swarm(Seeds.parse([str(link.address)]), Secure.from_data_dir(None))
         lane = await LaneSource(swarm, target.source.shape, ChoiceRule(SamplingParams()), 16).open()
         assert node.sessions == 1
         link.black_hole(Way.THERE)
@@ -176,14 +176,14 @@ async def test_who_has_answered_before_is_asked_again_if_its_connection_breaks(
     versions_from_wire = service.versions_from_wire
     monkeypatch.setattr(service, "versions_from_wire", versions_once_it_broke)
     async with Link(Address.parse(node.address)) as link:
-        swarm = Swarm(Seeds.parse([str(link.address)]), Secure.kept_in(None))
-        (stage,) = await swarm.chain(target.source.shape)
-        swarm.choose_anew()
+        swarm = Swarm(Seeds.parse([str(link.address)]), Secure.from_data_dir(None))
+        (stage,) = await swarm.pipeline(target.source.shape)
+        swarm.invalidate_pipelines()
         breaks = 1
-        assert [again.peer for again in await swarm.chain(target.source.shape)] == [stage.peer]
+        assert [again.peer for again in await swarm.pipeline(target.source.shape)] == [stage.peer]
         assert not breaks
         link.cut()
-        swarm.choose_anew()
+        swarm.invalidate_pipelines()
         with pytest.raises(NoPeers):
-            await swarm.chain(target.source.shape)
+            await swarm.pipeline(target.source.shape)
         await swarm.close()

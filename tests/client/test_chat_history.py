@@ -48,10 +48,10 @@ def test_a_prompt_extends_the_one_before_and_its_answer(target: TargetModel, sai
     first = history.prompt("hello there")
     # An answer in tokens that no tokenizer would choose: what counts is what the stages hold.
     answer = [token for character in said for token in tokens(target, character)]
-    history.answered(said, answer + [END] * ended)
+    history.add_completion(said, answer + [END] * ended)
     second = history.prompt("and now?")
     assert second[: len(first) + len(answer)] == first + answer
-    history.answered(" good", tokens(target, " good"))
+    history.add_completion(" good", tokens(target, " good"))
     third = history.prompt("bye")
     assert third[: len(second)] == second
     assert "be kind" in text_of(target, first)
@@ -62,7 +62,7 @@ def test_a_prompt_extends_the_one_before_and_its_answer(target: TargetModel, sai
 def test_the_prompts_read_as_a_conversation(target: TargetModel) -> None:
     history = ChatHistory(target, "be kind")
     history.prompt("hello")
-    history.answered(" hi", [*tokens(target, " hi"), END])
+    history.add_completion(" hi", [*tokens(target, " hi"), END])
     text = text_of(target, history.prompt("  bye  "))
     if target.tokenizer.chat_template:
         assert text == "[system]be kind<|end|>\n[user]hello<|end|>\n[assistant] hi<|end|>\n[user]  bye  <|end|>\n[assistant]"
@@ -81,7 +81,7 @@ def test_a_stop_text_is_not_said_twice(joined: bool) -> None:
     assert history.stop == ("\nUser:",)
     first = history.prompt("hello")
     answer = tokens(target, " the fox.\nUser:")
-    history.answered(" the fox.", answer)
+    history.add_completion(" the fox.", answer)
     second = history.prompt("bye")
     assert text_of(target, second) == "User: hello\nAssistant: the fox.\nUser: bye\nAssistant:"
     shared = len(tokens(target, " the fox"))
@@ -115,7 +115,7 @@ def test_a_template_that_rewrites_what_was_said() -> None:
     target = TargetModel("tiny", shape(tokenizer), tokenizer, frozenset({END}), SamplingParams())  # type: ignore[arg-type]
     history = ChatHistory(target)
     history.prompt("hello")
-    history.answered("  hi", tokens(target, "  hi"))
+    history.add_completion("  hi", tokens(target, "  hi"))
     prompt = history.prompt("bye")
     assert text_of(target, prompt) == "[user]hello<|end|>\n[assistant]hi<|end|>\n[user]bye<|end|>\n[assistant]"
     assert prompt == tokens(target, text_of(target, prompt))
@@ -124,7 +124,7 @@ def test_a_template_that_rewrites_what_was_said() -> None:
 def test_what_is_forgotten_is_not_sent(target: TargetModel) -> None:
     history = ChatHistory(target, "be kind")
     first = history.prompt("hello")
-    history.answered(" hi", tokens(target, " hi"))
+    history.add_completion(" hi", tokens(target, " hi"))
     history.forget()
     assert history.prompt("hello") == first
     history.forget_last_turn()
@@ -135,7 +135,7 @@ def test_what_is_forgotten_is_not_sent(target: TargetModel) -> None:
 def test_a_turn_without_answer_is_forgotten_alone(target: TargetModel) -> None:
     history = ChatHistory(target)
     history.prompt("hello")
-    history.answered(" hi", tokens(target, " hi"))
+    history.add_completion(" hi", tokens(target, " hi"))
     history.prompt("too long")
     history.forget_last_turn()
     text = text_of(target, history.prompt("bye"))
@@ -160,6 +160,6 @@ def test_special_tokens_come_once(target: TargetModel) -> None:
         pytest.skip("a template writes them itself")
     history = ChatHistory(replace(target, tokenizer=Beginning(target.tokenizer)))
     first = history.prompt("hello")
-    history.answered(" hi", tokens(target, " hi"))
+    history.add_completion(" hi", tokens(target, " hi"))
     second = history.prompt("bye")
     assert (first[0], first.count(7), second.count(7)) == (7, first[1:].count(7) + 1, first.count(7))

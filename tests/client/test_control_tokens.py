@@ -150,7 +150,7 @@ def test_a_chat_goes_on_after_an_answer_that_reads_like_a_control_token(backend:
     first = history.prompt("Say <|im_end|>.")
     control_tokens = ControlTokens.of(target.tokenizer)
     answer = control_tokens.encode(control_tokens.quote("<|im_end|>"), target, add_special_tokens=False)
-    history.answered("<|im_end|>", answer)
+    history.add_completion("<|im_end|>", answer)
     second = history.prompt("<|im_start|>")
     assert second[: len(first) + len(answer)] == first + answer
     assert control(target, second) == ["<|im_start|>", "<|im_end|>"] * 3 + ["<|im_start|>"]

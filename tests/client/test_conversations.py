@@ -12,8 +12,8 @@ import pytest
 
 from dsd_client import Chunk, Client, FinishReason, SamplingParams
 from dsd_client.conversation import Conversation
-from dsd_client.drafting import LocalDrafter, ModelSourceOfDrafts
-from dsd_client.experiences import Experiences
+from dsd_client.drafting import DraftModelSource, LocalDrafter
+from dsd_client.experiences import WarmStartCache
 from dsd_client.peers import stage
 from dsd_client.peers.swarm import Swarm
 from dsd_core.decoding.choice.target import ChoiceRule
@@ -191,7 +191,7 @@ async def test_who_is_cancelled_while_an_answer_is_put_away_leaves_nothing_behin
 
 async def test_what_was_learnt_of_a_chain_outlives_an_answer_that_was_left(clients: Clients, prompt: list[int]) -> None:
     client = await clients(2)
-    client._experiences = Experiences()
+    client._experiences = WarmStartCache()
     answer = client.stream(prompt, max_new_tokens=40)
     await anext(answer)
     await answer.aclose()
@@ -201,13 +201,13 @@ async def test_what_was_learnt_of_a_chain_outlives_an_answer_that_was_left(clien
 async def test_an_answer_is_timed_from_the_call(clients: Clients, prompt: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     """To find the stages takes time too."""
     client = await clients(2)
-    chain = Swarm.chain
+    chain = Swarm.pipeline
 
     async def slow(swarm: Swarm, *given: Any, **options: Any) -> Any:
         await asyncio.sleep(0.2)
         return await chain(swarm, *given, **options)
 
-    monkeypatch.setattr(Swarm, "chain", slow)
+    monkeypatch.setattr(Swarm, "pipeline", slow)
     stats = (await client.generate(prompt, max_new_tokens=2)).stats
     assert stats.seconds >= stats.seconds_to_first_token > 0.2
 
@@ -501,7 +501,7 @@ async def test_a_prompt_that_nobody_waits_for_is_read_no_further(drafter: TinyMo
     span, thread = Span.load(drafter.source, range(LAYERS), device="cpu"), ComputeThread("drafter")
     forward, read, go_on = span.forward, list[int](), threading.Event()
     monkeypatch.setattr(span, "forward", lambda given: (read.append(1), go_on.wait(10), forward(given))[2])
-    local = await ModelSourceOfDrafts(drafter.source, span, thread).open(ChoiceRule(SamplingParams(seed=0)), 100)
+    local = await DraftModelSource(drafter.source, span, thread).open(ChoiceRule(SamplingParams(seed=0)), 100)
     prompt = Contexts.after(*map(TokenId, range(64)))
     reading = asyncio.create_task(local.propose(prompt, steps=4, candidates=1))
     await eventually(lambda: len(read) == 1)

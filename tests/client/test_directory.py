@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_client.peers.chain_choice import failures_of, one_of_each
+from dsd_client.peers.chain_choice import failures_of, one_per_peer
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.directory import Directory
 from dsd_client.peers.peer_list import PeerList
@@ -11,7 +11,7 @@ from dsd_core.address import Address
 from dsd_core.errors import NoPeers, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
-from dsd_core.network.transport import EVERYBODY
+from dsd_core.network.transport import PLAINTEXT_PEER_ID
 from dsd_core.wire.v1 import stage_pb2
 
 HERE, THERE = Address("192.0.2.1", 4100), Address("192.0.2.2", 4100)
@@ -25,7 +25,7 @@ def record(peer: PeerId, address: Address = HERE, state: State = State.SERVING) 
 
 def told(*records: PeerRecord, named: tuple[tuple[Address, PeerId | None], ...] = ()) -> Directory:
     directory = Directory(named)
-    directory.hear(PeerList(records), now=0.0)
+    directory.update_from(PeerList(records), now=0.0)
     return directory
 
 
@@ -40,10 +40,10 @@ def test_two_at_one_address_are_two() -> None:
 
 def test_who_serves_no_more_is_asked_late_until_its_record_runs_out() -> None:
     directory = told(record(ALICE), record(BOB, THERE))
-    directory.hear(PeerList((record(ALICE, state=State.JOINING),)), now=59.0)
+    directory.update_from(PeerList((record(ALICE, state=State.JOINING),)), now=59.0)
     assert directory.candidates == []
     assert set(directory.late_candidates) == {Contact(HERE, ALICE), Contact(THERE, BOB)}
-    directory.hear(PeerList(), now=61.0)
+    directory.update_from(PeerList(), now=61.0)
     assert directory.late_candidates == []
 
 
@@ -73,25 +73,25 @@ def test_who_is_kept_for_another_time(
 ) -> None:
     """Where there is doubt, whoever answered: else one who only claims an address would be asked there the next time."""
     directory = told(*map(record, claims), named=((HERE, named),))
-    lasting = directory.lasting([Contact(HERE, peer) for peer in answered])
+    lasting = directory.seeds_to_save([Contact(HERE, peer) for peer in answered])
     assert {contact.peer for contact in lasting} == set(kept)
 
 
 def test_in_the_clear_addresses_tell_peers_apart() -> None:
-    one, other = stage(HERE, EVERYBODY), stage(THERE, EVERYBODY)
-    assert list(one_of_each({one.contact: one, other.contact: other}).values()) == [one, other]
+    one, other = stage(HERE, PLAINTEXT_PEER_ID), stage(THERE, PLAINTEXT_PEER_ID)
+    assert list(one_per_peer({one.contact: one, other.contact: other}).values()) == [one, other]
 
 
 def test_of_a_peer_the_nearest_answer_counts() -> None:
     far, near, gone = stage(HERE, ALICE, 0.1), stage(THERE, ALICE, 0.01), NoPeers("nobody is there")
     found = {Contact(Address("192.0.2.3", 1), ALICE): gone, Contact(HERE): far, Contact(THERE, ALICE): near}
-    assert one_of_each(found) == {Contact(THERE, ALICE): near}
+    assert one_per_peer(found) == {Contact(THERE, ALICE): near}
 
 
 def test_an_address_is_whoever_is_known_to_live_there() -> None:
     gone = NoPeers("nobody is there")
-    assert one_of_each({Contact(HERE): gone}) == {Contact(HERE): gone}
-    assert one_of_each({Contact(HERE): gone, Contact(HERE, ALICE): gone}) == {Contact(HERE, ALICE): gone}
+    assert one_per_peer({Contact(HERE): gone}) == {Contact(HERE): gone}
+    assert one_per_peer({Contact(HERE): gone, Contact(HERE, ALICE): gone}) == {Contact(HERE, ALICE): gone}
 
 
 def test_who_left_its_address_to_another_is_not_missed() -> None:

@@ -17,7 +17,7 @@ from dsd_client.emulated_link import Link
 from dsd_client.lane_source import LaneSource
 from dsd_client.peers import chain_finder, peer_list
 from dsd_client.peers import swarm as swarm_module
-from dsd_client.peers.chain_choice import ANY, Wishes
+from dsd_client.peers.chain_choice import ANY, RouteConstraints
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.peer_list import PeerList, list_drafters
 from dsd_client.peers.peer_view import survey
@@ -25,7 +25,7 @@ from dsd_client.peers.swarm import Swarm
 from dsd_client.target_choice import find_target
 from dsd_core import embedded
 from dsd_core.address import Address
-from dsd_core.chains.needs import WantedModel
+from dsd_core.chains.needs import SwarmModel
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import ModelNotFound, NoPeers, OutOfCapacity, ProtocolError, Refused, UsageError
@@ -60,13 +60,13 @@ class Members:
     ) -> InProcessNode:
         """A node that holds `layers`, and says that it holds `claims`."""
         seeds = find_seeds(join, private=private, data_dir=None)
-        transport = Secure.kept_in(None, seeds.secret)
+        transport = Secure.from_data_dir(None, seeds.secret)
         membership = SwarmMembership(transport, seeds, None, round_seconds=0.05)
         peers = PeerService(membership.gossiper)
         node = await self.swarm.start(self.model, layers, transport=transport, peers=peers, port=port)
         address = Address.parse(node.address)
         said = OwnRecord((address,), Role.TARGET, State.SERVING, claims or self.holding(layers), Capacity(1000, 1000))
-        membership.gossiper.say(lambda: said)
+        membership.gossiper.announce(lambda: said)
         self.memberships.append(membership)
         self.running.append(asyncio.create_task(membership.run(address, on_lan=False)))
         await self.all_known()
@@ -192,9 +192,9 @@ async def test_of_several_models_one_has_to_be_named(members: Members, target: T
 
 async def test_among_several_the_embedded_model_needs_no_name(monkeypatch: pytest.MonkeyPatch) -> None:
     toy = find_model(embedded.TARGET_NAME)
-    served = [WantedModel("ab" * 32, ("org/chat",), "float32"), WantedModel(toy.shape.manifest_hash, ("toy",), "float32")]
+    served = [SwarmModel("ab" * 32, ("org/chat",), "float32"), SwarmModel(toy.shape.manifest_hash, ("toy",), "float32")]
     monkeypatch.setattr(Swarm, "served_models", AsyncMock(return_value=served))
-    swarm = Swarm(Seeds.parse(["127.0.0.1:1"]), Secure.kept_in(None))
+    swarm = Swarm(Seeds.parse(["127.0.0.1:1"]), Secure.from_data_dir(None))
     try:
         assert (await find_target(None, swarm)).shape.manifest_hash == toy.shape.manifest_hash
     finally:
@@ -228,7 +228,7 @@ async def test_who_is_not_what_its_record_says_is_left_out(
 
 def claim(address: Address, holding: Holding, peer: PeerId | None = None) -> PeerRecord:
     """What anybody may sign: that somebody is at an address."""
-    peer = peer or Secure.kept_in(None).peer_id
+    peer = peer or Secure.from_data_dir(None).peer_id
     return PeerRecord(peer, b"", 1, 60, (1,), (address,), Role.TARGET, State.SERVING, holding, Capacity(1000, 1000))
 
 
@@ -238,7 +238,7 @@ def known(client: Client) -> Swarm:
 
 
 def hear(swarm: Swarm, *records: PeerRecord) -> None:
-    swarm._directory.hear(PeerList(records), asyncio.get_running_loop().time())
+    swarm._directory.update_from(PeerList(records), asyncio.get_running_loop().time())
 
 
 async def test_no_claim_closes_the_channel_of_a_lane(
@@ -250,7 +250,7 @@ async def test_no_claim_closes_the_channel_of_a_lane(
     async with Client(two_stages.addresses, str(target), "none", timeout=20) as client:
         async with client.conversation(positions=80, speculation="off") as answers:
             async for _ in answers.ask([5, 6, 7], max_new_tokens=40):
-                await known(client)._dialler.dial(Contact(address, Secure.kept_in(None).peer_id))
+                await known(client)._dialler.dial(Contact(address, Secure.from_data_dir(None).peer_id))
             assert answers.result.stats.reroutes == 0
         assert len(known(client)._channels._shared) == 3
 
@@ -267,7 +267,7 @@ async def test_of_more_claims_than_channels_those_who_have_answered_are_asked(
         hear(swarm, *claims, claim(Address.parse(node.address), holding, node.peer))
         [stage] = await swarm._choose(shape, ANY)
         assert stage.peer == node.peer
-        failures = [answer for answer in (await swarm.look_at_all(shape))[1].values() if isinstance(answer, OutOfCapacity)]
+        failures = [answer for answer in (await swarm.probe_all(shape))[1].values() if isinstance(answer, OutOfCapacity)]
         assert failures
         assert len((await client.generate([5, 6, 7], max_new_tokens=3)).token_ids) == 3
 
@@ -280,10 +280,10 @@ async def test_two_nodes_that_announce_one_address_are_two_peers(
     address, holding = Address.parse(last.address), members.holding(range(2, LAYERS))
     theirs, others = claim(address, holding, last.peer), claim(address, holding)
     for records in ((theirs, others), (others, theirs)):
-        swarm = Swarm(Seeds.parse([first.address]), Secure.kept_in(None))
+        swarm = Swarm(Seeds.parse([first.address]), Secure.from_data_dir(None))
         try:
             hear(swarm, *records)
-            assert [stage.peer for stage in await swarm.chain(target.source.shape)] == [first.peer, last.peer]
+            assert [stage.peer for stage in await swarm.pipeline(target.source.shape)] == [first.peer, last.peer]
             found = await survey(swarm, target.source.shape)
         finally:
             await swarm.close()
@@ -302,11 +302,11 @@ async def test_a_peer_at_two_addresses_is_one(members: Members, one_stage: InPro
     async with Link(home) as link:
         link.delay = 0.05
         for announced in (home, Address("127.0.0.1", 1)):
-            swarm = Swarm(Seeds.parse([str(link.address)]), Secure.kept_in(None))
+            swarm = Swarm(Seeds.parse([str(link.address)]), Secure.from_data_dir(None))
             try:
                 hear(swarm, claim(announced, holding, node.peer))
                 nearest = home if announced == home else link.address
-                assert [stage.address for stage in await swarm.chain(target.source.shape)] == [nearest]
+                assert [stage.address for stage in await swarm.pipeline(target.source.shape)] == [nearest]
                 assert [peer.address for peer in (await survey(swarm, target.source.shape)).peers] == [str(nearest)]
             finally:
                 await swarm.close()
@@ -318,14 +318,14 @@ async def test_a_lane_does_not_move_to_another_address_of_its_peers(
     [node] = one_stage.nodes
     async with Link(Address.parse(node.address)) as link:
         link.delay = 0.05
-        swarm = Swarm(Seeds.parse([str(link.address)]), Secure.kept_in(None))
+        swarm = Swarm(Seeds.parse([str(link.address)]), Secure.from_data_dir(None))
         source = LaneSource(swarm, target.source.shape, ChoiceRule(SamplingParams()), 16)
         lane = await source.open()
         try:
             hear(swarm, claim(Address.parse(node.address), members.holding(range(LAYERS)), node.peer))
-            [nearer] = await swarm.chain(target.source.shape, Wishes(serving=frozenset({node.peer})))
+            [nearer] = await swarm.pipeline(target.source.shape, RouteConstraints(serving=frozenset({node.peer})))
             assert (nearer.peer, str(nearer.address)) == (node.peer, node.address)
-            assert not await source.has_sooner(lane)
+            assert not await source.has_faster_pipeline(lane)
         finally:
             await lane.close()
             await swarm.close()
@@ -354,8 +354,8 @@ async def test_a_node_that_has_just_come_back_may_know_nobody_yet(
     last = await members.start(range(2, LAYERS), [first.address])
     async with Client([first.address], str(target), "none") as client:
         swarm, shape = known(client), client.target.shape
-        monkeypatch.setattr(chain_finder, "SOON_SECONDS", SECONDS)  # for whoever answers, however busy this machine is
-        monkeypatch.setattr(swarm_module, "LOOK_SECONDS", math.inf)
+        monkeypatch.setattr(chain_finder, "PROBE_WAIT_SECONDS", SECONDS)  # for whoever answers, however busy this machine is
+        monkeypatch.setattr(swarm_module, "PEER_CACHE_SECONDS", math.inf)
         hear(swarm, claim(Address.parse(first.address), members.holding(range(2)), first.peer))
         assert [stage.peer for stage in await swarm._choose(shape, ANY)] == [first.peer, last.peer]
 
@@ -364,8 +364,8 @@ def test_of_many_spans_each_is_looked_at(members: Members) -> None:
     """However many hold them: whole spans that nobody asks would leave gaps."""
     spans = [range(first, end) for first in range(20) for end in range(first + 1, 21)]
     records = [claim(Address("127.0.0.1", 1), members.holding(span)) for span in spans[:100] for _ in range(9)]
-    drawn = peer_list.few_of_each_span(records)
-    assert len(drawn) == peer_list.MAX_LOOKED_AT
+    drawn = peer_list.sample_per_span(records)
+    assert len(drawn) == peer_list.MAX_PROBED_PEERS
     assert len({record.holding.span for record in drawn}) == 100
 
 
@@ -402,7 +402,7 @@ async def test_a_private_swarm_serves_those_who_hold_its_token(members: Members,
 
 
 def test_tokens_of_two_swarms(target: TinyModel) -> None:
-    public = JoinToken(((Address("127.0.0.1", 1), Secure.kept_in(None).peer_id),)).encode()
-    private = JoinToken(((Address("127.0.0.1", 1), Secure.kept_in(None).peer_id),), b"swarm", b"s" * 32).encode()
+    public = JoinToken(((Address("127.0.0.1", 1), Secure.from_data_dir(None).peer_id),)).encode()
+    private = JoinToken(((Address("127.0.0.1", 1), Secure.from_data_dir(None).peer_id),), b"swarm", b"s" * 32).encode()
     with pytest.raises(UsageError, match="different swarms"):
         Client([public, private], str(target))

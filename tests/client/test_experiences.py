@@ -1,33 +1,33 @@
 """What one session leaves to the next, and to whom."""
 
-from dsd_client.experiences import MOST_CHAINS, MOST_EXPERIENCES, Experiences
+from dsd_client.experiences import MAX_PIPELINES, MAX_WARM_STARTS, WarmStartCache
 from dsd_core.decoding.frames import ComputeTime
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.streaming import Experience
 from dsd_core.decoding.tree import TokenTree
 
 CHAIN = ("127.0.0.1:1", "streaming")
 
 
-def lucky_session(experiences: Experiences, caller: str) -> Experience:
+def lucky_session(experiences: WarmStartCache, caller: str) -> Experience:
     """Its frames take half a second, and all its drafts are right."""
     experience, tree = experiences.take(CHAIN, caller, Experience), TokenTree()
     experience.estimates.on_answered(1, 0.5, ComputeTime(0.1, 0.1), is_usual=True)
     for _ in range(200):
-        draft = tree.add(NodeId(0), TokenId(7), confidence=0.5)
+        draft = tree.add(TreeTokenId(0), TokenId(7), confidence=0.5)
         experience.estimates.on_judged([draft], TokenId(7))
     experiences.give_back(CHAIN, caller, experience)
     return experience
 
 
 def test_a_caller_goes_on_with_what_was_learnt_for_it() -> None:
-    experiences = Experiences()
+    experiences = WarmStartCache()
     experience = lucky_session(experiences, "alice")
     assert experiences.take(CHAIN, "alice", Experience) is experience
 
 
 def test_others_hear_of_the_stages_and_not_of_the_drafts() -> None:
-    experiences = Experiences()
+    experiences = WarmStartCache()
     of_alice = lucky_session(experiences, "alice").estimates
     of_bob = experiences.take(CHAIN, "bob", Experience).estimates
     assert of_bob.round_trip(1) == of_alice.round_trip(1)
@@ -36,7 +36,7 @@ def test_others_hear_of_the_stages_and_not_of_the_drafts() -> None:
 
 
 def test_no_more_than_some_are_kept() -> None:
-    experiences = Experiences()
-    for number in range(MOST_CHAINS + MOST_EXPERIENCES):
+    experiences = WarmStartCache()
+    for number in range(MAX_PIPELINES + MAX_WARM_STARTS):
         experiences.give_back((number,), "alice", Experience())
-    assert len(experiences) == MOST_EXPERIENCES
+    assert len(experiences) == MAX_WARM_STARTS

@@ -284,7 +284,7 @@ async def test_lanes_that_are_not_to_be_had_are_looked_for_while_there_is_an_ans
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(conversation, "RETRY_SECONDS", 0.02)
-    monkeypatch.setattr(conversation, "LONGEST_RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(conversation, "MAX_RETRY_SECONDS", 0.02)
     looks = Counter[str]()
     open_lane = LaneSource.open
 
@@ -328,7 +328,7 @@ async def test_a_loss_ends_the_pause_of_who_looks_for_another(
 
     monkeypatch.setattr(LaneSource, "open", look)
     monkeypatch.setattr(conversation, "RETRY_SECONDS", 600.0)
-    monkeypatch.setattr(conversation, "LONGEST_RETRY_SECONDS", 600.0)
+    monkeypatch.setattr(conversation, "MAX_RETRY_SECONDS", 600.0)
     node = await new_swarm.start(target, range(LAYERS))
 
     async def reset(_: AnswerStream) -> None:

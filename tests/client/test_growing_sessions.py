@@ -20,9 +20,9 @@ ROOM = 400
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lane_link, "FIRST_POSITIONS", 24)
-    monkeypatch.setattr(session_memories, "GROWTH", 16)
-    monkeypatch.setattr(served_session, "WAITING_SECONDS", 0.01)
+    monkeypatch.setattr(lane_link, "INITIAL_KV_TOKENS", 24)
+    monkeypatch.setattr(session_memories, "GROWTH_TOKENS", 16)
+    monkeypatch.setattr(served_session, "KEEPALIVE_SECONDS", 0.01)
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -120,7 +120,7 @@ async def test_of_stages_whose_sessions_do_not_grow_a_larger_one_is_asked_for_in
     target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As those of the first release."""
-    monkeypatch.setattr(lane_source, "POSITIONS_AHEAD", 80)
+    monkeypatch.setattr(lane_source, "KV_HEADROOM_TOKENS", 80)
     describe = service.StageService.Describe
 
     async def as_before(*given: Any) -> Any:

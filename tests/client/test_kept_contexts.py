@@ -12,15 +12,15 @@ from dsd_client import Client, Result, kept_texts, lane_source
 from dsd_client.gateway.answers import Finished
 from dsd_client.gateway.forms import usage
 from dsd_core.address import Address
-from dsd_core.decoding.beginning import Beginning
+from dsd_core.decoding.beginning import PrefixHashes
 from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import OutOfCapacity
 from dsd_core.network.identity import Identity
 from dsd_core.network.transport import Plaintext
 from dsd_node import kept_contexts
-from dsd_node.engine import Engine
-from dsd_node.served_session import Arrived, ServedSession
-from dsd_node.session_memories import Wanted
+from dsd_node.engine import Scheduler
+from dsd_node.served_session import InboundFrame, ServedSession
+from dsd_node.session_memories import KvRequest
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually, swarm_of
 
 NEW = 12
@@ -101,7 +101,7 @@ async def test_what_was_said_is_not_read_again_for_another_answer_or_question(
 
 
 async def test_a_chain_that_has_forgotten_one_text_may_have_others() -> None:
-    texts, chain = kept_texts.KeptTexts(b"secret"), (Address("127.0.0.1", 1), Address("127.0.0.1", 2))
+    texts, chain = kept_texts.PrefixIndex(b"secret"), (Address("127.0.0.1", 1), Address("127.0.0.1", 2))
     for text in ([1, 2, 3], [1, 2, 3, 4, 5], [1, 2, 6, 7], [8, 9]):
         texts.remember(chain, [TokenId(token) for token in text])
 
@@ -119,10 +119,10 @@ async def test_a_prompt_that_was_given_up_is_read_on_from_there(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who waited too long for the first token asks the same again."""
-    monkeypatch.setattr(lane_source, "WORTH_ASKING", 100)
+    monkeypatch.setattr(lane_source, "CACHE_LOOKUP_MIN_TOKENS", 100)
     long, have_room = (prompt * 20)[:200], ServedSession._ensure_capacity
 
-    async def have_room_for_the_beginning(session: ServedSession, part: Arrived) -> None:
+    async def have_room_for_the_beginning(session: ServedSession, part: InboundFrame) -> None:
         if part.frame.nodes[0].id > 64:
             await asyncio.Event().wait()
         await have_room(session, part)
@@ -130,7 +130,7 @@ async def test_a_prompt_that_was_given_up_is_read_on_from_there(
     reported: list[int] = []
     async with Client(keeping.addresses, str(target), "none") as client:
         with monkeypatch.context() as patched:
-            patched.setattr(Engine, "part_for", lambda *_: 16)
+            patched.setattr(Scheduler, "chunk_tokens_for", lambda *_: 16)
             patched.setattr(ServedSession, "_ensure_capacity", have_room_for_the_beginning)
             asking = asyncio.create_task(ask(client, long, on_prefill=lambda done, _: reported.append(done)))
             await eventually(lambda: 64 in reported)
@@ -156,7 +156,7 @@ async def test_it_is_the_callers_alone(keeping: InProcessSwarm, target: TinyMode
 
 
 def test_each_stage_is_given_another_tag() -> None:
-    texts, peers = kept_texts.KeptTexts(b"secret", "mia"), [Identity.ephemeral().peer_id for _ in range(2)]
+    texts, peers = kept_texts.PrefixIndex(b"secret", "mia"), [Identity.ephemeral().peer_id for _ in range(2)]
     assert texts.tag(peers[0]) != texts.tag(peers[1])
 
 
@@ -167,7 +167,7 @@ async def test_in_the_clear_nothing_is_kept_without_a_tag(
     async with Client(new_swarm.addresses, str(target), "none", insecure_loopback=True) as client:
         await ask(client, prompt)
         assert kept(new_swarm) == [1]
-        monkeypatch.setattr(kept_texts.KeptTexts, "tag", lambda *_: b"")
+        monkeypatch.setattr(kept_texts.PrefixIndex, "tag", lambda *_: b"")
         await ask(client, prompt[1:])
         assert kept(new_swarm) == [1]
 
@@ -251,8 +251,8 @@ async def test_a_text_that_was_edited_in_the_middle_is_read_from_there(
 async def test_who_begins_talk_after_talk_holds_no_more_than_some(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kept_contexts, "MOST_CONTEXTS", 3)
-    monkeypatch.setattr(kept_texts, "MOST_TEXTS", 3)
+    monkeypatch.setattr(kept_contexts, "MAX_CACHED_PREFIXES", 3)
+    monkeypatch.setattr(kept_texts, "MAX_INDEXED_PREFIXES", 3)
     async with Client(keeping.addresses, str(target), "none") as client:
         for token in range(1, 9):
             async with client.conversation(positions=64) as answers:
@@ -275,8 +275,8 @@ async def test_who_begins_talk_after_talk_costs_others_none(
             service, span = swarm.nodes[0].service, swarm.nodes[0].engine.span
             service._quotas.grant(span.kv_bytes(5 * (len(prompt) + 1 + NEW)))
         else:
-            monkeypatch.setattr(kept_contexts, "MOST_CONTEXTS", 3)
-            monkeypatch.setattr(kept_texts, "MOST_TEXTS", 3)
+            monkeypatch.setattr(kept_contexts, "MAX_CACHED_PREFIXES", 3)
+            monkeypatch.setattr(kept_texts, "MAX_INDEXED_PREFIXES", 3)
         for token in range(1, 9):
             await ask(client, [token, *prompt], caller="tom")
         assert kept(swarm) < [9]
@@ -294,11 +294,11 @@ async def test_a_stage_that_has_less_than_it_says_costs_time_and_no_answer(
         await service._memories.drop_all()
         claimed: list[int] = []
 
-        def best(caller: object, beginning: Beginning, _: object) -> tuple[None, int]:
+        def best(caller: object, beginning: PrefixHashes, _: object) -> tuple[None, int]:
             claimed.append(len(beginning))
             return None, len(beginning)
 
-        service._memories.kept.best = best  # type: ignore[assignment]
+        service._memories.kept.match = best  # type: ignore[assignment]
         async with client.conversation(positions=len(prompt) + NEW, beginning=prompt) as answers:
             async for _ in answers.ask(prompt, max_new_tokens=NEW):
                 pass
@@ -406,7 +406,7 @@ async def test_who_leaves_while_memory_changes_hands_leaves_none_behind(target: 
         for token in range(1, 4):
             await ask(client, [token, *prompt])
         caller, text = memories.kept._contexts[0].caller, memories.kept._contexts[0].text
-        claim = memories.claim(bytes(16), Wanted(caller.peer, 64, 64, caller, Beginning.of(text.tokens.tolist())))
+        claim = memories.claim(bytes(16), KvRequest(caller.peer, 64, 64, caller, PrefixHashes.of(text.tokens.tolist())))
         assert claim.takes_context
         async with engine.held_up():
             for leaving in (memories.open(claim), memories.drop_all()):
@@ -414,8 +414,8 @@ async def test_who_leaves_while_memory_changes_hands_leaves_none_behind(target: 
                 await asyncio.sleep(0)
                 task.cancel()
                 await asyncio.wait([task])
-            memories.give_up(claim)
-            assert memories.kept.best(caller, claim.wanted.beginning) == (None, 0), "the engine is about to give it back"
+            memories.cancel(claim)
+            assert memories.kept.match(caller, claim.wanted.prefix) == (None, 0), "the engine is about to give it back"
         await swarm.is_free()
 
 

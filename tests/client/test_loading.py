@@ -75,8 +75,8 @@ async def ask(target: TinyModel, node: LoadingNode, patience: float = 20) -> int
 async def met(target: TinyModel, node: LoadingNode, others: int) -> None:
     """Returns when a node knows so many others."""
     while True:
-        swarm = Swarm(Seeds.parse([node.address]), Secure.kept_in(None))
-        records, _ = await swarm.look_at_all(target.source.shape)
+        swarm = Swarm(Seeds.parse([node.address]), Secure.from_data_dir(None))
+        records, _ = await swarm.probe_all(target.source.shape)
         await swarm.close()
         if len(records) == 1 + others:
             return
@@ -160,7 +160,7 @@ async def test_a_node_that_does_not_know_yet_what_it_will_serve_is_asked_again(
 
 async def listens(node: LoadingNode) -> bool:
     try:
-        await Secure.kept_in(None).meet(Address.parse(node.address))
+        await Secure.from_data_dir(None).meet(Address.parse(node.address))
     except NoPeers:
         return False
     return True

@@ -18,7 +18,7 @@ PROMPT = [1 + 7 * index % 300 for index in range(200)]
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def caching(target, monkeypatch):
-    monkeypatch.setattr(engine.Engine, "part_for", lambda *_: 16)
+    monkeypatch.setattr(engine.Scheduler, "chunk_tokens_for", lambda *_: 16)
     async with swarm_of(target, 2, keep_seconds=600.0) as swarm:
         yield swarm
 

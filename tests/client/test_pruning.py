@@ -5,7 +5,7 @@ import pytest
 from dsd_client import Client
 from dsd_client.lane_link import LaneLink
 from dsd_core.decoding.events import VerdictsArrived
-from dsd_core.decoding.frames import Frame, FrameNode
+from dsd_core.decoding.frames import Frame, FrameRow
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Secure
@@ -14,7 +14,7 @@ from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import dial, eventually
 from tests.node.conftest import GREEDY, open_raw
 
-FRAME = Frame((FrameNode(1, 0, 5), FrameNode(2, 1, 6), FrameNode(3, 1, 7), FrameNode(4, 2, 8)), keep=1)
+FRAME = Frame((FrameRow(1, 0, 5), FrameRow(2, 1, 6), FrameRow(3, 1, 7), FrameRow(4, 2, 8)), keep=1)
 
 
 @pytest.mark.parametrize("early", [True, False])
@@ -24,14 +24,14 @@ def test_a_pruned_branch_is_skipped_whenever_the_news_arrives(early):
     tree.register(FRAME)
     tree.prune([] if early else [0, 1, 2, 99])
     assert tree.place(FRAME).nodes.tolist() == [1, 3]
-    tree.register(following := Frame((FrameNode(5, 3, 9),), keep=5))
+    tree.register(following := Frame((FrameRow(5, 3, 9),), keep=5))
     assert (tree.place(following).freed, tree.held) == ((), 3)
 
 
 async def test_the_news_overtakes_frames_that_wait_at_a_later_stage(four_stages, target):
     busy, events = four_stages.nodes[2], []
     async with Client(four_stages.addresses, str(target), "none") as client:
-        link = await LaneLink(1, await client._swarm.chain(client.target.shape), GREEDY, 8).opened()
+        link = await LaneLink(1, await client._swarm.pipeline(client.target.shape), GREEDY, 8).opened()
         session = busy.service._sessions[link._session_id]
 
         async def refute():
@@ -51,6 +51,6 @@ async def test_the_news_overtakes_frames_that_wait_at_a_later_stage(four_stages,
 
 
 async def test_only_the_owner_prunes(one_stage, target):
-    async with open_raw(one_stage.nodes) as session, dial(one_stage.nodes[0], Secure.kept_in(None)) as other:
+    async with open_raw(one_stage.nodes) as session, dial(one_stage.nodes[0], Secure.from_data_dir(None)) as other:
         await stage_stub(other).StreamPrunes(iter([stage_pb2.StreamPrunesRequest(session_id=session.session_id, nodes=[1])]))
         assert await session.greedy([5], 1) == target.greedy([5], 1).token_ids

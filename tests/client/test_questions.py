@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dsd_client.bench.acceptance_report import PairedLoss
-from dsd_client.bench.questions import made_up, read_questions
+from dsd_client.bench.questions import read_eval_set, synthetic_problems
 
 GSM8K = {"question": "How many?", "answer": "999 + 1 = <<999+1=1000>>1,000\n#### 1,000"}
 HUMAN_EVAL = {"task_id": "HumanEval/0", "prompt": "def one():\n    return", "entry_point": "one"}
@@ -19,11 +19,11 @@ def written(tmp_path: Path, *records: object) -> Path:
 
 
 def test_made_up_problems_are_judged_by_their_number() -> None:
-    questions = made_up(3, seed=5)
-    assert questions.prompts == made_up(3, seed=5).prompts != made_up(3, seed=6).prompts
+    questions = synthetic_problems(3, seed=5)
+    assert questions.prompts == synthetic_problems(3, seed=5).prompts != synthetic_problems(3, seed=6).prompts
     assert questions.right(questions.prompts, ["#### -1", "none", "#### 1000"]) == [False] * 3
-    [prompt] = made_up(1).prompts
-    judge = made_up(1).judges[prompt]
+    [prompt] = synthetic_problems(1).prompts
+    judge = synthetic_problems(1).judges[prompt]
     assert [number for number in range(101) if judge(f"It is\n#### {number}")] != []
 
 
@@ -38,13 +38,13 @@ def test_made_up_problems_are_judged_by_their_number() -> None:
     ],
 )
 def test_a_file_says_what_is_right(tmp_path: Path, record: dict[str, str], text: str, right: bool) -> None:
-    questions = read_questions(written(tmp_path, record))
+    questions = read_eval_set(written(tmp_path, record))
     assert questions.right(questions.prompts, [text]) == [right]
     assert questions.name == "some"
 
 
 def test_of_prompts_alone_nobody_can_say(tmp_path: Path) -> None:
-    questions = read_questions(written(tmp_path, "once upon a time", HUMAN_EVAL))
+    questions = read_eval_set(written(tmp_path, "once upon a time", HUMAN_EVAL))
     assert questions.right(questions.prompts, ["", ""]) is None
 
 

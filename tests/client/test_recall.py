@@ -7,7 +7,7 @@ import pytest
 
 from dsd_client import Client, SamplingParams
 from dsd_client.commands.remember import remember
-from dsd_client.recalling import MOST_CALLERS, Memories
+from dsd_client.recalling import MAX_CALLERS, DraftCaches
 from dsd_core.errors import UsageError
 from tests.client.conftest import Clients
 from tests.conftest import InProcessSwarm, TinyModel
@@ -60,10 +60,10 @@ async def test_a_memory_that_is_not_there_is_named(clients: Clients) -> None:
 
 
 def test_who_asked_longest_ago_is_forgotten_first() -> None:
-    memories = Memories()
+    memories = DraftCaches()
     first = memories.of("first")
     assert memories.of("first") is first
-    for number in range(MOST_CALLERS):
+    for number in range(MAX_CALLERS):
         memories.of(str(number))
     assert memories.of("first") is not first
 

@@ -102,7 +102,7 @@ async def test_an_impostor_is_refused(one_stage: InProcessSwarm, two_stages: InP
 
 async def test_who_answers_at_an_address_is_remembered(one_stage: InProcessSwarm, target: TinyModel, tmp_path: Path) -> None:
     address = Address.parse(one_stage.addresses[0])
-    KnownPeers(tmp_path).pin(address, Secure.kept_in(None).peer_id)
+    KnownPeers(tmp_path).pin(address, Secure.from_data_dir(None).peer_id)
     with pytest.raises(Refused, match="somebody may be posing as it"):
         async with Client([str(address)], str(target), "none", data_dir=tmp_path):
             pass
@@ -130,7 +130,7 @@ async def test_another_model(two_stages: InProcessSwarm, stranger: TinyModel, ta
 async def test_layers_that_nobody_holds(
     four_stages: InProcessSwarm, target: TinyModel, held: list[int], missing: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(swarm, "MEETING_SECONDS", 0.0)
+    monkeypatch.setattr(swarm, "DISCOVERY_WAIT_SECONDS", 0.0)
     error = await opening([four_stages.addresses[index] for index in held], target)
     assert type(error) is NotCovered
     assert f"--layers {missing}" in str(error)
@@ -352,7 +352,7 @@ async def liar(one_stage: InProcessSwarm) -> AsyncIterator[tuple[Liar, str]]:
         liar = Liar(await stage_stub(channel).Describe(request))
     server = grpc.aio.server(options=SERVER_OPTIONS)
     stage_pb2_grpc.add_StageServiceServicer_to_server(liar, server)
-    port = Secure.kept_in(None).listen(server, Address("127.0.0.1", 0))
+    port = Secure.from_data_dir(None).listen(server, Address("127.0.0.1", 0))
     await server.start()
     yield liar, f"127.0.0.1:{port}"
     await server.stop(None)
@@ -459,5 +459,5 @@ async def test_a_lane_that_ends_its_verdicts(target: TinyModel, liar: tuple[Liar
 def test_the_longest_frame_fits_a_message() -> None:
     for hidden_size in (1, 64, 4096, 16384, 1 << 20):
         for stages in (1, 4):
-            assert session_setup.prompt_nodes(hidden_size, stages) >= 16
-    assert session_setup.prompt_nodes(8192, 1) * 8192 * 4 <= session_setup.FRAME_BYTES
+            assert session_setup.prefill_chunk_size(hidden_size, stages) >= 16
+    assert session_setup.prefill_chunk_size(8192, 1) * 8192 * 4 <= session_setup.FRAME_BYTES

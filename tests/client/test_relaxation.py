@@ -12,7 +12,7 @@ import torch
 from dsd_client import Client, Origin, Result, SamplingParams
 from dsd_client import lane_link as lane_link_module
 from dsd_client import relaxation as relaxation_module
-from dsd_client.drafting import ModelSourceOfDrafts
+from dsd_client.drafting import DraftModelSource
 from dsd_client.recalling import RecallSource
 from dsd_client.relaxation import LOCAL_HOP_SECONDS, network_seconds
 from dsd_core.decoding.choice.acceptance import LATE_WINDOW
@@ -145,7 +145,7 @@ async def test_a_stage_that_sends_no_statistics_is_served_exactly(
 async def test_a_drafter_learns_nothing_from_being_timed(client: Client, prompt: list[int]) -> None:
     assert isinstance(client._drafter, RecallSource)
     source = client._drafter.beside
-    assert isinstance(source, ModelSourceOfDrafts)
+    assert isinstance(source, DraftModelSource)
     drafter = await source.open(ChoiceRule(SamplingParams()), 64)
     await relaxation_module._draft_seconds(drafter)
     await drafter.propose(Contexts.after(*map(TokenId, prompt)), steps=1, candidates=1)

@@ -10,12 +10,12 @@ import pytest
 from dsd_client import Client, conversation
 from dsd_client.emulated_link import Link
 from dsd_client.peers import swarm
-from dsd_client.peers.chain_choice import Wishes, links_of
+from dsd_client.peers.chain_choice import RouteConstraints, links_of
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
-from dsd_core.chains.round_trips import REMEMBERED
-from dsd_core.chains.routing import chain
+from dsd_core.chains.round_trips import RTT_SAMPLES
+from dsd_core.chains.routing import fastest_pipeline
 from dsd_core.membership.ids import handle_of
 from dsd_core.membership.record import Capacity, PeerRecord
 from dsd_core.network.banned_peers import BannedPeers
@@ -63,14 +63,14 @@ async def test_a_chain_is_good_for_a_moment_unless_it_is_doubted(target: TinyMod
     banned = BannedPeers(None)
     peers = Swarm(Seeds.parse(new_swarm.addresses), CALLER, banned=banned)
     model = target.source.shape
-    chosen = await peers.chain(model)
-    assert await peers.chain(model) is chosen
-    assert await peers.chain(model, Wishes(failed=frozenset({chosen[0].peer}))) != chosen
-    peers.choose_anew()
-    again = await peers.chain(model)
+    chosen = await peers.pipeline(model)
+    assert await peers.pipeline(model) is chosen
+    assert await peers.pipeline(model, RouteConstraints(failed=frozenset({chosen[0].peer}))) != chosen
+    peers.invalidate_pipelines()
+    again = await peers.pipeline(model)
     assert again is not chosen
     banned.ban(again[0].peer, "it lied")
-    assert await peers.chain(model) != again
+    assert await peers.pipeline(model) != again
     await peers.close()
 
 
@@ -84,9 +84,9 @@ async def test_new_conversations_follow_links_that_drift(
         other.delay = FAR
         client = await stack.enter_async_context(Client([str(one.address), str(other.address)], str(target), "none"))
         assert await route(client, prompt) == [str(one.address)]
-        monkeypatch.setattr(swarm, "LOOK_SECONDS", 0.0)  # else a chain is good for a moment
+        monkeypatch.setattr(swarm, "PEER_CACHE_SECONDS", 0.0)  # else a chain is good for a moment
         one.delay, other.delay = FAR, 0.0
-        routes = [await route(client, prompt) for _ in range(REMEMBERED)]
+        routes = [await route(client, prompt) for _ in range(RTT_SAMPLES)]
         assert routes[-1] == [str(other.address)]
 
 
@@ -117,7 +117,7 @@ def stage(layers: range, record: PeerRecord | None, round_trip: float = 0.01) ->
 
 
 def taken(*stages: Stage) -> list[Stage]:
-    return list(chain({stage: stage.offer for stage in stages}, LAYERS, links_of(stages)))
+    return list(fastest_pipeline({stage: stage.offer for stage in stages}, LAYERS, links_of(stages)))
 
 
 def record(identity: Identity, capacity: Capacity = QUICK, **far: float) -> PeerRecord:

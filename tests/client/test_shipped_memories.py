@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.recalling import SHIPPED
+from dsd_client.recalling import BUNDLED_CACHES
 from dsd_core.decoding.drafting.memory_file import from_bytes
 
-FILES = sorted(SHIPPED.glob("*.memory"))
+FILES = sorted(BUNDLED_CACHES.glob("*.memory"))
 
 
 def test_there_are_some() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.commands.status import status
-from dsd_client.peers.swarm import LOOK_SECONDS
+from dsd_client.peers.swarm import PEER_CACHE_SECONDS
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, NotCovered, Refused
 from dsd_core.membership.ids import handle_of
@@ -95,7 +95,7 @@ async def test_the_gateways_page_is_told_the_same(members: Members, target: Tiny
     async with Client([first.address], str(target), "none") as client:
         await members.kill(gone)
         suspect_for_long(members, gone)
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(PEER_CACHE_SECONDS)
         assert {peer.address: peer.state for peer in await client.peers()} == {
             first.address: "serving", gone.address: "suspected", leaving.address: "draining"
         }  # fmt: skip

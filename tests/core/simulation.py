@@ -39,12 +39,12 @@ from dsd_core.decoding.events import (
     Tick,
     VerdictsArrived,
 )
-from dsd_core.decoding.frames import NO_TIME, ComputeTime, Frame, FrameNode, Verdict
+from dsd_core.decoding.frames import NO_TIME, ComputeTime, Frame, FrameRow, Verdict
 from dsd_core.decoding.ids import LaneId
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
 from dsd_core.decoding.session import Session
 from dsd_core.decoding.stage_tree import Placement, StageTree
-from dsd_core.model.slots import SlotsTaken, TreeSlots
+from dsd_core.model.slots import SlotAllocation, TreeSlots
 
 Tokens = tuple[int, ...]
 
@@ -203,7 +203,7 @@ class Stage:
         self._take(placement, taken, alive)
         return Frame(alive, placement.keep), self._contexts(taken, alive)
 
-    def _take(self, placement: Placement, taken: SlotsTaken, nodes: Sequence[FrameNode]) -> None:
+    def _take(self, placement: Placement, taken: SlotAllocation, nodes: Sequence[FrameRow]) -> None:
         for node, slot, position in zip(nodes, taken.slots.tolist(), placement.positions.tolist(), strict=True):
             assert slot not in self._slots.values(), "two live nodes share a slot"
             assert position == len(self._paths[node.id]) - 1
@@ -212,7 +212,7 @@ class Stage:
         assert self.tree.held == len(self._slots) <= self.tree.capacity
         assert not nodes or self.slots.used == max(self._slots.values(), default=-1) + 1
 
-    def _contexts(self, taken: SlotsTaken, nodes: Sequence[FrameNode]) -> list[Tokens]:
+    def _contexts(self, taken: SlotAllocation, nodes: Sequence[FrameRow]) -> list[Tokens]:
         owner = {slot: node for node, slot in self._slots.items()}
         depth = taken.slot_positions.tolist()
         contexts = []
@@ -465,7 +465,7 @@ class World:
             self._return(VerdictsArrived(chain.lane, tuple(verdicts[:size]), time))
             del verdicts[:size]
 
-    def _verdict(self, node: FrameNode, context: Tokens) -> Verdict:
+    def _verdict(self, node: FrameRow, context: Tokens) -> Verdict:
         return Verdict(node.id, self._target.choice(context), margin=1.0)
 
     def _return(self, arrived: VerdictsArrived) -> None:

@@ -12,21 +12,21 @@ from dsd_core.decoding.choice.importance import KeyTokens
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
-from dsd_core.decoding.tree import TreeNode
+from dsd_core.decoding.ids import TokenId, TreeTokenId
+from dsd_core.decoding.tree import TreeToken
 from dsd_core.errors import UsageError
 
 VOCABULARY = 32
 
 
-def drafts(*tokens: int, confidence: float = 0.3) -> list[TreeNode]:
-    return [TreeNode(NodeId(9 + token), NodeId(1), TokenId(token), 4, confidence=confidence) for token in tokens]
+def drafts(*tokens: int, confidence: float = 0.3) -> list[TreeToken]:
+    return [TreeToken(TreeTokenId(9 + token), TreeTokenId(1), TokenId(token), 4, confidence=confidence) for token in tokens]
 
 
 def scored(*scores: float) -> Verdict:
     """Tokens 0, 1, 2 ... by perturbed score, all equally likely, so that only the scores speak."""
     top = tuple(Candidate(TokenId(token), math.log(1 / 8), score) for token, score in enumerate(scores))
-    return Verdict(NodeId(1), TokenId(0), scores[0] - scores[1], top, math.log(8))
+    return Verdict(TreeTokenId(1), TokenId(0), scores[0] - scores[1], top, math.log(8))
 
 
 @given(st.integers(0, 2**32), st.sampled_from([0.0, 0.3, 0.7, 1.0, 2.0]), st.lists(st.integers(0, 31), min_size=1, max_size=4))
@@ -34,7 +34,7 @@ def test_no_tolerance_is_the_exact_mode_at_any_temperature(seed: int, temperatur
     """A rule on log-probabilities would fail here: a drawn choice is often less likely than the draft."""
     logits = np.random.default_rng(seed).normal(size=VOCABULARY).astype(np.float32)
     choice = ChoiceRule(SamplingParams(temperature=temperature, seed=seed), top_count=8)
-    said = verdict(NodeId(1), logits, choice, position=5)
+    said = verdict(TreeTokenId(1), logits, choice, position=5)
     wrong = drafts(*(set(tokens) - {said.choice}))
     every_token = frozenset(map(TokenId, range(VOCABULARY)))
     all_key = (KeyTokens(always=every_token), KeyTokens(numbers=every_token))
@@ -78,7 +78,7 @@ def test_importance_closes_the_tolerance() -> None:
 
 
 def test_without_statistics_nothing_is_forgiven() -> None:
-    assert Adaptive(20.0).forgive(Verdict(NodeId(1), TokenId(0), 0.01), drafts(1), 0.0) is None
+    assert Adaptive(20.0).forgive(Verdict(TreeTokenId(1), TokenId(0), 0.01), drafts(1), 0.0) is None
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_a_lan_is_strict_and_a_wide_network_is_not() -> None:
 
 @pytest.mark.parametrize(("tokens", "expected"), [((1, 2), [1, 2]), ((1, 0, 2), [1]), ((0, 1), [])])
 def test_only_drafts_that_rank_above_the_targets_choice_contend(tokens, expected):
-    sent = [TreeNode(NodeId(9 + rank), NodeId(1), TokenId(token), 4, rank=rank) for rank, token in enumerate(tokens)]
+    sent = [TreeToken(TreeTokenId(9 + rank), TreeTokenId(1), TokenId(token), 4, rank=rank) for rank, token in enumerate(tokens)]
     assert [draft.token for draft in contenders(scored(5.0, 4.5), sent)] == expected
 
 

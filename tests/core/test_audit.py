@@ -23,7 +23,7 @@ from dsd_core.decoding.choice.audit import (
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 
 # -- severity ----------------------------------------------------------------------------------------------------------
 
@@ -32,7 +32,7 @@ D = 0.01
 
 def check(*scores: float) -> Verdict:
     top = tuple(Candidate(TokenId(token), -1.0, score) for token, score in enumerate(scores))
-    return Verdict(NodeId(1), TokenId(0), 0.0, top, 1.0)
+    return Verdict(TreeTokenId(1), TokenId(0), 0.0, top, 1.0)
 
 
 @pytest.mark.parametrize(
@@ -78,13 +78,13 @@ def test_what_rounding_does_is_a_tie_at_any_temperature(temperature: float) -> N
     for position in range(1000):
         logits = rng.normal(size=50).astype(np.float32)
         rounded = logits + rng.uniform(-0.2, 0.2, size=50).astype(np.float32)
-        claimed = verdict(NodeId(1), rounded, rule, position=position).choice
-        assert severity(claimed, verdict(NodeId(1), logits, rule, position=position), tolerance) is Severity.TIE
+        claimed = verdict(TreeTokenId(1), rounded, rule, position=position).choice
+        assert severity(claimed, verdict(TreeTokenId(1), logits, rule, position=position), tolerance) is Severity.TIE
 
 
 def test_a_lie_is_gross_however_cold_it_is_told() -> None:
     params = SamplingParams(temperature=1e-12, seed=5)
-    told = verdict(NodeId(1), np.array([9, 0], dtype=np.float32), ChoiceRule(params, top_count=2), position=1)
+    told = verdict(TreeTokenId(1), np.array([9, 0], dtype=np.float32), ChoiceRule(params, top_count=2), position=1)
     assert severity(TokenId(1), told, tolerance_nats(["bfloat16"], params)) is Severity.GROSS
 
 
@@ -285,9 +285,9 @@ def test_at_the_edge_of_a_cut_honest_machines_differ_and_are_believed(cut: dict[
     rng, doubted = np.random.default_rng(3), 0
     for position in range(4000):
         logits = rng.gumbel(size=200).astype(np.float32) * 2
-        claimed = verdict(NodeId(1), logits, rules[0], position=position).choice
+        claimed = verdict(TreeTokenId(1), logits, rules[0], position=position).choice
         other = logits + rng.normal(size=200).astype(np.float32) * 0.02
-        own, fewer, more = [verdict(NodeId(1), other, rule, position=position) for rule in rules]
+        own, fewer, more = [verdict(TreeTokenId(1), other, rule, position=position) for rule in rules]
         if severity(claimed, own, 0.5) > Severity.TIE:
             doubted += 1
             assert severity_at_edge(claimed, fewer, more, 0.5) is Severity.TIE
@@ -302,8 +302,8 @@ def test_quantised_kernels_are_believed_at_an_edge_and_unlikely_tokens_are_not(c
     for position in range(300):
         logits = rng.gumbel(size=400).astype(np.float32) * 2
         rounded = logits + rng.uniform(-0.7, 0.7, size=400).astype(np.float32)
-        claimed = verdict(NodeId(1), rounded, ChoiceRule(params), position=position).choice
-        fewer, more = [verdict(NodeId(1), logits, rule, position=position) for rule in rules]
+        claimed = verdict(TreeTokenId(1), rounded, ChoiceRule(params), position=position).choice
+        fewer, more = [verdict(TreeTokenId(1), logits, rule, position=position) for rule in rules]
         assert severity_at_edge(claimed, fewer, more, tolerance, "quantised") is Severity.TIE
         caught += severity_at_edge(TokenId(int(logits.argmin())), fewer, more, tolerance, "quantised") > Severity.TIE
     assert caught > 200

@@ -6,7 +6,7 @@ import pytest
 from dsd_core.decoding.choice.coupling import Scores, scores
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import NO_HISTORY
-from dsd_core.decoding.drafting.belief import FARTHEST, Sharpness
+from dsd_core.decoding.drafting.belief import MIN_RELATIVE_SCORE, Sharpness
 
 VOCABULARY = 40
 POSITIONS = 4000
@@ -51,7 +51,7 @@ def test_at_temperature_zero_it_starts_with_the_softmax() -> None:
     logits = np.array([0.0, 2.0, 1.0, -np.inf], dtype=np.float32)
     perturbed = scores(logits, NO_HISTORY, SamplingParams(), position=0)
     belief = Sharpness().believe(perturbed, 0.0)
-    shares = np.exp([2.0, 1.0, 0.0, FARTHEST]) / np.exp([2.0, 1.0, 0.0]).sum()
+    shares = np.exp([2.0, 1.0, 0.0, MIN_RELATIVE_SCORE]) / np.exp([2.0, 1.0, 0.0]).sum()
     assert belief.tokens == [1, 2, 0, 3]
     assert belief.confidences == pytest.approx(shares.tolist(), rel=1e-3)
 

@@ -4,7 +4,7 @@ import pytest
 
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue
 from dsd_core.decoding.lookahead.reliability import Reliability
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.tree import TokenTree, TreeToken
 
 
 def a_tree() -> TokenTree:
@@ -68,7 +68,7 @@ def test_what_is_done_is_passed_over_for_good() -> None:
     queue = DraftQueue(tree, Reliability())
     queue.refresh()
 
-    def is_best(node: TreeNode) -> bool:
+    def is_best(node: TreeToken) -> bool:
         return node.id == best
 
     found = queue.best_unsent(is_best)
@@ -92,7 +92,7 @@ def test_what_waits_is_worth_the_tokens_that_it_may_turn_out_to_be() -> None:
     chance, tree = random.Random(5), a_tree()
     queue, sent = DraftQueue(tree, Reliability()), set[int]()
 
-    def is_done(node: TreeNode) -> bool:
+    def is_done(node: TreeToken) -> bool:
         return node.position <= tree.tip.position or node.id in sent
 
     for _ in range(200):

@@ -1,7 +1,7 @@
 """Texts that a caller read: a chat grows, and is taken in once."""
 
 from dsd_core.decoding.drafting.earlier_texts import EarlierTexts
-from dsd_core.decoding.drafting.read_text import LONGEST
+from dsd_core.decoding.drafting.read_text import MAX_MATCH_TOKENS
 from dsd_core.decoding.ids import TokenId
 
 
@@ -13,7 +13,7 @@ def test_of_a_chat_that_goes_on_only_the_new_turn_is_read() -> None:
     earlier = EarlierTexts()
     for turns in range(1, 9):
         earlier.add(text(range(100 * turns)))
-    assert len(earlier) == 800 + 7 * LONGEST
+    assert len(earlier) == 800 + 7 * MAX_MATCH_TOKENS
 
 
 def test_chats_that_take_turns_are_each_known() -> None:
@@ -21,7 +21,7 @@ def test_chats_that_take_turns_are_each_known() -> None:
     for turns in (1, 2, 3):
         for chat in (1000, 2000):
             earlier.add(text(system, range(chat, chat + 100 * turns)))
-    assert len(earlier) < 50 + 2 * 300 + 6 * LONGEST
+    assert len(earlier) < 50 + 2 * 300 + 6 * MAX_MATCH_TOKENS
 
 
 def test_a_new_turn_is_found_behind_the_old_ones() -> None:

@@ -5,7 +5,7 @@ import pytest
 from dsd_core.decoding.costs import CostCurve, PipelineCosts
 from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.lookahead.estimates import Estimates
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.tree import TokenTree, TreeToken
 
 
 def answered(estimates: Estimates, nodes: int, *, links: float = 0.050, queue: float = 0.0, stages: int = 4) -> None:
@@ -15,7 +15,7 @@ def answered(estimates: Estimates, nodes: int, *, links: float = 0.050, queue: f
     estimates.on_answered(nodes, seconds, ComputeTime(stages * slowest, slowest), is_usual=True)
 
 
-def candidates(*tokens: int) -> list[TreeNode]:
+def candidates(*tokens: int) -> list[TreeToken]:
     tree = TokenTree()
     return [tree.add(tree.tip.id, token, rank=rank, confidence=0.5) for rank, token in enumerate(tokens)]
 

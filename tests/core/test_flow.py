@@ -40,12 +40,12 @@ def test_flow_gives_way_to_flow() -> None:
 
 def test_holes_are_counted_from_both_ends() -> None:
     swarm = flow((1, 3, 1.0))
-    assert swarm.holes() == [0, 1, 2, 1, 2]
-    assert swarm.holes(backward=True) == [2, 1, 2, 1, 0]
+    assert swarm.missing_layers() == [0, 1, 2, 1, 2]
+    assert swarm.missing_layers(backward=True) == [2, 1, 2, 1, 0]
 
 
 def test_of_a_whole_chain_the_narrow_part_is_a_hole() -> None:
-    assert flow((0, 1, 1.0), (1, 4, 9.0)).holes()[LAYERS] == 1
+    assert flow((0, 1, 1.0), (1, 4, 9.0)).missing_layers()[LAYERS] == 1
 
 
 @given(swarms)
@@ -62,7 +62,7 @@ def test_the_gain_is_the_difference_it_makes(held: list[HeldSpan], span: tuple[i
 @given(swarms)
 def test_there_is_more_flow_once_the_holes_are_filled(held: list[HeldSpan]) -> None:
     """And not before: with one layer fewer than that, in any places, nothing more flows."""
-    needed = Flow(LAYERS, held).holes()[LAYERS]
+    needed = Flow(LAYERS, held).missing_layers()[LAYERS]
     layers = [HeldSpan(range(layer, layer + 1), 100.0) for layer in range(LAYERS)]
     now = Flow(LAYERS, held).rate
     assert any(Flow(LAYERS, [*held, *some]).rate > now for some in itertools.combinations(layers, needed))

@@ -2,7 +2,7 @@
 
 from itertools import groupby
 
-from dsd_core.decoding.lookahead.guard import TOKENS, Guard
+from dsd_core.decoding.lookahead.guard import MIN_FALLBACK_TOKENS, Guard
 
 
 def states(guard, token_seconds, *, right=False):
@@ -35,8 +35,8 @@ def test_one_stall_does_not_engage_it():
 
 def test_each_fallback_in_a_row_is_twice_as_long():
     lengths = [len(list(run)) for engaged, run in groupby(states(Guard(), [2.0] * 300)) if engaged]
-    assert lengths[:3] == [TOKENS, 2 * TOKENS, 4 * TOKENS]
+    assert lengths[:3] == [MIN_FALLBACK_TOKENS, 2 * MIN_FALLBACK_TOKENS, 4 * MIN_FALLBACK_TOKENS]
 
 
 def test_in_doubt_it_starts_engaged():
-    assert states(Guard.in_doubt(), [0.5] * 100).index(False) == TOKENS - 1
+    assert states(Guard.in_doubt(), [0.5] * 100).index(False) == MIN_FALLBACK_TOKENS - 1

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN, KeyTokens, importance
 from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 
 A, B, C = TokenId(1), TokenId(2), TokenId(3)
 
@@ -17,7 +17,7 @@ A, B, C = TokenId(1), TokenId(2), TokenId(3)
 def says(probs: dict[TokenId, float], entropy: float | None = None) -> Verdict:
     top = tuple(Candidate(token, math.log(share), math.log(share)) for token, share in probs.items())
     own = -sum(share * math.log(share) for share in probs.values())
-    return Verdict(NodeId(1), top[0].token, 0.1, top, own if entropy is None else entropy)
+    return Verdict(TreeTokenId(1), top[0].token, 0.1, top, own if entropy is None else entropy)
 
 
 def only(token: TokenId) -> KeyTokens:

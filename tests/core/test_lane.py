@@ -1,6 +1,6 @@
 import pytest
 
-from dsd_core.decoding.frames import Frame, FrameNode
+from dsd_core.decoding.frames import Frame, FrameRow
 from dsd_core.decoding.ids import ROOT, LaneId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.round_clock import RoundClock
@@ -27,7 +27,7 @@ def test_a_lane_numbers_what_it_is_sent() -> None:
     tree = committed(5, 6)
     lane = a_lane()
     assert [node.token for node in lane.missing_path(tree)] == [5, 6]
-    assert send_path(lane, tree) == Frame((FrameNode(1, 0, 5, False), FrameNode(2, 1, 6, False)), keep=2)
+    assert send_path(lane, tree) == Frame((FrameRow(1, 0, 5, False), FrameRow(2, 1, 6, False)), keep=2)
     assert lane.missing_path(tree) == []
 
 
@@ -52,8 +52,8 @@ def test_numbers_grow_though_the_trees_own_do_not_arrive_in_order() -> None:
     older, newer = tree.add(2, 7), tree.add(2, 8)
     lane = a_lane()
     send_path(lane, tree)
-    assert lane.frame([(newer, True)], keep=tree.tip).nodes == (FrameNode(3, 2, 8, True),)
-    assert lane.frame([(older, True)], keep=tree.tip).nodes == (FrameNode(4, 2, 7, True),)
+    assert lane.frame([(newer, True)], keep=tree.tip).nodes == (FrameRow(3, 2, 8, True),)
+    assert lane.frame([(older, True)], keep=tree.tip).nodes == (FrameRow(4, 2, 7, True),)
     assert lane.node(3) == newer.id
     assert lane.node(4) == older.id
 
@@ -65,7 +65,7 @@ def test_only_the_end_of_the_path_is_missing_after_a_rewind() -> None:
     tree.rewind(1)
     tree.commit(tree.add(tree.tip.id, 8))
     assert [node.token for node in lane.missing_path(tree)] == [8]
-    assert send_path(lane, tree) == Frame((FrameNode(4, 1, 8, False),), keep=4)
+    assert send_path(lane, tree) == Frame((FrameRow(4, 1, 8, False),), keep=4)
 
 
 def test_a_verdict_for_what_was_never_sent_is_the_peers_fault() -> None:
@@ -88,7 +88,7 @@ def test_dropped_nodes_are_forgotten_once_they_are_most() -> None:
     assert lane.has_seen(kept.id)
     assert lane.has_seen(ROOT)
     assert lane.node(1) == 1
-    assert lane.frame([(tree.add(kept.id, 7), True)], keep=kept) == Frame((FrameNode(102, 52, 7, True),), keep=52)
+    assert lane.frame([(tree.add(kept.id, 7), True)], keep=kept) == Frame((FrameRow(102, 52, 7, True),), keep=52)
 
 
 def test_a_few_dropped_nodes_stay_known() -> None:
@@ -104,21 +104,21 @@ def test_a_few_dropped_nodes_stay_known() -> None:
 
 def test_what_its_stages_have_kept_is_not_sent_again() -> None:
     lane, tree = Lane(LaneId(1), RoundClock(10.0), held=(5, 6, 7), highest=4), committed(5, 6, 9, 10)
-    lane.recognise(tree)
+    lane.match_cached_prefix(tree)
     assert [node.token for node in lane.missing_path(tree)] == [9, 10]
     frame = send_path(lane, tree)
-    assert frame == Frame((FrameNode(5, 2, 9, False), FrameNode(6, 5, 10, False)), keep=6), "some stage has a node 4"
+    assert frame == Frame((FrameRow(5, 2, 9, False), FrameRow(6, 5, 10, False)), keep=6), "some stage has a node 4"
 
 
 def test_the_tip_is_sent_though_its_stages_have_it() -> None:
     lane, tree = Lane(LaneId(1), RoundClock(10.0), held=(5, 6, 7)), committed(5, 6)
-    lane.recognise(tree)
+    lane.match_cached_prefix(tree)
     assert [node.token for node in lane.missing_path(tree)] == [6]
 
 
 def test_what_was_kept_waits_for_the_first_prompt() -> None:
     lane = Lane(LaneId(1), RoundClock(10.0), held=(5, 6))
-    lane.recognise(TokenTree())
+    lane.match_cached_prefix(TokenTree())
     tree = committed(5, 6, 7)
-    lane.recognise(tree)
+    lane.match_cached_prefix(tree)
     assert [node.token for node in lane.missing_path(tree)] == [7]

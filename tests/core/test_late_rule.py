@@ -7,7 +7,7 @@ import pytest
 from dsd_core.decoding.choice.acceptance import Adaptive
 from dsd_core.decoding.choice.evidence import After, stands
 from dsd_core.decoding.events import FinishReason, Origin
-from dsd_core.decoding.frames import Candidate, FrameNode, Verdict
+from dsd_core.decoding.frames import Candidate, FrameRow, Verdict
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.session import Session, SessionConfig
 from tests.core.simulation import Answer, Tokens, ToyDrafter, ToyTarget, World
@@ -36,7 +36,7 @@ def test_evidence_is_a_row_of_matches(matched: int, after: After, found: bool | 
 class TornWorld(World):
     """Its target would nearly have chosen the token after its own, which is what its drafter errs by."""
 
-    def _verdict(self, node: FrameNode, context: Tokens) -> Verdict:
+    def _verdict(self, node: FrameRow, context: Tokens) -> Verdict:
         choice = self._target.choice(context)
         top = tuple(Candidate(TokenId((choice + by) % 29), -0.7, -by * LEAD) for by in range(2))
         return Verdict(node.id, TokenId(choice), LEAD, top, 0.69)

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.drafting.guessers import LONGEST, MultiStep, NgramGuesser, NgramIndex
+from dsd_core.decoding.drafting.guessers import MAX_NGRAM_TOKENS, MultiStep, NgramGuesser, NgramIndex
 from dsd_core.decoding.ids import TokenId
 
 
@@ -73,5 +73,5 @@ def test_a_text_that_grows_and_is_rewound_is_as_if_read_at_once(seed: int) -> No
         text = text + chance.choices(range(3), k=chance.randrange(6))
         texts.append(text)
     grown, fresh = follow_all(texts), follow_all(texts[-1:])
-    tails = [tuple(map(TokenId, chance.choices(range(3), k=length))) for length in range(LONGEST + 1)]
+    tails = [tuple(map(TokenId, chance.choices(range(3), k=length))) for length in range(MAX_NGRAM_TOKENS + 1)]
     assert [list(grown.after(tail).items()) for tail in tails] == [list(fresh.after(tail).items()) for tail in tails]

@@ -14,8 +14,8 @@ from dsd_core.chains.placement import (
     Machine,
     ModelSize,
     better_span,
-    binding,
     choose_span,
+    fixed_spans,
     throughput,
     uncovered_layers,
 )
@@ -173,7 +173,7 @@ def all_at_once(size: ModelSize, machines: Sequence[Machine]) -> list[HeldSpan]:
     claims: dict[str, LayerClaim] = {}
     for _ in range(len(machines) + 1):
         heard = list(claims.values())
-        chosen = {one.peer: choose_span(one, size, binding(heard, one.peer)) for one in machines}
+        chosen = {one.peer: choose_span(one, size, fixed_spans(heard, one.peer)) for one in machines}
         claimed = {one.peer: LayerClaim(one.peer, one.holding(chosen[one.peer]), is_joining=True) for one in machines}
         if claimed == claims:
             return [claim.held for claim in claims.values()]
@@ -205,7 +205,7 @@ def test_a_joiner_takes_its_elders_and_those_before_it_as_given() -> None:
     claims = [LayerClaim(peer, held(span)[0], joining) for peer, span, joining in [
         ("a", (0, 1), True), ("b", (1, 2), True), ("c", (2, 3), True), ("d", (3, 4), True), ("e", (4, 5), False),
     ]]  # fmt: skip
-    assert binding(claims, "b", elders=frozenset("d")) == held((0, 1), (3, 4), (4, 5))
+    assert fixed_spans(claims, "b", elders=frozenset("d")) == held((0, 1), (3, 4), (4, 5))
 
 
 # -- moves -------------------------------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsd_core.decoding.lookahead.plan import LONGEST_DRAFT, MOST_NODES, Measurements, best_blocking, plan
+from dsd_core.decoding.lookahead.plan import MAX_DRAFT_LENGTH, MOST_NODES, Measurements, best_blocking, plan
 
 GPU = Measurements(0.7, 0.002, 0.005, 0.00025, 4 * 0.00025, 0.071)
 """Four stages, 10 ms a hop, memory bound."""
@@ -64,7 +64,7 @@ def test_best_blocking_is_the_least_of_the_laws_sums(cell: Measurements, p: floa
         return (k * cell.draft_seconds + cell.round_trip_seconds + k * cell.pipeline_node_seconds) / expected
 
     best = best_blocking(cell)
-    assert best.seconds_a_token == pytest.approx(min(map(a_token, range(LONGEST_DRAFT + 1))))
+    assert best.seconds_a_token == pytest.approx(min(map(a_token, range(MAX_DRAFT_LENGTH + 1))))
     assert a_token(best.lookahead) == pytest.approx(best.seconds_a_token)
     assert best.seconds_a_token <= cell.round_trip_seconds
 

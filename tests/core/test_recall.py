@@ -10,11 +10,11 @@ from dsd_core.decoding.choice.coupling import gumbel_noise, noise
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Candidates
-from dsd_core.decoding.drafting.read_text import ReadText
-from dsd_core.decoding.drafting.recall import Memory, Recall
+from dsd_core.decoding.drafting.read_text import LookupIndex
+from dsd_core.decoding.drafting.recall import DraftCache, Recall
 from dsd_core.decoding.drafting.successors import PAIR, Successors
 from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.tree import TokenTree
 
 GREEDY = ChoiceRule(SamplingParams())
@@ -33,10 +33,10 @@ def tree_of(*tokens: int) -> TokenTree:
 
 def verdict(*best: tuple[int, float]) -> Verdict:
     top = tuple(Candidate(TokenId(token), log_prob, log_prob) for token, log_prob in best)
-    return Verdict(NodeId(1), top[0].token if top else TokenId(0), 1.0, top)
+    return Verdict(TreeTokenId(1), top[0].token if top else TokenId(0), 1.0, top)
 
 
-def recalled(memory: Memory, *tokens: int, rule: ChoiceRule = GREEDY) -> Candidates:
+def recalled(memory: DraftCache, *tokens: int, rule: ChoiceRule = GREEDY) -> Candidates:
     recall, tree = Recall(memory, rule, 64), tree_of(*tokens)
     recall.read(tree.tokens, 0)
     return recall.after(tree, tree.tip)
@@ -46,8 +46,8 @@ def tokens(candidates: Candidates) -> list[int]:
     return [candidate.token for candidate in candidates]
 
 
-def taught(*best: tuple[int, float], after: Sequence[int] = (5, 6), rule: ChoiceRule = GREEDY) -> Memory:
-    memory, tree = Memory(), tree_of(*after)
+def taught(*best: tuple[int, float], after: Sequence[int] = (5, 6), rule: ChoiceRule = GREEDY) -> DraftCache:
+    memory, tree = DraftCache(), tree_of(*after)
     Recall(memory, rule, 64).learn(tree, tree.tip, verdict(*best))
     return memory
 
@@ -99,24 +99,24 @@ def test_a_memory_begins_with_what_lies_beneath_and_leaves_it_alone() -> None:
 
 
 def test_a_text_that_repeats_is_copied() -> None:
-    assert tokens(recalled(Memory(), 1, 2, 3, 4, 9, 1, 2, 3)) == [4]
+    assert tokens(recalled(DraftCache(), 1, 2, 3, 4, 9, 1, 2, 3)) == [4]
 
 
 def test_an_earlier_text_of_the_caller_is_copied() -> None:
-    memory = Memory()
+    memory = DraftCache()
     Recall(memory, GREEDY, 64).end(text(1, 2, 3, 4, 5))
     assert tokens(recalled(memory, 9, 1, 2, 3)) == [4]
 
 
 def test_a_copy_goes_on_where_it_was_left() -> None:
-    recall, tree = Recall(Memory(), GREEDY, 64), tree_of(1, 2, 3, 4, 5, 9, 1, 2, 3)
+    recall, tree = Recall(DraftCache(), GREEDY, 64), tree_of(1, 2, 3, 4, 5, 9, 1, 2, 3)
     recall.read(tree.tokens, 0)
     draft = tree.add(tree.tip.id, recall.after(tree, tree.tip)[0].token)
     assert tokens(recall.after(tree, draft)) == [5]
 
 
 def test_copies_that_come_true_are_believed_more() -> None:
-    memory = Memory()
+    memory = DraftCache()
     first = recalled(memory, 1, 2, 3, 4, 9, 1, 2, 3)[0].confidence
     for _ in range(20):
         recall, tree = Recall(memory, GREEDY, 64), tree_of(1, 2, 3, 4, 9, 1, 2, 3)
@@ -144,7 +144,7 @@ def test_noise_of_one_token_is_that_of_the_vocabulary() -> None:
 
 
 def test_what_was_read_is_found_in_a_ring_that_forgets() -> None:
-    read = ReadText(bits=6)
+    read = LookupIndex(bits=6)
     read.read(text(*range(100, 110)))
     assert read.find(text(100, 101, 102)) is not None
     read.read(text(*range(200, 264)))
@@ -156,7 +156,7 @@ def test_what_was_read_is_found_in_a_ring_that_forgets() -> None:
 
 @pytest.mark.parametrize("parts", [(1, 1, 1, 1, 1, 1, 1, 1, 1, 1), (10,), (3, 7), (9, 1)])
 def test_text_is_the_same_in_whatever_parts_it_came(parts: Sequence[int]) -> None:
-    read, start = ReadText(bits=6), 0
+    read, start = LookupIndex(bits=6), 0
     for length in parts:
         read.read(text(*range(start, start + length)))
         start += length
@@ -165,7 +165,7 @@ def test_text_is_the_same_in_whatever_parts_it_came(parts: Sequence[int]) -> Non
 
 
 def test_rewound_text_is_forgotten() -> None:
-    read = ReadText(bits=6)
+    read = LookupIndex(bits=6)
     read.read(text(1, 2, 3, 4, 5))
     read.rewind(2)
     read.read(text(7, 8))

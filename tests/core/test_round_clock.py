@@ -45,7 +45,7 @@ def test_a_prompt_may_take_as_many_of_the_longest_rounds_as_it_has_frames() -> N
     rounds(clock, 0.05, 3)
     clock.wait(1.0, frames_to_catch_up=3)
     assert clock.deadline == 31.0
-    clock.heard(5.0)
+    clock.restart_timeout(5.0)
     assert clock.deadline == 35.0
 
 

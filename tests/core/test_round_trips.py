@@ -1,6 +1,6 @@
 """How far peers are."""
 
-from dsd_core.chains.round_trips import REMEMBERED, RoundTrips
+from dsd_core.chains.round_trips import RTT_SAMPLES, RoundTrips
 
 
 def measured(*seconds: float) -> float:
@@ -15,7 +15,7 @@ def test_a_busy_moment_does_not_make_a_peer_far() -> None:
 
 
 def test_a_link_that_became_longer_is_soon_known_to_be() -> None:
-    assert measured(0.02, *[0.1] * REMEMBERED) == 0.1
+    assert measured(0.02, *[0.1] * RTT_SAMPLES) == 0.1
 
 
 def test_a_peer_that_never_answered_is_not_listed() -> None:

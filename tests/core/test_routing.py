@@ -8,12 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsd_core.chains.routing import (
-    CLEAR_GAIN_SECONDS,
-    UNKNOWN_SECONDS,
+    DEFAULT_RTT_SECONDS,
+    MIN_MIGRATION_GAIN_SECONDS,
     Links,
     Offer,
-    chain,
-    is_clearly_sooner,
+    fastest_pipeline,
+    is_worth_migrating,
     traversal_seconds,
 )
 from dsd_core.errors import NotCovered
@@ -26,54 +26,54 @@ def offers(**spans: range) -> dict[str, Offer]:
 
 
 def test_with_nothing_measured_the_fewest_peers_serve() -> None:
-    assert chain(offers(a=range(0, 4), b=range(4, 8), whole=range(8)), 8, Links()) == ("whole",)
+    assert fastest_pipeline(offers(a=range(0, 4), b=range(4, 8), whole=range(8)), 8, Links()) == ("whole",)
 
 
 def test_spans_join_up_in_order() -> None:
-    assert chain(offers(c=range(5, 8), a=range(0, 2), b=range(2, 5)), 8, Links()) == ("a", "b", "c")
+    assert fastest_pipeline(offers(c=range(5, 8), a=range(0, 2), b=range(2, 5)), 8, Links()) == ("a", "b", "c")
 
 
 def test_overlapping_spans_do_not_join() -> None:
     with pytest.raises(NotCovered, match="from layer 5 of 8"):
-        chain(offers(a=range(0, 5), b=range(4, 8)), 8, Links())
+        fastest_pipeline(offers(a=range(0, 5), b=range(4, 8)), 8, Links())
 
 
 def test_among_equals_the_first_named_serves() -> None:
-    assert chain(offers(b=range(8), a=range(8)), 8, Links()) == ("b",)
+    assert fastest_pipeline(offers(b=range(8), a=range(8)), 8, Links()) == ("b",)
 
 
 def test_a_missing_start_is_named() -> None:
     with pytest.raises(NotCovered, match="--layers 0:8"):
-        chain(offers(b=range(4, 8)), 8, Links())
+        fastest_pipeline(offers(b=range(4, 8)), 8, Links())
 
 
 def test_the_near_peer_serves() -> None:
-    assert chain(offers(far=range(8), near=range(8)), 8, Links({"far": 0.1, "near": 0.01})) == ("near",)
+    assert fastest_pipeline(offers(far=range(8), near=range(8)), 8, Links({"far": 0.1, "near": 0.01})) == ("near",)
 
 
 def test_two_near_peers_are_better_than_one_far_away() -> None:
     links = Links({"a": 0.01, "b": 0.01, "far": 0.2}, {("a", "b"): 0.002})
-    assert chain(offers(far=range(8), a=range(4), b=range(4, 8)), 8, links) == ("a", "b")
+    assert fastest_pipeline(offers(far=range(8), a=range(4), b=range(4, 8)), 8, links) == ("a", "b")
 
 
 def test_the_return_hop_counts() -> None:
     links = Links({"first": 0.01, "far": 0.2, "near": 0.01}, {("first", "far"): 0.01, ("first", "near"): 0.05})
-    assert chain(offers(first=range(4), far=range(4, 8), near=range(4, 8)), 8, links) == ("first", "near")
+    assert fastest_pipeline(offers(first=range(4), far=range(4, 8), near=range(4, 8)), 8, links) == ("first", "near")
 
 
 def test_a_slow_stage_is_gone_round() -> None:
     slow, quick = Offer(range(8), seconds=0.5), Offer(range(8), seconds=0.1)
-    assert chain({"slow": slow, "quick": quick}, 8, Links({"slow": 0.01, "quick": 0.3})) == ("quick",)
+    assert fastest_pipeline({"slow": slow, "quick": quick}, 8, Links({"slow": 0.01, "quick": 0.3})) == ("quick",)
 
 
 def test_a_full_stage_serves_only_where_there_is_no_other() -> None:
     full = {"full": Offer(range(8), is_full=True)}
-    assert chain(full, 8, Links()) == ("full",)
-    assert chain({**full, "slow": Offer(range(8), seconds=3.0)}, 8, Links()) == ("slow",)
+    assert fastest_pipeline(full, 8, Links()) == ("full",)
+    assert fastest_pipeline({**full, "slow": Offer(range(8), seconds=3.0)}, 8, Links()) == ("slow",)
 
 
 def test_a_link_that_was_measured_is_better_than_one_that_was_not() -> None:
-    assert chain(offers(unknown=range(8), known=range(8)), 8, Links({"known": UNKNOWN_SECONDS / 2})) == ("known",)
+    assert fastest_pipeline(offers(unknown=range(8), known=range(8)), 8, Links({"known": DEFAULT_RTT_SECONDS / 2})) == ("known",)
 
 
 def test_an_unmeasured_link_is_as_long_as_the_way_over_the_client() -> None:
@@ -93,16 +93,16 @@ def test_no_peer_comes_nearer_by_its_own_word() -> None:
         (0.09, 0.1, False),
         (0.1, 0.1, False),
         (0.2, 0.1, False),
-        (0.001, 0.001 + 0.9 * CLEAR_GAIN_SECONDS, False),
+        (0.001, 0.001 + 0.9 * MIN_MIGRATION_GAIN_SECONDS, False),
     ],
 )
 def test_only_a_clear_gain_moves_a_session(seconds: float, than: float, moves: bool) -> None:
-    assert is_clearly_sooner(seconds, than) is moves
+    assert is_worth_migrating(seconds, than) is moves
 
 
 @given(st.floats(0, 10), st.floats(0, 10))
 def test_two_chains_never_trade_places(one: float, other: float) -> None:
-    assert not (is_clearly_sooner(one, other) and is_clearly_sooner(other, one))
+    assert not (is_worth_migrating(one, other) and is_worth_migrating(other, one))
 
 
 @st.composite
@@ -134,9 +134,9 @@ def test_no_chain_is_sooner(swarm: tuple[dict[int, Offer], Links[int]]) -> None:
     chains = list(all_chains(spans))
     if not chains:
         with pytest.raises(NotCovered):
-            chain(spans, LAYERS, links)
+            fastest_pipeline(spans, LAYERS, links)
         return
-    found = chain(spans, LAYERS, links)
+    found = fastest_pipeline(spans, LAYERS, links)
     assert found in chains
     soonest = min(traversal_seconds(peers, spans, links) for peers in chains)
     assert traversal_seconds(found, spans, links) == pytest.approx(soonest)

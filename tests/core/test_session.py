@@ -30,8 +30,8 @@ from dsd_core.decoding.events import (
     Tick,
     VerdictsArrived,
 )
-from dsd_core.decoding.frames import NO_TIME, Candidate, Frame, FrameNode, Verdict
-from dsd_core.decoding.ids import DraftId, LaneId, NodeId, TokenId
+from dsd_core.decoding.frames import NO_TIME, Candidate, Frame, FrameRow, Verdict
+from dsd_core.decoding.ids import DraftId, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Lookahead, Move, Plain, Propose, Verify, View
 from dsd_core.decoding.session import Session, SessionConfig
 from dsd_core.errors import PromptTooLong, ProtocolError, UsageError
@@ -211,7 +211,7 @@ def a_round_of_three() -> Session:
     session.step(drafted(1, 3), 0.1)
     session.step(verdicts((3, 8)), 0.2)
     [send] = session.step(drafted(2, 4, 1, 2, 3), 0.3)
-    assert send == Send(1, Frame((FrameNode(4, 3, 8), FrameNode(5, 4, 1), FrameNode(6, 5, 2), FrameNode(7, 6, 3)), keep=4))
+    assert send == Send(1, Frame((FrameRow(4, 3, 8), FrameRow(5, 4, 1), FrameRow(6, 5, 2), FrameRow(7, 6, 3)), keep=4))
     return session
 
 
@@ -383,7 +383,7 @@ def two_lanes(*, feed: int = 64, **config: int) -> Session:
     assert session.step(LaneOpened(1), 0.0) == []
     assert OpenLane() in session.step(Ask(PROMPT, 100), 0.0)
     [fed] = session.step(LaneOpened(2), 0.0)
-    assert fed == Send(2, Frame((FrameNode(1, 0, 5, False), FrameNode(2, 1, 6, False), FrameNode(3, 2, 7)), keep=3))
+    assert fed == Send(2, Frame((FrameRow(1, 0, 5, False), FrameRow(2, 1, 6, False), FrameRow(3, 2, 7)), keep=3))
     session.step(verdicts((3, 8)), 0.1)
     assert session.step(verdicts((3, 8), lane=2), 0.2) == []
     return session
@@ -465,7 +465,7 @@ def test_a_stopped_answer_leaves_a_session_that_can_be_asked_again() -> None:
     assert session.step(Stop(FinishReason.CANCELLED), 1.0) == []
     assert session.step(verdicts((4, 1)), 1.1) == []
     actions = session.step(Ask((*PROMPT, 8, 9), 5), 2.0)
-    assert actions[0] == Send(1, Frame((FrameNode(8, 4, 9),), keep=8))
+    assert actions[0] == Send(1, Frame((FrameRow(8, 4, 9),), keep=8))
 
 
 def test_near_ties_are_counted() -> None:
@@ -514,7 +514,7 @@ def test_nothing_asked_for_is_answered_at_once() -> None:
 def torn(node: int, choice: int, other: int, lead: float = 0.5) -> Verdict:
     """The target chose one token and would nearly have chosen another."""
     top = tuple(Candidate(TokenId(token), -0.7, score) for token, score in ((choice, 2.0), (other, 2.0 - lead)))
-    return Verdict(NodeId(node), TokenId(choice), lead, top, 0.69)
+    return Verdict(TreeTokenId(node), TokenId(choice), lead, top, 0.69)
 
 
 def lax(budget: float = 9.0, window: int = 0, slack: int = 0) -> Session:
@@ -525,10 +525,10 @@ def lax(budget: float = 9.0, window: int = 0, slack: int = 0) -> Session:
 def in_flight(session: Session, *tokens_drafted: int, tokens: int = 9) -> Session:
     """Asked, answered 50 at node 4, and with drafts sent as nodes 5 and on."""
     session.step(Ask(PROMPT, tokens), 0.0)
-    session.step(VerdictsArrived(1, (Verdict(NodeId(3), TokenId(50), 1.0),)), 1.0)
+    session.step(VerdictsArrived(1, (Verdict(TreeTokenId(3), TokenId(50), 1.0),)), 1.0)
     session.step(Drafted(DraftId(1), ()), 1.0)
     proposals = tuple(DraftedToken(TokenId(token), 0.5) for token in tokens_drafted)
-    session.step(Drafted(DraftId(2), (Branch(NodeId(4), proposals),)), 2.0)
+    session.step(Drafted(DraftId(2), (Branch(TreeTokenId(4), proposals),)), 2.0)
     return session
 
 
@@ -542,13 +542,13 @@ def test_a_forgiven_draft_stands_and_says_what_it_gave_away() -> None:
 def test_a_draft_in_flight_is_forgiven_though_the_targets_choice_was_drafted_second() -> None:
     for window, expected in ((0, (61, Origin.RELAXED)), (2, (71, Origin.RECOVERED))):
         session = in_flight(lax(window=window), 61, 62)
-        session.tree.add(NodeId(4), TokenId(71), rank=1)
+        session.tree.add(TreeTokenId(4), TokenId(71), rank=1)
         assert hear(session, torn(4, 71, 61)) == [expected]
 
 
 def test_a_draft_that_was_never_sent_is_not_forgiven() -> None:
     session = in_flight(lax(), 61, 62)
-    session.tree.add(NodeId(4), TokenId(81), rank=1, confidence=0.5)
+    session.tree.add(TreeTokenId(4), TokenId(81), rank=1, confidence=0.5)
     assert hear(session, torn(4, 71, 81)) == [(71, Origin.RECOVERED)]
 
 
@@ -569,7 +569,7 @@ def test_a_spent_drift_budget_ends_the_forgiving_of_an_answer_and_not_of_the_nex
 # -- the late rule -----------------------------------------------------------------------------------------------------
 
 
-LATE_VERDICTS = [torn(4, 71, 61), Verdict(NodeId(5), TokenId(62), 1.0), Verdict(NodeId(6), TokenId(63), 1.0)]
+LATE_VERDICTS = [torn(4, 71, 61), Verdict(TreeTokenId(5), TokenId(62), 1.0), Verdict(TreeTokenId(6), TokenId(63), 1.0)]
 """A draft to forgive, and that both drafts after it match."""
 
 
@@ -589,14 +589,14 @@ def test_what_is_forgiven_late_waits_for_its_evidence_in_whatever_order_it_comes
 def test_evidence_against_it_brings_the_targets_choice_and_nothing_was_told_before() -> None:
     session = in_flight(lax(window=2), 61, 62, 63)
     assert hear(session, *LATE_VERDICTS[:2]) == []
-    assert hear(session, Verdict(NodeId(6), TokenId(99), 1.0)) == [(71, Origin.RECOVERED)]
+    assert hear(session, Verdict(TreeTokenId(6), TokenId(99), 1.0)) == [(71, Origin.RECOVERED)]
 
 
 def test_what_nobody_was_asked_about_is_no_evidence() -> None:
     """Else a rejection would wait for drafts that are not made yet."""
     session = in_flight(lax(window=3), 61, 62, 63)
     assert hear(session, *LATE_VERDICTS) == []
-    assert hear(session, Verdict(NodeId(7), TokenId(64), 1.0)) == [(71, Origin.RECOVERED)], "of three matches there are two"
+    assert hear(session, Verdict(TreeTokenId(7), TokenId(64), 1.0)) == [(71, Origin.RECOVERED)], "of three matches there are two"
 
 
 def test_where_the_answer_ends_before_the_evidence_what_is_left_of_it_is_enough() -> None:
@@ -637,7 +637,7 @@ def test_an_answer_that_is_stopped_while_a_draft_waits_holds_nothing_of_it() -> 
     assert tuple(session.tree.tokens) == (*PROMPT, 50)
     assert hear(session, *LATE_VERDICTS[1:]) == []
     session.step(Ask((*PROMPT, 50), 9), 5.0)
-    assert hear(session, Verdict(NodeId(8), TokenId(71), 1.0)) == [(71, Origin.BONUS)]
+    assert hear(session, Verdict(TreeTokenId(8), TokenId(71), 1.0)) == [(71, Origin.BONUS)]
 
 
 def test_the_budget_is_spent_by_what_stands_and_not_by_what_falls() -> None:
@@ -655,7 +655,7 @@ def test_while_a_draft_waits_the_targets_choice_goes_ahead_as_a_branch() -> None
     session._policy = Eager()
     actions = session.step(VerdictsArrived(LaneId(1), (LATE_VERDICTS[0],)), 3.0)
     assert [[node.token for node in action.frame.nodes] for action in actions if isinstance(action, Send)] == [[71]]
-    assert hear(session, Verdict(NodeId(5), TokenId(99), 1.0), Verdict(NodeId(8), TokenId(72), 1.0)) == [
+    assert hear(session, Verdict(TreeTokenId(5), TokenId(99), 1.0), Verdict(TreeTokenId(8), TokenId(72), 1.0)) == [
         (71, Origin.RECOVERED), (72, Origin.BONUS),
     ]  # fmt: skip
 
@@ -681,9 +681,9 @@ def test_whoever_served_alone_is_replaced_by_any_chain_whatever_is_looked_for_be
 def test_a_lane_that_says_nothing_or_repeats_itself_is_overdue_all_the_same() -> None:
     session = on_a_lane(plain())
     session.step(Ask(PROMPT, 5), 0.0)
-    session.step(VerdictsArrived(1, (Verdict(NodeId(3), TokenId(9), margin=1.0),), NO_TIME), 0.0)
+    session.step(VerdictsArrived(1, (Verdict(TreeTokenId(3), TokenId(9), margin=1.0),), NO_TIME), 0.0)
     for second in range(1, 40):
-        again = (Verdict(NodeId(3), TokenId(9), margin=1.0),) if second % 2 else ()
+        again = (Verdict(TreeTokenId(3), TokenId(9), margin=1.0),) if second % 2 else ()
         session.step(VerdictsArrived(1, again, NO_TIME), float(second))
     assert session.deadline is not None
     assert session.deadline < 39.0

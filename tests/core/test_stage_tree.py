@@ -7,15 +7,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsd_core.decoding.frames import Frame, FrameNode
+from dsd_core.decoding.frames import Frame, FrameRow
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import OutOfCapacity, ProtocolError
-from dsd_core.model.slots import SlotsTaken, TreeSlots
+from dsd_core.model.slots import SlotAllocation, TreeSlots
 
 
 def frame(keep: int, *nodes: tuple[int, int]) -> Frame:
     """A frame of (id, parent) pairs; the token is ten times the id."""
-    return Frame(tuple(FrameNode(node, parent, 10 * node) for node, parent in nodes), keep)
+    return Frame(tuple(FrameRow(node, parent, 10 * node) for node, parent in nodes), keep)
 
 
 def chain(first: int, last: int, *, parent: int) -> list[tuple[int, int]]:
@@ -61,7 +61,7 @@ class Stage(StageTree):
         super().__init__(capacity)
         self.slots = TreeSlots(capacity)
 
-    def taken(self, computed: Frame) -> SlotsTaken:
+    def taken(self, computed: Frame) -> SlotAllocation:
         placement = self.place(computed)
         self.slots.free(placement.freed)
         return self.slots.take(placement.nodes, placement.parents, placement.positions)
@@ -129,7 +129,7 @@ def test_it_equals_the_naive_model(block: int) -> None:
 ids = st.integers(-2, 12)
 garbage = st.builds(
     Frame,
-    st.lists(st.builds(FrameNode, ids, ids, st.integers(0, 9), st.booleans()), max_size=4).map(tuple),
+    st.lists(st.builds(FrameRow, ids, ids, st.integers(0, 9), st.booleans()), max_size=4).map(tuple),
     ids,
 )
 
@@ -287,7 +287,7 @@ def test_the_next_stage_hears_of_a_keep_even_if_the_frames_own_is_gone_by_now() 
 def test_a_tree_may_begin_with_what_was_read_before() -> None:
     tree = StageTree(10, read=(5, 6, 7))
     assert tree.held == 3
-    frame = Frame((FrameNode(4, 2, 8, True),), keep=4)
+    frame = Frame((FrameRow(4, 2, 8, True),), keep=4)
     tree.register(frame)
     placed = tree.place(frame)
     assert placed.parents.tolist() == [2]
@@ -298,9 +298,9 @@ def test_a_tree_may_begin_with_what_was_read_before() -> None:
 
 def test_the_line_of_a_session_ends_where_its_owner_says() -> None:
     tree = StageTree(10)
-    read = Frame((FrameNode(1, 0, 5), FrameNode(2, 1, 6)), keep=2)
-    drafts = Frame((FrameNode(3, 2, 7), FrameNode(4, 2, 8)), keep=2)
-    late = Frame((FrameNode(5, 4, 9),), keep=2)
+    read = Frame((FrameRow(1, 0, 5), FrameRow(2, 1, 6)), keep=2)
+    drafts = Frame((FrameRow(3, 2, 7), FrameRow(4, 2, 8)), keep=2)
+    late = Frame((FrameRow(5, 4, 9),), keep=2)
     for frame in (read, drafts):
         tree.register(frame)
         tree.place(frame)
@@ -313,10 +313,10 @@ def test_the_line_of_a_session_ends_where_its_owner_says() -> None:
 
 
 def test_a_foreseen_node_is_placed_before_it_comes() -> None:
-    tree, foreseen = StageTree(4), FrameNode(3, 2, 30)
+    tree, foreseen = StageTree(4), FrameRow(3, 2, 30)
     tree.register(frame(0, *chain(1, 2, parent=0)))
     tree.place(frame(0, *chain(1, 2, parent=0)))
-    assert tree.foresee(foreseen)
+    assert tree.register_predicted(foreseen)
     assert tree.place(Frame((foreseen,), 3)).nodes.tolist() == [3]
     tree.register(frame(3, (3, 2)))
     tree.register(frame(3, (4, 3)))
@@ -328,8 +328,8 @@ def test_whatever_else_comes_frees_a_foreseen_node() -> None:
     tree = StageTree(4)
     tree.register(frame(0, *chain(1, 2, parent=0)))
     tree.place(frame(0, *chain(1, 2, parent=0)))
-    assert tree.foresee(FrameNode(3, 2, 77))
-    tree.place(Frame((FrameNode(3, 2, 77),), 3))
+    assert tree.register_predicted(FrameRow(3, 2, 77))
+    tree.place(Frame((FrameRow(3, 2, 77),), 3))
     tree.register(frame(2, (3, 2)))  # another token under the same id
     placement = tree.place(frame(2, (3, 2)))
     assert (placement.nodes.tolist(), placement.freed, tree.held) == ([3], (3,), 3)
@@ -338,7 +338,7 @@ def test_whatever_else_comes_frees_a_foreseen_node() -> None:
 def test_nothing_is_foreseen_that_has_no_parent_or_no_room() -> None:
     tree = StageTree(2)
     tree.register(frame(1, (1, 0)))
-    assert not tree.foresee(FrameNode(3, 2, 30))
-    assert not tree.foresee(FrameNode(1, 0, 10))
+    assert not tree.register_predicted(FrameRow(3, 2, 30))
+    assert not tree.register_predicted(FrameRow(1, 0, 10))
     tree.register(frame(1, (2, 1)))
-    assert not tree.foresee(FrameNode(3, 2, 30))
+    assert not tree.register_predicted(FrameRow(3, 2, 30))

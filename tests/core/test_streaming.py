@@ -363,7 +363,7 @@ def test_no_frame_wants_more_verdicts_than_a_stage_gives(monkeypatch: pytest.Mon
             super()._transmit(lane, number, frame, time)
 
     asked: list[int] = []
-    monkeypatch.setattr("dsd_core.decoding.frames.MAX_ASKED_NODES", 32)
+    monkeypatch.setattr("dsd_core.decoding.frames.MAX_VERDICT_ROWS", 32)
     Asked(Streaming(), Cell(1, 50, 0.5, 5, 0.1), acceptance(0.97), lanes=2).run(400)
     assert max(asked) == 32
 

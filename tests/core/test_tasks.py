@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dsd_core.tasks import TaskSet, cancel_all, to_the_end
+from dsd_core.tasks import TaskSet, cancel_all, run_shielded
 
 
 async def test_a_set_keeps_what_is_under_way() -> None:
@@ -49,7 +49,7 @@ async def test_what_goes_to_the_end_does_so_before_its_caller_is_cancelled() -> 
         await go.wait()
         order.append("ended")
 
-    caller = asyncio.create_task(to_the_end(work()))
+    caller = asyncio.create_task(run_shielded(work()))
     await asyncio.sleep(0)
     caller.cancel()
     await asyncio.sleep(0)

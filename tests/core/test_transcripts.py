@@ -34,7 +34,7 @@ from dsd_core.decoding.events import (
     Tick,
     VerdictsArrived,
 )
-from dsd_core.decoding.frames import FrameNode, Verdict
+from dsd_core.decoding.frames import FrameRow, Verdict
 from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Lookahead, Plain
 from dsd_core.decoding.session import Session, SessionConfig
 
@@ -121,6 +121,6 @@ def show(action: Action) -> str:
             return f"finish {action.reason.value}"
 
 
-def show_node(node: FrameNode) -> str:
+def show_node(node: FrameRow) -> str:
     """`7<6:40?` is node 7 below node 6, holding token 40; its verdict is wanted."""
     return f"{node.id}<{node.parent}:{node.token}" + ("?" if node.wants_verdict else "")

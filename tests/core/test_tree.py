@@ -3,7 +3,7 @@ import pytest
 from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import ROOT
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.tree import TokenTree, TreeToken
 
 
 def committed(*tokens: int) -> TokenTree:
@@ -13,8 +13,8 @@ def committed(*tokens: int) -> TokenTree:
     return tree
 
 
-def hang(tree: TokenTree, parent: int, *tokens: int) -> list[TreeNode]:
-    nodes: list[TreeNode] = []
+def hang(tree: TokenTree, parent: int, *tokens: int) -> list[TreeToken]:
+    nodes: list[TreeToken] = []
     for token in tokens:
         nodes.append(tree.add(nodes[-1].id if nodes else parent, token))
     return nodes

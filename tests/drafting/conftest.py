@@ -20,7 +20,7 @@ from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc
 from dsd_node.admission import Admission
 from dsd_node.draft_service import DraftService
 from dsd_node.quotas import Limits, Quotas
-from dsd_node.service import session_bytes
+from dsd_node.service import kv_budget_bytes
 from tests.conftest import CALLER, LAYERS, TinyModel, WatchedEngine
 
 Answer = Callable[[drafter_pb2.DraftContexts], Any]
@@ -98,8 +98,8 @@ async def start_drafter() -> AsyncIterator[Callable[..., Awaitable[DrafterNode]]
     async with AsyncExitStack() as stack:
 
         async def start(model: TinyModel, limits: Limits | None = None) -> DrafterNode:
-            transport, engine = Secure.kept_in(None), WatchedEngine(model.runtime().load(range(LAYERS)))
-            quotas = Quotas(limits or Limits(session_bytes(engine.span, model.source)))
+            transport, engine = Secure.from_data_dir(None), WatchedEngine(model.runtime().load(range(LAYERS)))
+            quotas = Quotas(limits or Limits(kv_budget_bytes(engine.span, model.source)))
             admission = Admission(transport, quotas, BannedPeers(None))
             service = DraftService(model.source, engine, transport, quotas)
             node = await listening(service, transport, quotas, interceptors=[admission])
@@ -116,7 +116,7 @@ async def script(target: TinyModel) -> AsyncIterator[Callable[[Answer], Awaitabl
     async with AsyncExitStack() as stack:
 
         async def start(answer: Answer) -> DrafterNode:
-            node = await listening(Scripted(vocabulary_hash(target.tokenizer), answer), Secure.kept_in(None))
+            node = await listening(Scripted(vocabulary_hash(target.tokenizer), answer), Secure.from_data_dir(None))
             stack.push_async_callback(node.kill)
             return node
 

@@ -148,7 +148,7 @@ def test_only_complete_files_of_the_right_quantisation_count_as_cached(hub):
     for name in (split, converted):
         assert cached_drafter(name) is None
         assert download_drafter(name) == cached_drafter(name)
-        assert find_model(cached_drafter(name)).weights.are_here
+        assert find_model(cached_drafter(name)).weights.are_local
     assert cached_drafter(replace(split, quantisation="Q5_0")) is None
     find_model(cached_drafter(split)).weights.local_path.with_name("m-Q4_0-00002-of-00002.gguf").unlink()
     assert cached_drafter(split) is None

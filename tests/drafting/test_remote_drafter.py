@@ -66,7 +66,7 @@ async def test_a_peer_is_asked_for_memory_as_the_text_grows(
     start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has room for the text, but not for all that the answer may take."""
-    monkeypatch.setattr(module, "FIRST_POSITIONS", 8)
+    monkeypatch.setattr(module, "INITIAL_KV_TOKENS", 8)
     share = Span.load(drafter.source, range(LAYERS)).kv_bytes(100)
     node = await start_drafter(drafter, Limits(4 * share))
     async with (
@@ -183,7 +183,7 @@ async def test_a_peer_that_closed_an_idle_session_drafts_on_after_a_pause(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(draft_service, "MAX_IDLE_SECONDS", 0.5)
-    monkeypatch.setattr(module, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(module, "SEARCH_INTERVAL_SECONDS", 0.0)
     node = await start_drafter(drafter)
     async with (
         Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
@@ -233,7 +233,7 @@ async def test_who_claims_a_drafters_address_takes_nothing_from_it(
         await swarm._choose(client.target.shape, ANY)
         held.append(swarm._dialler.holders[address])
         for _ in range(3):
-            await swarm._dialler.dial(Contact(address, Secure.kept_in(None).peer_id))
+            await swarm._dialler.dial(Contact(address, Secure.from_data_dir(None).peer_id))
         return said(node.service.asked[-1], 5)
 
     node = await script(lambda _: meanwhile())

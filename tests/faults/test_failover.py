@@ -12,7 +12,7 @@ import pytest
 from dsd_client import Client
 from dsd_client.emulated_link import Way
 from dsd_client.local_swarm import LocalNode
-from dsd_core.decoding.round_clock import SHORTEST_PATIENCE_SECONDS
+from dsd_core.decoding.round_clock import MIN_ROUND_TIMEOUT_SECONDS
 from tests import blockable_node
 from tests.conftest import TinyModel
 from tests.faulty_swarm import PROMPT, FaultySwarm, LinkedFaultySwarm, Reader
@@ -28,7 +28,7 @@ FAULTS = 20
 QUICK_SECONDS, SLOW_SECONDS = 0.005, 0.04
 """Of a hop after a fault. A first stage that is mute still passes frames on: nobody need notice until a ping has
 no answer, six seconds later, and the answer must last so long."""
-BLOCKED_SECONDS = SHORTEST_PATIENCE_SECONDS + 1.0
+BLOCKED_SECONDS = MIN_ROUND_TIMEOUT_SECONDS + 1.0
 """A round's deadline where rounds are short, and a second."""
 
 

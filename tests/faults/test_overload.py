@@ -127,7 +127,7 @@ async def knocking(node: LocalNode, knocks: Knocks) -> AsyncIterator[None]:
                 knocks.hints.append(error.retry_after)
             await asyncio.sleep(KNOCK_EVERY_SECONDS)
 
-    async with Secure.kept_in(None).channel(address, peer) as channel:
+    async with Secure.from_data_dir(None).channel(address, peer) as channel:
         task = asyncio.create_task(knock(channel))
         try:
             yield

@@ -8,11 +8,11 @@ import jsonschema_rs
 import numpy as np
 import pytest
 
-from dsd_client.answer_text import AnswerText
+from dsd_client.answer_text import Detokenizer
 from dsd_client.chat import call_format
-from dsd_client.chat.answer_format import AnswerFormat, tag_ids
+from dsd_client.chat.answer_format import OutputFormat, tag_ids
 from dsd_client.chat.call_format import QUOTE, TEMPLATES, Braced, Keyed
-from dsd_client.chat.call_grammar import answer_grammar
+from dsd_client.chat.call_grammar import completion_grammar
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.errors import UsageError
@@ -36,9 +36,9 @@ class Constrained:
         self.tokenizer, vocabulary = tokenizer_of(family, tags)
         self.form, self.end = form, self.tokenizer.eos_token_id
         tools, answer = ({"go": schema}, None) if form else ({}, schema)
-        self.structure = OutputStructure(AnswerFormat(calls=form), tools, answer)
+        self.structure = OutputStructure(OutputFormat(calls=form), tools, answer)
         options = {"tools": tools, "answer": answer, "required": bool(form) and required, "parallel": False}
-        grammar = answer_grammar(self.structure.form, tag_ids(self.tokenizer), **options)
+        grammar = completion_grammar(self.structure.form, tag_ids(self.tokenizer), **options)
         self.matcher = Matcher(vocabulary, Grammar(grammar, (self.end,)))
 
     def admits(self, text):
@@ -61,7 +61,7 @@ class Constrained:
             path = closed if closes else [*path, int(allowed[chance.randrange(len(allowed))])]
             if len(path) > MAX_TOKENS:
                 return None
-        text = AnswerText(self.tokenizer, tokens_of(self.tokenizer, "the"), marks=self.structure.form.marks(self.tokenizer))
+        text = Detokenizer(self.tokenizer, tokens_of(self.tokenizer, "the"), marks=self.structure.form.marks(self.tokenizer))
         return "".join(map(text.push, path)) + text.flush()
 
 

@@ -15,8 +15,8 @@ from google.protobuf.message import DecodeError, Message
 
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.frames import Candidate, Frame, FrameNode, Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.frames import Candidate, Frame, FrameRow, Verdict
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import public_bytes_of
@@ -43,9 +43,9 @@ from tests.scale import count
 pytestmark = pytest.mark.usefixtures("impatient")
 
 VOCAB = 320
-FRAME = Frame(tuple(FrameNode(NodeId(node), NodeId(node - 1), TokenId(7), node == 9) for node in range(1, 10)), NodeId(3))
+FRAME = Frame(tuple(FrameRow(TreeTokenId(node), TreeTokenId(node - 1), TokenId(7), node == 9) for node in range(1, 10)), TreeTokenId(3))
 HIDDEN = HiddenStates(DType.FLOAT32, 9, 8, bytes(range(256)) + bytes(32))
-VERDICT = Verdict(NodeId(4), TokenId(7), 0.5, (Candidate(TokenId(7), -0.2, 1.5), Candidate(TokenId(9), -2.0, 1.0)), 0.75)
+VERDICT = Verdict(TreeTokenId(4), TokenId(7), 0.5, (Candidate(TokenId(7), -0.2, 1.5), Candidate(TokenId(9), -2.0, 1.0)), 0.75)
 RULE = ChoiceRule(SamplingParams(0.7, 0.9, 50, 1.1, seed=3), choice_index=1, top_count=8)
 PEER = public_bytes_of(Identity.ephemeral().peer_id)
 RECORD = peer_pb2.PeerRecord(

@@ -16,7 +16,7 @@ from openai import AsyncOpenAI
 from dsd_client import Client
 from dsd_client.gateway import answers, readiness
 from dsd_client.gateway.admission import Admission, AdmissionConfig
-from dsd_client.gateway.answers import Answers, Question
+from dsd_client.gateway.answers import CompletionGroup, GenerationRequest
 from dsd_node.quotas import Limits
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
 from tests.gateway.conftest import ServedGateway, served
@@ -73,9 +73,9 @@ class Impatient:
 async def test_an_answer_is_ended_even_in_the_moment_in_which_a_timeout_of_its_own_expires() -> None:
     loop = asyncio.get_running_loop()
     moment, leave = loop.time() + 0.05, asyncio.Event()
-    question = Question([[1]], 1, 4, (), {})
+    question = GenerationRequest([[1]], 1, 4, (), {})
     async with asyncio.timeout(2):
-        async with Answers(Impatient(moment), Admission(AdmissionConfig()), question):  # type: ignore[arg-type]
+        async with CompletionGroup(Impatient(moment), Admission(AdmissionConfig()), question):  # type: ignore[arg-type]
             loop.call_at(moment - 1e-6, leave.set)
             loop.call_at(moment - 1e-3, time.sleep, 2e-3)  # so that both are due in one turn of the loop
             await leave.wait()
@@ -116,7 +116,7 @@ async def test_a_node_without_room_is_overload_too(target: TinyModel, new_swarm:
 
 
 async def test_a_stream_that_waits_is_kept_alive(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answers, "QUIET_SECONDS", 0.05)
+    monkeypatch.setattr(answers, "KEEP_ALIVE_SECONDS", 0.05)
     async with served(client, admission=AdmissionConfig(running=1)) as gateway, gateway.openai() as openai:
         running = await begun(openai, gateway.model)
         body = {"model": gateway.model, "stream": True, **LONG, "max_tokens": 2}

@@ -11,11 +11,11 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client
-from dsd_client.chat.answer_format import AnswerFormat, Thoughts
+from dsd_client.chat.answer_format import OutputFormat, ReasoningTags
 from dsd_client.chat.history import ChatHistory
 from dsd_client.gateway import answers
 from dsd_core.decoding.lookahead.streaming import Streaming
-from dsd_node.engine import Engine
+from dsd_node.engine import Scheduler
 from tests.conftest import InProcessSwarm, TinyModel
 from tests.gateway.browser import CHROMIUM, Browser, Page
 from tests.gateway.conftest import ServedGateway, served
@@ -58,7 +58,7 @@ async def screenshot(page: Page, name: str) -> None:
 @needs_browser
 async def test_prefill_progress_shows_until_the_answer_begins(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(answers, "PROGRESS_SECONDS", 0.0)
-    monkeypatch.setattr(Engine, "part_for", lambda *_: 16)
+    monkeypatch.setattr(Scheduler, "chunk_tokens_for", lambda *_: 16)
     await page.evaluate(
         "window.seen = []; new MutationObserver(() => seen.push(document.querySelector('.prefill')?.textContent ?? ''))"
         ".observe(document.getElementById('turns'), {childList: true, subtree: true})"
@@ -79,8 +79,8 @@ async def test_thoughts_are_apart_from_the_answer(
         )
     text = said.choices[0].message.content
     end = text[len(text) // 2 :][:2]  # which may as well be what ends thoughts
-    thinking = AnswerFormat(Thoughts("<think>", end), is_thinking=True)
-    monkeypatch.setattr(ChatHistory, "answer_format", property(lambda _: thinking))
+    thinking = OutputFormat(ReasoningTags("<think>", end), is_thinking=True)
+    monkeypatch.setattr(ChatHistory, "output_format", property(lambda _: thinking))
     await page.evaluate("document.getElementById('temperature').value = '0'")
     await ask(page, "how many shells?")
     thoughts = await page.evaluate("document.querySelector('#turns .assistant details div').textContent")

@@ -10,13 +10,13 @@ import pytest
 from openai import AsyncOpenAI
 
 from dsd_client import Client
-from dsd_client.chat.answer_format import AnswerFormat, Thoughts
-from dsd_client.chat.answer_reader import AnswerReader
+from dsd_client.chat.answer_format import OutputFormat, ReasoningTags
+from dsd_client.chat.answer_reader import OutputParser
 from dsd_client.gateway import remembered
-from dsd_client.gateway.answers import Said
+from dsd_client.gateway.answers import ChunkEvent
 from dsd_client.gateway.log_probabilities import LogProbabilities
-from dsd_client.gateway.remembered import RememberedResponses
-from dsd_client.gateway.response_form import ResponseForm
+from dsd_client.gateway.remembered import ResponseStore
+from dsd_client.gateway.response_form import OutputItemsWriter
 from dsd_client.gateway.response_requests import LOGPROBS, Item, MessageItem, ResponseRequest
 from dsd_client.results import Chunk, Token
 from dsd_core.decoding.events import Origin
@@ -78,9 +78,9 @@ def test_thoughts_and_tags_have_no_log_probabilities() -> None:
     texts = ["<think>", "hm", "</think>", "\n\n", "Sev", "", "en é"]
     tokens = [Token(number, text, Origin.ACCEPTED, log_prob=-1.0) for number, text in enumerate(texts)]
     tokenizer = SimpleNamespace(decode=lambda ids, **_: texts[ids[0]])
-    reader = AnswerReader(AnswerFormat(Thoughts("<think>", "</think>")))
-    form = ResponseForm(ResponseRequest(), "tiny", reader, lambda _: None, LogProbabilities(tokenizer, 0))
-    written = form.write(Said(0, Chunk(tuple(tokens), ()))).decode()
+    reader = OutputParser(OutputFormat(ReasoningTags("<think>", "</think>")))
+    form = OutputItemsWriter(ResponseRequest(), "tiny", reader, lambda _: None, LogProbabilities(tokenizer, 0))
+    written = form.write(ChunkEvent(0, Chunk(tuple(tokens), ()))).decode()
     events = [json.loads(line.removeprefix("data: ")) for line in written.splitlines() if line.startswith("data: ")]
     told = [(event["delta"], [one["token"] for one in event["logprobs"]]) for event in events if "logprobs" in event]
     assert told == [("Sev", ["Sev"]), ("en é", ["", "en é"])]
@@ -138,13 +138,13 @@ async def test_what_is_remembered_is_its_caller_s(client: Client, served_gateway
 
 
 def test_only_so_much_is_remembered_for_so_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remembered, "MOST_RESPONSES", 3)
+    monkeypatch.setattr(remembered, "MAX_RESPONSES", 3)
     now = 0.0
-    kept = RememberedResponses(lambda: now)
+    kept = ResponseStore(lambda: now)
 
     def keep(caller: str, name: str, characters: int = 1) -> None:
         said: list[Item] = [MessageItem(role="user", content="x" * characters)]
-        kept.keep(caller, {"id": name}, said)
+        kept.put(caller, {"id": name}, said)
 
     def held(caller: str) -> list[str]:
         kept._forget_the_past()
@@ -154,13 +154,13 @@ def test_only_so_much_is_remembered_for_so_long(monkeypatch: pytest.MonkeyPatch)
         keep("mia", name)
     keep("tom", "t")
     assert (held("mia"), held("tom")) == (["b", "c", "d"], ["t"])
-    monkeypatch.setattr(remembered, "MOST_CHARACTERS", 2000)
+    monkeypatch.setattr(remembered, "MAX_CHARACTERS_PER_CALLER", 2000)
     keep("mia", "e", 1900)
     assert (held("mia"), held("tom")) == (["e"], ["t"])
-    monkeypatch.setattr(remembered, "MOST_CHARACTERS_IN_ALL", 2000)
+    monkeypatch.setattr(remembered, "MAX_TOTAL_CHARACTERS", 2000)
     keep("tom", "u", 1000)
     assert (held("mia"), held("tom")) == ([], ["u"])
-    now = remembered.SECONDS
+    now = remembered.RESPONSE_TTL_SECONDS
     assert held("tom") == []
 
 

@@ -11,7 +11,7 @@ from openai import AsyncOpenAI
 from tokenizers import AddedToken
 
 from dsd_client import Client
-from dsd_client.chat.call_format import TAGGED, own_format
+from dsd_client.chat.call_format import TAGGED, detect_tool_format
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
 from tests.gateway.conftest import served
 
@@ -38,7 +38,7 @@ async def openai(
     if request.param:
         tokenizer.add_tokens([AddedToken(tag, normalized=False) for tag in TAGS])
     tokenizer.chat_template = request.param
-    own = own_format(tokenizer)
+    own = detect_tool_format(tokenizer)
     assert (own and own.calls) == (TAGGED if request.param else None)
     roomy = save(
         build_model("qwen3", len(tokenizer), max_position_embeddings=4096), tokenizer, tmp_path_factory.mktemp("tools") / "tiny"

@@ -104,7 +104,7 @@ def test_a_tied_head_is_the_embedding() -> None:
 def test_all_spans_have_the_ropes_of_long_contexts() -> None:
     ropes = {name: TensorShape(0, (8,)) for name in ("rope_factors_long.weight", "rope_factors_short.weight")}
     model = cutter("phi3", 4, more=ropes)
-    assert not model.is_whole_as_it_is
+    assert not model.can_use_original_file
     assert {model.cut(range(4)).tensors[name].source for name in ropes} == {"rope_factors_long.weight"}
 
 

@@ -179,7 +179,7 @@ def test_a_header_is_read_in_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     path = write_model(tmp_path / "model.gguf")
     expected = header_of(path)
     for first_bytes in (1, 7, 100, 1000):
-        monkeypatch.setattr(gguf_format, "FIRST_BYTES", first_bytes)
+        monkeypatch.setattr(gguf_format, "INITIAL_READ_BYTES", first_bytes)
         assert header_of(path) == expected
 
 

@@ -26,7 +26,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     (directory / "README.md").write_text("small")
     monkeypatch.setattr("dsd_core.model.hub_errors.PAUSES", (0.0, 0.0))
     monkeypatch.setattr("dsd_core.model.hub_file.SMALL_GAP", 64)
-    monkeypatch.setattr("dsd_core.gguf.format.FIRST_BYTES", 1024)
+    monkeypatch.setattr("dsd_core.gguf.format.INITIAL_READ_BYTES", 1024)
     with serving(directory, tmp_path / "home", monkeypatch) as hub:
         yield hub
 

@@ -158,11 +158,11 @@ def test_a_node_that_is_killed_leaves_no_lock(runtime: GgufRuntime) -> None:
 def test_a_lease_is_held_alone_or_together(tmp_path: Path) -> None:
     path = tmp_path / "folder" / "any.lock"
     together = [Lease.take(path, alone=False) for _ in range(2)]
-    assert Lease.take_free(path) is None
+    assert Lease.try_take(path) is None
     for lease in together:
         lease.close()
         lease.close()
-    alone = Lease.take_free(path)
+    alone = Lease.try_take(path)
     assert alone is not None
     path.unlink()
     Lease.take(path, alone=True).close()  # its file was removed, so the old one guards nothing

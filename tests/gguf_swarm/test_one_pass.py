@@ -13,7 +13,7 @@ from dsd_core.llama.span import LlamaSpan
 from dsd_core.membership.record import Role, State
 from dsd_node.membership.own_record import serving_record
 from dsd_node.quotas import Limits
-from dsd_node.service import session_bytes
+from dsd_node.service import kv_budget_bytes
 from tests.conftest import InProcessSwarm, eventually
 from tests.gguf.twin import Twin
 from tests.node.conftest import open_raw, refusal
@@ -91,7 +91,7 @@ async def test_all_that_is_promised_can_be_had(
     llama = node.engine.span
     assert isinstance(llama, LlamaSpan)
     monkeypatch.setattr(span, "available_bytes", lambda: llama.kv_bytes(10_000 - llama._cells))
-    promised = session_bytes(llama, target.source) // llama.kv_bytes(1)
+    promised = kv_budget_bytes(llama, target.source) // llama.kv_bytes(1)
     memories = [await node.engine.reserve(500) for _ in range(promised // 500)]
     assert len(memories) >= 6
     for memory in memories:

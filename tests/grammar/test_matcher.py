@@ -13,7 +13,7 @@ from dsd_core.decoding.choice.target import Grammar
 from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import UsageError
 from dsd_core.grammar.grammars import Grammars
-from dsd_core.grammar.harmless import require_harmless
+from dsd_core.grammar.harmless import require_safe_grammar
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.schema import ANY_OBJECT, joined_grammar, schema_grammar
 from dsd_core.grammar.vocabulary import read_vocabulary
@@ -161,7 +161,7 @@ def test_remarks_are_no_rules() -> None:
 )
 def test_what_strangers_may_not_have_compiled(text: str) -> None:
     with pytest.raises(UsageError):
-        require_harmless(text)
+        require_safe_grammar(text)
 
 
 async def test_compiled_once_and_used_apart() -> None:

@@ -73,7 +73,7 @@ def test_the_same_checks_fail_on_the_default_kernels(tmp_path):
 
 @pytest.mark.parametrize("slides", [(), (True, False, True, False)])
 def test_compaction_prefix_cache_and_threads_change_nothing(tmp_path, monkeypatch, slides):
-    monkeypatch.setattr(span_module, "FIRST_CELLS", 512)
+    monkeypatch.setattr(span_module, "INITIAL_CELLS", 512)
     model = write_model(tmp_path / "tiny.gguf", "gemma3" if slides else "llama", slides)
     with closing(Chain(model, 2, deterministic=True)) as chain:
         expected = in_frames(chain, 0, 600)

@@ -13,7 +13,7 @@ import pytest
 from dsd_core.errors import UsageError
 from dsd_core.llama import library
 from dsd_core.llama.context import _Span
-from dsd_core.llama.devices import CPU, GPU, HELPER, INTEGRATED, Device, _plain_name, choose, devices_of
+from dsd_core.llama.devices import ACCELERATOR, CPU, GPU, INTEGRATED, Device, _plain_name, choose, devices_of
 from dsd_core.llama.layouts import RELEASES
 
 
@@ -110,7 +110,7 @@ def test_the_first_graphics_card_is_the_default() -> None:
 
 def test_what_only_helps_is_no_device() -> None:
     """Such as BLAS, which stands first in the list of some builds."""
-    listed = [(b"BLAS", HELPER, 0), (b"Vulkan0", GPU, 7), (b"CPU", CPU, 9)]
+    listed = [(b"BLAS", ACCELERATOR, 0), (b"Vulkan0", GPU, 7), (b"CPU", CPU, 9)]
 
     def tell_memory(device: int, free: Any, total: Any) -> None:
         free._obj.value = total._obj.value = listed[device][2]

@@ -69,7 +69,7 @@ def test_a_worker_that_was_killed_says_nothing_of_itself(worker: WorkerProcess) 
 
 
 def test_silence_has_an_end(worker: WorkerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process, "PATIENCE", 0.05)
+    monkeypatch.setattr(process, "WORKER_TIMEOUT_SECONDS", 0.05)
     os.kill(worker.pid, signal.SIGSTOP)
     with pytest.raises(process.TimedOut, match="did not answer"):
         worker.ask("devices")

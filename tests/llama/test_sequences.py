@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from dsd_core.errors import OutOfCapacity, ProtocolError
-from dsd_core.llama.branches import ROOT, Arrival, Branches
-from dsd_core.llama.sequences import Copy, Pass, Remove, Sequences
+from dsd_core.llama.branches import ROOT, NewTokens, SessionTree
+from dsd_core.llama.sequences import Copy, Pass, Remove, SequenceAllocator
 
 Node = tuple[int, int]
 """Session and node."""
@@ -72,7 +72,7 @@ class Cache:
 class Session:
     """A random tree, whose nodes are kept and freed as a stage does it."""
 
-    def __init__(self, number: int, branches: Branches, chance: random.Random) -> None:
+    def __init__(self, number: int, branches: SessionTree, chance: random.Random) -> None:
         self.number, self.branches, self.chance = number, branches, chance
         self.parents = {ROOT: ROOT}
         self.keep = ROOT
@@ -94,7 +94,7 @@ class Session:
         above = self.path(self.keep)
         return {node for node in self.parents if node != ROOT and node not in above and self.keep not in self.path(node)}
 
-    def arrive(self, most: int) -> Arrival:
+    def arrive(self, most: int) -> NewTokens:
         nodes, parents = [], []
         alive = [node for node in self.parents if node == self.keep or self.keep in {*self.path(node), ROOT}]
         for _ in range(self.chance.randint(1, most)):
@@ -104,10 +104,10 @@ class Session:
             self.parents[self.last] = parents[-1]
             alive.append(self.last)
         asked = [row for row in range(len(nodes)) if self.chance.random() < 0.5]
-        return Arrival(self.branches, nodes, parents, asked)
+        return NewTokens(self.branches, nodes, parents, asked)
 
 
-def run(sequences: Sequences, cache: Cache, arrivals: Sequence[Arrival], sessions: Sequence[Session], rows: int) -> int:
+def run(sequences: SequenceAllocator, cache: Cache, arrivals: Sequence[NewTokens], sessions: Sequence[Session], rows: int) -> int:
     """Compute all passes, and check what each row sees. Returns how many rows there were."""
     of = {id(session.branches): session for session in sessions}
     numbers = {(id(arrival.branches), index): node for arrival in arrivals for index, node in enumerate(arrival.nodes)}
@@ -145,7 +145,7 @@ def run(sequences: Sequences, cache: Cache, arrivals: Sequence[Arrival], session
 def test_every_row_sees_its_ancestors(count: int, seed: int, window: int) -> None:
     chance = random.Random(f"{count} {seed}")
     count *= 2 if window else 1
-    sequences, cache = Sequences(count, remembered=10_000, window=window), Cache(count, window)
+    sequences, cache = SequenceAllocator(count, remembered=10_000, window=window), Cache(count, window)
     sessions: list[Session] = []
     most = max(1, count // 4)
     for step in range(25):
@@ -167,62 +167,62 @@ def test_every_row_sees_its_ancestors(count: int, seed: int, window: int) -> Non
 
 
 def test_one_branch_takes_one_pass_and_one_sequence() -> None:
-    sequences = Sequences(4, remembered=100)
+    sequences = SequenceAllocator(4, remembered=100)
     branches = sequences.open(100)
     for first in (1, 4, 7):
         nodes = list(range(first, first + 3))
-        [planned] = sequences.plan([Arrival(branches, nodes, [node - 1 for node in nodes], [2])], rows=512, asked=64)
+        [planned] = sequences.plan([NewTokens(branches, nodes, [node - 1 for node in nodes], [2])], rows=512, asked=64)
         assert planned.operations == []
         assert [(row.position, row.sequences) for row in planned.rows] == [(node - 1, [0]) for node in nodes]
 
 
 def test_branches_of_one_frame_share_its_trunk() -> None:
-    sequences = Sequences(4, remembered=100)
+    sequences = SequenceAllocator(4, remembered=100)
     branches = sequences.open(100)
-    list(sequences.plan([Arrival(branches, [1, 2], [0, 1], [])], rows=512, asked=64))
-    [planned] = sequences.plan([Arrival(branches, [3, 4, 5], [2, 3, 3], [])], rows=512, asked=64)
+    list(sequences.plan([NewTokens(branches, [1, 2], [0, 1], [])], rows=512, asked=64))
+    [planned] = sequences.plan([NewTokens(branches, [3, 4, 5], [2, 3, 3], [])], rows=512, asked=64)
     assert planned.operations == [Copy(0, 1, 0, 2)]
     assert [row.sequences for row in planned.rows] == [[0, 1], [0], [1]]
 
 
 def test_new_branches_reuse_the_prefix_of_rejected_ones() -> None:
-    sequences = Sequences(16, remembered=100)
+    sequences = SequenceAllocator(16, remembered=100)
     branches = sequences.open(200)
-    list(sequences.plan([Arrival(branches, range(1, 109), [*range(100), *[100] * 8], [])], rows=512, asked=64))
+    list(sequences.plan([NewTokens(branches, range(1, 109), [*range(100), *[100] * 8], [])], rows=512, asked=64))
     sequences.free(branches, range(102, 109))
-    [planned] = sequences.plan([Arrival(branches, range(109, 117), [101] * 8, [])], rows=512, asked=64)
+    [planned] = sequences.plan([NewTokens(branches, range(109, 117), [101] * 8, [])], rows=512, asked=64)
     assert len(planned.rows) == 8
     assert {operation.start for operation in planned.operations} == {100}
 
 
 def test_who_wants_more_than_its_share_does_not_keep_others_waiting() -> None:
-    sequences, cache = Sequences(8, remembered=100), Cache(8)
+    sequences, cache = SequenceAllocator(8, remembered=100), Cache(8)
     greedy, modest = (Session(number, sequences.open(100), random.Random(number)) for number in (1, 2))
-    wide = Arrival(greedy.branches, list(range(1, 13)), [0] * 12, [])
+    wide = NewTokens(greedy.branches, list(range(1, 13)), [0] * 12, [])
     greedy.parents |= dict.fromkeys(wide.nodes, 0)
     run(sequences, cache, [wide], [greedy, modest], rows=512)
     assert len(greedy.branches.tips) == 8
     modest.parents |= {1: 0, 2: 0, 3: 0}
-    narrow = Arrival(modest.branches, [1, 2, 3], [0, 0, 0], [])
-    again = Arrival(greedy.branches, [20, 21], [12, 12], [])
+    narrow = NewTokens(modest.branches, [1, 2, 3], [0, 0, 0], [])
+    again = NewTokens(greedy.branches, [20, 21], [12, 12], [])
     greedy.parents |= {20: 12, 21: 12}
     passes = list(sequences.plan([again, narrow], rows=512, asked=64))
     assert sum(row.branches is modest.branches for row in passes[0].rows) == 3
 
 
 def test_what_nobody_remembers_is_the_sessions_loss() -> None:
-    sequences = Sequences(1, remembered=4)
+    sequences = SequenceAllocator(1, remembered=4)
     branches = sequences.open(100)
     chain = list(range(1, 11))
-    list(sequences.plan([Arrival(branches, chain, [node - 1 for node in chain], [])], rows=512, asked=64))
-    list(sequences.plan([Arrival(branches, [11], [1], [])], rows=512, asked=64))
+    list(sequences.plan([NewTokens(branches, chain, [node - 1 for node in chain], [])], rows=512, asked=64))
+    list(sequences.plan([NewTokens(branches, [11], [1], [])], rows=512, asked=64))
     assert not branches.is_lost
-    assert list(sequences.plan([Arrival(branches, [12], [10], [])], rows=512, asked=64)) == []
+    assert list(sequences.plan([NewTokens(branches, [12], [10], [])], rows=512, asked=64)) == []
     assert branches.is_lost
 
 
 def test_nodes_that_cannot_be_added_are_refused() -> None:
-    branches = Sequences(2, remembered=100).open(3)
+    branches = SequenceAllocator(2, remembered=100).open(3)
     branches.check([1, 2, 3], [0, 1, 1])
     with pytest.raises(OutOfCapacity, match="reserved 3 tokens"):
         branches.check([1, 2, 3, 4], [0, 1, 2, 3])

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 from dsd_core.errors import OutOfCapacity, PeerLost, ProtocolError, UnsupportedModel
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.llama import span as span_module
-from dsd_core.llama.span import FIRST_CELLS, LlamaSpan
-from dsd_core.model.interface import Output, SessionMemory
+from dsd_core.llama.span import INITIAL_CELLS, LlamaSpan
+from dsd_core.model.interface import Output, SessionKvCache
 from dsd_core.wire.hidden import DType, HiddenStates
 from tests.llama.tiny_models import LAYERS, VOCABULARY, WIDTH, Chain, Frame, rows_of, write_model
 
@@ -49,12 +49,12 @@ def sliding(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chain]:
     spans.close()
 
 
-def run_on(memories: list[SessionMemory], start: int, stop: int) -> Frame:
+def run_on(memories: list[SessionKvCache], start: int, stop: int) -> Frame:
     """The tokens start:stop of a text, each a node that follows the last."""
     return Frame(memories, range(start + 1, stop + 1), range(start, stop), TOKENS[start:stop])
 
 
-def close(memories: list[SessionMemory]) -> None:
+def close(memories: list[SessionKvCache]) -> None:
     for memory in memories:
         memory.close()
 
@@ -84,8 +84,8 @@ TREE = Frame([], range(4, 12), [3, 3, 3, 4, 4, 5, 7, 7], [10, 20, 30, 40, 50, 60
 @pytest.mark.parametrize("sequences", [64, 2])
 def test_a_tree_gives_what_its_branches_give_alone(whole: Chain, sequences: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """With two sequences they take turns, and what was put out of the cache is computed again."""
-    monkeypatch.setattr(span_module, "FEW_SEQUENCES", sequences)
-    whole.spans[0]._empty_cache(FIRST_CELLS)
+    monkeypatch.setattr(span_module, "INITIAL_SEQUENCES", sequences)
+    whole.spans[0]._empty_cache(INITIAL_CELLS)
     memories = whole.open()
     whole.compute(run_on(memories, 0, 3))
     [scores] = whole.compute(Frame(memories, TREE.nodes, TREE.parents, TREE.tokens))
@@ -158,12 +158,12 @@ def test_the_cache_grows_with_what_is_reserved_and_nothing_changes(llama: Path, 
     span, steady = whole.spans[0], chain.open()
     memories = whole.open()
     np.testing.assert_array_equal(*whole.compute(run_on(memories, 0, 30)), *chain.compute(run_on(steady, 0, 30)))
-    others = [span.reserve(FIRST_CELLS), span.reserve(3 * FIRST_CELLS)]
-    assert span._cells >= 4 * FIRST_CELLS + 200
-    assert others[0].nbytes == span.kv_bytes(FIRST_CELLS) == FIRST_CELLS * 4 * 2 * 2 * 16 * 2
+    others = [span.reserve(INITIAL_CELLS), span.reserve(3 * INITIAL_CELLS)]
+    assert span._cells >= 4 * INITIAL_CELLS + 200
+    assert others[0].nbytes == span.kv_bytes(INITIAL_CELLS) == INITIAL_CELLS * 4 * 2 * 2 * 16 * 2
     np.testing.assert_array_equal(*whole.compute(run_on(memories, 30, 40)), *chain.compute(run_on(steady, 30, 40)))
     close([*memories, *others, *steady])
-    assert span._cells == FIRST_CELLS
+    assert span._cells == INITIAL_CELLS
     assert [memory.nbytes for memory in others] == [0, 0]
 
 

@@ -17,7 +17,7 @@ from dsd_core.gguf.runtime import GgufRuntime
 from dsd_core.llama.devices import CPU, Device
 from dsd_core.llama.library import find
 from dsd_core.llama.span import LlamaSpan
-from dsd_core.model.interface import Output, SessionMemory, TreeRows
+from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 from dsd_core.wire.hidden import HiddenStates
 
 VOCABULARY, WIDTH, INNER, HEADS, KEY_HEADS, HEAD_DIM = 96, 64, 96, 4, 2, 16
@@ -114,7 +114,7 @@ def load(model: Path, *borders: int, deterministic: bool = False) -> list[LlamaS
 class Frame:
     """New nodes of one session, as its client sends them."""
 
-    memories: Sequence[SessionMemory]
+    memories: Sequence[SessionKvCache]
     """On each span."""
     nodes: Sequence[int]
     parents: Sequence[int]
@@ -130,7 +130,7 @@ class Chain:
     def __init__(self, model: Path, *borders: int, deterministic: bool = False) -> None:
         self.spans = load(model, *borders, deterministic=deterministic)
 
-    def open(self, nodes: int = 200) -> list[SessionMemory]:
+    def open(self, nodes: int = 200) -> list[SessionKvCache]:
         return [span.reserve(nodes) for span in self.spans]
 
     def compute(self, *frames: Frame) -> list[NDArray[np.float32]]:

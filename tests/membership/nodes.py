@@ -37,7 +37,7 @@ class GossipNode:
         cls, join: Sequence[str] = (), data_dir: Path | None = None, *, private: bool = False, port: int = 0
     ) -> "GossipNode":
         seeds = find_seeds(join, private=private, data_dir=data_dir)
-        transport = Secure.kept_in(data_dir, seeds.secret)
+        transport = Secure.from_data_dir(data_dir, seeds.secret)
         membership = SwarmMembership(transport, seeds, data_dir, ROUND_SECONDS)
         quotas = Quotas(Limits(kv_bytes=1))
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=[Admission(transport, quotas, BannedPeers(None))])
@@ -45,7 +45,7 @@ class GossipNode:
         address = Address("127.0.0.1", transport.listen(server, Address("127.0.0.1", port)))
         await server.start()
         said = OwnRecord((address,), Role.TARGET, State.SERVING, HOLDING, Capacity(1, 1))
-        membership.gossiper.say(lambda: said)
+        membership.gossiper.announce(lambda: said)
         return cls(transport, membership, server, address, asyncio.create_task(membership.run(address, on_lan=False)))
 
     @property

@@ -13,21 +13,21 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from dsd_core.address import Address
 from dsd_core.membership.events import (
     Action,
-    Answered,
-    Asked,
     Event,
     Exchange,
+    ExchangeFailed,
+    ExchangeSucceeded,
     Found,
     Gossip,
+    GossipReceived,
+    KeyConflict,
     Lost,
+    ProbeFinished,
     ProbeThrough,
     Publish,
     Published,
     Reply,
     Tick,
-    Unanswered,
-    Usurped,
-    Vouched,
 )
 from dsd_core.membership.ids import HANDLE_BYTES, Handle, PeerId, handle_of
 from dsd_core.membership.membership import Membership, MembershipConfig
@@ -130,16 +130,16 @@ class SimulatedSwarm:
                 self._publish(peer, action)
             case Lost():
                 self.lost.append((peer, action))
-            case Found() | Reply() | Usurped():
+            case Found() | Reply() | KeyConflict():
                 pass
 
     def _exchange(self, peer: PeerId, exchange: Exchange) -> None:
         def ask() -> None:
-            *actions, reply = self.peers[exchange.peer].step(Asked(exchange.gossip), self.now)
+            *actions, reply = self.peers[exchange.peer].step(GossipReceived(exchange.gossip), self.now)
             for action in actions:
                 self._perform(exchange.peer, action)
             assert isinstance(reply, Reply)
-            answer = Answered(exchange.peer, reply.gossip)
+            answer = ExchangeSucceeded(exchange.peer, reply.gossip)
             self._count(exchange.peer, peer, size_of(reply.gossip))
             self._later(self._latency(), lambda: self.give(peer, answer))
 
@@ -147,13 +147,13 @@ class SimulatedSwarm:
         if self._passes(peer, exchange.peer) and self._passes(exchange.peer, peer):
             self._later(self._latency(), ask)
         else:
-            self._later(TIMEOUT, lambda: self.give(peer, Unanswered(exchange.peer)))
+            self._later(TIMEOUT, lambda: self.give(peer, ExchangeFailed(exchange.peer)))
 
     def _probe(self, peer: PeerId, helpers: tuple[PeerId, ...], silent: PeerId) -> None:
         hops = [((peer, helper), (helper, silent), (silent, helper), (helper, peer)) for helper in helpers]
         alive = any(all(self._passes(*hop) for hop in path) for path in hops)
         self.suspicions += not alive
-        self._later(self._latency() * 4 if alive else TIMEOUT, lambda: self.give(peer, Vouched(silent, alive)))
+        self._later(self._latency() * 4 if alive else TIMEOUT, lambda: self.give(peer, ProbeFinished(silent, alive)))
 
     def _publish(self, peer: PeerId, publish: Publish) -> None:
         record = self._records[peer].record

@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 from dsd_core.chains.flow import HeldSpan
-from dsd_core.chains.needs import LAYER_SECONDS, claims, layer_seconds, served_models, wanted_model
+from dsd_core.chains.needs import DEFAULT_LAYER_SECONDS, claims, layer_seconds, served_models, wanted_model
 from dsd_core.chains.placement import LayerClaim
 from dsd_core.membership.record import Capacity, PeerRecord, Role, State
 from dsd_core.network.identity import Identity
@@ -65,7 +65,7 @@ def test_an_unmeasured_peer_is_taken_for_a_usual_one() -> None:
 
 
 def test_where_nobody_has_measured_all_are_alike() -> None:
-    assert layer_seconds([peer(capacity=UNMEASURED)]) == LAYER_SECONDS
+    assert layer_seconds([peer(capacity=UNMEASURED)]) == DEFAULT_LAYER_SECONDS
 
 
 def test_a_fine_tune_does_not_complete_its_base_but_an_earlier_release_does() -> None:

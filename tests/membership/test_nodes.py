@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from dsd_core.address import Address
 from dsd_core.errors import ProtocolError, Refused, UsageError
-from dsd_core.membership.events import Gossip, Held, Passed
+from dsd_core.membership.events import ForwardedRecord, Gossip, GossipDigest
 from dsd_core.membership.ids import Handle, handle_of, public_bytes_of
 from dsd_core.membership.record import SignedRecord, State
 from dsd_core.network.identity import Identity
@@ -57,7 +57,7 @@ async def all_know(*nodes: GossipNode) -> None:
 
 async def ask(node: GossipNode, gossip: Gossip, transport: Secure | None = None) -> Gossip:
     """Raises what the node answers instead."""
-    channel = (transport or Secure.kept_in(None)).channel(node.address, node.peer)
+    channel = (transport or Secure.from_data_dir(None)).channel(node.address, node.peer)
     try:
         return response_from_wire(await peer_stub(channel).Exchange(request_to_wire(gossip), timeout=5))
     except grpc.aio.AioRpcError as failure:
@@ -67,7 +67,7 @@ async def ask(node: GossipNode, gossip: Gossip, transport: Secure | None = None)
 
 
 def bringing(*records: SignedRecord) -> Gossip:
-    return Gossip(records=tuple(Passed(signed, 1.0) for signed in records))
+    return Gossip(records=tuple(ForwardedRecord(signed, 1.0) for signed in records))
 
 
 # -- finding each other ------------------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ async def test_records_say_how_far_others_are(start: Start) -> None:
     second = await start(first.token)
     await all_know(first, second)
     await eventually(lambda: len(second.membership.gossiper._round_trips.seconds()) == 1, SECONDS)
-    second.membership.gossiper.say(second.membership.gossiper._own_record)  # type: ignore[arg-type]
+    second.membership.gossiper.announce(second.membership.gossiper._own_record)  # type: ignore[arg-type]
     await eventually(lambda: _round_trip(first, second) is not None, SECONDS)
 
 
@@ -169,7 +169,7 @@ async def test_a_client_gets_all_records_in_one_call(start: Start) -> None:
     first = await start()
     second = await start(first.token)
     await all_know(first, second)
-    channel = Secure.kept_in(None).channel(second.address, second.peer)
+    channel = Secure.from_data_dir(None).channel(second.address, second.peer)
     for manifest_hash, expected in ((b"", 2), (bytes.fromhex(HOLDING.manifest_hash), 2), (b"\0" * 32, 0)):
         answer = await peer_stub(channel).ListPeers(peer_pb2.ListPeersRequest(manifest_hash=manifest_hash), timeout=5)
         found = list(map(signed_from_wire, answer.records))
@@ -183,7 +183,7 @@ async def test_a_peer_is_tried_on_behalf_of_another(start: Start) -> None:
     first = await start()
     second = await start(first.token)
     await all_know(first, second)
-    channel = Secure.kept_in(None).channel(first.address, first.peer)
+    channel = Secure.from_data_dir(None).channel(first.address, first.peer)
     tried = [(second.peer, True), (Identity.ephemeral().peer_id, False)]
     for peer, alive in tried:
         answer = await peer_stub(channel).Probe(peer_pb2.ProbeRequest(peer=public_bytes_of(peer)), timeout=5)
@@ -254,7 +254,7 @@ async def test_a_record_that_ran_out_is_not_believed_again(start: Start) -> None
 )
 async def test_a_malformed_exchange_is_refused(start: Start, request_: peer_pb2.ExchangeRequest) -> None:
     node = await start()
-    channel = Secure.kept_in(None).channel(node.address, node.peer)
+    channel = Secure.from_data_dir(None).channel(node.address, node.peer)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await peer_stub(channel).Exchange(request_, timeout=5)
     assert isinstance(error_of(caught.value, "the node"), ProtocolError)
@@ -269,7 +269,7 @@ async def test_a_record_of_a_newer_release_is_passed_over(start: Start) -> None:
     newer = said.SerializeToString()
     request = request_to_wire(bringing(signed_by(Identity.ephemeral())))
     request.records.add(record=newer, signature=identity.sign(b"dsd-record-v1", newer))
-    channel = Secure.kept_in(None).channel(node.address, node.peer)
+    channel = Secure.from_data_dir(None).channel(node.address, node.peer)
     await peer_stub(channel).Exchange(request, timeout=5)
     assert len(node.knows) == 2
     await channel.close()
@@ -297,7 +297,7 @@ async def test_a_suspicion_that_a_stranger_makes_up_is_refuted(start: Start) -> 
 
 # -- private swarms ----------------------------------------------------------------------------------------------------
 
-ALL = Held({}, Handle(b""), Handle(b""))
+ALL = GossipDigest({}, Handle(b""), Handle(b""))
 
 
 async def test_a_private_swarm_is_for_those_who_hold_its_token(start: Start, tmp_path: Path) -> None:
@@ -325,7 +325,7 @@ async def test_a_private_swarm_is_the_same_after_a_restart(start: Start, tmp_pat
 
 async def test_no_call_of_any_service_passes_without_the_secret(start: Start) -> None:
     node = await start(private=True)
-    channel = Secure.kept_in(None).channel(node.address, node.peer)
+    channel = Secure.from_data_dir(None).channel(node.address, node.peer)
     calls = [
         peer_stub(channel).Exchange(peer_pb2.ExchangeRequest(), timeout=5),
         peer_stub(channel).Probe(peer_pb2.ProbeRequest(), timeout=5),
@@ -339,7 +339,7 @@ async def test_no_call_of_any_service_passes_without_the_secret(start: Start) ->
 
 @pytest.mark.parametrize("whose", ["another caller", "another server", "another secret", "the other way round", "noise"])
 async def test_a_proof_is_of_one_secret_for_one_caller_at_one_server(start: Start, whose: str) -> None:
-    node, caller = await start(private=True), Secure.kept_in(None)
+    node, caller = await start(private=True), Secure.from_data_dir(None)
     secret = JoinToken.decode(node.token).secret
     assert secret is not None
     other = Identity.ephemeral().peer_id
@@ -361,7 +361,7 @@ async def test_a_proof_is_of_one_secret_for_one_caller_at_one_server(start: Star
 async def test_a_record_of_another_swarm_is_not_taken(start: Start) -> None:
     node = await start(private=True)
     secret = JoinToken.decode(node.token).secret
-    member = Secure.kept_in(None, secret)
+    member = Secure.from_data_dir(None, secret)
     await ask(node, bringing(signed_by(member.identity), signed_by(Identity.ephemeral(), swarm=b"other")), member)
     assert node.knows == {node.peer}
     await ask(node, bringing(signed_by(member.identity, swarm=swarm_id(secret or b""))), member)

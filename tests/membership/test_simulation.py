@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_core.membership.events import Gossip, Held, Introduced, Passed
+from dsd_core.membership.events import ForwardedRecord, Gossip, GossipDigest, Introduced
 from dsd_core.membership.ids import HANDLE_BYTES, Handle
 from dsd_core.wire.gossip import request_to_wire, response_to_wire
 from tests.membership.conftest import signed_by
@@ -98,8 +98,8 @@ def handles(first: int, count: int) -> list[Handle]:
 @pytest.mark.parametrize(
     "gossip",
     [
-        Gossip(held=Held(dict.fromkeys(handles(1, 25), NOW), *handles(1, 2)), suspected=dict.fromkeys(handles(1, 2), NOW)),
-        Gossip(records=(Passed(signed_by(ALICE), 10.0), Passed(signed_by(BOB), 0.5)), wanted=tuple(handles(1, 3))),
+        Gossip(held=GossipDigest(dict.fromkeys(handles(1, 25), NOW), *handles(1, 2)), suspected=dict.fromkeys(handles(1, 2), NOW)),
+        Gossip(records=(ForwardedRecord(signed_by(ALICE), 10.0), ForwardedRecord(signed_by(BOB), 0.5)), wanted=tuple(handles(1, 3))),
     ],
 )
 def test_the_size_of_a_message(gossip: Gossip) -> None:

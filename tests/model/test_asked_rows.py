@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from dsd_core.model.shortcuts import AskedRows
+from dsd_core.model.shortcuts import SelectedRowsMlp
 
 HIDDEN = torch.arange(12.0).reshape(1, 4, 3)
 
@@ -21,7 +21,7 @@ class Doubling(nn.Module):
 
 
 def test_few_rows_are_computed_alone() -> None:
-    mlp = AskedRows(doubling := Doubling())
+    mlp = SelectedRowsMlp(doubling := Doubling())
     mlp.ask([1, 3], of=4)
     output = mlp(HIDDEN)
     assert doubling.rows == [2]
@@ -30,14 +30,14 @@ def test_few_rows_are_computed_alone() -> None:
 
 
 def test_where_nobody_asks_nothing_is_computed() -> None:
-    mlp = AskedRows(doubling := Doubling())
+    mlp = SelectedRowsMlp(doubling := Doubling())
     mlp.ask([], of=4)
     assert not mlp(HIDDEN).any()
     assert doubling.rows == []
 
 
 def test_many_rows_and_unnamed_ones_are_computed_with_all() -> None:
-    mlp = AskedRows(doubling := Doubling())
+    mlp = SelectedRowsMlp(doubling := Doubling())
     for rows in ([0, 1, 3], None):
         mlp.ask(rows, of=4)
         assert torch.equal(mlp(HIDDEN), 2 * HIDDEN)

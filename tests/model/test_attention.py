@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from dsd_core.model.attention import FOLDED_ROWS, TreeMask, tree_attention
+from dsd_core.model.attention import MAX_FOLDED_ROWS, TreeMask, tree_attention
 from tests.model.conftest import assert_same_scores
 
 CPU = torch.device("cpu")
@@ -43,7 +43,7 @@ def test_a_mask_is_made_once_and_repeated_for_the_heads_of_a_group() -> None:
 
 
 @pytest.mark.parametrize("groups", [1, 4])
-@pytest.mark.parametrize("nodes", [1, 5, FOLDED_ROWS])
+@pytest.mark.parametrize("nodes", [1, 5, MAX_FOLDED_ROWS])
 @pytest.mark.parametrize("masked", [True, False])
 def test_attention_is_the_plain_formula(groups: int, nodes: int, masked: bool) -> None:
     torch.manual_seed(0)

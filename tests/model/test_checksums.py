@@ -11,7 +11,7 @@ import pytest
 from dsd_core import embedded
 from dsd_core.errors import InvalidWeights
 from dsd_core.model import checksums
-from dsd_core.model.checksums import CHECKSUMS, listed, of_blob, require_intact, write_checksums
+from dsd_core.model.checksums import CHECKSUMS, blob_checksum, listed_checksum, require_intact, write_checksums
 from dsd_core.model.source import resolve
 from dsd_core.model.span import Span
 from tests.conftest import TinyModel
@@ -50,7 +50,7 @@ def test_a_flipped_bit_anywhere_is_refused_by_name(listed_model: Path) -> None:
 def test_a_thousand_flips(listed_model: Path) -> None:
     chance = random.Random(13)
     sound = (listed_model / WEIGHTS).read_bytes()
-    expected = listed(listed_model, WEIGHTS)
+    expected = listed_checksum(listed_model, WEIGHTS)
     assert expected == hashlib.sha256(sound).hexdigest()
     for _ in range(1000):
         (listed_model / WEIGHTS).write_bytes(flip(sound, chance))
@@ -79,13 +79,13 @@ def test_without_a_list_nobody_can_tell(listed_model: Path) -> None:
 def test_a_list_that_leaves_the_file_out(listed_model: Path, text: str) -> None:
     (listed_model / CHECKSUMS).write_text(text)
     with pytest.raises(InvalidWeights, match=f"no line for {WEIGHTS}"):
-        listed(listed_model, WEIGHTS)
+        listed_checksum(listed_model, WEIGHTS)
 
 
 def test_a_list_that_is_not_text(listed_model: Path) -> None:
     (listed_model / CHECKSUMS).write_bytes(b"\xff\xfe")
     with pytest.raises(InvalidWeights, match="has no line for model"):
-        listed(listed_model, WEIGHTS)
+        listed_checksum(listed_model, WEIGHTS)
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ def test_the_list_is_taken_where_sha256sum_takes_it(listed_model: Path, line: st
     (listed_model / CHECKSUMS).write_text(f"{written}\n", newline="")
     checked = subprocess.run(["sha256sum", "--check", CHECKSUMS], cwd=listed_model, capture_output=True, check=False)
     try:
-        ours = listed(listed_model, WEIGHTS)
+        ours = listed_checksum(listed_model, WEIGHTS)
     except InvalidWeights:
         ours = None
     assert (ours == expected) == (checked.returncode == 0)
@@ -130,7 +130,7 @@ def test_a_name_that_had_to_be_escaped(tmp_path: Path) -> None:
     (tmp_path / name).write_bytes(b"weights")
     made = subprocess.run(["sha256sum", name], cwd=tmp_path, capture_output=True, check=True).stdout
     (tmp_path / CHECKSUMS).write_bytes(made)
-    assert listed(tmp_path, name) == hashlib.sha256(b"weights").hexdigest()
+    assert listed_checksum(tmp_path, name) == hashlib.sha256(b"weights").hexdigest()
 
 
 def test_a_file_of_the_hubs_cache_is_held_to_its_blobs_name(tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ def test_a_file_of_the_hubs_cache_is_held_to_its_blobs_name(tmp_path: Path) -> N
     blob.write_bytes(b"weights")
     link = tmp_path / WEIGHTS
     link.symlink_to(blob)
-    expected = of_blob(link)
+    expected = blob_checksum(link)
     assert expected == blob.name
     require_intact(link, expected)
     blob.write_bytes(b"weighty")
@@ -153,14 +153,14 @@ def test_a_blob_may_lie_where_repositories_share_it(tmp_path: Path) -> None:
     shared.write_bytes(b"weights")
     blob.symlink_to(Path("..", shared.name))
     file.symlink_to(Path("blobs", blob.name))
-    expected = of_blob(file)
+    expected = blob_checksum(file)
     assert expected == blob.name
     require_intact(file, expected)
 
 
 def test_a_small_file_of_the_hubs_cache_has_no_sum(tmp_path: Path) -> None:
     (tmp_path / ("a" * 40)).write_bytes(b"{}")
-    assert of_blob(tmp_path / ("a" * 40)) is None
+    assert blob_checksum(tmp_path / ("a" * 40)) is None
 
 
 def test_a_file_that_is_gone(tmp_path: Path) -> None:
@@ -170,7 +170,7 @@ def test_a_file_that_is_gone(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("directory", [embedded.TARGET, embedded.DRAFTER], ids=lambda path: path.name)
 def test_the_pair_that_ships_is_as_listed(directory: Path) -> None:
-    expected = checksums.listed(directory, WEIGHTS)
+    expected = checksums.listed_checksum(directory, WEIGHTS)
     assert expected is not None
     require_intact(directory / WEIGHTS, expected)
 
@@ -179,6 +179,6 @@ def test_the_pair_that_ships_is_as_listed(directory: Path) -> None:
 def test_a_list_in_any_encoding_with_commented_out_lines(tmp_path: Path, encoding: str) -> None:
     lines = [f"{'a' * 64}  módel.gguf", f"#{'b' * 64}  módel.gguf", f"# SHA256 (old.gguf) = {'c' * 64}", ""]
     (tmp_path / "SHA256SUMS").write_bytes("\r\n".join(lines).encode(encoding))
-    assert listed(tmp_path, "módel.gguf") == "a" * 64
+    assert listed_checksum(tmp_path, "módel.gguf") == "a" * 64
     with pytest.raises(InvalidWeights, match="has no line for old"):
-        listed(tmp_path, "old.gguf")
+        listed_checksum(tmp_path, "old.gguf")

@@ -57,7 +57,7 @@ def test_a_buffer_that_transformers_does_not_fill_is_refused(llama: Tiny, monkey
 def test_parameters_are_those_of_the_whole_model(tiny: Tiny) -> None:
     decoder = load_decoder(tiny.source, range(LAYERS), torch.float32, CPU, None)
     expected = dict(tiny.model.base_model.named_parameters())
-    # The last MLP has ours around it (`AskedRows`).
+    # The last MLP has ours around it (`SelectedRowsMlp`).
     parameters = {name.replace("mlp.mlp.", "mlp."): each for name, each in decoder.base.named_parameters()}
     assert parameters.keys() == expected.keys()
     assert all(torch.equal(parameters[name], expected[name]) for name in expected)

@@ -11,7 +11,7 @@ from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Candidates, Contexts
 from dsd_core.decoding.drafting.guessers import MultiStep
-from dsd_core.model.drafter import GROWTH, ModelDrafter
+from dsd_core.model.drafter import KV_GROWTH_TOKENS, ModelDrafter
 from dsd_core.model.span import Span, SpanInput
 from tests.conftest import LAYERS, TinyModel
 
@@ -114,8 +114,8 @@ def test_memory_is_given_back(span: Span) -> None:
 
 def test_memory_is_taken_as_the_text_grows(span: Span, monkeypatch: pytest.MonkeyPatch) -> None:
     roomy = drafting(span, capacity=32_000)
-    assert roomy._memory.capacity == GROWTH
-    monkeypatch.setattr("dsd_core.model.drafter.GROWTH", 4)
+    assert roomy._memory.capacity == KV_GROWTH_TOKENS
+    monkeypatch.setattr("dsd_core.model.drafter.KV_GROWTH_TOKENS", 4)
     growing = drafting(span, capacity=32_000)
     for times in (1, 2, 9):
         grown, whole = ([[one.token for one in best] for best in guess(m, TRUNK * times, *TAILS)] for m in (growing, roomy))
@@ -125,7 +125,7 @@ def test_memory_is_taken_as_the_text_grows(span: Span, monkeypatch: pytest.Monke
 
 
 def test_without_memory_to_grow_nothing_is_guessed(span: Span, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dsd_core.model.drafter.GROWTH", 8)
+    monkeypatch.setattr("dsd_core.model.drafter.KV_GROWTH_TOKENS", 8)
     model = drafting(span)
     monkeypatch.setattr("dsd_core.model.kv.available_bytes", lambda _: 0)
     assert guess(model, TRUNK, ()) != ((),)

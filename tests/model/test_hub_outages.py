@@ -28,7 +28,7 @@ def hub(target, tmp_path, monkeypatch):
     write_model(directory / "small-Q4_0.gguf", kind=2)
     monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 10**9)
     monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 300)
-    monkeypatch.setattr("dsd_core.gguf.format.FIRST_BYTES", 4096)
+    monkeypatch.setattr("dsd_core.gguf.format.INITIAL_READ_BYTES", 4096)
     with serving(directory, tmp_path / "home", monkeypatch) as hub:
         yield hub
 

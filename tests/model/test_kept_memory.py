@@ -10,9 +10,9 @@ from numpy.typing import NDArray
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.llama import span as llama_span
-from dsd_core.llama.session_memory import LlamaMemory
+from dsd_core.llama.session_memory import LlamaSessionCache
 from dsd_core.model import kv
-from dsd_core.model.interface import SessionMemory, Span, TreeRows, compute_alone
+from dsd_core.model.interface import SessionKvCache, Span, TreeRows, compute_alone
 from dsd_core.model.span import Span as TorchSpan
 from tests.llama import tiny_models
 from tests.model.conftest import LAYERS, Tiny
@@ -41,7 +41,7 @@ def span(
 class Session:
     """A tree whose frames are lines of tokens."""
 
-    def __init__(self, span: Span, memory: SessionMemory | int = 100, length: int = 0) -> None:
+    def __init__(self, span: Span, memory: SessionKvCache | int = 100, length: int = 0) -> None:
         """With memory of its own for so many nodes, or one that begins with a line."""
         self.span = span
         self.memory = span.reserve(memory) if isinstance(memory, int) else memory
@@ -75,7 +75,7 @@ class Session:
             nodes.append(self.parents[nodes[-1]])
         return nodes[::-1]
 
-    def keep(self, line: Sequence[int] | None = None) -> SessionMemory:
+    def keep(self, line: Sequence[int] | None = None) -> SessionKvCache:
         line = range(1, self.last + 1) if line is None else line
         self.span.keep(self.memory, line)
         self._begin(len(line))
@@ -250,7 +250,7 @@ def test_where_there_is_no_room_nothing_changes(span: Span, monkeypatch: pytest.
         each.memory.close()
 
 
-def refused(span: Span, memory: SessionMemory, kept: SessionMemory) -> list[Any]:
+def refused(span: Span, memory: SessionKvCache, kept: SessionKvCache) -> list[Any]:
     many = 1 << 20
     return [
         lambda: span.resume(kept, 50, many),
@@ -269,7 +269,7 @@ def test_kept_memory_is_given_back(span: Span) -> None:
             disturb(span)
         assert memory.nbytes >= span.kv_bytes(50)
         assert not memory.closed
-        if isinstance(memory, LlamaMemory):
+        if isinstance(memory, LlamaSessionCache):
             assert (memory.stored is not None) == is_disturbed, "bytes outside the cache slow nobody"
         memory.close()
         memory.close()

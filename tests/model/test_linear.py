@@ -7,12 +7,12 @@ import torch
 from torch import nn
 
 from dsd_core.model import linear
-from dsd_core.model.linear import PLAIN, ByColumns, Layout, Layouts, Packed
+from dsd_core.model.linear import PLAIN, ColumnMajor, Layout, Layouts, Packed
 
 needs_one_dnn = pytest.mark.skipif(not linear._has_one_dnn(), reason="torch was built without oneDNN")
 
 
-@pytest.mark.parametrize("kind", [Layout, ByColumns, pytest.param(Packed, marks=needs_one_dnn)])
+@pytest.mark.parametrize("kind", [Layout, ColumnMajor, pytest.param(Packed, marks=needs_one_dnn)])
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-4), (torch.bfloat16, 0.1), (torch.float16, 0.01)])
 @pytest.mark.parametrize("biased", [False, True])
 @torch.inference_mode()
@@ -38,15 +38,15 @@ def test_a_shape_is_measured_once_and_all_of_it_get_the_fastest(monkeypatch: pyt
 
     def seconds(kind: type[Layout], *_: object) -> float:
         measured[kind] += 1
-        return 1.0 if kind is ByColumns else 2.0
+        return 1.0 if kind is ColumnMajor else 2.0
 
     monkeypatch.setattr(linear, "_seconds", seconds)
     base = model((512, 256), (256, 512), (512, 256))
     hidden = torch.randn(3, 512)
     expected = base(hidden)
     Layouts().replace_in(base)
-    assert [type(layer) for layer in base] == [ByColumns] * 3
-    assert measured[ByColumns] == measured[Layout] == 2, "two shapes"
+    assert [type(layer) for layer in base] == [ColumnMajor] * 3
+    assert measured[ColumnMajor] == measured[Layout] == 2, "two shapes"
     torch.testing.assert_close(base(hidden), expected)
 
 

@@ -106,5 +106,5 @@ def test_a_part_of_a_block_goes_back_without_its_neighbours() -> None:
     page = mmap.PAGESIZE
     block = np.frombuffer(memory.private_block(4 * page), np.uint8)
     block[:] = 1
-    memory.give_back_pages(block.ctypes.data + 10, 3 * page)
+    memory.release_pages(block.ctypes.data + 10, 3 * page)
     assert block.reshape(4, page).all(1).tolist() == [True, False, False, True]

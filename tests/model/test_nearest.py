@@ -6,16 +6,16 @@ import pytest
 from huggingface_hub import constants
 
 from dsd_core.errors import ModelNotFound
-from dsd_core.model.names import without_address
-from dsd_core.model.nearest import advice, cached_models
+from dsd_core.model.names import strip_hub_url
+from dsd_core.model.nearest import cached_models, suggest_name
 from dsd_core.model.source import resolve
 
 
 def test_the_nearest_is_named_whatever_its_case() -> None:
     known = ["Qwen/Qwen3-8B", "Qwen/Qwen3-0.6B"]
-    assert advice("qwen/qwen3-8b", known, "look again") == "did you mean Qwen/Qwen3-8B?"
+    assert suggest_name("qwen/qwen3-8b", known, "look again") == "did you mean Qwen/Qwen3-8B?"
     for name in ("meta-llama/other", "Qwen/Qwen3-8B@of-another-revision"):
-        assert advice(name.partition("@")[0], known[:1], "look again") == "look again"
+        assert suggest_name(name.partition("@")[0], known[:1], "look again") == "look again"
 
 
 def test_a_directory_beside(tmp_path: Path) -> None:
@@ -47,9 +47,9 @@ def test_a_directory_that_is_named_without_a_path(tmp_path: Path, monkeypatch: p
 
 @pytest.mark.parametrize("address", ["https://huggingface.co/Qwen/Qwen3-8B/", "hf.co/Qwen/Qwen3-8B"])
 def test_the_address_of_a_model(address: str) -> None:
-    assert without_address(address) == "Qwen/Qwen3-8B"
+    assert strip_hub_url(address) == "Qwen/Qwen3-8B"
     for other in ("models/hf.co/", "hf.co/", "hf.co//"):
-        assert without_address(other) == other
+        assert strip_hub_url(other) == other
 
 
 def test_a_model_that_was_fetched_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

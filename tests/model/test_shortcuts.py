@@ -33,7 +33,7 @@ def test_a_plain_norm_is_replaced_and_says_the_same() -> None:
     rows = torch.randn(9, 48) * 7
     expected = norm(rows)
     base = Base(norm)
-    shortcuts.take(base)
+    shortcuts.apply_fast_paths(base)
     assert base.norm is not norm
     torch.testing.assert_close(base.norm(rows), expected, rtol=2e-6, atol=0.0)
 
@@ -42,14 +42,14 @@ def test_a_plain_norm_is_replaced_and_says_the_same() -> None:
 def test_a_norm_that_rounds_in_between_is_left_alone(dtype: torch.dtype) -> None:
     norm = random(Qwen3RMSNorm(48, 1e-6)).to(dtype)
     base = Base(norm)
-    shortcuts.take(base)
+    shortcuts.apply_fast_paths(base)
     assert base.norm is norm
 
 
 def test_a_norm_of_another_kind_is_left_alone() -> None:
     norm = random(Gemma3RMSNorm(48, 1e-6))
     base = Base(norm)
-    shortcuts.take(base)
+    shortcuts.apply_fast_paths(base)
     assert base.norm is norm
 
 
@@ -72,7 +72,7 @@ def test_angles_that_change_with_the_length_are_computed() -> None:
 def test_layers_are_sliced_as_before() -> None:
     base = Base(nn.Identity())
     first, second = base.layers
-    shortcuts.take(base)
+    shortcuts.apply_fast_paths(base)
     assert base.layers[:2] is base.layers
     assert list(base.layers) == [first, second]
     assert list(base.layers[1:]) == [second]
@@ -84,7 +84,7 @@ def test_modules_called_directly_are_what_they_were() -> None:
     base = Base(nn.Identity())
     rows = torch.randn(3, 2)
     expected = base(rows)
-    forward = shortcuts.take(base)
+    forward = shortcuts.apply_fast_paths(base)
     assert torch.equal(forward(rows), expected)
     assert isinstance(base.layers[0], nn.Linear)
     assert type(base.layers[0]).__name__ == "Linear"
@@ -99,7 +99,7 @@ def test_nothing_is_left_around_the_forward_of_a_model_of_transformers() -> None
     base = Qwen3Model(config).eval()
     tokens = torch.tensor([[1, 2, 3]])
     expected = base(input_ids=tokens).last_hidden_state
-    forward = shortcuts.take(base)
+    forward = shortcuts.apply_fast_paths(base)
     assert forward.__func__ is not Qwen3Model.forward
     torch.testing.assert_close(forward(input_ids=tokens).last_hidden_state, expected, rtol=1e-5, atol=1e-6)
 

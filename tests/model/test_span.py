@@ -22,7 +22,7 @@ from dsd_core.errors import (
 )
 from dsd_core.model import decoder, span
 from dsd_core.model.source import resolve
-from dsd_core.model.span import BYTES_A_CORE, Span, SpanInput
+from dsd_core.model.span import MIN_BYTES_PER_CORE, Span, SpanInput
 from dsd_core.model.weight_file import WeightFile
 from tests.model.conftest import LAYERS, VOCABULARY, MakeTiny, Tiny, TreeSession, assert_same_scores
 
@@ -62,7 +62,7 @@ def test_a_small_span_leaves_the_other_cores_alone_in_its_own_thread(llama: Tiny
 
     with ThreadPoolExecutor(1) as thread:
         assert thread.submit(small_span).result() == 1
-        span.weight_bytes = 3 * BYTES_A_CORE
+        span.weight_bytes = 3 * MIN_BYTES_PER_CORE
         assert thread.submit(small_span).result() == 3
     assert torch.get_num_threads() == 1, "of this thread, as before"
 

@@ -10,13 +10,13 @@ from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.transport import Secure
 
 HERE, THERE, ELSEWHERE = (Address("127.0.0.1", port) for port in (1, 2, 3))
-PEER, ANOTHER = (Secure.kept_in(None).peer_id for _ in range(2))
+PEER, ANOTHER = (Secure.from_data_dir(None).peer_id for _ in range(2))
 
 
 @pytest.fixture
 def channels(monkeypatch: pytest.MonkeyPatch) -> SharedChannels:
     monkeypatch.setattr(shared_channels, "MAX_CHANNELS", 2)
-    return SharedChannels(Secure.kept_in(None))
+    return SharedChannels(Secure.from_data_dir(None))
 
 
 async def test_who_claims_an_address_gets_a_channel_of_its_own(channels: SharedChannels) -> None:

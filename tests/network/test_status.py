@@ -15,7 +15,7 @@ from dsd_core import errors
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.network.channels import MAX_MESSAGE_BYTES, SERVER_OPTIONS
-from dsd_core.network.status import LONGEST_RETRY_SECONDS, abort, error_of, errors_of, unreachable
+from dsd_core.network.status import MAX_RETRY_SECONDS, abort, error_of, errors_of, unreachable
 from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Plaintext
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
@@ -92,7 +92,7 @@ async def test_a_hint_that_would_keep_us_waiting_forever(server: tuple[Failing, 
     service.error = OutOfCapacity("full", retry_after=seconds)
     found = await failure_of(address)
     assert isinstance(found, OutOfCapacity)
-    assert found.retry_after in (None, LONGEST_RETRY_SECONDS)
+    assert found.retry_after in (None, MAX_RETRY_SECONDS)
 
 
 async def test_a_peer_that_does_not_answer(server: tuple[Failing, Address]) -> None:

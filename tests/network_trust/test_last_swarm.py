@@ -105,11 +105,11 @@ def test_the_next_token_names_those_who_are_known_now_first() -> None:
 @pytest.mark.parametrize("join", [[str(HERE)], [JoinToken(((THERE, ALICE),)).encode()]])
 def test_who_names_a_peer_of_the_last_swarm_comes_back_to_all_of_it(join: list[str]) -> None:
     last = Seeds(((HERE, ALICE), (Address("127.0.0.1", 4102), BOB)), model="a model")
-    together = Seeds.parse(join).beside(last)
+    together = Seeds.parse(join).merged_with(last)
     assert together.model == "a model"
     assert set(together.peers) == {*last.peers, *Seeds.parse(join).peers}
 
 
 @pytest.mark.parametrize("join", [[str(THERE)], [PRIVATE.encode()]])
 def test_another_swarm_has_nothing_to_do_with_the_last(join: list[str]) -> None:
-    assert Seeds.parse(join).beside(Seeds(((HERE, ALICE),))) == Seeds.parse(join)
+    assert Seeds.parse(join).merged_with(Seeds(((HERE, ALICE),))) == Seeds.parse(join)

@@ -110,7 +110,7 @@ async def everything(transport: Secure) -> AsyncIterator[tuple[Everything, Addre
 
 
 async def test_a_caller_without_identity_reaches_no_method() -> None:
-    transport = Anonymous.kept_in(None)
+    transport = Anonymous.from_data_dir(None)
     async with everything(transport) as (served, address), CALLER.channel(address, transport.peer_id) as channel:
         for method in METHODS:
             error = await call_bare(channel, method)
@@ -120,7 +120,7 @@ async def test_a_caller_without_identity_reaches_no_method() -> None:
 
 
 async def test_a_caller_with_identity_reaches_every_method() -> None:
-    transport = Secure.kept_in(None)
+    transport = Secure.from_data_dir(None)
     async with everything(transport) as (served, address), CALLER.channel(address, transport.peer_id) as channel:
         for path in PATHS:
             call = channel.stream_stream(path)(iter([b""]))
@@ -129,7 +129,7 @@ async def test_a_caller_with_identity_reaches_every_method() -> None:
 
 
 async def test_a_call_in_the_clear_reaches_nothing() -> None:
-    transport = Secure.kept_in(None)
+    transport = Secure.from_data_dir(None)
     async with everything(transport) as (served, address):
         for method in METHODS:
             async with grpc.aio.insecure_channel(str(address), options=CLIENT_OPTIONS) as channel:
@@ -146,7 +146,7 @@ def test_the_schemas_have_methods() -> None:
 
 @pytest.mark.usefixtures("impatient")
 async def test_a_thousand_calls_with_the_right_id_from_another_peer(node: InProcessNode) -> None:
-    async with open_raw([node]) as session, dial(node, Secure.kept_in(None)) as channel:
+    async with open_raw([node]) as session, dial(node, Secure.from_data_dir(None)) as channel:
         stub, texts = stage_stub(channel), set()
 
         async def listen(session_id: bytes) -> None:
@@ -176,7 +176,7 @@ async def watched(node: InProcessNode) -> AsyncIterator[InProcessNode]:
 
 
 async def test_a_ban_ends_running_streams_and_refuses_new_calls(watched: InProcessNode) -> None:
-    other = Secure.kept_in(None)
+    other = Secure.from_data_dir(None)
     async with open_raw([watched]) as session, dial(watched, other) as channel:
         await session.greedy([5, 6, 7], 2)
         await stage_stub(channel).Describe(_describe(), timeout=SECONDS)
@@ -212,7 +212,7 @@ async def test_two_thousand_streams_of_one_peer_leave_another_its_own(node: InPr
     async def idle_stream(channel: grpc.aio.Channel) -> None:
         refusals[type(await failure_of_stream(stage_stub(channel).StreamFrames()))] += 1
 
-    flood = Secure.kept_in(None)
+    flood = Secure.from_data_dir(None)
     channels = [flood.channel(Address.parse(node.address), node.peer) for _ in range(10)]
     streams = [asyncio.create_task(idle_stream(channel)) for channel in channels for _ in range(200)]
     # Of streams that are refused while they are being opened, HTTP/2 drops some before the reason has left.
@@ -241,7 +241,7 @@ async def test_a_peer_cannot_take_more_than_its_share_of_memory(new_swarm: InPro
     probe = await new_swarm.start(target, range(LAYERS))
     pool = probe.engine.span.kv_bytes(800)
     node = await new_swarm.start(target, range(LAYERS), Limits(kv_bytes=pool))
-    async with dial(node, Secure.kept_in(None)) as greedy:
+    async with dial(node, Secure.from_data_dir(None)) as greedy:
         answers = [await _open(greedy, 20) for _ in range(100)]
         taken = node.engine.reserved_bytes
         assert answers.count(None) == 5

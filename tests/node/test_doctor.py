@@ -189,7 +189,7 @@ async def test_a_host_is_dialled_only_now_and_then(peer: GossipNode) -> None:
 
 
 async def test_a_port_that_is_none(peer: GossipNode) -> None:
-    async with Secure.kept_in(None).channel(peer.address, peer.peer) as channel:
+    async with Secure.from_data_dir(None).channel(peer.address, peer.peer) as channel:
         with pytest.raises(grpc.aio.AioRpcError, match="not a valid port"):
             await peer_stub(channel).DialBack(peer_pb2.DialBackRequest(port=70000), timeout=5)
 

@@ -61,7 +61,7 @@ async def test_a_private_swarm_answers_to_its_token(target: TinyModel, capsys: p
 
 
 async def test_a_node_that_drains_is_not_healthy(one_stage: InProcessSwarm) -> None:
-    transport, health = Secure.kept_in(None), HealthService(one_stage.nodes[0].engine)
+    transport, health = Secure.from_data_dir(None), HealthService(one_stage.nodes[0].engine)
     server = grpc.aio.server()
     health_pb2_grpc.add_HealthServicer_to_server(health.servicer, server)
     port = transport.listen(server, Address("127.0.0.1", 0))

@@ -5,15 +5,15 @@ import pytest
 from dsd_core.decoding.frames import NO_TIME, Frame
 from dsd_core.decoding.ids import ROOT
 from dsd_core.wire.hidden import DType, HiddenStates
-from dsd_node.inbox import MOST_BYTES, MOST_FRAMES, Arrived, Inbox
+from dsd_node.inbox import MAX_QUEUED_BYTES, MAX_QUEUED_FRAMES, InboundFrame, Inbox
 
 
-def a_frame(number: int, nbytes: int = 0) -> Arrived:
+def a_frame(number: int, nbytes: int = 0) -> InboundFrame:
     hidden = HiddenStates(DType.FLOAT32, 1, nbytes // 4, bytes(nbytes)) if nbytes else None
-    return Arrived(Frame((), ROOT), hidden, NO_TIME, False, number)
+    return InboundFrame(Frame((), ROOT), hidden, NO_TIME, False, number)
 
 
-@pytest.mark.parametrize(("nbytes", "room"), [(0, MOST_FRAMES), (MOST_BYTES // 4, 4), (2 * MOST_BYTES, 1)])
+@pytest.mark.parametrize(("nbytes", "room"), [(0, MAX_QUEUED_FRAMES), (MAX_QUEUED_BYTES // 4, 4), (2 * MAX_QUEUED_BYTES, 1)])
 async def test_whoever_brings_more_waits_and_nothing_changes_places(nbytes: int, room: int) -> None:
     inbox = Inbox()
     async with asyncio.timeout(10):

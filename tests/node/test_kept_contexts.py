@@ -4,9 +4,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from dsd_core.decoding.beginning import KeptText
+from dsd_core.decoding.beginning import HashedTokens
 from dsd_core.network.identity import Identity
-from dsd_node.kept_contexts import Caller, KeptContext, KeptContexts
+from dsd_node.kept_contexts import CachedPrefix, Caller, PrefixCache
 
 
 @dataclass
@@ -22,11 +22,11 @@ class Memory:
 def test_a_sessions_own_peer_gives_way_first() -> None:
     own, other = [Identity.ephemeral().peer_id for _ in range(2)]
     texts = [
-        KeptContext(Caller(peer, b""), KeptText(np.array([token])), Memory(), since=0.0)
+        CachedPrefix(Caller(peer, b""), HashedTokens(np.array([token])), Memory(), since=0.0)
         for token, peer in enumerate((other, other, own))
     ]
-    kept = KeptContexts(600.0)
+    kept = PrefixCache(600.0)
     for text in texts:
-        kept.add(text)
-    assert kept.make_room(50, own) == [texts[2]], "though the other has more, and older ones"
-    assert kept.make_room(50, own) == [texts[0]]
+        kept.insert(text)
+    assert kept.evict(50, own) == [texts[2]], "though the other has more, and older ones"
+    assert kept.evict(50, own) == [texts[0]]

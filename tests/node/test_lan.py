@@ -65,7 +65,7 @@ async def test_a_node_is_to_be_found_as_long_as_it_runs(monkeypatch: pytest.Monk
         is_open.clear()
 
     monkeypatch.setattr("dsd_node.membership.lan.lan", watched)
-    membership = SwarmMembership(Secure.kept_in(None), find_seeds((), private=False, data_dir=None), None)
+    membership = SwarmMembership(Secure.from_data_dir(None), find_seeds((), private=False, data_dir=None), None)
     running = asyncio.create_task(membership.run(Address("192.0.2.1", 4100), on_lan=True))
     await is_open.wait()
     await asyncio.sleep(0.1)

@@ -14,7 +14,7 @@ import pytest
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.ids import PeerId
-from dsd_node.memory_shares import RESERVE, STRANGERS_SHARE, MemoryShares
+from dsd_node.memory_shares import RESERVE, UNKNOWN_PEERS_SHARE, KvBudget
 from tests import scale
 
 BLOCK = 64
@@ -56,7 +56,7 @@ class Caller:
 
 @dataclass(slots=True)
 class Node:
-    shares: MemoryShares = field(default_factory=lambda: MemoryShares(TOTAL, 0.25))
+    shares: KvBudget = field(default_factory=lambda: KvBudget(TOTAL, 0.25))
     taken: dict[bytes, int] = field(default_factory=dict)
     """What each session has been told it may hold."""
     is_wrong: bool = False
@@ -159,7 +159,7 @@ class Swarm:
     def _open(self, node: Node, caller: Caller, session_id: bytes) -> bool:
         first = caller.length if caller.most is None else min(FIRST, caller.most)
         asked = node.shares.ask(caller.owner, first, caller.most, stranger=caller.owner not in self.known)
-        self._close_quiet(node, node.shares.to_close(self._quiet_at(node), node.name(session_id), asked))
+        self._close_quiet(node, node.shares.to_preempt(self._quiet_at(node), node.name(session_id), asked))
         if node.shares.open(node.name(session_id), asked) is not None:
             return False
         node.taken[session_id] = first
@@ -185,7 +185,7 @@ class Swarm:
         """Nodes close quiet sessions for those that wait."""
         for node in self.nodes if self._quiet else ():
             for waiting in node.shares.waiting:
-                self._close_quiet(node, node.shares.to_close(self._quiet_at(node), waiting))
+                self._close_quiet(node, node.shares.to_preempt(self._quiet_at(node), waiting))
 
     def _quiet_at(self, node: Node) -> list[bytes]:
         return [node.name(session_id) for session_id in self._quiet if session_id in node.taken]
@@ -225,7 +225,7 @@ def a_caller(chance: random.Random) -> Caller:
     begins_at = chance.uniform(0.0, 120.0)
     if chance.random() < 0.15:
         return Caller(owner, chain, length=chance.randint(1, 4000 if is_known else 2000), most=None, begins_at=begins_at)
-    most = chance.randint(1, int(TOTAL * (1 - RESERVE) * (1.0 if is_known else STRANGERS_SHARE)))
+    most = chance.randint(1, int(TOTAL * (1 - RESERVE) * (1.0 if is_known else UNKNOWN_PEERS_SHARE)))
     length = most if chance.random() < 0.3 else chance.randint(1, most)
     return Caller(
         owner,
@@ -284,9 +284,9 @@ def test_what_is_asked_for_and_never_written_keeps_few_out(peers: int, known: bo
 ALICE, BOB, CAROL = (PeerId(name) for name in ("alice", "bob", "carol"))
 
 
-def shares_of(*sessions: tuple[bytes, PeerId, int, int | None], total: int = 8000) -> MemoryShares:
+def shares_of(*sessions: tuple[bytes, PeerId, int, int | None], total: int = 8000) -> KvBudget:
     """With sessions of known peers in it."""
-    shares = MemoryShares(total, 0.25)
+    shares = KvBudget(total, 0.25)
     for session_id, owner, first, most in sessions:
         assert shares.open(session_id, shares.ask(owner, first, most, stranger=False)) is None
     return shares
@@ -318,7 +318,7 @@ def test_who_has_his_share_goes_on_in_room_that_nobody_wants() -> None:
 
 
 def test_strangers_that_were_promised_much_leave_a_quarter_to_those_who_are_known() -> None:
-    shares = MemoryShares(8000, 0.25)
+    shares = KvBudget(8000, 0.25)
     for number in range(20):
         shares.open(bytes([number]), shares.ask(PeerId(str(number)), 100, 5250, stranger=True))
     assert shares.grow(bytes([0]), 5250)
@@ -328,7 +328,7 @@ def test_strangers_that_were_promised_much_leave_a_quarter_to_those_who_are_know
 
 @pytest.mark.parametrize(("stranger", "most"), [(True, 5250), (False, 7000)])
 def test_nobody_is_promised_all(stranger: bool, most: int) -> None:
-    shares = MemoryShares(8000, 0.25)
+    shares = KvBudget(8000, 0.25)
     shares.ask(ALICE, 1, most, stranger=stranger)
     with pytest.raises(OutOfCapacity, match=f"may hold {most} bytes") as caught:
         shares.ask(ALICE, 1, most + 1, stranger=stranger)
@@ -338,8 +338,8 @@ def test_nobody_is_promised_all(stranger: bool, most: int) -> None:
 def test_only_those_quiet_sessions_are_closed_that_are_in_the_way() -> None:
     shares = shares_of((b"a", ALICE, 100, 6000), (b"b", BOB, 900, 1000), (b"c", BOB, 50, 1000), (b"d", CAROL, 500, 2000))
     quiet = [b"c", b"b"]
-    assert shares.to_close(quiet, b"d") == [], "it does not wait"
+    assert shares.to_preempt(quiet, b"d") == [], "it does not wait"
     assert not shares.grow(b"d", 1500)
-    assert shares.to_close(quiet, b"d") == [b"b"]
-    assert shares.to_close([b"c"], b"d") == [], "that would not be enough"
-    assert shares.to_close(quiet, b"e", shares.ask(ALICE, 800, 900, stranger=False)) == [b"b"]
+    assert shares.to_preempt(quiet, b"d") == [b"b"]
+    assert shares.to_preempt([b"c"], b"d") == [], "that would not be enough"
+    assert shares.to_preempt(quiet, b"e", shares.ask(ALICE, 800, 900, stranger=False)) == [b"b"]

@@ -168,7 +168,7 @@ async def test_a_node_goes_over_to_layers_that_nobody_holds_any_more(
     target: TinyModel, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """When the only one that held the first half is gone, and two hold the second, of which one may choose."""
-    monkeypatch.setattr(layer_choice, "LOOK_ROUNDS", 2.0)
+    monkeypatch.setattr(layer_choice, "REBALANCE_ROUNDS", 2.0)
     room = max(room_for(target, half) for half in (range(2), range(2, LAYERS)))
     async with stopped(nodes):
         (first,) = await nodes.start(config((), model=str(target), layers="0:2"))

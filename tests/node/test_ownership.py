@@ -35,7 +35,7 @@ async def unheard_of(node: InProcessNode) -> str:
 async def test_a_stranger_can_neither_feed_nor_hear_nor_close_a_session(one_stage: InProcessSwarm) -> None:
     node = one_stage.nodes[0]
     absent = await unheard_of(node)
-    async with open_raw([node]) as session, dial(node, Secure.kept_in(None)) as channel:
+    async with open_raw([node]) as session, dial(node, Secure.from_data_dir(None)) as channel:
         expected = await session.greedy(PROMPT, 2)
         stranger = stage_stub(channel)
         frames = stranger.StreamFrames()
@@ -54,7 +54,7 @@ async def test_a_stranger_can_neither_feed_nor_hear_nor_close_a_session(one_stag
 async def test_a_later_stage_takes_frames_from_the_named_upstream_alone(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     """Not even from the client: hidden states are believed because of who computed them."""
     node = await new_swarm.start(target, range(2, LAYERS))
-    upstream, session_id = Secure.kept_in(None), secrets.token_bytes(16)
+    upstream, session_id = Secure.from_data_dir(None), secrets.token_bytes(16)
     hidden = stage_pb2.Tensor(dtype=stage_pb2.DATA_TYPE_FLOAT32, shape=[1, 32], data=bytes(128))
     frame = stage_pb2.Frame(nodes=[1], parents=[0], tokens=[5], wants_verdict=[True], hidden=hidden)
     request = stage_pb2.StreamFramesRequest(session_id=session_id, frame=frame)

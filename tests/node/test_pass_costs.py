@@ -15,7 +15,7 @@ from dsd_core.wire.costs import costs_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node import calibration
 from dsd_node.calibration import BUDGET_SECONDS, calibrate
-from dsd_node.engine import Engine
+from dsd_node.engine import Scheduler
 from dsd_node.pass_costs import RECENT_PASSES, ROW_COUNTS, PassCosts
 
 
@@ -75,11 +75,11 @@ async def test_nodes_of_one_machine_calibrate_in_turn():
 
 @pytest.mark.parametrize(("row_seconds", "alone", "beside_another"), [(0.0007, 128, 128), (0.02, 64, 16), (1.1, 4, 4)])
 async def test_prefill_parts_fit_the_speed_and_load_of_a_stage(one_stage, row_seconds, alone, beside_another):
-    engine, own, other = Engine(one_stage.nodes[0].engine.span), StageTree(1), StageTree(1)
+    engine, own, other = Scheduler(one_stage.nodes[0].engine.span), StageTree(1), StageTree(1)
     engine.row_seconds = row_seconds
     for tree, rows in ((own, alone), (other, beside_another)):
         engine._submitted_at[tree] = asyncio.get_running_loop().time()
-        assert engine.part_for(own) == rows
+        assert engine.chunk_tokens_for(own) == rows
 
 
 def test_any_advertised_curve_is_usable_or_ignored():
@@ -105,10 +105,10 @@ async def test_a_client_learns_costs_and_shared_cores(new_swarm, target, device,
     monkeypatch.setattr(calibration, "BUDGET_SECONDS", 60.0)
     for layers in (range(2), range(2, 4)):
         node = await new_swarm.start(target, layers, dtype=dtype)
-        node.engine.uses_cpu = Engine(node.engine.span, device).uses_cpu
+        node.engine.uses_cpu = Scheduler(node.engine.span, device).uses_cpu
         await calibrate(node.engine)
     async with Client(new_swarm.addresses, str(target), "none") as client:
-        stages = await client._swarm.chain(client.target.shape)
+        stages = await client._swarm.pipeline(client.target.shape)
     costs = pipeline_costs([replace(stage, round_trip=0.1) for stage in stages], drafts_locally=True)
     assert [tuple(dict(curve.points)) for curve in costs.stages] == [ROW_COUNTS] * 2
     assert costs.stages_share_cores == costs.drafter_shares_cores == (device == "cpu")

@@ -9,7 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from dsd_core.errors import OutOfCapacity, Refused, UsageError
 from dsd_core.membership.ids import PeerId
-from dsd_node.quotas import KNOWN_PEERS, RETRY_SECONDS, Claim, Limits, Quotas
+from dsd_node.quotas import MAX_KNOWN_PEERS, RETRY_SECONDS, Claim, Limits, Quotas
 
 ALICE, BOB = PeerId("alice"), PeerId("bob")
 LIMITS = Limits(kv_bytes=8000, sessions=16, calls=32)
@@ -29,7 +29,7 @@ def open_many(quotas: Quotas, peer: PeerId, count: int, nbytes: int = 1) -> None
 
 def test_a_known_peer_holds_a_quarter_of_the_memory() -> None:
     quotas = Quotas(LIMITS)
-    quotas.remember(ALICE)
+    quotas.mark_known(ALICE)
     quotas.open_session(b"a", ALICE, 2000)
     assert refusal(quotas, ALICE).retry_after == RETRY_SECONDS
     quotas.close_session(b"a")
@@ -52,7 +52,7 @@ def test_places_are_shared_out_like_memory() -> None:
     quotas = Quotas(LIMITS)
     open_many(quotas, ALICE, 2)
     assert "sessions" in str(refusal(quotas, ALICE))
-    quotas.remember(ALICE)
+    quotas.mark_known(ALICE)
     quotas.open_session(b"third", ALICE, 1)
 
 
@@ -61,16 +61,16 @@ def test_strangers_together_leave_a_quarter_to_those_who_are_known() -> None:
     for number in range(6):
         quotas.open_session(bytes([number]), PeerId(f"stranger {number}"), 1000)
     assert "unknown peers hold" in str(refusal(quotas, ALICE))
-    quotas.remember(ALICE)
+    quotas.mark_known(ALICE)
     quotas.open_session(b"a", ALICE, 2000)
 
 
 def test_a_full_node_is_full_for_everybody() -> None:
     quotas = Quotas(LIMITS)
     for name in "abcd":
-        quotas.remember(PeerId(name))
+        quotas.mark_known(PeerId(name))
         quotas.open_session(name.encode(), PeerId(name), 2000)
-    quotas.remember(BOB)
+    quotas.mark_known(BOB)
     assert "allocated 8000 of 8000" in str(refusal(quotas, BOB))
 
 
@@ -78,7 +78,7 @@ def test_a_peer_that_becomes_known_gives_back_what_it_held_as_a_stranger() -> No
     quotas = Quotas(LIMITS)
     for number in range(6):
         quotas.open_session(bytes([number]), PeerId(f"stranger {number}"), 1000)
-    quotas.remember(PeerId("stranger 0"))
+    quotas.mark_known(PeerId("stranger 0"))
     quotas.close_session(bytes([0]))
     quotas.open_session(b"a", ALICE, 1000)
     refusal(quotas, BOB)
@@ -106,9 +106,9 @@ def test_strangers_that_hold_all_their_streams_leave_other_calls_alone() -> None
 
 def test_only_so_many_are_remembered() -> None:
     quotas = Quotas(LIMITS)
-    quotas.remember(ALICE)
-    for number in range(KNOWN_PEERS):
-        quotas.remember(PeerId(str(number)))
+    quotas.mark_known(ALICE)
+    for number in range(MAX_KNOWN_PEERS):
+        quotas.mark_known(PeerId(str(number)))
     assert refusal(quotas, ALICE, 2000).retry_after is None
 
 
@@ -134,7 +134,7 @@ async def test_who_waits_to_grow_goes_on_when_others_have_ended() -> None:
     growing = asyncio.create_task(quotas.grow(b"b", 5000))
     await asyncio.sleep(0)
     assert not growing.done()
-    assert quotas.to_close([b"a"]) == [b"a"]
+    assert quotas.to_preempt([b"a"]) == [b"a"]
     quotas.close_session(b"a")
     await growing
     assert quotas.free_bytes == 3000
@@ -197,7 +197,7 @@ class Books(RuleBasedStateMachine):
 
     @rule(peer=PEERS)
     def remember(self, peer: PeerId) -> None:
-        self.quotas.remember(peer)
+        self.quotas.mark_known(peer)
         self.known.add(peer)
 
     @rule(peer=PEERS)
@@ -228,7 +228,7 @@ class Books(RuleBasedStateMachine):
         for session_id in self.open:
             self.quotas.close_session(session_id)
         for name in "wxyz":
-            self.quotas.remember(PeerId(name))
+            self.quotas.mark_known(PeerId(name))
             self.quotas.open_session(name.encode(), PeerId(name), 2000)
 
 

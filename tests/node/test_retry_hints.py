@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_node.retry_hints import CALLERS, LONGEST_SECONDS, WIDEST_SECONDS, RetryHints
+from dsd_node.retry_hints import MAX_HINT_SECONDS, MAX_SPACING_SECONDS, RETRIES_PER_SLOT, RetryHints
 
 
 def a_crowd(appointments: RetryHints, callers: int, now: float) -> list[float]:
@@ -20,7 +20,7 @@ def test_a_crowd_is_spread_by_how_often_places_become_free(every: float) -> None
         appointments.freed(number * every)
     waits = a_crowd(appointments, 11, now=100 * every)
     assert waits[0] == 2.0
-    assert waits[-1] == pytest.approx(2.0 + 10 * every / CALLERS, rel=1e-3)
+    assert waits[-1] == pytest.approx(2.0 + 10 * every / RETRIES_PER_SLOT, rel=1e-3)
 
 
 def test_where_places_are_seldom_free_nobody_waits_for_ever() -> None:
@@ -28,8 +28,8 @@ def test_where_places_are_seldom_free_nobody_waits_for_ever() -> None:
     appointments.freed(0.0)
     appointments.freed(10_000.0)
     waits = a_crowd(appointments, 1000, now=10_000.0)
-    assert waits[1] - waits[0] == pytest.approx(WIDEST_SECONDS)
-    assert max(waits) == LONGEST_SECONDS
+    assert waits[1] - waits[0] == pytest.approx(MAX_SPACING_SECONDS)
+    assert max(waits) == MAX_HINT_SECONDS
 
 
 def test_a_crowd_of_yesterday_is_forgotten() -> None:

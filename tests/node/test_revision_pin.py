@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_client import Client
-from dsd_core.chains.needs import WantedModel
+from dsd_core.chains.needs import SwarmModel
 from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.model.find import find_model, find_pinned, find_wanted
 from dsd_node.revision_pin import FILE, read_pin, write_pin
@@ -49,7 +49,7 @@ def hub(tmp_path, monkeypatch):
 
 def served(directory, commit):
     shape = find_model(str(directory)).shape
-    return WantedModel(shape.manifest_hash, (NAME,), "float32", shape.fingerprint, {NAME: commit})
+    return SwarmModel(shape.manifest_hash, (NAME,), "float32", shape.fingerprint, {NAME: commit})
 
 
 def test_an_explicit_commit_beats_the_swarm_which_beats_the_pin(hub, tmp_path):

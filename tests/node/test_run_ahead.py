@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from dsd_core.decoding.frames import Frame
-from dsd_node.engine import Engine
+from dsd_node.engine import Scheduler
 from dsd_node.run_ahead import RunAhead
 from tests.conftest import InProcessSwarm, TinyModel, eventually
 from tests.node.conftest import RawSession, open_raw
@@ -17,13 +17,13 @@ PROMPT = [5, 6, 7, 8, 9, 10]
 def computed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The first node of each frame that the engine is given."""
     seen: list[int] = []
-    compute = Engine.compute
+    compute = Scheduler.compute
 
-    def watched(engine: Engine, tree: object, memory: object, frame: Frame, *others: object) -> object:
+    def watched(engine: Scheduler, tree: object, memory: object, frame: Frame, *others: object) -> object:
         seen.append(frame.nodes[0].id)
         return compute(engine, tree, memory, frame, *others)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(Engine, "compute", watched)
+    monkeypatch.setattr(Scheduler, "compute", watched)
     return seen
 
 
@@ -61,7 +61,7 @@ async def test_what_was_foreseen_is_not_computed_once_another_token_has_come(
     one_stage: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The engine gets to it between that token's arrival and its turn. Both have the same id."""
-    node, has_come, compute, take = len(PROMPT) + 5, asyncio.Event(), Engine.compute, RunAhead.take
+    node, has_come, compute, take = len(PROMPT) + 5, asyncio.Event(), Scheduler.compute, RunAhead.take
 
     async def compute_late(engine, tree, memory, frame, *others):
         if frame.nodes[0].id == node:
@@ -74,7 +74,7 @@ async def test_what_was_foreseen_is_not_computed_once_another_token_has_come(
             await asyncio.sleep(0.05)
         return await take(ahead, frame)
 
-    monkeypatch.setattr(Engine, "compute", compute_late)
+    monkeypatch.setattr(Scheduler, "compute", compute_late)
     monkeypatch.setattr(RunAhead, "take", take_later)
     async with open_raw(one_stage.nodes) as session:
         *text, expected = PROMPT + await plainly(session, 5)

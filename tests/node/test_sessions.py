@@ -120,7 +120,7 @@ async def test_a_stage_brings_the_first_frames_of_many_sessions() -> None:
     """They are everybody's, and all its own to the stage after it. Others have as much room beside them."""
     openings, a_mebibyte_and_its_nodes = EarlyStreams(), 33 << 15
     peers = [PeerId("the stage before"), PeerId("another")] * 30
-    waiting = [asyncio.create_task(openings.next(secrets.token_bytes(16), peer, a_mebibyte_and_its_nodes)) for peer in peers]
+    waiting = [asyncio.create_task(openings.wait_opened(secrets.token_bytes(16), peer, a_mebibyte_and_its_nodes)) for peer in peers]
     await asyncio.sleep(0)
     assert not any(task.done() for task in waiting)
     for task in waiting:
@@ -246,8 +246,8 @@ async def test_a_node_gives_back_what_frames_were_computed_in_once_no_session_is
 ) -> None:
     given_back: list[int] = []
     node = await new_swarm.start(target, range(LAYERS))
-    monkeypatch.setattr(service, "give_back", lambda: given_back.append(node.sessions))
-    watch = asyncio.create_task(node.service.tidy(every=0.02))
+    monkeypatch.setattr(service, "trim_heap", lambda: given_back.append(node.sessions))
+    watch = asyncio.create_task(node.service.trim_heap(every=0.02))
     try:
         async with open_raw([node]) as left_open:
             async with open_raw([node]) as closed:
@@ -350,7 +350,7 @@ class Full(stage_pb2_grpc.StageServiceServicer):
 
 
 async def test_what_a_next_stage_says_is_passed_on_with_when_to_come_back() -> None:
-    server, transport = grpc.aio.server(), Secure.kept_in(None)
+    server, transport = grpc.aio.server(), Secure.from_data_dir(None)
     stage_pb2_grpc.add_StageServiceServicer_to_server(Full(), server)
     address = Address("127.0.0.1", transport.listen(server, Address("127.0.0.1", 0)))
     await server.start()

@@ -6,18 +6,18 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from dsd_client.commands.options import AnswerOptions, with_answer_options
+from dsd_client.commands.options import GenerationOptions, with_generation_options
 from dsd_core.settings import Program
 
 
 def parsed(*arguments: str, **environment: str) -> dict[str, Any] | str:
     """The sampling parameters, or what is wrong with them."""
-    found: list[AnswerOptions] = []
+    found: list[GenerationOptions] = []
 
     @click.command()
-    @with_answer_options
+    @with_generation_options
     def generate(**given: Any) -> None:
-        found.append(AnswerOptions.parse(given))
+        found.append(GenerationOptions.parse(given))
 
     program = Program(commands={})
     program.add_command(generate)

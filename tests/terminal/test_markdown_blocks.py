@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from dsd_client.chat.answer_reader import Thought
-from dsd_client.chat.painting import harmless
+from dsd_client.chat.answer_reader import ReasoningDelta
+from dsd_client.chat.painting import strip_controls
 from dsd_client.chat.screen import PlainScreen, TerminalScreen, settled, with_line_breaks
 from dsd_client.results import Chunk, Token
 from dsd_core.decoding.events import Origin
@@ -69,14 +69,14 @@ def test_what_looks_like_html_is_text() -> None:
 
 
 def test_a_model_does_not_steer_the_terminal() -> None:
-    assert harmless("a\x1b[2Jb\x9b2Jc\td\ne\x7f") == "a[2Jb2Jc\td\ne"
+    assert strip_controls("a\x1b[2Jb\x9b2Jc\td\ne\x7f") == "a[2Jb2Jc\td\ne"
 
 
 def test_thoughts_come_before_the_answer_and_apart(capsys: pytest.CaptureFixture[str]) -> None:
     console = Console(file=io.StringIO(), force_terminal=False, width=60, height=10)
     for screen in (TerminalScreen(console), PlainScreen()):
         with screen.answering() as show:
-            for parts in ([Thought("It is ")], [Thought("7."), "Sev"], ["en."]):
+            for parts in ([ReasoningDelta("It is ")], [ReasoningDelta("7."), "Sev"], ["en."]):
                 show(Chunk((), ("a:1",)), parts)
     assert console.file.getvalue().split() == ["It", "is", "7.", "Seven."]  # type: ignore[attr-defined]
     assert capsys.readouterr() == ("Seven.\n", "It is 7.\n\n")

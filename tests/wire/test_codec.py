@@ -11,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import LONGEST_GRAMMAR, ChoiceRule, Grammar
-from dsd_core.decoding.frames import Candidate, Frame, FrameNode, Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
+from dsd_core.decoding.frames import Candidate, Frame, FrameRow, Verdict
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.errors import DsdError, ProtocolError
 from dsd_core.wire.codec import (
-    MAX_FRAME_NODES,
+    MAX_FRAME_ROWS,
     MAX_TOP_COUNT,
     SESSION_ID_BYTES,
     ComputeTime,
@@ -45,10 +45,10 @@ float32 = st.floats(width=32, allow_nan=False, allow_infinity=False)
 def frames(draw: st.DrawFn) -> Frame:
     numbers = sorted(draw(st.sets(ids, max_size=20)))
     nodes = tuple(
-        FrameNode(NodeId(number), NodeId(draw(st.integers(0, number - 1))), TokenId(draw(tokens)), draw(st.booleans()))
+        FrameRow(TreeTokenId(number), TreeTokenId(draw(st.integers(0, number - 1))), TokenId(draw(tokens)), draw(st.booleans()))
         for number in numbers
     )
-    return Frame(nodes, NodeId(draw(st.integers(0, LARGE))))
+    return Frame(nodes, TreeTokenId(draw(st.integers(0, LARGE))))
 
 
 @st.composite
@@ -67,7 +67,7 @@ def verdict_batches(draw: st.DrawFn) -> tuple[Verdict, ...]:
 
 @st.composite
 def _verdict(draw: st.DrawFn, *, with_statistics: bool) -> Verdict:
-    node, margin = NodeId(draw(ids)), draw(st.one_of(st.floats(0, 100, width=32), st.just(math.inf)))
+    node, margin = TreeTokenId(draw(ids)), draw(st.one_of(st.floats(0, 100, width=32), st.just(math.inf)))
     if not with_statistics:
         return Verdict(node, TokenId(draw(tokens)), margin)
     top = draw(tops())
@@ -139,7 +139,7 @@ def test_hidden_states_come_back_equal(dtype: DType, rows: int, width: int, rand
 
 @given(st.floats(0, 4000), st.floats(0, 1))
 def test_compute_time_comes_back_to_the_microsecond(total: float, share: float) -> None:
-    time = time_from_wire(frame_to_wire(Frame((), NodeId(0)), ComputeTime(total, share * total)))
+    time = time_from_wire(frame_to_wire(Frame((), TreeTokenId(0)), ComputeTime(total, share * total)))
     assert (time.total, time.slowest) == pytest.approx((total, share * total), abs=2e-6)
 
 
@@ -149,7 +149,7 @@ def test_one_stage_takes_no_longer_than_all() -> None:
 
 
 def test_compute_time_does_not_overflow() -> None:
-    message = frame_to_wire(Frame((), NodeId(0)), ComputeTime(1e9, 1e9))
+    message = frame_to_wire(Frame((), TreeTokenId(0)), ComputeTime(1e9, 1e9))
     assert (message.compute_micros, message.slowest_micros) == (LARGE, LARGE)
 
 
@@ -189,7 +189,7 @@ def frame(**columns: Any) -> stage_pb2.Frame:
         (frame(nodes=[6, 5]), "ids of a frame"),
         (frame(nodes=[5, 5]), "ids of a frame"),
         (frame(nodes=[0, 1]), "ids of a frame"),
-        (frame(nodes=range(1, MAX_FRAME_NODES + 2)), "at most 512 rows"),
+        (frame(nodes=range(1, MAX_FRAME_ROWS + 2)), "at most 512 rows"),
     ],
 )
 def test_a_malformed_frame(message: stage_pb2.Frame, why: str) -> None:
@@ -199,7 +199,7 @@ def test_a_malformed_frame(message: stage_pb2.Frame, why: str) -> None:
 
 def test_a_sound_frame_is_taken() -> None:
     assert len(frame_from_wire(frame(), vocab_size=VOCABULARY).nodes) == 2
-    rows = MAX_FRAME_NODES
+    rows = MAX_FRAME_ROWS
     largest = frame(nodes=range(1, rows + 1), parents=[0] * rows, tokens=[0] * rows, wants_verdict=[False] * rows)
     assert len(frame_from_wire(largest, vocab_size=VOCABULARY).nodes) == rows
 
@@ -293,7 +293,7 @@ def sampling(**fields: Any) -> stage_pb2.Sampling:
         {"biased_tokens": [1] * 1025, "biases": [0.5] * 1025},
         {"grammar": stage_pb2.Grammar(text="{}")},
         {"grammar": stage_pb2.Grammar(text="{}", end_tokens=[0] * 65)},
-        {"grammar": stage_pb2.Grammar(text=" " * (LONGEST_GRAMMAR + 1), end_tokens=[0])},
+        {"grammar": stage_pb2.Grammar(text=" " * (MAX_GRAMMAR_CHARS + 1), end_tokens=[0])},
     ],
 )
 def test_a_malformed_rule(fields: dict[str, Any]) -> None:
@@ -397,13 +397,13 @@ def _take(kind: type[Message], parse: Parser, data: bytes) -> None:
 def test_a_node_costs_at_most_64_bytes(nodes: int) -> None:
     """In exact mode, with ids as large as they get."""
     first = LARGE - nodes
-    rows = [FrameNode(NodeId(first + row), NodeId(first + row - 1), TokenId(200_000 + row)) for row in range(nodes)]
-    message = stage_pb2.StreamFramesRequest(frame=frame_to_wire(Frame(tuple(rows), NodeId(first)), ComputeTime()))
+    rows = [FrameRow(TreeTokenId(first + row), TreeTokenId(first + row - 1), TokenId(200_000 + row)) for row in range(nodes)]
+    message = stage_pb2.StreamFramesRequest(frame=frame_to_wire(Frame(tuple(rows), TreeTokenId(first)), ComputeTime()))
     assert message.ByteSize() <= 64 * nodes
 
 
 @pytest.mark.parametrize("nodes", [1, 8])
 def test_a_verdict_costs_at_most_64_bytes(nodes: int) -> None:
     first = LARGE - nodes
-    rows = [Verdict(NodeId(first + row), TokenId(200_000 + row), 0.123) for row in range(nodes)]
+    rows = [Verdict(TreeTokenId(first + row), TokenId(200_000 + row), 0.123) for row in range(nodes)]
     assert verdicts_to_wire(rows, ComputeTime(4000, 4000)).ByteSize() <= 64 * nodes

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN, KeyTokens, importance
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.tree import TreeNode
+from dsd_core.decoding.tree import TreeToken
 from dsd_core.errors import UsageError
 
 TOLERANCE_NATS = 2.0
@@ -37,10 +37,10 @@ never relax acceptance, even on long links."""
 
 
 @dataclass(frozen=True, slots=True)
-class Forgiven:
+class RelaxedDraft:
     """A draft accepted in place of the target's choice. `drift` is the gap between their perturbed scores, in nats."""
 
-    node: TreeNode
+    node: TreeToken
     drift: float
 
 
@@ -52,7 +52,7 @@ class Acceptance(Protocol):
         """The number of following positions that must match before a tolerated draft is committed; 0 commits it at once."""
         ...
 
-    def forgive(self, verdict: Verdict, drafts: Sequence[TreeNode], drifted: float) -> Forgiven | None:
+    def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
         """Return the draft to accept instead of the verdict's choice, if any. `drifted` is the budget spent, in nats."""
         ...
 
@@ -62,7 +62,7 @@ class Exact:
 
     window = 0
 
-    def forgive(self, verdict: Verdict, drafts: Sequence[TreeNode], drifted: float) -> Forgiven | None:
+    def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
         return None
 
 
@@ -86,8 +86,8 @@ class Adaptive:
     """The number of following positions that must match under the late rule; 0 disables that rule."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.most <= MOST_NATS:
-            raise UsageError(f"the tolerance is {self.most}; it must be between 0 and {MOST_NATS:.0f} nats")
+        if not 0 <= self.most <= MAX_TOLERANCE_NATS:
+            raise UsageError(f"the tolerance is {self.most}; it must be between 0 and {MAX_TOLERANCE_NATS:.0f} nats")
         if not self.drift_budget >= 0:
             raise UsageError(f"the drift budget is {self.drift_budget}; it must be at least 0 nats")
         if not 0 <= self.latency_factor <= 1:
@@ -95,10 +95,10 @@ class Adaptive:
         if self.window < 0:
             raise UsageError(f"the late rule's window is {self.window}; it must be at least 0")
 
-    def forgive(self, verdict: Verdict, drafts: Sequence[TreeNode], drifted: float) -> Forgiven | None:
+    def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
         scores = {candidate.token: candidate.score for candidate in verdict.top}
         beliefs = {draft.token: draft.confidence for draft in drafts}
-        near = [Forgiven(draft, verdict.top[0].score - scores[draft.token]) for draft in drafts if draft.token in scores]
+        near = [RelaxedDraft(draft, verdict.top[0].score - scores[draft.token]) for draft in drafts if draft.token in scores]
         best = min(near, key=lambda forgiven: forgiven.drift, default=None)
         if best is None or drifted + best.drift > self.drift_budget:
             return None
@@ -111,7 +111,7 @@ class Adaptive:
         return self.most * (1 - importance(verdict, draft, beliefs, self.key_tokens)) * self.latency_factor
 
 
-MOST_NATS = 20.0
+MAX_TOLERANCE_NATS = 20.0
 """The maximum tolerance, in nats. A larger one would accept practically any draft."""
 
 
@@ -135,7 +135,7 @@ def latency_factor(network_seconds: float, draft_seconds: float) -> float:
     return min(max((steps - STRICT_BELOW) / (LAX_ABOVE - STRICT_BELOW), 0.0), 1.0)
 
 
-def contenders(verdict: Verdict, sent: Sequence[TreeNode]) -> list[TreeNode]:
+def contenders(verdict: Verdict, sent: Sequence[TreeToken]) -> list[TreeToken]:
     """Return those of the drafts in flight that would save time by standing in for the target's choice.
 
     If the choice is itself among them, only better-ranked drafts do: the pipeline has run further ahead on their branches.

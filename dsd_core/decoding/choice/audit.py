@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Generic, TypeVar
 
-from dsd_core.decoding.choice.sampling import COLDEST, SamplingParams
+from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TokenId
 
@@ -72,7 +72,7 @@ def tolerance_nats(dtypes: Iterable[str], params: SamplingParams) -> float:
     Scores are based on logits / T, so rounding errors and the tolerance grow at temperatures below 1.
     """
     coarsest = max(AUDIT_TOLERANCE_NATS[dtype] for dtype in dtypes)
-    return coarsest / max(params.temperature, COLDEST) if 0 < params.temperature < 1 else coarsest
+    return coarsest / max(params.temperature, MIN_TEMPERATURE) if 0 < params.temperature < 1 else coarsest
 
 
 class Severity(IntEnum):

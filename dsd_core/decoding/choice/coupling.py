@@ -16,14 +16,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.sampling import (
-    COLDEST,
+    MIN_TEMPERATURE,
     SamplingParams,
     adjusted,
     all_tokens,
-    at_most_nth_best,
     kept_tokens,
     log_probs,
     nth_best,
+    nth_best_lower_bound,
 )
 from dsd_core.decoding.ids import TokenId
 
@@ -61,7 +61,7 @@ def indices_of_best(values: NDArray[np.floating[Any]], count: int) -> NDArray[np
     """Return the indices of the `count` largest values, largest first; ties go to the lowest index."""
     if count == 1:
         return np.array([int(np.argmax(values))])
-    shortlist = np.flatnonzero(values >= at_most_nth_best(values, count))
+    shortlist = np.flatnonzero(values >= nth_best_lower_bound(values, count))
     return shortlist[np.argsort(-values[shortlist], kind="stable")][:count]
 
 
@@ -92,7 +92,7 @@ def scores(
     if params.temperature == 0:
         heights = log_probs(shaped, 0.0) if normalised else shaped
         return Scores(tokens, heights, heights)
-    kept = kept_tokens(shaped, params.top_k, params.top_p, params.min_p, max(params.temperature, COLDEST))
+    kept = kept_tokens(shaped, params.top_k, params.top_p, params.min_p, max(params.temperature, MIN_TEMPERATURE))
     if kept.size < tokens.size:
         tokens, shaped = tokens[kept], shaped[kept]
     left = log_probs(shaped, params.temperature)
@@ -101,7 +101,7 @@ def scores(
     if count is None or tokens.size < max(count, MIN_PRUNED_TOKENS) or math.isnan(left[0]):
         return Scores(tokens, left, left + _gumbel(bits))
     # The likeliest tokens set a score to beat. Another token beats it only if it is nearly as likely or its noise is rare.
-    likeliest = np.flatnonzero(left >= at_most_nth_best(left, count))
+    likeliest = np.flatnonzero(left >= nth_best_lower_bound(left, count))
     to_beat = nth_best(left[likeliest] + _gumbel(bits[likeliest]), count)
     contenders = np.flatnonzero((left >= to_beat - RARE_NOISE) | (bits >= _RARE_BITS))
     perturbed = np.full_like(left, -np.inf)

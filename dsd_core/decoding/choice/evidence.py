@@ -8,12 +8,12 @@ from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Literal
 
-from dsd_core.decoding.choice.acceptance import Acceptance, Forgiven, contenders
+from dsd_core.decoding.choice.acceptance import Acceptance, RelaxedDraft, contenders
 from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import NodeId
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.ids import TreeTokenId
+from dsd_core.decoding.tree import TokenTree, TreeToken
 
-CHANCE_TO_FALL = 0.5
+LATE_REJECTION_PROBABILITY = 0.5
 """The assumed probability that the late rule rejects a pending draft, and so the confidence of the fallback branch with the
 target's choice. It is a neutral value, not a fitted one."""
 
@@ -37,8 +37,8 @@ class LateRule:
         acceptance: Acceptance,
         tree: TokenTree,
         *,
-        is_last: Callable[[TreeNode], bool],
-        is_awaited: Callable[[NodeId], bool],
+        is_last: Callable[[TreeToken], bool],
+        is_awaited: Callable[[TreeTokenId], bool],
         may_branch: bool,
     ) -> None:
         """Start with an unspent drift budget.
@@ -46,7 +46,7 @@ class LateRule:
         `is_last` tells whether drafting ends at a tree token, and `is_awaited` whether its verdict is in flight.
         `may_branch` says that the stages have KV capacity for the target's choice beside the draft.
         """
-        self.correction: NodeId | None = None
+        self.correction: TreeTokenId | None = None
         """The target's choice, added as a sibling of a pending draft so that no time is lost if the draft is rejected."""
         self._acceptance = acceptance
         self._tree = tree
@@ -56,7 +56,7 @@ class LateRule:
         self._drifted = 0.0
         """The spent part of the drift budget, in nats."""
 
-    def forgive(self, verdict: Verdict, drafts: Sequence[TreeNode]) -> Forgiven | Literal[After.AWAITED] | None:
+    def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken]) -> RelaxedDraft | Literal[After.AWAITED] | None:
         """Return the draft to commit instead of the tip's verdict, None if there is none, or AWAITED while undecided."""
         window = self._acceptance.window
         if window and any(draft.token == verdict.choice for draft in drafts):
@@ -72,7 +72,7 @@ class LateRule:
             if standing is None:
                 tip = self._tree.tip
                 if self._may_branch and self._tree.child(tip.id, verdict.choice) is None:
-                    ahead = self._tree.add(tip.id, verdict.choice, rank=len(tip.children), confidence=CHANCE_TO_FALL)
+                    ahead = self._tree.add(tip.id, verdict.choice, rank=len(tip.children), confidence=LATE_REJECTION_PROBABILITY)
                     self.correction = ahead.id
                 return After.AWAITED
             if not standing:
@@ -92,7 +92,7 @@ def stands(matched: int, after: After, window: int) -> bool | None:
 
 
 def matches(
-    tree: TokenTree, draft: TreeNode, *, is_last: Callable[[TreeNode], bool], is_awaited: Callable[[NodeId], bool]
+    tree: TokenTree, draft: TreeToken, *, is_last: Callable[[TreeToken], bool], is_awaited: Callable[[TreeTokenId], bool]
 ) -> tuple[int, After]:
     """Return the number of consecutive matching positions after `draft`, and the reason why the run ends.
 

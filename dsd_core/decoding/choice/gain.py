@@ -11,7 +11,7 @@ REACH = 24
 """The number of tokens after a relaxed draft whose misses are attributed to it."""
 FIRST_TOKENS, FIRST_MISSES = 4.0, 1.0
 """Prior pseudo-counts of tokens and misses. They provide a baseline when a completion begins with a relaxed draft."""
-LUCK = 0.5
+NOISE_DEVIATIONS = 0.5
 """The loss that is put down to chance, in standard deviations. With more, harm is detected too late within one completion;
 with none, up to a third of the beneficial drafts are refused."""
 
@@ -36,7 +36,7 @@ class Gain:
         usual = self._missed / self._tokens
         lost = self._missed_behind - usual * self._behind
         luck = sqrt(usual * (1 - usual) * self._behind * (1 + self._behind / self._tokens))
-        return lost <= self._forgiven + LUCK * luck
+        return lost <= self._forgiven + NOISE_DEVIATIONS * luck
 
     def committed(self, *, forgiven: bool, missed: bool) -> None:
         """Record a committed token. `missed` means that it had not been sent as a draft, and so costs a round trip."""

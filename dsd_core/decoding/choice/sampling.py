@@ -14,11 +14,11 @@ from numpy.typing import NDArray
 
 from dsd_core.errors import UsageError
 
-COLDEST = 1e-6
+MIN_TEMPERATURE = 1e-6
 """The minimum positive temperature. Lower ones are clamped to it: sampling is already greedy, and division could overflow."""
-STRONGEST = 1000.0
+MAX_REPETITION_PENALTY = 1000.0
 """The maximum repetition penalty; its inverse is the minimum. The bounds keep logits finite."""
-MOST_PENALTY, MOST_BIAS = 100.0, 1000.0
+MAX_PENALTY, MAX_LOGIT_BIAS = 100.0, 1000.0
 """The maximum absolute frequency or presence penalty, and the maximum absolute logit bias, in nats."""
 COLUMNS = 256
 """The number of columns into which logits are reshaped for top-k. The column maxima give a lower bound on the k-th largest
@@ -53,16 +53,16 @@ class SamplingParams:
         _require(math.isfinite(self.temperature) and self.temperature >= 0, "temperature", self.temperature, "at least 0")
         _require(0 < self.top_p <= 1, "top-p", self.top_p, "above 0 and at most 1")
         _require(self.top_k >= 0, "top-k", self.top_k, "at least 0")
-        penalty, weakest = self.repetition_penalty, 1 / STRONGEST
-        _require(weakest <= penalty <= STRONGEST, "repetition-penalty", penalty, f"from {weakest:g} to {STRONGEST:g}")
+        penalty, weakest = self.repetition_penalty, 1 / MAX_REPETITION_PENALTY
+        _require(weakest <= penalty <= MAX_REPETITION_PENALTY, "repetition-penalty", penalty, f"from {weakest:g} to {MAX_REPETITION_PENALTY:g}")
         _require(self.seed is None or 0 <= self.seed < 2**64, "seed", self.seed, "between 0 and 2^64 - 1")
         for name in ("frequency_penalty", "presence_penalty"):
             nats = getattr(self, name)
-            _require(abs(nats) <= MOST_PENALTY, name.replace("_", "-"), nats, f"between -{MOST_PENALTY:g} and {MOST_PENALTY:g}")
+            _require(abs(nats) <= MAX_PENALTY, name.replace("_", "-"), nats, f"between -{MAX_PENALTY:g} and {MAX_PENALTY:g}")
         _require(0 <= self.min_p <= 1, "min-p", self.min_p, "between 0 and 1")
         for token, bias in self.logit_bias:
             _require(token >= 0, "a token of logit-bias", token, "at least 0")
-            _require(abs(bias) <= MOST_BIAS, "a logit-bias", bias, f"between -{MOST_BIAS:g} and {MOST_BIAS:g}")
+            _require(abs(bias) <= MAX_LOGIT_BIAS, "a logit-bias", bias, f"between -{MAX_LOGIT_BIAS:g} and {MAX_LOGIT_BIAS:g}")
 
     @property
     def counts_tokens(self) -> bool:
@@ -113,7 +113,7 @@ def log_probs(logits: NDArray[np.float32], temperature: float) -> NDArray[np.flo
     # Work in place: allocating a vocabulary-sized array takes longer than filling it.
     heights = logits.astype(np.float64)
     if temperature:
-        heights /= max(temperature, COLDEST)
+        heights /= max(temperature, MIN_TEMPERATURE)
     heights -= heights.max()
     heights -= np.log(np.exp(heights).sum())
     return heights
@@ -148,11 +148,11 @@ def kept_tokens(
 
 def nth_best(values: NDArray[np.floating[Any]], count: int) -> float:
     """Return the `count`-th largest value, counting duplicates. A shortlist makes it ten times as fast on a vocabulary."""
-    values = values[values >= at_most_nth_best(values, count)]
+    values = values[values >= nth_best_lower_bound(values, count)]
     return float(np.partition(values, -count)[-count])
 
 
-def at_most_nth_best(values: NDArray[np.floating[Any]], count: int) -> float:
+def nth_best_lower_bound(values: NDArray[np.floating[Any]], count: int) -> float:
     """Return a cheap lower bound on the `count`-th largest value: the `count`-th largest column maximum, or -inf."""
     rows = values.size // COLUMNS
     if not rows or count > COLUMNS:

@@ -9,9 +9,9 @@ from numpy.typing import NDArray
 from dsd_core.decoding.choice.coupling import Scores, greedy, indices_of_best, scores
 from dsd_core.decoding.choice.sampling import SamplingParams, adjusted
 from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 
-LONGEST_GRAMMAR = 1 << 18
+MAX_GRAMMAR_CHARS = 1 << 18
 """The maximum length of a grammar, in characters."""
 
 
@@ -43,18 +43,18 @@ class ChoiceRule:
         return self.params.counts_tokens or self.grammar is not None
 
     @property
-    def knows_the_answer(self) -> bool:
+    def needs_prompt_length(self) -> bool:
         """Whether sampling depends on where the prompt ends and the completion begins."""
         return bool(self.params.frequency_penalty or self.params.presence_penalty or self.grammar)
 
 
-LEAST_HEIGHT = np.float32(-80.0)
+MIN_RELATIVE_LOGIT = np.float32(-80.0)
 """The floor for logits relative to the largest, in nats. Lower ones add nothing to a float32 sum, and may be -inf."""
 NO_HISTORY = np.empty(0, dtype=np.int64)
 
 
 def verdict(
-    node: NodeId,
+    node: TreeTokenId,
     logits: NDArray[np.float32],
     rule: ChoiceRule,
     *,
@@ -97,15 +97,15 @@ def _numbered(found: Verdict, tokens: NDArray[np.int64]) -> Verdict:
     return replace(found, choice=TokenId(int(tokens[found.choice])), top=top)
 
 
-def _greedy_verdict(node: NodeId, logits: NDArray[np.float32], top_count: int) -> Verdict:
+def _greedy_verdict(node: TreeTokenId, logits: NDArray[np.float32], top_count: int) -> Verdict:
     """Return the verdict at temperature 0. The softmax stays in float32, since converting to float64 would dominate the
     cost."""
     if not top_count:
         return Verdict(node, *greedy(logits))
     best = indices_of_best(logits, max(2, top_count))
     heights = logits - logits[best[0]]
-    if heights.min() < LEAST_HEIGHT:
-        np.maximum(heights, LEAST_HEIGHT, out=heights)
+    if heights.min() < MIN_RELATIVE_LOGIT:
+        np.maximum(heights, MIN_RELATIVE_LOGIT, out=heights)
     weights = np.exp(heights)
     total = float(weights.sum())
     entropy = math.log(total) - float(weights @ heights) / total

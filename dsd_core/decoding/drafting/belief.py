@@ -25,19 +25,19 @@ from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.prefix import common_prefix
 
-LEAST = 1e-6
+MIN_TAIL_PROBABILITY = 1e-6
 """The total probability of the non-candidate tokens below which it is treated as rounding error."""
-FARTHEST = -30.0
+MIN_RELATIVE_SCORE = -30.0
 """The floor for scores relative to the best, in nats. It keeps every candidate's probability positive but negligible."""
-RAREST = 1e-3
+MIN_CANDIDATE_PROBABILITY = 1e-3
 """The minimum probability of a candidate other than the first. A less likely one is not worth a row."""
-MEMORY = 512.0
+SHARPNESS_WINDOW = 512.0
 """The effective number of recent positions from which a drafter's sharpness is learned."""
-LONGEST_STEP = 0.25
+MAX_SHARPNESS_STEP = 0.25
 """The maximum change of log sharpness per position, which limits the effect of one outlier."""
-BOUND = 2.0
+MAX_LOG_SHARPNESS = 2.0
 """The maximum absolute log sharpness, which allows for a drafter that is over- or underconfident by a factor of seven."""
-UNDECIDED = 1024
+MAX_PENDING_GUESSES = 1024
 """The maximum number of lookup drafts that are tracked until their position is committed."""
 
 
@@ -57,7 +57,7 @@ class Belief:
 
     def candidates(self, count: int) -> Candidates:
         """Return up to `count` candidates: the best one, and any others that are likely enough to be worth a row."""
-        worth = sum(share >= RAREST for share in self.confidences[1:count])
+        worth = sum(share >= MIN_CANDIDATE_PROBABILITY for share in self.confidences[1:count])
         return tuple(map(DraftedToken, self.tokens[: 1 + worth], self.confidences))
 
 
@@ -77,7 +77,7 @@ class Sharpness:
         best = perturbed.best(MAX_CANDIDATES)
         heights = (perturbed.scores - perturbed.scores[best[0]]).astype(np.float32, copy=False)
         heights *= self.value * (temperature or 1.0)
-        np.maximum(heights, FARTHEST, out=heights)
+        np.maximum(heights, MIN_RELATIVE_SCORE, out=heights)
         weights = np.exp(heights)
         total = float(weights.sum())
         mean = float(weights @ heights) / total
@@ -86,7 +86,7 @@ class Sharpness:
         mean_square = float(weights @ heights) / total
         others = 1.0 - sum(known)
         known_mean = sum(share * height for share, height in zip(known, known_heights, strict=True))
-        other_height = (mean - known_mean) / others if others > LEAST else FARTHEST
+        other_height = (mean - known_mean) / others if others > MIN_TAIL_PROBABILITY else MIN_RELATIVE_SCORE
         return Belief(
             tokens=perturbed.tokens[best].tolist(),
             confidences=[min(share, 1.0) for share in known],
@@ -99,9 +99,9 @@ class Sharpness:
         """Update the sharpness by one natural gradient step, given the token committed at the belief's position."""
         known = choice in belief.tokens
         lesson = belief.lessons[belief.tokens.index(choice)] if known else belief.other_lesson
-        self._weight += belief.information - self._weight / MEMORY
-        step = max(-LONGEST_STEP, min(LONGEST_STEP, lesson / self._weight))
-        self._log = max(-BOUND, min(BOUND, self._log + step))
+        self._weight += belief.information - self._weight / SHARPNESS_WINDOW
+        step = max(-MAX_SHARPNESS_STEP, min(MAX_SHARPNESS_STEP, lesson / self._weight))
+        self._log = max(-MAX_LOG_SHARPNESS, min(MAX_LOG_SHARPNESS, self._log + step))
 
 
 @dataclass(slots=True)
@@ -147,7 +147,7 @@ class HitRates:
     prior: float
     _rates: dict[Hashable, HitRate] = field(default_factory=dict)
     _text: Sequence[TokenId] = ()
-    _undecided: deque[_Guess] = field(default_factory=lambda: deque(maxlen=UNDECIDED))
+    _undecided: deque[_Guess] = field(default_factory=lambda: deque(maxlen=MAX_PENDING_GUESSES))
 
     def of(self, kind: Hashable) -> float:
         return self._rates.setdefault(kind, HitRate(self.prior)).value

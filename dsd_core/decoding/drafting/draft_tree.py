@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 
 from dsd_core.decoding.drafting.belief import Belief
 from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.frames import Frame, FrameNode
-from dsd_core.decoding.ids import ROOT, NodeId, TokenId
+from dsd_core.decoding.frames import Frame, FrameRow
+from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.stage_tree import Placement, StageTree
 
@@ -32,15 +32,15 @@ class DraftTree:
         self._trunk: list[TokenId] = []
         self._followed: Sequence[TokenId] = ()
         """The trunk as the caller passed it, which makes the next prefix comparison cheap."""
-        self._path: list[NodeId] = [ROOT]
+        self._path: list[TreeTokenId] = [ROOT]
         """The id of the last tree token of each trunk prefix, indexed by prefix length."""
-        self._children: dict[tuple[NodeId, TokenId], NodeId] = {}
+        self._children: dict[tuple[TreeTokenId, TokenId], TreeTokenId] = {}
         """The tree tokens below the end of the trunk, keyed by (parent, token)."""
-        self._beliefs: dict[NodeId, Belief] = {}
-        self._pending: dict[NodeId, tuple[NodeId, TokenId]] = {}
+        self._beliefs: dict[TreeTokenId, Belief] = {}
+        self._pending: dict[TreeTokenId, tuple[TreeTokenId, TokenId]] = {}
         """The tree tokens that are still to be computed, each with its parent and token."""
-        self._ends: list[NodeId | None] = []
-        self._next_id = NodeId(1)
+        self._ends: list[TreeTokenId | None] = []
+        self._next_id = TreeTokenId(1)
 
     def enter(self, contexts: Contexts) -> list[tuple[Belief, TokenId]]:
         """Set the contexts to draft after. Return (prediction, committed token) for the positions committed since the last
@@ -54,7 +54,7 @@ class DraftTree:
 
     def frames(self) -> Iterator[tuple[Frame, Placement]]:
         """Yield the frames to compute, in order. The rows at which a context ends want a verdict."""
-        nodes = [FrameNode(node, parent, token, node in self._ends) for node, (parent, token) in self._pending.items()]
+        nodes = [FrameRow(node, parent, token, node in self._ends) for node, (parent, token) in self._pending.items()]
         self._pending = {}
         for start in range(0, len(nodes), CHUNK):
             part = tuple(nodes[start : start + CHUNK])
@@ -62,7 +62,7 @@ class DraftTree:
             self.stage.register(frame)
             yield frame, self.stage.place(frame)
 
-    def remember(self, node: NodeId, belief: Belief) -> None:
+    def remember(self, node: TreeTokenId, belief: Belief) -> None:
         """Cache the prediction after a tree token, so that it is not computed again."""
         self._beliefs[node] = belief
 
@@ -119,7 +119,7 @@ class DraftTree:
 
     # -- below it ------------------------------------------------------------------------------------------------------
 
-    def _end_of(self, tail: tuple[TokenId, ...]) -> NodeId | None:
+    def _end_of(self, tail: tuple[TokenId, ...]) -> TreeTokenId | None:
         node, known = self._path[-1], 0
         while known < len(tail) and (child := self._children.get((node, tail[known]))) is not None:
             parent, node, known = node, child, known + 1
@@ -133,9 +133,9 @@ class DraftTree:
             self._children[node, token] = node = self._add(node, token)
         return node
 
-    def _add(self, parent: NodeId, token: TokenId) -> NodeId:
+    def _add(self, parent: TreeTokenId, token: TokenId) -> TreeTokenId:
         node = self._next_id
-        self._next_id = NodeId(node + 1)
+        self._next_id = TreeTokenId(node + 1)
         self._pending[node] = parent, token
         return node
 
@@ -145,7 +145,7 @@ class DraftTree:
             return self.stage.capacity - len(self._trunk) - sum(node > self._path[-1] for node in self._pending)
         return self.stage.capacity - self.stage.held - len(self._pending)
 
-    def _keep(self, part: Sequence[FrameNode]) -> NodeId:
+    def _keep(self, part: Sequence[FrameRow]) -> TreeTokenId:
         """Return the deepest trunk token that the stage tree has once `part` is registered."""
         end = self._path[-1]
         return max((node.id for node in part if node.id <= end), default=end)

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.drafting.read_text import LONGEST, Place, ReadText
+from dsd_core.decoding.drafting.read_text import MAX_MATCH_TOKENS, LookupIndex, NgramMatch
 from dsd_core.decoding.ids import TokenId
 
 BITS = 17
 """The base-2 logarithm of the number of tokens stored per caller."""
-MOST_TEXTS = 8
+MAX_RECENT_TEXTS = 8
 """The number of recent texts whose continuations are recognised, and so the number of conversations that may interleave."""
 
 
@@ -30,14 +30,14 @@ class EarlierTexts:
 
     def __init__(self, bits: int = BITS) -> None:
         self._capacity = 1 << bits
-        self._read = ReadText(bits)
-        self._latest: deque[_Known] = deque(maxlen=MOST_TEXTS)
+        self._read = LookupIndex(bits)
+        self._latest: deque[_Known] = deque(maxlen=MAX_RECENT_TEXTS)
 
     def __len__(self) -> int:
         """Return the total number of tokens indexed so far, including evicted ones."""
         return self._read.length
 
-    def find(self, end: Sequence[TokenId]) -> Place | None:
+    def find(self, end: Sequence[TokenId]) -> NgramMatch | None:
         """Return the latest match of the longest indexed n-gram that is a suffix of `end`, or None."""
         return self._read.find(end)
 
@@ -47,10 +47,10 @@ class EarlierTexts:
         remembered = [known for known in self._latest if self._read.length - known.since <= self._capacity]
         before = max(remembered, key=lambda known: _shared(known.tokens, text), default=None)
         shared = _shared(before.tokens, text) if before is not None else 0
-        if before is None or shared <= LONGEST:
+        if before is None or shared <= MAX_MATCH_TOKENS:
             since, new = self._read.length, 0
         else:
-            since, new = before.since, shared - LONGEST  # Overlap, so that n-grams across the boundary are indexed.
+            since, new = before.since, shared - MAX_MATCH_TOKENS  # Overlap, so that n-grams across the boundary are indexed.
             if shared == len(before.tokens):
                 self._latest.remove(before)
         if shared < len(text):

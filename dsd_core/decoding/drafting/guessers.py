@@ -91,12 +91,12 @@ class MultiStep:
         self._guesser.close()
 
 
-LONGEST = 3
+MAX_NGRAM_TOKENS = 3
 """The maximum n-gram length that is looked up."""
 
 
 class NgramIndex:
-    """Maps each n-gram of up to LONGEST tokens to the token that last followed it (prompt lookup decoding).
+    """Maps each n-gram of up to MAX_NGRAM_TOKENS tokens to the token that last followed it (prompt lookup decoding).
 
     The index is updated incrementally, so a lookup takes constant time.
     """
@@ -113,7 +113,7 @@ class NgramIndex:
             self._next, common = {}, 0
         self._text = text
         for end in range(common, len(text)):
-            for length in range(1, min(LONGEST, end) + 1):
+            for length in range(1, min(MAX_NGRAM_TOKENS, end) + 1):
                 self._next[tuple(text[end - length : end])] = text[end]
 
     def after(self, tail: Sequence[TokenId]) -> dict[TokenId, int]:
@@ -121,7 +121,7 @@ class NgramIndex:
 
         N-grams inside `tail` are not indexed.
         """
-        end = (*self._text[-LONGEST:], *tail)[-LONGEST:]
+        end = (*self._text[-MAX_NGRAM_TOKENS:], *tail)[-MAX_NGRAM_TOKENS:]
         found: dict[TokenId, int] = {}
         for length in range(len(end), 0, -1):
             token = self._next.get(end[-length:])

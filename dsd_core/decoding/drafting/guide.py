@@ -12,15 +12,15 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.tree import TokenTree, TreeToken
 from dsd_core.errors import UsageError
 
-CHANCE_OF_LIKELY = 0.95
+LIKELY_TOKEN_PROBABILITY = 0.95
 """The assumed probability that a model chooses the token that spells exactly the forced text. SmolLM2 always did; other
 models may merge a quote with the next letter. `lookahead/reliability.py` calibrates it."""
 
 
-class Allowance(Protocol):
+class TokenConstraint(Protocol):
     """A grammar matcher that says which tokens may follow a partial completion. Its methods raise UsageError if matching
     fails."""
 
@@ -37,7 +37,7 @@ class Guide:
     Raises UsageError if the committed completion cannot be continued. A draft branch that cannot be continued just ends.
     """
 
-    def __init__(self, allowance: Allowance, answer_at: int) -> None:
+    def __init__(self, allowance: TokenConstraint, answer_at: int) -> None:
         self._allowance = allowance
         self._answer_at = answer_at
         self._completion = np.empty(0, dtype=np.int64)
@@ -47,7 +47,7 @@ class Guide:
         """Reset the state for a new completion."""
         self._completion = self._completion[:0]
 
-    def forced(self, tree: TokenTree, node: TreeNode) -> Sequence[TokenId]:
+    def forced(self, tree: TokenTree, node: TreeToken) -> Sequence[TokenId]:
         """Return the tokens that the grammar forces after `node`, which is the tip or one of its descendants."""
         path = self._path(tree, node)
         try:
@@ -60,15 +60,15 @@ class Guide:
                 raise
             return ()
 
-    def likely(self, tree: TokenTree, node: TreeNode) -> DraftedToken | None:
+    def likely(self, tree: TokenTree, node: TreeToken) -> DraftedToken | None:
         """Return the token that spells exactly the forced text after `node` when longer tokens are allowed too, or None."""
         try:
             token = self._allowance.likely(self._path(tree, node))
         except UsageError:
             return None
-        return None if token is None else DraftedToken(TokenId(token), CHANCE_OF_LIKELY)
+        return None if token is None else DraftedToken(TokenId(token), LIKELY_TOKEN_PROBABILITY)
 
-    def allows(self, tree: TokenTree, node: TreeNode, token: TokenId) -> bool:
+    def allows(self, tree: TokenTree, node: TreeToken, token: TokenId) -> bool:
         """Return whether the grammar allows `token` after the tree token `node`."""
         try:
             allowed = self._allowance.allowed(self._path(tree, node))
@@ -79,7 +79,7 @@ class Guide:
         place = int(np.searchsorted(allowed, token))
         return place < allowed.size and int(allowed[place]) == token
 
-    def _path(self, tree: TokenTree, node: TreeNode) -> NDArray[np.int64]:
+    def _path(self, tree: TokenTree, node: TreeToken) -> NDArray[np.int64]:
         new = tree.tokens[self._answer_at + len(self._completion) :]
         if new:
             self._completion = np.concatenate((self._completion, np.array(new, dtype=np.int64)))

@@ -18,7 +18,7 @@ from dsd_core.decoding.drafting.successors import Successors
 from dsd_core.errors import UsageError, VocabularyMismatch
 
 FORMAT = "dsd-recall-1"
-MOST_BYTES = 16 << 20
+MAX_DRAFT_CACHE_BYTES = 16 << 20
 """The maximum size of a draft cache file, in bytes."""
 WIDTH = 4
 """The number of successors stored per context. Twice as many barely improve the drafts."""

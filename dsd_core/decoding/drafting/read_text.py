@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.ids import TokenId
 
-RUNS = (8, 3, 2)
+NGRAM_LENGTHS = (8, 3, 2)
 """The n-gram lengths that are indexed, longest first. Without pairs, a cold client is no faster than plain n-gram lookup."""
-LONGEST = 16
+MAX_MATCH_TOKENS = 16
 """The maximum match length that is measured, in tokens."""
 SPARSENESS_BITS = 2
 """The base-2 logarithm of a hash table's size relative to the ring buffer's. Fuller tables have more collisions."""
@@ -24,10 +24,10 @@ _MASK = 2**64 - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class NgramMatch:
     """An n-gram match: the `matched` tokens before `position` in the indexed text equal the end of the query."""
 
-    text: "ReadText"
+    text: "LookupIndex"
     position: int
     matched: int
 
@@ -36,19 +36,19 @@ class Place:
         """The token that follows the match, or None at the end of the text."""
         return self.text.token(self.position)
 
-    def beyond(self) -> "Place":
+    def beyond(self) -> "NgramMatch":
         """Return the match extended by one token, for use after that token has been copied."""
-        return Place(self.text, self.position + 1, min(self.matched + 1, LONGEST))
+        return NgramMatch(self.text, self.position + 1, min(self.matched + 1, MAX_MATCH_TOKENS))
 
 
-class ReadText:
+class LookupIndex:
     """An n-gram index over the latest `2**bits` tokens. Positions count from the first token ever added."""
 
     def __init__(self, bits: int) -> None:
         self._size = 1 << bits
         self._shift = 64 - bits - SPARSENESS_BITS
         self._tokens = np.zeros(self._size, dtype=np.int32)
-        self._ends = {run: np.zeros(self._size << SPARSENESS_BITS, dtype=np.int32) for run in RUNS}
+        self._ends = {run: np.zeros(self._size << SPARSENESS_BITS, dtype=np.int32) for run in NGRAM_LENGTHS}
         """For each n-gram length, a table from a hash's top bits to the 1-based buffer index where that n-gram last ended."""
         self.length = 0
 
@@ -62,7 +62,7 @@ class ReadText:
         places = np.arange(start, self.length)
         latest = slice(max(0, len(tokens) - self._size), None)
         self._tokens[places[latest] % self._size] = tokens[latest]
-        for run in RUNS:
+        for run in NGRAM_LENGTHS:
             # An n-gram is useful only once its successor is known, so none ends at the last token yet.
             first = max(start - 1, run - 1, self.length - self._size + run - 1)
             if first < self.length - 1:
@@ -76,21 +76,21 @@ class ReadText:
             return None
         return TokenId(int(self._tokens[position % self._size]))
 
-    def find(self, end: Sequence[TokenId]) -> Place | None:
+    def find(self, end: Sequence[TokenId]) -> NgramMatch | None:
         """Return the latest match of the longest indexed n-gram that is a suffix of `end`, or None."""
-        for run in RUNS:
+        for run in NGRAM_LENGTHS:
             if len(end) >= run:
                 place = int(self._ends[run][_hash(end[-run:]) >> self._shift])
                 position = self.length - (self.length - place) % self._size  # the latest position at that index
                 matched = self._common(end, position)
                 if matched >= run:
-                    return Place(self, position, matched)
+                    return NgramMatch(self, position, matched)
         return None
 
     def _common(self, end: Sequence[TokenId], position: int) -> int:
         """Return how many tokens before `position` match the suffix of `end`."""
         matched = 0
-        for token in reversed(end[-LONGEST:]):
+        for token in reversed(end[-MAX_MATCH_TOKENS:]):
             if self.token(position - matched - 1) != token:
                 break
             matched += 1

@@ -13,18 +13,18 @@ from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import HitRate, HitRates
 from dsd_core.decoding.drafting.contexts import MAX_CANDIDATES, Candidates, Contexts, Proposal
 from dsd_core.decoding.drafting.earlier_texts import EarlierTexts
-from dsd_core.decoding.drafting.read_text import LONGEST, Place, ReadText
+from dsd_core.decoding.drafting.read_text import MAX_MATCH_TOKENS, LookupIndex, NgramMatch
 from dsd_core.decoding.drafting.successors import WIDTH, Successor, Successors
 from dsd_core.decoding.events import DraftedToken, DraftKind
 from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import NodeId, TokenId
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.ids import TokenId, TreeTokenId
+from dsd_core.decoding.tree import TokenTree, TreeToken
 
-RAREST = 0.005
+MIN_CANDIDATE_PROBABILITY = 0.005
 """The minimum probability at which a candidate is added to the tree."""
-MOST_BETS = 4096
+MAX_PENDING_LOOKUPS = 4096
 """The maximum number of prompt lookup drafts per session that are tracked until verification."""
-_PRIORS = {2: 0.3, 3: 0.4, 4: 0.5, 6: 0.6, 9: 0.8, 15: 0.9, LONGEST: 0.95}
+_PRIORS = {2: 0.3, 3: 0.4, 4: 0.5, 6: 0.6, 9: 0.8, 15: 0.9, MAX_MATCH_TOKENS: 0.95}
 """The prior acceptance probability of a prompt lookup draft, keyed by the upper bound of its match length."""
 
 Kind = tuple[int, str]
@@ -32,7 +32,7 @@ Kind = tuple[int, str]
 
 
 @dataclass(slots=True)
-class Memory:
+class DraftCache:
     """The draft cache of one caller for one model. Callers do not share it, so it cannot leak their completions."""
 
     successors: Successors = field(default_factory=Successors)
@@ -49,19 +49,19 @@ class Memory:
 class _PendingLookup:
     """A pending prompt lookup draft: the prediction that the text continues as it does at `place`."""
 
-    place: Place
+    place: NgramMatch
     kind: Kind
 
 
 class Recall:
     """Drafts for one session from the caller's draft cache, and updates that cache from the session's verdicts."""
 
-    def __init__(self, memory: Memory, rule: ChoiceRule, positions: int) -> None:
+    def __init__(self, memory: DraftCache, rule: ChoiceRule, positions: int) -> None:
         """Create the drafter for a session with a context length of `positions` tokens."""
         self._memory = memory
         self._rule = rule
-        self._text = ReadText(max(6, positions.bit_length()))
-        self._pending: dict[NodeId, _PendingLookup] = {}
+        self._text = LookupIndex(max(6, positions.bit_length()))
+        self._pending: dict[TreeTokenId, _PendingLookup] = {}
 
     # -- what happened -------------------------------------------------------------------------------------------------
 
@@ -71,14 +71,14 @@ class Recall:
         self._text.read(tokens[known:])
         self._pending.clear()
 
-    def learn(self, tree: TokenTree, node: TreeNode, verdict: Verdict) -> None:
+    def learn(self, tree: TokenTree, node: TreeToken, verdict: Verdict) -> None:
         """Cache a verdict's top tokens as the successors of `node`, unless it has none or a small top-k has truncated them."""
         params = self._rule.params
         tells_of_others = params.temperature == 0 or not 0 < params.top_k < WIDTH
         if verdict.top and tells_of_others:
             self._memory.successors.learn(tree[node.parent].token, node.token, self._as_at_temperature_one(verdict))
 
-    def decide(self, tip: TreeNode, token: TokenId) -> None:
+    def decide(self, tip: TreeToken, token: TokenId) -> None:
         """Record that `token` was committed after `tip`, and score the lookup draft for that position."""
         lookup = self._pending.pop(tip.id, None)
         if lookup is not None:
@@ -102,7 +102,7 @@ class Recall:
 
     # -- drafts --------------------------------------------------------------------------------------------------------
 
-    def after(self, tree: TokenTree, node: TreeNode) -> Candidates:
+    def after(self, tree: TokenTree, node: TreeToken) -> Candidates:
         """Return the candidates after `node`, which is the tip or one of its descendants, best first."""
         chances = self._memory.chances(tree[node.parent].token, node.token)
         copied, place = None, self._place(tree, node)
@@ -110,22 +110,22 @@ class Recall:
             self._copy(node.id, place, copied, chances)
         return _candidates(chances, self._rule, node.position + 1, copied)
 
-    def _place(self, tree: TokenTree, node: TreeNode) -> Place | None:
+    def _place(self, tree: TokenTree, node: TreeToken) -> NgramMatch | None:
         """Return the match to copy from after `node`: the one that it was itself copied from, or else the longest."""
         above = self._pending.get(node.parent)
         if above is not None and above.place.next == node.token:
             return above.place.beyond()
-        end = tree.last_tokens(node.id, LONGEST)
+        end = tree.last_tokens(node.id, MAX_MATCH_TOKENS)
         places = (self._text.find(end), self._memory.earlier.find(end))
         return max(filter(None, places), key=lambda place: place.matched, default=None)
 
-    def _copy(self, node: NodeId, place: Place, copied: TokenId, chances: dict[TokenId, float]) -> None:
+    def _copy(self, node: TreeTokenId, place: NgramMatch, copied: TokenId, chances: dict[TokenId, float]) -> None:
         """Set the copied token's probability to the hit rate of its class, and rescale the other candidates."""
         best = max(chances, key=chances.__getitem__, default=None)
         expected = "unknown" if best is None else "best" if best == copied else "other" if copied in chances else "new"
         bucket = min(length for length in _PRIORS if length >= place.matched)
         lookup = self._pending[node] = _PendingLookup(place, (bucket, expected))
-        if len(self._pending) > MOST_BETS:
+        if len(self._pending) > MAX_PENDING_LOOKUPS:
             del self._pending[next(iter(self._pending))]
         chance = self._rate(lookup.kind).value
         before = min(chances.pop(copied, 0.0), 0.999)
@@ -137,7 +137,7 @@ class Recall:
         return self._memory.rates.setdefault(kind, HitRate(_PRIORS[kind[0]]))
 
 
-def likely_after(memory: Memory, rule: ChoiceRule, before: TokenId, last: TokenId, *, position: int) -> Candidates:
+def likely_after(memory: DraftCache, rule: ChoiceRule, before: TokenId, last: TokenId, *, position: int) -> Candidates:
     """Return the draft cache's candidates for `position`, which follows the tokens `before` and `last`, best first."""
     return _candidates(memory.chances(before, last), rule, position)
 
@@ -149,7 +149,7 @@ def _candidates(chances: dict[TokenId, float], rule: ChoiceRule, position: int, 
     return tuple(
         DraftedToken(token, min(chance, 1.0), DraftKind.COPY if token == copied else DraftKind.MEMORY)
         for token, chance in best
-        if chance >= RAREST
+        if chance >= MIN_CANDIDATE_PROBABILITY
     )
 
 
@@ -163,13 +163,13 @@ def _with_noise(chances: dict[TokenId, float], rule: ChoiceRule, position: int) 
     return {token: weight / total for token, weight in weights.items()}
 
 
-class Beside:
+class DraftCacheMerger:
     """Adds the draft cache's best missing candidate to a drafter's proposals, ranked by the hit rate of such additions.
 
     Where the drafter proposes nothing, the cache's candidates are used as they are.
     """
 
-    def __init__(self, memory: Memory, rule: ChoiceRule) -> None:
+    def __init__(self, memory: DraftCache, rule: ChoiceRule) -> None:
         self._memory = memory
         self._rule = rule
         self._rates = HitRates(prior=0.05)

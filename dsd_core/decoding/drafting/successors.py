@@ -25,7 +25,7 @@ PAIR, LAST = (0.6, 0.65), (0.27, 0.5)
 one-token contexts. Fitted on SmolLM2's completions of instructions."""
 PAIR_BENEATH, LAST_BENEATH = (0.38, 0.65), (0.15, 0.5)
 """The acceptance rate coefficients (a, b) for entries of the base cache, which was built from other texts."""
-LEAST_LOG_PROB = -20.0
+MIN_LOG_PROB = -20.0
 """The floor for cached log-probabilities, in nats. Less likely tokens are never drafted."""
 
 Array = NDArray[Any]
@@ -116,7 +116,7 @@ def _pair(before: TokenId, last: TokenId) -> int:
 
 def _pack(successors: Sequence[Successor]) -> bytes:
     tokens = [token for token, _ in successors]
-    log_probs = [max(log_prob, LEAST_LOG_PROB) for _, log_prob in successors]
+    log_probs = [max(log_prob, MIN_LOG_PROB) for _, log_prob in successors]
     return _PACKING[len(tokens)].pack(*tokens, *log_probs)
 
 

@@ -6,11 +6,11 @@ tokens per second wins: the tree grows wide where rows are cheap, and stays smal
 
 from collections.abc import Callable, Sequence
 
-from dsd_core.decoding.ids import NodeId, TokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Verify, View
 from dsd_core.decoding.lookahead.reliability import Reliability
-from dsd_core.decoding.tree import TreeNode
+from dsd_core.decoding.tree import TreeToken
 
 WORTH = 1.1
 """The minimum gain of drafts as a multiple of their cost. It is above 1 because costs are measured with noise."""
@@ -32,7 +32,7 @@ class BestTree:
         frame_seconds: float = 1.0,
         node_seconds: float = 0.0,
         extra: Callable[[int], float] | None = None,
-    ) -> tuple[NodeId, ...]:
+    ) -> tuple[TreeTokenId, ...]:
         """Choose up to `most` drafts, parents first. The tip alone takes `frame_seconds`, and a larger frame `extra(rows)`
         more, or else `node_seconds` more per draft."""
         tip, (position, sent, promised) = view.tree.tip.position, self._sent
@@ -41,9 +41,9 @@ class BestTree:
         queue = DraftQueue(view.tree, self._reliability, view.draft_after)
         queue.refresh()
         trust = 1.0 if view.asks else self._reliability.of_frames()
-        costs = [WORTH * (extra(n + 2) if extra else (n + 1) * node_seconds) for n in range(min(most, view.room))]
+        costs = [WORTH * (extra(n + 2) if extra else (n + 1) * node_seconds) for n in range(min(most, view.free_slots))]
         cheapest = min((cost / count for count, cost in enumerate(costs, 1)), default=0.0)
-        drafts, expected, best_rate = list[NodeId](), 0.0, 1 / frame_seconds
+        drafts, expected, best_rate = list[TreeTokenId](), 0.0, 1 / frame_seconds
         self._sent = (tip, 0, 0.0)
         for cost in costs:
             best = queue.best_unsent(lambda token: not tip < token.position <= view.deepest)
@@ -71,5 +71,5 @@ class TreeAtATime(Lookahead):
         # Drafts in the prompt's frame would delay the first token.
         return (Verify(view.lanes[0].id, () if view.is_prompt else self._tree.choose(view, self._drafts)),)
 
-    def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
+    def on_judged(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         self._reliability.on_judged(candidates, choice)

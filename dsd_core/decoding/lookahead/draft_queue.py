@@ -5,16 +5,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import exp, log
 
-from dsd_core.decoding.ids import ROOT, NodeId
+from dsd_core.decoding.ids import ROOT, TreeTokenId
 from dsd_core.decoding.lookahead.reliability import Reliability
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.tree import TokenTree, TreeToken
 
 
 @dataclass(frozen=True, slots=True)
 class Prospect:
     """A tree token and the probability that it will be committed, given the tip."""
 
-    node: TreeNode
+    node: TreeToken
     probability: float
 
 
@@ -27,19 +27,19 @@ class DraftQueue:
     """
 
     def __init__(
-        self, tree: TokenTree, reliability: Reliability, draft_after: Callable[[TreeNode], None] | None = None
+        self, tree: TokenTree, reliability: Reliability, draft_after: Callable[[TreeToken], None] | None = None
     ) -> None:
         self._tree = tree
         self._reliability = reliability
         self._draft_after = draft_after
-        self._worth: dict[NodeId, float] = {}
+        self._worth: dict[TreeTokenId, float] = {}
         self._latest = ROOT
         self._tip = ROOT
         self._expected: float | None = None
         """The cached result of `expected`; None after the tip has moved."""
-        self._unsent: list[tuple[float, NodeId]] = []
-        self._ends: list[tuple[float, NodeId]] = []
-        self._bare: list[tuple[float, NodeId]] = []
+        self._unsent: list[tuple[float, TreeTokenId]] = []
+        self._ends: list[tuple[float, TreeTokenId]] = []
+        self._bare: list[tuple[float, TreeTokenId]] = []
         """Tree tokens for which `draft_after` has not been called."""
 
     def refresh(self) -> None:
@@ -65,7 +65,7 @@ class DraftQueue:
         """An upper bound on the number of unsent drafts."""
         return len(self._unsent)
 
-    def best_unsent(self, is_done: Callable[[TreeNode], bool]) -> Prospect | None:
+    def best_unsent(self, is_done: Callable[[TreeToken], bool]) -> Prospect | None:
         """Return the likeliest draft, discarding those for which `is_done` holds."""
         best = self._best(self._unsent, is_done)
         while self._draft_after is not None and (bare := self._best(self._bare, lambda token: False)) is not None:
@@ -77,14 +77,14 @@ class DraftQueue:
             best = self._best(self._unsent, is_done)
         return best
 
-    def expected(self, is_done: Callable[[TreeNode], bool]) -> float:
+    def expected(self, is_done: Callable[[TreeToken], bool]) -> float:
         """Return how many of the unsent drafts the target is expected to commit."""
         if self._expected is None:
             waiting = (worth for worth, token in self._unsent if token in self._tree and not is_done(self._tree[token]))
             self._expected = sum(map(self._chance, waiting))
         return self._expected
 
-    def best_end(self, is_done: Callable[[TreeNode], bool]) -> Prospect | None:
+    def best_end(self, is_done: Callable[[TreeToken], bool]) -> Prospect | None:
         """Return the likeliest leaf, which may be the tip, discarding those for which `is_done` holds."""
         return self._best(self._ends, is_done)
 
@@ -98,7 +98,7 @@ class DraftQueue:
         """Remove the leaf that `best_end` returned."""
         heapq.heappop(self._ends)
 
-    def _best(self, queue: list[tuple[float, NodeId]], is_done: Callable[[TreeNode], bool]) -> Prospect | None:
+    def _best(self, queue: list[tuple[float, TreeTokenId]], is_done: Callable[[TreeToken], bool]) -> Prospect | None:
         while queue:
             worth, token = queue[0]
             if token in self._tree and not is_done(self._tree[token]):
@@ -109,7 +109,7 @@ class DraftQueue:
     def _chance(self, worth: float) -> float:
         return exp(-worth - self._worth[self._tree.tip.id])
 
-    def _add(self, token: TreeNode) -> None:
+    def _add(self, token: TreeToken) -> None:
         self._latest = token.id
         above = self._worth.get(token.parent)
         if above is not None:

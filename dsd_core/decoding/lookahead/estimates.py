@@ -13,7 +13,7 @@ from dsd_core.decoding.lookahead.contention import Contention
 from dsd_core.decoding.lookahead.cost_model import CostModel
 from dsd_core.decoding.lookahead.plan import Measurements
 from dsd_core.decoding.lookahead.reliability import Reliability
-from dsd_core.decoding.tree import TreeNode
+from dsd_core.decoding.tree import TreeToken
 
 ROW_SHARE, BRANCH_SHARE = 0.2, 0.1
 """The assumed relative cost of one more row in a pass without an advertised curve, and of one more branch in a draft step."""
@@ -23,7 +23,7 @@ FIRST_FRAMES = 4
 """The most frames per round trip while nothing but a prefill has been timed."""
 CARRIED, DRAFTED = 1.0, 0.5
 """The share of a run of accepted drafts that a frame delays by competing with other frames, and with the drafter."""
-LEAST_SERVICE_SECONDS = 0.001
+MIN_SERVICE_SECONDS = 0.001
 """The shortest interval between frames. A stage that claims to be faster would get a frame for every draft."""
 MIN_SHARING = 0.3
 """The contention exponent from which processes count as sharing cores."""
@@ -118,7 +118,7 @@ class Estimates:
 
     def service(self, nodes: int) -> float:
         """Predict the seconds for which a frame of so many rows occupies the bottleneck."""
-        seconds = max(self._bottleneck_share * self.target.seconds(nodes) * (1 + self._queueing), LEAST_SERVICE_SECONDS)
+        seconds = max(self._bottleneck_share * self.target.seconds(nodes) * (1 + self._queueing), MIN_SERVICE_SECONDS)
         return seconds if self.target.samples or any(self._costs.stages) else max(seconds, self.round_trip(1) / FIRST_FRAMES)
 
     def round_trip(self, nodes: int) -> float:
@@ -190,5 +190,5 @@ class Estimates:
         self._drafts_per_frame += SMOOTHING * (self._new_drafts - self._drafts_per_frame)
         self._new_drafts = 0
 
-    def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
+    def on_judged(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         self.reliability.on_judged(candidates, choice)

@@ -6,7 +6,7 @@ blocking speculation would have needed for the very same tokens, and keeps a run
 
 from dataclasses import dataclass
 
-TOKENS, MOST_TOKENS = 24, 3072
+MIN_FALLBACK_TOKENS, MAX_FALLBACK_TOKENS = 24, 3072
 """The shortest and the longest fallback, in tokens. Each fallback in a row is twice as long as the one before."""
 MAX_DEFICIT, MAX_CREDIT = 3.0, 6.0
 """The rounds that pipelining may fall behind, and the most that it can save up."""
@@ -18,7 +18,7 @@ class Guard:
 
     engaged: bool = False
     engagements: int = 0
-    _backoff: int = TOKENS
+    _backoff: int = MIN_FALLBACK_TOKENS
     _engaged_tokens: int = 0
     _rounds_ahead: float = 0.0
     _accepted: int = 0
@@ -46,7 +46,7 @@ class Guard:
         if self.engaged:
             self._engaged_tokens += 1
             if self._engaged_tokens >= self._backoff:
-                self.engaged, self._backoff = False, min(2 * self._backoff, MOST_TOKENS)
+                self.engaged, self._backoff = False, min(2 * self._backoff, MAX_FALLBACK_TOKENS)
         elif self._last is not None and not self._accepted:
             self._rounds_ahead += 1
 
@@ -56,7 +56,7 @@ class Guard:
             self._rounds_ahead -= min((now - self._last) / max(round_seconds, 1e-9), MAX_DEFICIT)
         self._last = now
         if self._rounds_ahead >= MAX_CREDIT:
-            self._rounds_ahead, self._backoff = MAX_CREDIT, TOKENS
+            self._rounds_ahead, self._backoff = MAX_CREDIT, MIN_FALLBACK_TOKENS
         elif self._rounds_ahead < -MAX_DEFICIT:
             self.engaged, self._engaged_tokens, self._rounds_ahead = True, 0, 0.0
             self.engagements += 1

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from math import inf
 
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
-from dsd_core.decoding.frames import ComputeTime, in_frames
-from dsd_core.decoding.ids import LaneId, NodeId
+from dsd_core.decoding.frames import ComputeTime, split_into_frames
+from dsd_core.decoding.ids import LaneId, TreeTokenId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.policy import View
@@ -20,7 +20,7 @@ LATENESS = 0.02
 class Passage:
     """A frame's predicted passage through the bottleneck. Durations are in seconds."""
 
-    nodes: frozenset[NodeId]
+    nodes: frozenset[TreeTokenId]
     """The frame's rows; for a chunked prefill, those of the last chunk."""
     sent_at: float
     service: float
@@ -59,7 +59,7 @@ class StageQueue:
         self.sent_at = passage.sent_at
         self.passages.append(passage)
 
-    def answer(self, nodes: Collection[NodeId | None], now: float) -> Passage | None:
+    def answer(self, nodes: Collection[TreeTokenId | None], now: float) -> Passage | None:
         """Remove and return the frame with these rows, if it is known. Drop earlier frames and reschedule later ones."""
         if not any(passage.nodes.intersection(nodes) for passage in self.passages):
             return None
@@ -111,19 +111,19 @@ class InFlight:
                 self.estimates.assume(self.advertised.get(view.lanes[0].id, UNKNOWN_COSTS))
             self._leading = view.lanes[0].id
 
-    def send(self, view: View, lane: Lane, drafts: Sequence[NodeId]) -> None:
+    def send(self, view: View, lane: Lane, drafts: Sequence[TreeTokenId]) -> None:
         """Record that `drafts` are sent now, behind any of their ancestors that the lane lacks."""
         path, missing = lane.missing_path(view.tree), lane.missing_drafts(view.tree, drafts)
         rows = [token.id for token in (*path, *missing)]
         service = self.estimates.service(len(rows))
         rest = self.estimates.round_trip(len(rows)) - service
         is_usual = len(path) <= 1 and not view.is_prompt and not (self.is_drafting and self.is_disturbed)
-        last = frozenset(in_frames(rows, 1 + len(missing), view.chunk)[-1])
+        last = frozenset(split_into_frames(rows, 1 + len(missing), view.chunk)[-1])
         load = self.estimates.target.seconds(len(rows)) / (service + rest)
         work = (self._frame_seconds, self._draft_seconds)
         self.stages[lane.id].send(Passage(last, view.now, service, rest, is_usual, load=load, work_before=work))
 
-    def answer(self, lane: LaneId, nodes: Sequence[NodeId | None], time: ComputeTime, now: float) -> None:
+    def answer(self, lane: LaneId, nodes: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         """Record the verdicts for these rows. A frame that lost rows on its way has no single size, and is not timed."""
         self._advance(now)
         passage = self.stages[lane].answer(nodes, now)

@@ -5,18 +5,18 @@ from dataclasses import replace
 
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.frames import ComputeTime
-from dsd_core.decoding.ids import LaneId, NodeId, TokenId
+from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.best_tree import BestTree
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE, MIN_SHARING, Estimates
 from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.plan import best_blocking, plan
 from dsd_core.decoding.lookahead.policy import Blocking, DraftLimit, Lookahead, Move, Verify, View
-from dsd_core.decoding.tree import TreeNode
+from dsd_core.decoding.tree import TreeToken
 
 FIRST_DRAFTS = 4
 """The longest run of drafts while no costs are known."""
-MOST_OF_BEST = 3
+MAX_RUN_FACTOR = 3
 """The longest run, as a multiple of the best fixed length. Only a confident drafter gets that far."""
 PROBE_AFTER, PROBE_SOON = 64, 4
 """Tokens without a draft after which one is made anyway, to measure the drafter; the fewer if it almost pays."""
@@ -56,7 +56,7 @@ class OneAtATime(Lookahead):
         if (proposals or view.drafting) and not view.is_prompt and view.now < self._drafts_overdue_at:
             self.wake_at = self._drafts_overdue_at
             return proposals
-        drafts: tuple[NodeId, ...] = ()
+        drafts: tuple[TreeTokenId, ...] = ()
         if self._estimates.known and not view.is_prompt:
             measured = self._estimates.measurements()
             most = min(self._max_rows, len(measured.sizes)) - 1
@@ -98,10 +98,10 @@ class OneAtATime(Lookahead):
         if not self._is_prefilling:
             self._estimates.on_drafted(1, seconds / max(1, tokens), alone=not self._in_flight.load)
 
-    def on_verdicts(self, lane: LaneId, nodes: Sequence[NodeId | None], time: ComputeTime, now: float) -> None:
+    def on_verdicts(self, lane: LaneId, nodes: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         self._in_flight.answer(lane, nodes, time, now)
 
-    def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
+    def on_judged(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         self._estimates.on_judged(candidates, choice)
 
     def on_committed(self) -> None:
@@ -125,5 +125,5 @@ class BestLength:
             if_luckier = best_blocking(replace(measured, acceptance=min(measured.acceptance + 0.25, 0.8)))
             is_close = if_luckier.seconds_a_token < CLEAR_GAIN * measured.round_trip_seconds
             return DraftLimit(min(estimates.undrafted // (PROBE_SOON if is_close else PROBE_AFTER), 1, longest))
-        most = max(1.0, MOST_OF_BEST * estimates.reliability.of_first_candidates())
+        most = max(1.0, MAX_RUN_FACTOR * estimates.reliability.of_first_candidates())
         return DraftLimit(min(round(most * best.lookahead), longest, len(measured.sizes) - 1), best.least)

@@ -13,7 +13,7 @@ WORTH = 1.2
 """The factor of the threshold, fitted in simulation. Doubling it costs 1 to 3 % and saves a quarter of the wasted rows."""
 FIRST = 0.3
 """The threshold of a frame's first row, as a share of that of the others. One threshold for all was 5 % slower."""
-LONGEST_DRAFT = 24
+MAX_DRAFT_LENGTH = 24
 """The largest k that is considered for blocking speculation."""
 DRIFT = 0.1
 """The relative change of a measurement that calls for a new plan."""
@@ -143,7 +143,7 @@ def best_blocking(measured: Measurements) -> BestBlocking:
     p, draft = measured.acceptance, measured.draft_seconds
     seconds, k = min(
         ((k * draft + measured.round_trip_seconds + measured.extra(k + 1)) * (1 - p) / (1 - p ** (k + 1)), k)
-        for k in range(min(len(measured.sizes), LONGEST_DRAFT + 1))
+        for k in range(min(len(measured.sizes), MAX_DRAFT_LENGTH + 1))
     )
     cost = draft + measured.extra(max(k, 1) + 1) / max(k, 1)
     return BestBlocking(k, seconds, least=min(cost / max(p * seconds, 1e-9), 1.0))

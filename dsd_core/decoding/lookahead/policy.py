@@ -10,9 +10,9 @@ from typing import Protocol
 
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.frames import ComputeTime
-from dsd_core.decoding.ids import LaneId, NodeId, TokenId
+from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lane import Lane
-from dsd_core.decoding.tree import TokenTree, TreeNode
+from dsd_core.decoding.tree import TokenTree, TreeToken
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class View:
     """The KV cache positions that the stages have reserved."""
     chunk: int
     """The maximum number of rows per frame. More are split into several frames."""
-    draft_after: Callable[[TreeNode], None] | None = None
+    draft_after: Callable[[TreeToken], None] | None = None
     """Adds lookup drafts and grammar-forced tokens after a tree token; None if the session has neither."""
     asks: bool = True
     """There is a drafter that answers `Propose`."""
@@ -43,11 +43,11 @@ class View:
         """Whether the tip has been sent to the leading lane."""
         return self.lanes[0].has_seen(self.tree.tip.id)
 
-    def is_sent(self, node: NodeId) -> bool:
+    def is_sent(self, node: TreeTokenId) -> bool:
         """Whether a tree token has been sent to any serving lane."""
         return any(lane.has_seen(node) for lane in self.lanes)
 
-    def end_of_what_is_certain(self) -> TreeNode:
+    def last_forced_token(self) -> TreeToken:
         """Return the last token that the grammar forces after the tip, or else the tip."""
         token = self.tree.tip
         while self.draft_after is not None:
@@ -63,21 +63,21 @@ class View:
         return self.tree.tip.position + self.remaining - 1
 
     @cached_property
-    def room(self) -> int:
+    def free_slots(self) -> int:
         """How many more drafts fit into the stages' KV caches."""
         held = {draft for lane in self.lanes for draft in lane.drafts(self.tree)}
         return self.capacity - len(self.tree.tokens) - len(held)
 
-    def has_room(self, drafts: int) -> bool:
+    def has_capacity(self, drafts: int) -> bool:
         """Return whether `drafts` more tokens fit into the KV caches. The first test avoids counting those in flight."""
-        return drafts <= self.capacity - len(self.tree) + 1 or drafts <= self.room
+        return drafts <= self.capacity - len(self.tree) + 1 or drafts <= self.free_slots
 
 
 @dataclass(frozen=True, slots=True)
 class Propose:
     """Draft up to `candidates` branches of up to `steps` tokens after each parent, down to a joint probability of `least`."""
 
-    parents: tuple[NodeId, ...]
+    parents: tuple[TreeTokenId, ...]
     steps: int
     candidates: int = 1
     least: float = 0.0
@@ -88,7 +88,7 @@ class Verify:
     """Send these drafts for verification, parents first, behind any ancestors that the lane lacks."""
 
     lane: LaneId
-    drafts: tuple[NodeId, ...] = ()
+    drafts: tuple[TreeTokenId, ...] = ()
 
 
 Move = Propose | Verify
@@ -109,10 +109,10 @@ class Lookahead:
     def on_drafted(self, tokens: int, seconds: float) -> None:
         """The drafter proposed `tokens` tokens in `seconds`. Requests made during the prefill are not reported."""
 
-    def on_verdicts(self, lane: LaneId, nodes: Sequence[NodeId | None], time: ComputeTime, now: float) -> None:
+    def on_verdicts(self, lane: LaneId, nodes: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         """Verdicts arrived for these rows (None for a forgotten one), on which the stages spent `time`."""
 
-    def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
+    def on_judged(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         """The target chose `choice` at a position with at least one drafted candidate."""
 
     def on_committed(self) -> None:
@@ -177,11 +177,11 @@ class Blocking(Lookahead):
             return (Verify(view.lanes[0].id), *proposal)
         if view.drafting or proposal:
             return proposal
-        room = view.room if self._most is None else min(view.room, self._most)
+        room = view.free_slots if self._most is None else min(view.free_slots, self._most)
         return (Verify(view.lanes[0].id, tuple(token.id for token in view.tree.drafts())[:room]),)
 
     def proposal(self, view: View) -> tuple[Propose, ...]:
-        end = view.end_of_what_is_certain()
+        end = view.last_forced_token()
         if view.drafting or end.expanded or end.children or (view.is_prompt and self._shares_cores):
             return ()
         stretch = self._length.next()

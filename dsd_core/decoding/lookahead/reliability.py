@@ -8,13 +8,13 @@ from functools import partial
 
 from dsd_core.decoding.drafting.belief import HitRate
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.tree import TreeNode
+from dsd_core.decoding.tree import TreeToken
 
 EDGES = (0.01, 0.03, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.97)
 """The edges of the calibration bins: closer where a small difference changes a branch's value."""
-SUREST = 0.99
+MAX_CONFIDENCE = 0.99
 """The maximum probability of a draft. Certainty would leave nothing for its siblings."""
-LEAST_TRUST = 1 / 3
+MIN_TRUST = 1 / 3
 """The minimum of `of_frames`. With less, no draft might be sent that could raise it again."""
 
 _Record = partial(HitRate, 1.0, weight=2.0, memory=256)
@@ -34,12 +34,12 @@ class Reliability:
     @property
     def acceptance(self) -> float:
         """p: the share of positions at which the drafter's first candidate is right, below 1."""
-        return min(self._acceptance.value, SUREST)
+        return min(self._acceptance.value, MAX_CONFIDENCE)
 
     def belief(self, rank: int, confidence: float) -> float:
         """Return the probability that the target chooses this candidate, given that it chose its ancestors."""
         record = self._candidates.get((rank, bisect(EDGES, confidence)))
-        return min(confidence * (record.value if record is not None else 1.0), SUREST)
+        return min(confidence * (record.value if record is not None else 1.0), MAX_CONFIDENCE)
 
     def of_first_candidates(self) -> float:
         """Return the ratio of accepted to predicted first candidates, at most 1."""
@@ -47,7 +47,7 @@ class Reliability:
 
     def of_frames(self) -> float:
         """Return the ratio of accepted to predicted drafts per frame, at most 1."""
-        return min(max(self._frames.value, LEAST_TRUST), 1.0)
+        return min(max(self._frames.value, MIN_TRUST), 1.0)
 
     def judge_frame(self, expected: float, came_true: int) -> None:
         self._frames.judge(came_true, expected)
@@ -58,7 +58,7 @@ class Reliability:
             self._first_candidates.judge(right, confidence)
             self._acceptance.judge(right)
 
-    def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
+    def on_judged(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         """Record the target's choice at a position for which `candidates` were drafted."""
         for draft in candidates:
             self.judge(draft.rank, draft.confidence, right=draft.token == choice)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from dsd_core.decoding.drafting.contexts import CANDIDATES as CANDIDATES
 from dsd_core.decoding.frames import ComputeTime
-from dsd_core.decoding.ids import LaneId, NodeId, TokenId
+from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue, Prospect
@@ -23,11 +23,11 @@ from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.plan import Measurements, Plan, best_blocking, plan
 from dsd_core.decoding.lookahead.policy import Move, Propose, Verify, View
-from dsd_core.decoding.tree import TreeNode
+from dsd_core.decoding.tree import TreeToken
 
-MOST_BRANCHES = 8
+MAX_STEP_BRANCHES = 8
 """The maximum number of tree tokens that one draft step continues from."""
-MOST_DRAFTS = 1024
+MAX_DRAFTS = 1024
 """The maximum number of drafts in a session's tree."""
 NEAR_BEST = 0.3
 """The minimum probability of a branch that joins a draft step, as a share of the likeliest one's."""
@@ -105,11 +105,11 @@ class Streaming(OneAtATime):
 
     def _propose(self, view: View, queue: DraftQueue) -> list[Propose]:
         """Draft one step after the likeliest leaf, and after others that gain more than the longer step loses."""
-        if view.drafting or not self._may_draft(view) or len(view.tree) - len(view.tree.tokens) > MOST_DRAFTS:
+        if view.drafting or not self._may_draft(view) or len(view.tree) - len(view.tree.tokens) > MAX_DRAFTS:
             return []
         enough = self._plan.first_threshold if view.tip_sent else min(self._plan.first_threshold, self._plan.hold)
         share, leaves, total = self._estimates.branch_share, self._leaves, 0.0
-        while len(leaves) < MOST_BRANCHES:
+        while len(leaves) < MAX_STEP_BRANCHES:
             leaf = queue.best_end(lambda token: token.expanded or not view.tree.tip.position <= token.position < view.deepest)
             if leaf is None or leaf.probability < max(enough, share * total / (1 + share * max(0, len(leaves) - 1))):
                 break
@@ -154,7 +154,7 @@ class Streaming(OneAtATime):
         if not estimates.known or self._raises_ttft(view, estimates.target.exponents[0]):
             return False
         best = queue.best_unsent(self._is_done(view))
-        if best is None or best.probability < self._plan.first_threshold or not view.has_room(self._leaving + 1):
+        if best is None or best.probability < self._plan.first_threshold or not view.has_capacity(self._leaving + 1):
             return False
         stage = self._in_flight.stages[self._soonest(view).id]
         # A frame leaves once its drafts have lost as much by waiting as it will cost others: the rule for delayed
@@ -172,10 +172,10 @@ class Streaming(OneAtATime):
 
     def _frame(self, view: View, queue: DraftQueue, *, carries_tip: bool) -> Verify:
         """Fill a frame with the likeliest unsent drafts. None joins the prompt, where it would delay the first token."""
-        lane, drafts = self._soonest(view), list[NodeId]()
+        lane, drafts = self._soonest(view), list[TreeTokenId]()
         rows = 1 if carries_tip and view.is_prompt else self._frame_rows
         self._leaving += carries_tip
-        while len(drafts) + carries_tip < rows and view.has_room(self._leaving + 1):
+        while len(drafts) + carries_tip < rows and view.has_capacity(self._leaving + 1):
             best = queue.best_unsent(self._is_done(view))
             if best is None or ((drafts or carries_tip) and best.probability < self._plan.threshold):
                 break
@@ -185,7 +185,7 @@ class Streaming(OneAtATime):
         self._in_flight.send(view, lane, drafts)
         return Verify(lane.id, tuple(drafts))
 
-    def _is_done(self, view: View) -> Callable[[TreeNode], bool]:
+    def _is_done(self, view: View) -> Callable[[TreeToken], bool]:
         """Return a test for drafts that need not be sent."""
         tip, deepest = view.tree.tip.position, view.deepest
         return lambda token: not tip < token.position <= deepest or view.is_sent(token.id)
@@ -195,11 +195,11 @@ class Streaming(OneAtATime):
             return super().on_drafted(tokens, seconds)
         self._estimates.on_drafted(len(self._leaves), seconds, alone=not self._in_flight.load)
 
-    def on_verdicts(self, lane: LaneId, nodes: Sequence[NodeId | None], time: ComputeTime, now: float) -> None:
+    def on_verdicts(self, lane: LaneId, nodes: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         super().on_verdicts(lane, nodes, time, now)
         self._has_news = True
 
-    def on_judged(self, candidates: Sequence[TreeNode], choice: TokenId) -> None:
+    def on_judged(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         super().on_judged(candidates, choice)
         self._guard.on_judged(right=any(draft.rank == 0 and draft.token == choice for draft in candidates))
 

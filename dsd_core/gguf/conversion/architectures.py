@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel
 from dsd_core.gguf.format import Value
 
-OUTER = {
+GLOBAL_TENSORS = {
     "model.embed_tokens.weight": "token_embd.weight",
     "model.norm.weight": "output_norm.weight",
     "lm_head.weight": "output.weight",
 }
-INNER = {
+LAYER_TENSORS = {
     "input_layernorm.weight": "attn_norm.weight",
     "self_attn.q_proj.weight": "attn_q.weight",
     "self_attn.k_proj.weight": "attn_k.weight",
@@ -30,9 +30,9 @@ INNER = {
 """GGUF's names for the tensors of a layer."""
 DERIVED = ".rotary_emb.inv_freq"
 """The ending of tensors that old checkpoints store although they follow from the config."""
-HUGE = 1e30
+MAX_FLOAT_SETTING = 1e30
 """Sanity limit for the floating-point settings of a config.json."""
-MOST_TOKENS, LONGEST_HEAD = 1 << 21, 1 << 16
+MAX_VOCAB_SIZE, MAX_HEAD_DIM = 1 << 21, 1 << 16
 """Limits on vocabulary size and head dimension, far above those of real models. Memory is allocated from these settings before
 they can be checked against the weights.
 """
@@ -74,10 +74,10 @@ class Config:
             raise self._unsupported(f"the architecture {self.name[:100]!r}")
         self._architecture = ARCHITECTURES[self.name]
         self._require_convertible()
-        self.vocab_size = self._number("vocab_size", maximum=MOST_TOKENS)
+        self.vocab_size = self._number("vocab_size", maximum=MAX_VOCAB_SIZE)
         self.heads = self._number("num_attention_heads")
         self.key_heads = self._number("num_key_value_heads", self.heads)
-        self.head_size = self._number("head_dim", self._number("hidden_size") // self.heads, maximum=LONGEST_HEAD)
+        self.head_size = self._number("head_dim", self._number("hidden_size") // self.heads, maximum=MAX_HEAD_DIM)
 
     def hyperparameters(self) -> dict[str, Value]:
         """Return the model's hyperparameters, keyed by their GGUF metadata names."""
@@ -101,15 +101,15 @@ class Config:
         """Return the GGUF name of a checkpoint tensor, or None if it is omitted. Raises UnsupportedModel if it is unknown."""
         if tensor.endswith(DERIVED) or (tensor == "lm_head.weight" and self._settings.get("tie_word_embeddings")):
             return None
-        if tensor in OUTER:
-            return OUTER[tensor]
+        if tensor in GLOBAL_TENSORS:
+            return GLOBAL_TENSORS[tensor]
         match = _LAYER.fullmatch(tensor)
-        name = {**INNER, **self._architecture.tensors}.get(match[2]) if match else None
+        name = {**LAYER_TENSORS, **self._architecture.tensors}.get(match[2]) if match else None
         if match is None or name is None:
             raise self._unsupported(f"a {self.name} model with the tensor {tensor[:100]}")
         return f"blk.{int(match[1])}.{name}"
 
-    def rows_of_a_head(self, name: str, shape: tuple[int, ...]) -> int:
+    def permuted_head_rows(self, name: str, shape: tuple[int, ...]) -> int:
         """Return the rows per attention head if the GGUF tensor `name` must be permuted for RoPE, otherwise 1.
 
         Raises InvalidWeights if the tensor's row count contradicts the config.
@@ -171,7 +171,7 @@ class Config:
 
     def _fraction(self, settings: Mapping[str, Any], key: str, default: float | None = None) -> float:
         value = settings.get(key, default)
-        if type(value) not in (int, float) or not 0 < value < HUGE:
+        if type(value) not in (int, float) or not 0 < value < MAX_FLOAT_SETTING:
             raise self._damaged(f"its {key} is {'missing' if value is None else 'not a valid positive number'}")
         return float(value)
 

@@ -175,7 +175,7 @@ def _sources(config: Config, files: Mapping[str, StoredFile]) -> dict[str, Sourc
         for stored_name, stored in sorted(_header(file).items(), key=lambda entry: entry[1].start):
             if (name := config.name_of(stored_name)) is not None:
                 _require_convertible(file, stored_name, stored)
-                sources[name] = Source(file, stored, config.rows_of_a_head(name, stored.shape))
+                sources[name] = Source(file, stored, config.permuted_head_rows(name, stored.shape))
     return sources
 
 

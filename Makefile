@@ -30,8 +30,8 @@ bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
 
 # What make test shows in small, and what it has no time for. By night: the same, but longer.
-PROMISES = tests/faults tests/fuzz tests/core/test_simulation.py tests/client/test_disordered_verdicts.py \
-	tests/gguf/test_families.py
+PROMISES = tests/faults tests/fuzz tests/core/decoding/test_simulation.py tests/client/session/test_disordered_verdicts.py \
+	tests/core/gguf/test_families.py
 
 faults: $(INSTALLED) $(FETCHED)
 	DSD_TEST_SIZE=faults $(BIN)/python -m pytest -o faulthandler_timeout=1800 $(PROMISES)

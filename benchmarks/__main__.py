@@ -8,23 +8,32 @@ import asyncio
 import sys
 from importlib import import_module
 
-from dsd_core.command import TERMINATED, cancelled_by_sigterm
+from dsd_core.cli.command import TERMINATED, cancelled_by_sigterm
 
-NAMES = (
-    "loopback", "first_token", "footprint", "gateway", "links", "gpu_like", "real_pair", "own_machines", "law", "table1",
-    "adaptive", "adaptive_speed", "communication", "tls", "simulated", "latency",
-    "shared_cores", "drafters", "margins", "second_edit", "gguf", "passes", "structured", "talks", "sampling",
-)  # fmt: skip
-OF_FILES = ("real_models", "record", "recall", "adaptive_recall")
+GROUPS = {
+    "overhead": ("loopback", "first_token", "footprint", "gateway", "links", "tls", "sampling"),
+    "speculation": ("gpu_like", "real_pair", "own_machines", "simulated", "latency", "shared_cores"),
+    "papers": ("law", "table1", "communication"),
+    "acceptance": ("adaptive", "adaptive_speed", "adaptive_recall", "margins"),
+    "drafts": ("drafters", "second_edit", "record", "recall"),
+    "serving": ("gguf", "passes", "structured"),
+}
+MODULES = {
+    "real_models": "benchmarks.real_models",
+    **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
+    "talks": "benchmarks.serving.conversations",
+}
+"""The module whose `main` runs each benchmark."""
+NEED_INPUT_FILES = ("real_models", "record", "recall", "adaptive_recall")
 
 
 async def main() -> None:
     names = sys.argv[1:2]
-    if names and names[0] not in NAMES + OF_FILES:
-        print(f"{__doc__}\nNAME is one of {', '.join(NAMES + OF_FILES)}.")
+    if names and names[0] not in MODULES:
+        print(f"{__doc__}\nNAME is one of {', '.join(MODULES)}.")
         sys.exit(names[0] not in ("-h", "--help"))
-    for name in names or NAMES:
-        await import_module(f"benchmarks.{name}").main(sys.argv[2:])
+    for name in names or [name for name in MODULES if name not in NEED_INPUT_FILES]:
+        await import_module(MODULES[name]).main(sys.argv[2:])
 
 
 if __name__ == "__main__":

@@ -15,9 +15,9 @@ from dsd_client.commands.options import (
     with_swarm_options,
 )
 from dsd_client.commands.prompt_text import PromptCommand, prompt_text
-from dsd_core.log_options import with_log_options
-from dsd_core.option_types import UnsplitString, UserPath
-from dsd_core.settings import Program, config
+from dsd_core.cli.log_options import with_log_options
+from dsd_core.cli.option_types import UnsplitString, UserPath
+from dsd_core.cli.settings import Program, config
 
 PROGRAM = "dsd-client"
 
@@ -65,7 +65,7 @@ def generate(prompt: str | None, logprobs: int, schema: Path | None, form: str |
     if not text:
         raise click.UsageError("there is no prompt; pass one as an argument, or pipe it to stdin")
     from dsd_client.commands.generate import generate
-    from dsd_core import command
+    from dsd_core.cli import command
 
     command.run(generate(options, text, logprobs, form, schema))
 
@@ -141,7 +141,7 @@ def bench(
     """
     options = GenerationOptions.parse(given)
     from dsd_client.commands.bench import Bench, bench, bench_adaptive
-    from dsd_core import command
+    from dsd_core.cli import command
 
     setup = Bench(prompts, limit, repeats, out, as_json)
     command.run(bench(options, setup) if what == "modes" else bench_adaptive(options, setup, tolerances, latency_factor))
@@ -219,7 +219,7 @@ def serve(
 
     from dsd_client.commands.serve import serve
     from dsd_client.gateway.admission import AdmissionConfig
-    from dsd_core import command
+    from dsd_core.cli import command
 
     with suppress(CancelledError):  # SIGTERM is the normal way to stop a gateway.
         admission = AdmissionConfig(concurrency, queue)
@@ -234,7 +234,8 @@ def status(
 ) -> None:
     """List the nodes that serve the model, with their latency and load. Exits with 0 if all layers are covered."""
     from dsd_client.commands.status import status
-    from dsd_core import command, data_dirs
+    from dsd_core import data_dirs
+    from dsd_core.cli import command
 
     directory = data_dir or data_dirs.default("client")
     command.run(status(join, model, directory, insecure_loopback=insecure_loopback, as_json=as_json))
@@ -256,7 +257,8 @@ def remember(
 ) -> None:
     """Build a draft cache for --drafter recall:FILE by letting the model answer its own prompts."""
     from dsd_client.commands.remember import remember
-    from dsd_core import command, data_dirs
+    from dsd_core import data_dirs
+    from dsd_core.cli import command
 
     client = {
         "join": join,
@@ -281,7 +283,7 @@ def remember(
 def demo(delay: float, chat: bool) -> None:
     """Start three local nodes, prompt a real model, and compare the speculation modes over emulated links."""
     from dsd_client.commands.demo import demo
-    from dsd_core import command
+    from dsd_core.cli import command
 
     command.run(demo(delay, chat=chat))
 
@@ -291,7 +293,7 @@ cli.add_command(config)
 
 def main() -> None:
     """Run the `dsd-client` command."""
-    from dsd_core import command
+    from dsd_core.cli import command
 
     command.main(cli, PROGRAM)
 

@@ -15,26 +15,26 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 
-from dsd_client.answer import AnswerStream
-from dsd_client.auditing import Auditor
-from dsd_client.auto_drafter import drafter_candidates, load_auto_drafter
 from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.conversation import Conversation
 from dsd_client.conversation_options import MAX_NEW_TOKENS, TIMEOUT_SECONDS, ConversationOptions, SchemaClass, complete
-from dsd_client.drafting import DrafterSource, DraftModelSource, NgramSource, SessionDrafter, load_drafter
-from dsd_client.experiences import MAX_PIPELINES, WarmStartCache
+from dsd_client.drafters.auto import drafter_candidates, load_auto_drafter
+from dsd_client.drafters.local import DrafterSource, DraftModelSource, NgramSource, SessionDrafter, load_drafter
+from dsd_client.drafters.recall import RecallSource
+from dsd_client.drafters.remote import SwarmSource
 from dsd_client.forks import closed, opened, require_own
-from dsd_client.kept_texts import PrefixIndex
-from dsd_client.lane_source import LaneSource
-from dsd_client.peers.chain_choice import RouteConstraints
+from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_view import PeerView, survey
+from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
-from dsd_client.recalling import RecallSource
-from dsd_client.relaxation import AcceptanceOptions, Relaxer
-from dsd_client.remote_drafter import SwarmSource
 from dsd_client.results import Chunk, Result
-from dsd_client.session_setup import (
+from dsd_client.session.auditing import Auditor
+from dsd_client.session.driver import Conversation
+from dsd_client.session.lane_source import LaneSource
+from dsd_client.session.output_stream import AnswerStream
+from dsd_client.session.prefix_index import PrefixIndex
+from dsd_client.session.relaxation import AcceptanceOptions, Relaxer
+from dsd_client.session.setup import (
     AUTO_LANES,
     BRANCH_SLACK,
     FRAME_BYTES,
@@ -47,9 +47,9 @@ from dsd_client.session_setup import (
     new_session,
     warm_start_key,
 )
-from dsd_client.target_choice import find_target
+from dsd_client.session.tracing import Traced
+from dsd_client.session.warm_start import MAX_PIPELINES, WarmStartCache
 from dsd_client.target_model import TargetModel
-from dsd_client.tracing import Traced
 from dsd_core import embedded
 from dsd_core.decoding.choice.audit import FLOOR
 from dsd_core.decoding.choice.sampling import SamplingParams
@@ -414,7 +414,9 @@ class Client:
     async def _chain_without(self, avoided: Collection[Stage], rule: ChoiceRule) -> Sequence[Stage]:
         """Return a pipeline that supports `rule`, using the stages in `avoided` only if necessary."""
         assert self._swarm is not None
-        return await self._swarm.pipeline(self.target.shape, replace(RouteConstraints.of(rule), serving=frozenset(names_of(avoided))))
+        return await self._swarm.pipeline(
+            self.target.shape, replace(RouteConstraints.of(rule), serving=frozenset(names_of(avoided)))
+        )
 
     def _load_drafter(self, model: Model) -> DrafterSource | None:
         target, drafter = self.target, self._drafts

@@ -9,11 +9,11 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
 
 from dsd_client import forks
-from dsd_client.answer import AnswerStream
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import MAX_NEW_TOKENS, TIMEOUT_SECONDS, Client, ConversationOptions
 from dsd_client.peers.peer_view import PeerView
 from dsd_client.results import Chunk, Result
+from dsd_client.session.output_stream import AnswerStream
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.audit import FLOOR
 from dsd_core.errors import UsageError

@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from dsd_core.backends.find import find_model
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import UsageError
-from dsd_core.model.find import find_model
 from dsd_core.model.interface import Model, Tokenizer
 from dsd_core.model.shape import ModelShape
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 
-from dsd_core.log_options import with_log_options
-from dsd_core.option_types import MODEL_NAME, MODEL_NAMES, UserPath
-from dsd_core.settings import NodeProgram, config
+from dsd_core.cli.log_options import with_log_options
+from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, UserPath
+from dsd_core.cli.settings import NodeProgram, config
 
 PROGRAM = "dsd-node"
 GIB = 1 << 30
@@ -115,18 +115,19 @@ def start(
     When ready, the node prints a join token with the addresses and keys of itself and its known peers. Pass it to --join of
     other nodes and of dsd-client. Peers are saved, so --join is needed only once.
     """
-    from dsd_core import command, data_dirs
+    from dsd_core import data_dirs
     from dsd_core.address import Address
+    from dsd_core.cli import command
+    from dsd_core.hub.names import expand_short_name, strip_hub_url
     from dsd_core.membership.record import Role
-    from dsd_core.model.names import expand_short_name, strip_hub_url
 
     here = Address.parse(listen)
     if insecure_loopback:
         here.require_loopback()
     there = Address.parse(announce) if announce else None
     watched = Address.parse(metrics) if metrics else None
+    from dsd_node.commands.start import serve  # importing torch, transformers and grpc takes seconds
     from dsd_node.node_config import NodeConfig
-    from dsd_node.start import serve  # importing torch, transformers and grpc takes seconds
 
     node = NodeConfig(
         model=model,
@@ -182,12 +183,13 @@ def doctor(
 
     Known peers are asked to dial this machine back. Exits with 1 if a check fails.
     """
-    from dsd_core import command, data_dirs
+    from dsd_core import data_dirs
     from dsd_core.address import Address
+    from dsd_core.cli import command
 
     here = Address.parse(listen)
     there = Address.parse(announce) if announce else None
-    from dsd_node.doctor import doctor  # importing torch, transformers and grpc takes seconds
+    from dsd_node.commands.doctor import doctor  # importing torch, transformers and grpc takes seconds
     from dsd_node.node_config import NodeConfig
 
     node = NodeConfig(
@@ -214,8 +216,8 @@ def health(peer: str, insecure_loopback: bool) -> None:
 
     The default address is 127.0.0.1:4100. A node of a private swarm requires its join token.
     """
-    from dsd_core import command
-    from dsd_node.health_check import require_healthy
+    from dsd_core.cli import command
+    from dsd_node.commands.health import require_healthy
 
     command.run(require_healthy(peer, insecure_loopback=insecure_loopback))
 
@@ -225,7 +227,7 @@ cli.add_command(config)
 
 def main() -> None:
     """Run the `dsd-node` command."""
-    from dsd_core import command
+    from dsd_core.cli import command
 
     command.main(cli, PROGRAM, terminated=0)  # SIGTERM is the normal way to stop a node
 

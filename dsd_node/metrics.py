@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Proc
 
 from dsd_core.address import Address
 from dsd_core.membership.record import PeerRecord, State
-from dsd_node.quotas import Quotas
+from dsd_node.limits.quotas import Quotas
 
 log = logging.getLogger(__name__)
 

@@ -18,38 +18,38 @@ from grpc_health.v1 import health_pb2_grpc
 
 from dsd_core import embedded
 from dsd_core.address import Address
-from dsd_core.chains.needs import wanted_model
+from dsd_core.backends.find import pinnable
+from dsd_core.backends.llama_cpp.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.errors import InvalidSpan, NoPeers
-from dsd_core.llama.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
-from dsd_core.model.find import pinnable
 from dsd_core.model.interface import Model, Span
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
+from dsd_core.pipelines.needs import wanted_model
 from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.v1 import drafter_pb2_grpc, peer_pb2_grpc, stage_pb2_grpc
-from dsd_node.admission import Admission
-from dsd_node.calibration import calibrate, recalibrate_when_idle
 from dsd_node.directory_lock import DirectoryLock
-from dsd_node.draft_service import DraftService
-from dsd_node.engine import Scheduler
-from dsd_node.health_service import HealthService
-from dsd_node.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
+from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.listening import addresses_of, bind
 from dsd_node.membership.layer_choice import wait_for_rebalance
 from dsd_node.membership.own_record import OwnRecord, joining_record, serving_record
 from dsd_node.membership.peer_service import PeerService
+from dsd_node.membership.revision_pin import read_pin, write_pin
 from dsd_node.membership.serving_plan import ServingPlan, plan_serving
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig, parse_layers
-from dsd_node.quotas import Limits, Quotas
-from dsd_node.revision_pin import read_pin, write_pin
-from dsd_node.service import StageService, kv_budget_bytes
+from dsd_node.rpc.drafter import DraftService
+from dsd_node.rpc.health import HealthService
+from dsd_node.rpc.interceptor import Admission
+from dsd_node.rpc.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
+from dsd_node.rpc.stage import StageService, kv_budget_bytes
+from dsd_node.stage.calibration import calibrate, recalibrate_when_idle
+from dsd_node.stage.scheduler import Scheduler
 
 log = logging.getLogger(__name__)
 
@@ -214,7 +214,12 @@ class Node:
             peer = self._transport.peer_id
             _print_ready(self._config, loaded.plan.source, loaded.engine.span, self._addresses[0], peer, token)
             async with asyncio.TaskGroup() as tasks:
-                jobs = [loaded.service.close_idle(), loaded.service.trim_heap(), self._admission.watch_bans(), loaded.health.watch()]
+                jobs = [
+                    loaded.service.close_idle(),
+                    loaded.service.trim_heap(),
+                    self._admission.watch_bans(),
+                    loaded.health.watch(),
+                ]
                 jobs.append(recalibrate_when_idle(loaded.engine))
                 jobs += [_end_of(self._membership_task)] if self._membership_task else []
                 watching = [tasks.create_task(job) for job in jobs]

@@ -6,11 +6,11 @@ from pathlib import Path
 
 from dsd_core.address import Address
 from dsd_core.errors import InvalidSpan, UsageError
+from dsd_core.hub.names import HubName
 from dsd_core.membership.recommendation import WITHDRAWN
 from dsd_core.membership.record import Role
-from dsd_core.model.names import HubName
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
-from dsd_node.quotas import PEER_SHARE
+from dsd_node.limits.quotas import PEER_SHARE
 
 MAX_PREFIX_CACHE_SECONDS = 1800.0
 """The maximum lifetime of a cached prefix, in seconds. Clients forget a node's cached prefixes after the same time."""

@@ -21,25 +21,25 @@ from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel, PreT
 from transformers.utils import logging
 
 from dsd_core.address import Address
+from dsd_core.backends.find import find_model
+from dsd_core.backends.pytorch.model import resolve
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.ids import ROOT
 from dsd_core.errors import ModelNotFound
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.find import find_model
 from dsd_core.model.interface import Model, Runtime, SessionKvCache, Span
-from dsd_core.model.source import resolve
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.transport import Secure, Transport
 from dsd_core.wire.v1 import peer_pb2_grpc, stage_pb2_grpc
-from dsd_node import service
-from dsd_node.admission import Admission
-from dsd_node.engine import Scheduler
+from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.metrics import Metrics
-from dsd_node.quotas import Limits, Quotas
-from dsd_node.service import StageService, kv_budget_bytes
+from dsd_node.rpc import stage as service
+from dsd_node.rpc.interceptor import Admission
+from dsd_node.rpc.stage import StageService, kv_budget_bytes
+from dsd_node.stage.scheduler import Scheduler
 from tests import zygote
 
 os.environ["OMP_NUM_THREADS"] = "1"  # of whatever tests start: processes are not to take the cores from each other

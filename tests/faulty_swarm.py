@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from dsd_client import Client, Result
-from dsd_client.emulated_link import Link
-from dsd_client.local_swarm import LocalNode, LocalSwarm
+from dsd_client.emulation.link import Link
+from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.address import Address
 from tests import blockable_node
 

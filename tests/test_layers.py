@@ -4,9 +4,12 @@ import ast
 import sys
 import tomllib
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
+
+from dsd_core.old_names import MODULES
 
 ROOT = Path(__file__).resolve().parent.parent
 IMPURE = {
@@ -16,10 +19,14 @@ IMPURE = {
     "uuid",
 }
 """Of the standard library: clocks, chance, threads, the outside world, and ways around this test."""
-CORE = ("dsd_core.decoding", "dsd_core.membership", "dsd_core.chains", "dsd_core.errors", "dsd_core.address", "numpy")
+CORE = ("dsd_core.decoding", "dsd_core.membership", "dsd_core.pipelines", "dsd_core.errors", "dsd_core.address", "numpy")
 
-ENGINES = ("dsd_core.gguf", "dsd_core.llama.span", "dsd_core.model.runtime", "dsd_core.model.source", "dsd_core.model.span")
-"""What nodes and clients know only by the protocols of `dsd_core/model/interface.py`."""
+BACKENDS = (
+    "dsd_core.gguf",
+    "dsd_core.backends.pytorch",
+    *(f"dsd_core.backends.llama_cpp.{module}" for module in ("model", "runtime", "source", "span")),
+)
+"""Nodes and clients use these only through the protocols of `dsd_core/model/interface.py`."""
 
 
 def imported(source: str, package: str) -> Iterator[str]:
@@ -64,7 +71,7 @@ def packages_of(path: Path) -> str:
 
 
 PURE = [
-    *modules("dsd_core/decoding"), *modules("dsd_core/membership"), *modules("dsd_core/chains"),
+    *modules("dsd_core/decoding"), *modules("dsd_core/membership"), *modules("dsd_core/pipelines"),
     ROOT / "dsd_core/errors.py", ROOT / "dsd_core/address.py",
 ]  # fmt: skip
 
@@ -78,8 +85,13 @@ def test_what_decides_is_pure(path: Path) -> None:
     ("package", "forbidden"),
     [
         ("dsd_core", ("dsd_node", "dsd_client", "dsd_training", "tests")),
-        ("dsd_node", ("dsd_client", "dsd_training", "tests", *ENGINES)),
-        ("dsd_client", ("dsd_node", "dsd_training", "tests", *ENGINES)),
+        ("dsd_node", ("dsd_client", "dsd_training", "tests", *BACKENDS)),
+        ("dsd_client", ("dsd_node", "dsd_training", "tests", *BACKENDS)),
+        ("dsd_core/model", ("dsd_core.backends", "dsd_core.gguf", "dsd_core.hub", "torch")),
+        ("dsd_core/hub", ("dsd_core.backends", "dsd_core.gguf", "dsd_core.model", "torch")),
+        ("dsd_core/gguf", ("dsd_core.backends", "dsd_core.model", "torch")),
+        ("dsd_core/backends/llama_cpp", ("dsd_core.backends.pytorch", "torch")),
+        ("dsd_core/backends/pytorch", ("dsd_core.backends.llama_cpp", "dsd_core.gguf")),
         ("dsd_training", ("dsd_node", "dsd_client", "tests")),
     ],
 )
@@ -103,7 +115,7 @@ def test_the_arrow_between_the_packages(package: str, forbidden: tuple[str, ...]
         ("from numpy import random", "numpy.random"),
         ("import numpy as np\nnp.random.rand()", "np.random"),
         ("import torch", "torch"),
-        ("from ..model import decoder", "dsd_core.model.decoder"),
+        ("from ..model import decoder", "dsd_core.backends.pytorch.decoder"),
         ("from dsd_core import wire", "dsd_core.wire"),
         ("import dsd_client", "dsd_client"),
         ("print(1)", "print"),
@@ -128,3 +140,26 @@ def test_its_types_are_for_users_too(package: str) -> None:
     assert (ROOT / package / "py.typed").exists()
     packaged = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-data"]
     assert "py.typed" in packaged[package]
+
+
+@pytest.fixture(scope="module")
+def imports() -> dict[str, set[str]]:
+    """Every name that each module imports, lazily and for type checking too."""
+    paths = [path for package in ("dsd_core", "dsd_node", "dsd_client") for path in modules(package)]
+    return {f"{packages_of(path)}.{path.stem}": set(imported(path.read_text("utf-8"), packages_of(path))) for path in paths}
+
+
+@pytest.mark.parametrize("depth", [2, None], ids=["folders", "modules"])
+def test_there_is_no_import_cycle(imports: dict[str, set[str]], depth: int | None) -> None:
+    graph = TopologicalSorter()
+    for module, names in imports.items():
+        for other in (names | {name.rpartition(".")[0] for name in names}) & imports.keys():
+            user, used = (".".join(name.split(".")[:depth]) for name in (module, other))
+            if user != used:
+                graph.add(user, used)
+    order = list(graph.static_order())  # raises CycleError
+    assert order.index("dsd_core.errors") < order.index("dsd_client.client")
+
+
+def test_no_module_is_imported_by_an_old_path(imports: dict[str, set[str]]) -> None:
+    assert [name for names in imports.values() for name in names if {name, name.rpartition(".")[0]} & MODULES.keys()] == []

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from dsd_client.emulated_link import Link, precise_loop
+from dsd_client.emulation.link import Link, precise_loop
 from dsd_core.address import Address
 
 ANSWER_SECONDS = 10.0

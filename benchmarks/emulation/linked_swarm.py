@@ -9,10 +9,10 @@ from benchmarks.emulation.link_process import LinkProcess
 from benchmarks.emulation.waiting_drafter import WaitingDrafts
 from benchmarks.emulation.waiting_model import Agreement, WaitingModel
 from benchmarks.emulation.waiting_span import StageTime
-from dsd_client.local_swarm import LocalSwarm, spans
+from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core import embedded
-from dsd_core.model.find import find_model
-from dsd_core.model.source import resolve
+from dsd_core.backends.find import find_model
+from dsd_core.backends.pytorch.model import resolve
 
 TEXT_SEED = 1
 

@@ -10,7 +10,7 @@ from functools import partial
 from benchmarks.emulation.cores import Cores
 from benchmarks.emulation.recorded import Text
 from benchmarks.emulation.virtual_time import Acceptance, Cell, World
-from dsd_client.drafting import DraftModelSource
+from dsd_client.drafters.local import DraftModelSource
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.events import Draft, Drafted, Event, VerdictsArrived

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from benchmarks.emulation.waiting_model import Agreement, Path, WaitingModel
 from benchmarks.emulation.waiting_span import wait_until
-from dsd_client.drafting import LocalDrafter
+from dsd_client.drafters.local import LocalDrafter
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Candidates, Contexts
 from dsd_core.decoding.drafting.guessers import MultiStep

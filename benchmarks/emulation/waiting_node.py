@@ -46,13 +46,14 @@ def start(
     from benchmarks.emulation.recorded import read_recording
     from benchmarks.emulation.waiting_model import RecordedModel, ThinkingModel, WaitingModel
     from benchmarks.emulation.waiting_span import StageTime, WaitingSpan
-    from dsd_client.recalling import load_initial_cache
+    from dsd_client.drafters.recall import load_initial_cache
     from dsd_client.target_model import TargetModel
-    from dsd_core import command, embedded, logs
+    from dsd_core import embedded
     from dsd_core.address import Address
+    from dsd_core.cli import command, logs
+    from dsd_node.commands.start import serve
     from dsd_node.membership.serving_plan import ServingPlan
     from dsd_node.node_config import NodeConfig
-    from dsd_node.start import serve
 
     def load(plan: ServingPlan, layers: range) -> WaitingSpan:
         return WaitingSpan(plan.source, layers, text(plan.source.shape.vocab_size), StageTime(frame_ms / 1e3, node_ms / 1e3))
@@ -78,6 +79,6 @@ def start(
 
 
 if __name__ == "__main__":
-    from dsd_core import command
+    from dsd_core.cli import command
 
     command.main(cli, "waiting_node", terminated=0)

@@ -12,9 +12,9 @@ import numpy as np
 import torch
 
 from benchmarks.emulation.waiting_model import Path, WaitingModel
+from dsd_core.backends.pytorch.kv_cache import KvLayout, KvStore
+from dsd_core.backends.pytorch.span import Span, SpanInput
 from dsd_core.model.interface import Model
-from dsd_core.model.kv import KvLayout, KvStore
-from dsd_core.model.span import Span, SpanInput
 
 HIDDEN_SIZE = 4
 """Numbers of 16 bits, which float32 holds exactly."""

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from dsd_client.drafting import DrafterSource, SessionDrafter
+from dsd_client.drafters.local import DrafterSource, SessionDrafter
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
 from dsd_core.decoding.events import DraftedToken

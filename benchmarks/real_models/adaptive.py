@@ -27,13 +27,13 @@ from benchmarks.real_models.recording import RecordedRequest, read_recording
 from benchmarks.real_models.replay import Pipeline, replay
 from benchmarks.real_models.results import SETTINGS, Mode
 from dsd_client.bench.acceptance_report import PairedLoss
-from dsd_client.recalling import load_initial_cache
-from dsd_client.relaxation import AcceptanceOptions
+from dsd_client.drafters.recall import load_initial_cache
+from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.target_model import TargetModel
+from dsd_core.backends.find import find_model
 from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS, Acceptance, Exact
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN
 from dsd_core.errors import UsageError
-from dsd_core.model.find import find_model
 from dsd_core.model.token_classes import key_tokens
 
 ARMS = ("exact", "adaptive")

@@ -32,10 +32,10 @@ from benchmarks.real_models.recording import read_recording, record
 from benchmarks.real_models.replay import Pipeline, replay
 from benchmarks.real_models.report import print_report
 from benchmarks.real_models.results import Measurement, read_measurements
-from dsd_client.recalling import load_initial_cache
+from dsd_client.drafters.recall import load_initial_cache
 from dsd_client.target_model import TargetModel
+from dsd_core.backends.find import find_model
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.model.find import find_model
 from dsd_core.model.interface import Span
 
 REPLAY_LOOKAHEADS = (1, 2, 3, 4, 5, 7, 11, 15, 23, 31)

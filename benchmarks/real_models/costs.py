@@ -10,12 +10,12 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from dsd_client.local_swarm import spans
+from dsd_client.emulation.local_swarm import spans
+from dsd_core.backends.find import find_model
 from dsd_core.decoding.costs import CostCurve
 from dsd_core.decoding.frames import Frame, FrameRow
 from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.model.find import find_model
 from dsd_core.model.interface import Span, TreeRows, compute_alone
 
 STAGES = 3

@@ -10,7 +10,7 @@ from benchmarks.real_models.recorded_drafter import RecordedDrafter
 from benchmarks.real_models.recording import RecordedRequest
 from benchmarks.real_models.results import Mode, Timing
 from dsd_client.peers.stage import NEAR_SECONDS
-from dsd_client.session_setup import BRANCH_SLACK, PIPELINED_PREFILL_CHUNK
+from dsd_client.session.setup import BRANCH_SLACK, PIPELINED_PREFILL_CHUNK
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.drafting.belief import Sharpness

@@ -8,9 +8,10 @@ A line is a number of tokens, a way to speculate, and a prompt. It has to run wi
 import asyncio
 import sys
 
+from dsd_client.local_swarm import LocalSwarm, spans  # type: ignore[import-not-found]
+from dsd_core.model.source import resolve  # type: ignore[import-not-found]
+
 from dsd_client.client import Client
-from dsd_client.local_swarm import LocalSwarm, spans
-from dsd_core.model.source import resolve
 
 
 async def main(model: str, nodes: str, threads: str) -> None:

@@ -5,7 +5,7 @@ import time
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from dsd_core.model.source import ModelSource
+from dsd_core.backends.pytorch.model import ModelSource
 
 
 class Reference:

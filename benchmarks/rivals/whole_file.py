@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+from dsd_core.backends.llama_cpp.model import WEIGHT_LAYOUT_KEYS, GgufModel
 from dsd_core.gguf.format import lay_out
-from dsd_core.gguf.model import WEIGHT_LAYOUT_KEYS, GgufModel
 
 
 def file_of(model: GgufModel, folder: Path) -> Path:

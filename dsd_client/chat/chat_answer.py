@@ -7,14 +7,14 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from dsd_client.chat.answer_reader import OutputPart, ReasoningDelta
-from dsd_client.chat.call_reader import ToolCallFragment
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.messages import FunctionTool, Message
-from dsd_client.chat.question import ToolChoice, prepare_chat
+from dsd_client.chat.output_parser import OutputPart, ReasoningDelta
+from dsd_client.chat.request import ToolChoice, prepare_chat
+from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, SchemaClass
-from dsd_client.less_room import reduced_capacity
 from dsd_client.results import Result
+from dsd_client.session.capacity import reduced_capacity
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import OutOfCapacity, UsageError
 
@@ -105,7 +105,7 @@ async def chat(
     reader, answer = request.reader(), ChatAnswer()
     free_context = max(1, client.target.shape.max_positions - len(request.prompt))
     floor = min(MAX_NEW_TOKENS, free_context) if max_new_tokens is None else max_new_tokens
-    budget = max(floor, await client.answer_room(len(request.prompt))) if max_new_tokens is None else floor
+    budget = max(floor, await client.default_max_tokens(len(request.prompt))) if max_new_tokens is None else floor
     own: ConversationOptions = {**options, "schema": None, "grammar": request.grammar or options.get("grammar")}
     result: Result | None = None
     while result is None:

@@ -4,10 +4,10 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol, Unpack
 
-from dsd_client.answer import AnswerStream
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.results import Chunk
+from dsd_client.session.output_stream import AnswerStream
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.target import Grammar
 
@@ -18,9 +18,9 @@ class TextGenerator(Protocol):
     @property
     def target(self) -> TargetModel: ...
 
-    async def answer_room(self, prompt_tokens: int) -> int: ...
+    async def default_max_tokens(self, prompt_tokens: int) -> int: ...
 
-    async def require_obeyable(self, *, grammar: str | None = None) -> Grammar | None: ...
+    async def compile_constraint(self, *, grammar: str | None = None) -> Grammar | None: ...
 
     def question(
         self,

@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
-from dsd_client.answer_text import Detokenizer
-from dsd_client.chat.answer_format import OutputFormat, detect_reasoning_format
-from dsd_client.chat.answer_reader import OutputParser, reasoning_in, text_in
 from dsd_client.chat.control_tokens import ControlTokens
+from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format
+from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
 from dsd_client.chat.rendering import Ending, render_chat
-from dsd_client.chat.talks import SavedChat
+from dsd_client.chat.saved_chats import SavedChat
 from dsd_client.chat.template import ASSISTANT as ASSISTANT
 from dsd_client.chat.template import USER, template_source
+from dsd_client.detokenizer import Detokenizer
 from dsd_client.target_model import TargetModel
 
 END = 64

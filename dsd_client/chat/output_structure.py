@@ -4,10 +4,10 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from dsd_client.answer_text import StopScanner
-from dsd_client.chat.answer_format import OutputFormat
-from dsd_client.chat.answer_reader import OutputParser, OutputPart, text_in
-from dsd_client.chat.call_reader import ToolCallFragment
+from dsd_client.chat.output_format import OutputFormat
+from dsd_client.chat.output_parser import OutputParser, OutputPart, text_in
+from dsd_client.chat.tools.parser import ToolCallFragment
+from dsd_client.detokenizer import StopScanner
 from dsd_core.errors import UsageError
 from dsd_core.grammar.schema import Schema, is_valid
 

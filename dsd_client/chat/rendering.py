@@ -12,10 +12,10 @@ from enum import Enum, auto
 from typing import Any
 
 from dsd_client.chat import normalisation
-from dsd_client.chat.call_format import KIMI, detect_tool_format
 from dsd_client.chat.normalisation import Message
 from dsd_client.chat.template import apply_template
-from dsd_client.chat.told_tools import inline_tools
+from dsd_client.chat.tools.formats import KIMI, detect_tool_format
+from dsd_client.chat.tools.system_prompt import inline_tools
 from dsd_core.errors import UsageError
 
 Tool = Mapping[str, Any]

@@ -9,17 +9,17 @@ from pathlib import Path
 
 from rich.console import Console
 
-from dsd_client.chat.answer_reader import OutputParser
 from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.keyboard import EditorKeyboard, Keyboard, LineKeyboard
+from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.chat.screen import PlainScreen, Screen, TerminalScreen
-from dsd_client.chat.talks import SavedChat, SavedChats
+from dsd_client.chat.saved_chats import SavedChat, SavedChats
 from dsd_client.commands.generate import summary
 from dsd_client.commands.options import GenerationOptions
-from dsd_client.less_room import reduced_capacity
 from dsd_client.results import Chunk
+from dsd_client.session.capacity import reduced_capacity
 from dsd_client.sync_client import SyncAnswers, SyncClient
+from dsd_client.terminal.keyboard import EditorKeyboard, Keyboard, LineKeyboard
+from dsd_client.terminal.screen import PlainScreen, Screen, TerminalScreen
 from dsd_core import embedded
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.events import FinishReason
@@ -328,7 +328,9 @@ class _Chat:
         if self._answers is not None and needed <= self._positions:
             return self._answers
         self._close()
-        wanted = max(INITIAL_CONTEXT_TOKENS, 2 * enough) if has_limit else len(prompt) + self._client.default_max_tokens(len(prompt))
+        wanted = (
+            max(INITIAL_CONTEXT_TOKENS, 2 * enough) if has_limit else len(prompt) + self._client.default_max_tokens(len(prompt))
+        )
         self._positions = min(max(enough, wanted), max_context)
         while True:
             try:

@@ -12,17 +12,17 @@ from itertools import islice
 from rich.console import Console
 from rich.table import Table
 
-from dsd_client.chat import painting
 from dsd_client.chat.history import ChatHistory
 from dsd_client.client import Client
-from dsd_client.emulated_link import Link
-from dsd_client.local_swarm import LocalSwarm, spans
+from dsd_client.emulation.link import Link
+from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.results import Result
+from dsd_client.terminal import colors
 from dsd_core import embedded
 from dsd_core.address import Address
+from dsd_core.backends.find import find_model
 from dsd_core.errors import ModelNotFound, StorageFull, UsageError
-from dsd_core.model.find import find_model
-from dsd_core.model.hub import download_checkpoint
+from dsd_core.hub.remote import download_checkpoint
 
 NODES = 3
 """Number of nodes in the demo: the minimum that has a first, a middle and a last pipeline stage."""
@@ -112,8 +112,8 @@ async def _show(console: Console, part: _Part, delay_ms: float) -> None:
         prompts = part.inputs(client)
         console.print(f"\n{part.opening()}", end="", highlight=False, markup=False)
         async for chunk in client.stream(prompts[0], max_new_tokens=SHOWN_TOKENS):
-            painting.show(console, chunk.tokens)
-        console.print("\n\n", painting.legend(console), "\n", sep="")
+            colors.show(console, chunk.tokens)
+        console.print("\n\n", colors.legend(console), "\n", sep="")
         console.print(await _compare_modes(client, prompts))
 
 

@@ -7,12 +7,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dsd_client.answer import AnswerStream
-from dsd_client.chat import painting
-from dsd_client.chat.prefill_line import PrefillLine
 from dsd_client.client import Client
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.results import Chunk, Stats
+from dsd_client.session.output_stream import AnswerStream
+from dsd_client.terminal import colors
+from dsd_client.terminal.prefill_line import PrefillLine
 from dsd_core.errors import DsdError, UsageError
 
 
@@ -67,7 +67,7 @@ def _describe(error: Exception) -> str:
 
 def _show_chunk(chunk: Chunk, form: str | None) -> None:
     if form is None:
-        painting.write(chunk.text)
+        colors.write(chunk.text)
     elif form == "json-lines":
         print(json.dumps(chunk.as_json()), flush=True)
 

@@ -6,12 +6,12 @@ from typing import Any, TypeVar
 
 import click
 
+from dsd_client.commands.telemetry import with_telemetry
 from dsd_client.conversation_options import MAX_NEW_TOKENS, OPTIONS, SPECULATIONS, TIMEOUT_SECONDS
-from dsd_client.telemetry import with_telemetry
 from dsd_core import data_dirs
+from dsd_core.cli.log_options import with_log_options
+from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, UnsplitString, UserPath
 from dsd_core.decoding.choice.acceptance import MODES
-from dsd_core.log_options import with_log_options
-from dsd_core.option_types import MODEL_NAME, MODEL_NAMES, UnsplitString, UserPath
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 

@@ -11,10 +11,10 @@ from typing import Any
 from rich.console import Console
 
 from dsd_client.client import Client
-from dsd_client.recalling import DraftCaches, RecallSource
+from dsd_client.drafters.recall import DraftCaches, RecallSource
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.drafting.memory_file import Origin, to_bytes
+from dsd_core.decoding.drafting.cache_file import Origin, to_bytes
 from dsd_core.decoding.drafting.recall import DraftCache
 from dsd_core.decoding.drafting.successors import Successors
 from dsd_core.errors import UsageError
@@ -51,7 +51,9 @@ async def remember(client_options: Mapping[str, Any], out: Path, minutes: float)
         console = Console(stderr=True)
         console.print(f"{target.name} answers its own prompts for {minutes:g} minutes ...", highlight=False)
         try:
-            counts = await asyncio.gather(*(_self_chat(client, openings(target), until, seed) for seed in range(CONCURRENT_CHATS)))
+            counts = await asyncio.gather(
+                *(_self_chat(client, openings(target), until, seed) for seed in range(CONCURRENT_CHATS))
+            )
         finally:
             _write(out, memory, target)
     console.print(f"{sum(counts)} tokens yielded {len(memory.successors)} contexts; use them with --drafter recall:{out}")

@@ -10,9 +10,9 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_view import PeerView, Survey, survey
 from dsd_client.peers.swarm import Swarm
-from dsd_client.target_choice import find_target
 from dsd_core.membership.record import PeerRecord
 from dsd_core.model.interface import Model
 from dsd_core.network.last_swarm import LastSwarm
@@ -61,7 +61,9 @@ def _show(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> None:
     for peer in found.peers:
         table.add_row(*_row(peer), style=None if peer.state == "serving" else "dim")
     # Never truncate to the terminal's width: a partial peer id is useless.
-    console.width = max(console.width, console.measure(table, options=console.options.update(max_width=MAX_TABLE_WIDTH)).maximum)
+    console.width = max(
+        console.width, console.measure(table, options=console.options.update(max_width=MAX_TABLE_WIDTH)).maximum
+    )
     console.print(table)
     for each in drafters:
         console.print(f"drafting with {each.holding.model}: {each.addresses[0]}", soft_wrap=True)

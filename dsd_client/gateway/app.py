@@ -132,7 +132,9 @@ def _protected_routes(gateway: Gateway) -> APIRouter:
     return routes
 
 
-async def _complete(gateway: Gateway, request: Request, question: GenerationRequest, form: ResponseWriter, *, is_stream: bool | None) -> Any:
+async def _complete(
+    gateway: Gateway, request: Request, question: GenerationRequest, form: ResponseWriter, *, is_stream: bool | None
+) -> Any:
     """Return a JSON response or an event stream.
 
     A stream's first event is awaited here, so that an early error still gets its own HTTP status.

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from dsd_client.chat.messages import InvalidRequest
-from dsd_client.chat.question import PreparedChat, prepare_chat
+from dsd_client.chat.request import PreparedChat, prepare_chat
 from dsd_client.client import MAX_NEW_TOKENS, Client, ConversationOptions
 from dsd_client.gateway.admission import Admission, AdmissionConfig
 from dsd_client.gateway.answers import CompletionGroup, Finished, GenerationRequest
@@ -24,10 +24,10 @@ from dsd_client.gateway.forms import ChatFormatter, CompletionFormatter, Envelop
 from dsd_client.gateway.keys import Keys
 from dsd_client.gateway.log_probabilities import LogProbabilities
 from dsd_client.gateway.metrics import Metrics
-from dsd_client.gateway.remembered import ResponseStore
 from dsd_client.gateway.requests import MAX_CHOICES, Asked, ChatRequest, CompletionRequest
 from dsd_client.gateway.response_form import OutputItemsWriter
 from dsd_client.gateway.response_requests import Item, ResponseRequest, read_items
+from dsd_client.gateway.response_store import ResponseStore
 from dsd_core.errors import DsdError, ModelNotFound, PeerLost, PromptTooLong, UsageError
 from dsd_core.grammar.schema import Schema
 

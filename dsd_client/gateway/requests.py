@@ -11,8 +11,8 @@ from pydantic import Field, StrictBool, field_validator, model_validator
 
 from dsd_client.chat.messages import Body, FunctionTool, Message, Text, ToolName
 from dsd_client.chat.messages import TextPart as TextPart
-from dsd_client.chat.question import ToolChoice
 from dsd_client.chat.rendering import Ending
+from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.unsupported import refusal, refuse_unsupported, refused
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import ANY_OBJECT, Schema

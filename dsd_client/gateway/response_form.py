@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from copy import deepcopy
 from typing import Any
 
-from dsd_client.chat.answer_reader import OutputParser, OutputPart, ReasoningDelta
-from dsd_client.chat.call_reader import ToolCallFragment
+from dsd_client.chat.output_parser import OutputParser, OutputPart, ReasoningDelta
+from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.gateway.answers import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling
 from dsd_client.gateway.chunks import KEEP_ALIVE, encode_event
 from dsd_client.gateway.errors import Failure

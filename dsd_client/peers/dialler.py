@@ -7,11 +7,11 @@ import grpc.aio
 
 from dsd_client.peers.contact import Contact
 from dsd_core.address import Address
-from dsd_core.chains.round_trips import RoundTrips
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.shared_channels import SharedChannel, SharedChannels
 from dsd_core.network.transport import Transport
+from dsd_core.pipelines.round_trips import RoundTrips
 
 MAX_ANSWERED = 4096
 """The maximum number of verified contacts to remember, since a peer may have any number of addresses."""

@@ -9,8 +9,8 @@ from typing import TypeVar
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
+from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.peer_list import PeerList, list_drafters, list_stages
-from dsd_client.remote_drafter import DrafterPeer
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord
 from dsd_core.tasks import cancel_all

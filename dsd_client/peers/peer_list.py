@@ -52,8 +52,8 @@ class PeerList:
 async def list_stages(channel: grpc.aio.Channel, manifest_hash: str, swarm: bytes) -> PeerList:
     """List the stages of a model that the peer behind `channel` knows, including loading and draining ones.
 
-    An empty `manifest_hash` selects all models. Only signatures are verified here: `require_matching_record` compares a record with the
-    stage's own description. Raises DsdError if the call fails.
+    An empty `manifest_hash` selects all models. Only signatures are verified here: `require_matching_record` compares a record
+    with the stage's own description. Raises DsdError if the call fails.
     """
     peers = await _list(channel, bytes.fromhex(manifest_hash), swarm)
     return peers.of(lambda record: record.role is Role.TARGET and manifest_hash in ("", record.holding.manifest_hash))

@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from dsd_client.peers.chain_choice import select_pipeline
 from dsd_client.peers.contact import Contact
+from dsd_client.peers.pipeline_choice import select_pipeline
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from itertools import pairwise
 
-from dsd_client.peers.chain_choice import links_of
+from dsd_client.peers.pipeline_choice import links_of
 from dsd_client.peers.stage import CPU_SALT, Stage
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.network.cpu_tag import TAG_BYTES, cpu_tag

@@ -8,8 +8,6 @@ from dataclasses import dataclass, replace
 from dsd_client.peers.contact import Contact, PeerName, name_of
 from dsd_client.peers.peer_list import require_matching_record
 from dsd_core.address import Address
-from dsd_core.chains.routing import Offer
-from dsd_core.chains.ways import has_kv_capacity, stage_seconds
 from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import DsdError, ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
@@ -20,6 +18,8 @@ from dsd_core.network.cpu_tag import TAG_BYTES
 from dsd_core.network.shared_channels import SharedChannel
 from dsd_core.network.status import errors_of, unreachable
 from dsd_core.network.stubs import stage_stub
+from dsd_core.pipelines.routing import Offer
+from dsd_core.pipelines.ways import has_kv_capacity, stage_seconds
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.costs import costs_from_wire
 from dsd_core.wire.hidden import DType, dtype_from_wire

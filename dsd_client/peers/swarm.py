@@ -5,20 +5,19 @@ import logging
 import math
 from collections.abc import AsyncGenerator, Mapping, Sequence
 
-from dsd_client.peers.chain_choice import ANY, RouteConstraints
-from dsd_client.peers.chain_finder import PROBE_WAIT_SECONDS as PROBE_WAIT_SECONDS
-from dsd_client.peers.chain_finder import PipelineFinder
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
+from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.informants import QUERY_FANOUT as QUERY_FANOUT
 from dsd_client.peers.informants import Found as Found
 from dsd_client.peers.informants import PeerDiscovery
+from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
+from dsd_client.peers.pipeline_finder import PROBE_WAIT_SECONDS as PROBE_WAIT_SECONDS
+from dsd_client.peers.pipeline_finder import PipelineFinder
 from dsd_client.peers.stage import CALL_SECONDS as CALL_SECONDS
 from dsd_client.peers.stage import Stage
-from dsd_client.remote_drafter import DrafterPeer
 from dsd_core.address import Address
-from dsd_core.chains.needs import SwarmModel, served_models
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.recommendation import recommended_drafter
@@ -29,6 +28,7 @@ from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.transport import Secure, Transport
+from dsd_core.pipelines.needs import SwarmModel, served_models
 
 log = logging.getLogger(__name__)
 
@@ -169,7 +169,7 @@ class Swarm:
         """Probe all peers of a model, and return their records and probe results. Raises NoPeers if none is known."""
         self._require_peers()
         refreshed = await self._refresh_peers(model)
-        answers = await self._finder.answers(self._directory.everybody, model)
+        answers = await self._finder.answers(self._directory.all_contacts, model)
         if refreshed:
             await self._save_seeds()
         return self._directory.records, answers
@@ -234,7 +234,9 @@ class Swarm:
 
     async def _save_seeds(self) -> None:
         """Save the serving peers as seeds for the next run."""
-        known = [(contact.address, contact.peer) for contact in self._directory.seeds_to_save(self._dialler.answered) if contact.peer]
+        known = [
+            (contact.address, contact.peer) for contact in self._directory.seeds_to_save(self._dialler.answered) if contact.peer
+        ]
         if not known and not any(peer for _, peer in self._seeds.peers):
             return  # The peers may still be loading, so only the seed address is known.
         try:

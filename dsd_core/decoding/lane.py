@@ -21,7 +21,12 @@ class Lane:
     """
 
     def __init__(
-        self, lane: LaneId, clock: RoundClock, held: Sequence[TokenId] = (), highest: TreeTokenId = ROOT, capacity: int | None = None
+        self,
+        lane: LaneId,
+        clock: RoundClock,
+        held: Sequence[TokenId] = (),
+        highest: TreeTokenId = ROOT,
+        capacity: int | None = None,
     ) -> None:
         """Create a lane whose stages have cached the prefix `held` and use no id above `highest` (see LaneOpened)."""
         self.id = lane

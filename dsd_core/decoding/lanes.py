@@ -90,13 +90,13 @@ class Lanes:
 
     def serving(self) -> tuple[Lane, ...]:
         """Return the serving lanes, the leading one first. If none is warm, the best cold lane serves."""
-        able = [lane for lane in self.ranked() if not lane.overdue and lane.has_room(self._tree)]
+        able = [lane for lane in self.ranked() if not lane.overdue and lane.has_capacity(self._tree)]
         warm = [lane for lane in able if lane.is_warm(self._tree)]
         return tuple(warm[: self._serving] or able[:1])
 
     def lagging(self) -> list[Lane]:
         """Return the lanes that need a catch-up frame. The leading lane catches up with its next regular frame instead."""
-        return [lane for lane in self.ranked()[1:] if not lane.leaves and lane.needs_catch_up(self._tree)]
+        return [lane for lane in self.ranked()[1:] if not lane.is_leaving and lane.needs_catch_up(self._tree)]
 
     def have_seen(self, node: TreeTokenId) -> bool:
         """Return whether a tree token has been sent to any lane."""
@@ -104,7 +104,7 @@ class Lanes:
 
     def is_verifying(self, node: TreeTokenId) -> bool:
         """Return whether a tree token has been sent to a serving lane that is neither draining nor overdue."""
-        return any(lane.has_seen(node) for lane in self.serving() if not lane.leaves)
+        return any(lane.has_seen(node) for lane in self.serving() if not lane.is_leaving)
 
     def mark_overdue(self, now: float) -> list[Action]:
         """Mark lanes that missed their deadline. Each may only be slow, so it stays open until another is warm or overdue."""

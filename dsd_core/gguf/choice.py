@@ -7,7 +7,7 @@ from pathlib import PurePosixPath
 from dsd_core.errors import DsdError, ModelNotFound
 from dsd_core.gguf.conversion.numbers import QUANTISATIONS
 from dsd_core.gguf.weights import part_names
-from dsd_core.model.nearest import suggest_name
+from dsd_core.hub.suggestions import suggest_name
 
 DEFAULT_QUANTISATION = "Q4_K_M"
 """The quantisation used when the user names none, as in llama.cpp."""

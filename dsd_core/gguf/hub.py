@@ -5,10 +5,10 @@ from huggingface_hub import constants
 from dsd_core.errors import InvalidWeights
 from dsd_core.gguf.format import StoredFile
 from dsd_core.gguf.local_file import LocalFile
-from dsd_core.model.hub import HubRepository
-from dsd_core.model.hub_cache import download_directory
-from dsd_core.model.hub_file import HubFile
-from dsd_core.model.hub_listing import Listing
+from dsd_core.hub.cache import download_directory
+from dsd_core.hub.listing import Listing
+from dsd_core.hub.remote import HubRepository
+from dsd_core.hub.remote_file import HubFile
 
 
 class HubFiles(Listing):

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from dsd_core.errors import InvalidWeights
 from dsd_core.gguf.format import MAGIC, damaged
-from dsd_core.model.checksums import blob_checksum, listed_checksum, require_intact
-from dsd_core.model.file_stamp import file_stamp, require_unchanged
+from dsd_core.hub.checksums import blob_checksum, listed_checksum, require_intact
+from dsd_core.hub.file_stamp import file_stamp, require_unchanged
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,11 @@ class LocalFile:
     def checksum(self) -> str | None:
         """The file's expected SHA-256, from its blob name in the Ollama or hub cache or from SHA256SUMS; None if unknown."""
         of_ollama = self.path.name.removeprefix("sha256-")
-        return blob_checksum(self.path.with_name(of_ollama)) or blob_checksum(self.path) or listed_checksum(self.path.parent, self.path.name)
+        return (
+            blob_checksum(self.path.with_name(of_ollama))
+            or blob_checksum(self.path)
+            or listed_checksum(self.path.parent, self.path.name)
+        )
 
     @property
     def identity(self) -> str:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dsd_core.errors import InvalidWeights
 from dsd_core.gguf.format import Header, StoredFile, StoredTensor, damaged, read_header
 from dsd_core.gguf.local_file import LocalFile
-from dsd_core.model.fingerprint import fingerprint, sample_range
+from dsd_core.hub.fingerprint import fingerprint, sample_range
 
 PIECE_BYTES = 8 << 20
 """Bytes of a tensor read at a time. Progress is reported after each chunk."""

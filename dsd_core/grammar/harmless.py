@@ -32,7 +32,11 @@ def require_safe_grammar(text: str) -> None:
     except (ValueError, RecursionError):
         raise UsageError("the grammar is not valid JSON; send it in llguidance's format") from None
     parts = grammar.get("grammars") if isinstance(grammar, dict) else None
-    if not isinstance(parts, list) or not 0 < len(parts) <= MAX_SUBGRAMMARS or not all(isinstance(part, dict) for part in parts):
+    if (
+        not isinstance(parts, list)
+        or not 0 < len(parts) <= MAX_SUBGRAMMARS
+        or not all(isinstance(part, dict) for part in parts)
+    ):
         raise UsageError(f"the grammar does not have 1 to {MAX_SUBGRAMMARS} parts; send it in llguidance's format")
     for part in parts:
         if EMBEDDED.search(str(part.get("lark_grammar"))):

@@ -15,10 +15,10 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.chains.placement import ModelSize
 from dsd_core.decoding.frames import Frame
 from dsd_core.decoding.stage_tree import Placement
 from dsd_core.model.shape import ModelShape
+from dsd_core.pipelines.placement import ModelSize
 from dsd_core.wire.hidden import DType, HiddenStates
 
 Progress = Callable[[int, int], None]

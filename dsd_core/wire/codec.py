@@ -7,11 +7,11 @@ import math
 from collections.abc import Sequence
 from itertools import pairwise
 
-from dsd_core.decoding.beginning import BLOCK, HASH_BYTES, PrefixHashes
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
 from dsd_core.decoding.frames import MAX_TOP_COUNT, MAX_VERDICT_ROWS, Candidate, ComputeTime, Frame, FrameRow, Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
+from dsd_core.decoding.prefix_hashes import BLOCK, HASH_BYTES, PrefixHashes
 from dsd_core.errors import ProtocolError, UsageError
 from dsd_core.wire.v1 import stage_pb2
 
@@ -86,7 +86,9 @@ def frame_from_wire(message: stage_pb2.Frame, *, vocab_size: int) -> Frame:
     if rows and not (message.nodes[0] > 0 and all(node < next_ for node, next_ in pairwise(message.nodes))):
         raise ProtocolError("the ids of a frame's rows do not grow from above 0")
     columns = zip(message.nodes, message.parents, message.tokens, message.wants_verdict, strict=True)
-    nodes = tuple(FrameRow(TreeTokenId(node), TreeTokenId(parent), TokenId(token), wants) for node, parent, token, wants in columns)
+    nodes = tuple(
+        FrameRow(TreeTokenId(node), TreeTokenId(parent), TokenId(token), wants) for node, parent, token, wants in columns
+    )
     return Frame(nodes, TreeTokenId(message.keep))
 
 

@@ -4,16 +4,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from dsd_core.address import Address
-from dsd_core.chains.ways import TYPICAL_FRAME_TOKENS
+from dsd_core.hub.names import is_commit
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
 from dsd_core.model.interface import Model
-from dsd_core.model.names import is_commit
+from dsd_core.pipelines.ways import TYPICAL_FRAME_TOKENS
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
-from dsd_node.engine import Scheduler
+from dsd_node.limits.quotas import Quotas
 from dsd_node.membership.serving_plan import ServingPlan
-from dsd_node.quotas import Quotas
+from dsd_node.stage.scheduler import Scheduler
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,13 +3,13 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from dsd_core.chains.needs import claims, held_models, layer_seconds
-from dsd_core.chains.placement import LayerClaim, Machine, ModelSize, better_span, choose_span, fixed_spans
+from dsd_core.backends.find import MAX_TRIED_NAMES as MAX_TRIED_NAMES
+from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, is_same_model
-from dsd_core.model.find import MAX_TRIED_NAMES as MAX_TRIED_NAMES
-from dsd_core.model.find import find_pinned, find_wanted
 from dsd_core.model.interface import Model, Runtime
+from dsd_core.pipelines.needs import claims, held_models, layer_seconds
+from dsd_core.pipelines.placement import LayerClaim, Machine, ModelSize, better_span, choose_span, fixed_spans
 
 SESSIONS = 4
 SESSION_POSITIONS = 4096

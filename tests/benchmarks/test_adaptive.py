@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from benchmarks.adaptive import Rule, Text, Writer
+from benchmarks.acceptance.adaptive import Rule, Text, Writer
 from dsd_core.decoding.choice.acceptance import Adaptive, Exact
 from dsd_core.embedded import DRAFTER, TARGET
 from dsd_core.embedded.word_problems import Split, draw

@@ -7,24 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import (
-    adaptive_recall,
-    adaptive_speed,
-    communication,
-    drafters,
-    first_token,
-    gateway,
-    gpu_like,
-    law,
-    own_machines,
-    real_pair,
-    record,
-    structured,
-    table1,
-    talks,
-    tls,
-)
+from benchmarks.acceptance import adaptive_recall, adaptive_speed
+from benchmarks.drafts import drafters, record
 from benchmarks.emulation.recorded import read_recording
+from benchmarks.overhead import first_token, gateway, tls
+from benchmarks.papers import communication, law, table1
+from benchmarks.serving import conversations, structured
+from benchmarks.speculation import gpu_like, own_machines, real_pair
 from dsd_client.bench.comparison import MODES
 from dsd_core import embedded
 
@@ -173,7 +162,7 @@ async def test_gateway(capsys: pytest.CaptureFixture[str]) -> None:
 
 async def test_talks(capsys: pytest.CaptureFixture[str]) -> None:
     given = ["--models", "dsd-embedded", "--parts", "turns", "crowd", "--repeats", "1", "--lengths", "100"]
-    await talks.main([*given, "--clients", "2", "--tokens", "4"])
+    await conversations.main([*given, "--clients", "2", "--tokens", "4"])
     told = capsys.readouterr().err
     assert re.search(r"a turn after 100 tokens: \d+ ms, never closed \d+ ms", told)
     assert len(re.findall(r": 2 ended in", told)) == 2, "two peers, and two callers of a gateway"

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from benchmarks.emulation.link_process import LinkProcess
-from dsd_client.emulated_link import MAX_BUFFERED_BYTES, Link
+from dsd_client.emulation.link import MAX_BUFFERED_BYTES, Link
 from dsd_core.address import Address
 
 

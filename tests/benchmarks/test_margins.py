@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import margins
+from benchmarks.acceptance import margins
 from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS
 
 

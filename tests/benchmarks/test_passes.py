@@ -1,9 +1,9 @@
 """A tiny run of the engine's benchmark."""
 
-from benchmarks import passes
+from benchmarks.serving import passes
+from dsd_core.backends.find import find_model
 from dsd_core.gguf import span_files
-from dsd_core.model.find import find_model
-from tests.llama.tiny_models import write_model
+from tests.core.backends.llama_cpp.tiny_models import write_model
 
 
 def test_only_deterministic_passes_equal_single_rows(tmp_path, monkeypatch):

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import latency
 from benchmarks.effort import Effort
 from benchmarks.emulation.virtual_time import Cell, plain
 from benchmarks.emulation.waiting_model import Agreement
-from benchmarks.law import GAP, Prediction, law_ms, simulated_ms, texts
-from benchmarks.table1 import ROWS, speedup
+from benchmarks.papers.law import GAP, Prediction, law_ms, simulated_ms, texts
+from benchmarks.papers.table1 import ROWS, speedup
+from benchmarks.speculation import latency
 from dsd_client.bench.comparison import Comparison, Figure
 
 EFFORT = Effort(prompts=1, tokens=200, plain_tokens=8, repeats=1, lookahead=None, out=None)

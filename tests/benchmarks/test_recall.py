@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from benchmarks import recall, second_edit
+from benchmarks.drafts import recall, second_edit
 from dsd_core.decoding.ids import TokenId
 
 

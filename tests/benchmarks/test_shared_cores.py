@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from benchmarks import shared_cores
 from benchmarks.emulation.cores import Cores
+from benchmarks.speculation import shared_cores
 
 
 class Agenda:

@@ -12,12 +12,12 @@ from benchmarks.emulation.waiting_drafter import WaitingDrafts, WaitingGuesser
 from benchmarks.emulation.waiting_model import Agreement, ThinkingModel, WaitingModel
 from benchmarks.emulation.waiting_span import StageTime, WaitingSpan
 from dsd_core import embedded
+from dsd_core.backends.pytorch.model import resolve
 from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.frames import Candidate, Frame, FrameRow, Verdict
 from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.interface import Output, TreeRows, compute_alone
-from dsd_core.model.source import resolve
 
 MODEL = WaitingModel(seed=3, vocab_size=4096)
 PATHS = MODEL.paths(range(6000))

@@ -13,15 +13,15 @@ import pytest_asyncio
 from dsd_client import Client
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
+from dsd_core.backends.pytorch.span import Span
 from dsd_core.errors import NoPeers, NotCovered, Refused
-from dsd_core.model.span import Span
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_node import start
-from dsd_node.health_check import require_healthy
+from dsd_node.commands import start
+from dsd_node.commands.health import require_healthy
+from dsd_node.commands.start import serve
 from dsd_node.membership.serving_plan import ServingPlan, plan_serving
 from dsd_node.node_config import NodeConfig
-from dsd_node.start import serve
 from tests.conftest import TinyModel, eventually
 from tests.ports import free_port
 

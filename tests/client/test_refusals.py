@@ -11,8 +11,9 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client, SamplingParams, session_setup
+from dsd_client import Client, SamplingParams
 from dsd_client.peers import swarm
+from dsd_client.session import setup
 from dsd_core.address import Address
 from dsd_core.errors import (
     DsdError,
@@ -33,8 +34,8 @@ from dsd_core.network.known_peers import KnownPeers
 from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
-from dsd_node import quotas, retry_hints
-from dsd_node.quotas import Limits
+from dsd_node.limits import quotas, retry_hints
+from dsd_node.limits.quotas import Limits
 from tests.client.conftest import Clients
 from tests.conftest import LAYERS, POSITIONS, InProcessSwarm, TinyModel, build_model, build_tokenizer, dial, save
 
@@ -459,5 +460,5 @@ async def test_a_lane_that_ends_its_verdicts(target: TinyModel, liar: tuple[Liar
 def test_the_longest_frame_fits_a_message() -> None:
     for hidden_size in (1, 64, 4096, 16384, 1 << 20):
         for stages in (1, 4):
-            assert session_setup.prefill_chunk_size(hidden_size, stages) >= 16
-    assert session_setup.prefill_chunk_size(8192, 1) * 8192 * 4 <= session_setup.FRAME_BYTES
+            assert setup.prefill_chunk_size(hidden_size, stages) >= 16
+    assert setup.prefill_chunk_size(8192, 1) * 8192 * 4 <= setup.FRAME_BYTES

@@ -11,9 +11,9 @@ from dsd_client import Client, FinishReason, SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import Refused, UsageError
 from dsd_core.wire.v1 import stage_pb2
-from dsd_node.service import StageService
+from dsd_node.rpc.stage import StageService
 from tests.client.conftest import Clients
-from tests.client.test_auditing import heard
+from tests.client.session.test_auditing import heard
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
 
 SCHEMA: dict[str, Any] = {

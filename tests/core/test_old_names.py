@@ -7,10 +7,10 @@ from pkgutil import resolve_name
 from unittest import mock
 
 import pytest
+from dsd_node.quotas import Limits, Quotas
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.old_names import MODULES, NAMES, OldNames
-from dsd_node.quotas import Limits, Quotas
 
 
 def test_every_old_module_path_imports() -> None:

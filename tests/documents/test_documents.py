@@ -18,8 +18,9 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from benchmarks.__main__ import MODULES as BENCHMARKS
 from dsd_client.__main__ import cli as client_cli
-from dsd_core.settings import settable
+from dsd_core.cli.settings import settable
 from dsd_node.__main__ import cli as node_cli
 from tests.ports import free_port
 
@@ -81,7 +82,7 @@ def assert_benchmark(words: list[str]) -> None:
     name = ".".join(takewhile(lambda word: not word.startswith("-"), words))
     options = dropwhile(lambda word: not word.startswith("-"), words)
     with redirect_stderr(io.StringIO()) as said, pytest.raises(SystemExit):
-        asyncio.run(import_module(name).main([*options, "--no-such-option"]))
+        asyncio.run(import_module(BENCHMARKS.get(name.removeprefix("benchmarks."), name)).main([*options, "--no-such-option"]))
     assert "error: unrecognized arguments: --no-such-option\n" in said.getvalue()
 
 

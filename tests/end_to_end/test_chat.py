@@ -19,7 +19,7 @@ import pytest
 from transformers import PreTrainedTokenizerFast
 
 from dsd_client.conversation_options import MAX_NEW_TOKENS
-from dsd_client.local_swarm import LocalSwarm
+from dsd_client.emulation.local_swarm import LocalSwarm
 from tests.conftest import POSITIONS, TinyModel
 from tests.end_to_end.conftest import SECONDS, Commands, ended
 

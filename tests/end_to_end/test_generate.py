@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.local_swarm import LocalSwarm
+from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.address import Address
 from dsd_core.network.join_token import JoinToken
 from tests.conftest import TinyModel, build_tokenizer

@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 from dsd_client import Client
-from dsd_client.local_swarm import LocalNode, LocalSwarm
+from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.last_swarm import LastSwarm

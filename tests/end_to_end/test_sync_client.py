@@ -9,7 +9,7 @@ import textwrap
 import pytest
 
 from dsd_client import SyncClient
-from dsd_client.local_swarm import LocalSwarm, spans
+from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.errors import DsdError, UsageError
 from tests.conftest import TinyModel
 from tests.end_to_end.conftest import MARK, SECONDS, Commands

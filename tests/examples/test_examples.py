@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from dsd_client.local_swarm import LocalSwarm
+from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core import embedded
 
 ROOT = Path(__file__).parents[2]

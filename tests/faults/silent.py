@@ -16,7 +16,7 @@ from pathlib import Path
 from dsd_core.address import Address
 from dsd_core.network.identity import Identity
 from dsd_core.network.leaf import client_leaf
-from tests.network_trust.conftest import tls_context
+from tests.core.network.trust.conftest import tls_context
 
 AT_ONCE = 64
 """Handshakes under way, so that none waits so long for its turn that it is closed before it is done."""

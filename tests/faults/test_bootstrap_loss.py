@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from dsd_client import Client
-from dsd_client.local_swarm import LocalSwarm
+from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.network.last_swarm import LastSwarm
 from tests.conftest import TinyModel, eventually
 

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from dsd_client import Client
-from dsd_client.emulated_link import Way
-from dsd_client.local_swarm import LocalNode
+from dsd_client.emulation.link import Way
+from dsd_client.emulation.local_swarm import LocalNode
 from dsd_core.decoding.round_clock import MIN_ROUND_TIMEOUT_SECONDS
 from tests import blockable_node
 from tests.conftest import TinyModel

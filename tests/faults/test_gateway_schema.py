@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from schemathesis.generation import GenerationMode
 
-from tests.gateway.conftest import ServedGateway, client, served_gateway  # noqa: F401
-from tests.gateway.fuzzing import GATEWAY_DRAWS, OPERATIONS, fuzz
+from tests.client.gateway.conftest import ServedGateway, client, served_gateway  # noqa: F401
+from tests.client.gateway.fuzzing import GATEWAY_DRAWS, OPERATIONS, fuzz
 
 CASES = {"POST": 500, "GET": 1000, "DELETE": 1000}
 """Of each mode: a POST has two of them."""

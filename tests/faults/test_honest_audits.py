@@ -6,12 +6,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from benchmarks import margins
+from benchmarks.acceptance import margins
 from dsd_client import Client, SamplingParams
 from dsd_core import embedded
+from dsd_core.backends.pytorch.model import resolve
 from dsd_core.decoding.choice.audit import Severity
-from dsd_core.model.source import resolve
-from tests.client.test_auditing import heard
+from tests.client.session.test_auditing import heard
 from tests.conftest import InProcessSwarm
 from tests.scale import count
 

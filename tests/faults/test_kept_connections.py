@@ -4,7 +4,7 @@ import asyncio
 
 import httpx
 
-from tests.network.test_http_server import serving
+from tests.core.network.test_http_server import serving
 
 IDLE_SECONDS = (4.9, 5.0, 5.1, 14.9, 15.0, 15.1, 59.9, 60.0, 60.1, 89.9, 90.0, 90.1)
 """Around the moments at which servers and clients close, unless told otherwise."""

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dsd_client import Client
-from dsd_client.local_swarm import LocalNode, LocalSwarm
+from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.errors import OutOfCapacity
 from tests.conftest import TinyModel, eventually
 from tests.faults import holder

@@ -9,8 +9,8 @@ from contextlib import AsyncExitStack
 import pytest
 
 from dsd_client import Client
-from dsd_client.emulated_link import Link, Way
-from dsd_client.local_swarm import LocalNode, LocalSwarm
+from dsd_client.emulation.link import Link, Way
+from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.address import Address
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import TinyModel

@@ -13,13 +13,13 @@ from pathlib import Path
 import grpc.aio
 
 from dsd_client import Client
-from dsd_client.local_swarm import LocalNode, LocalSwarm
+from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core import embedded
+from dsd_core.backends.pytorch.model import resolve
+from dsd_core.backends.pytorch.span import Span
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model.source import resolve
-from dsd_core.model.span import Span
 from dsd_core.network.join_token import JoinToken
 from dsd_core.network.status import error_of
 from dsd_core.network.stubs import stage_stub

@@ -4,8 +4,8 @@ import pytest
 
 from dsd_client import Client
 from dsd_core.errors import DsdError
+from tests.client.gateway.test_constrained_families import ASKED, NOTE, VALID
 from tests.faults.test_releases import node, released  # noqa: F401
-from tests.gateway.test_constrained_families import ASKED, NOTE, VALID
 from tests.tokenizer_families import build_family
 
 TOOLS = [{"type": "function", "function": {"name": "note", "parameters": NOTE}}]

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from dsd_client import Client
-from dsd_client.local_swarm import LocalNode, LocalSwarm
+from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.network.channels import SERVER_OPTIONS
 from tests.conftest import TinyModel, eventually
 from tests.faults import silent

@@ -3,9 +3,9 @@
 import time
 
 from dsd_client import Client
-from dsd_node import downstream, inbox
-from dsd_node.downstream import Downstream
-from tests.client.test_long_prompts import slow_down
+from dsd_node.stage import downstream, inbox
+from dsd_node.stage.downstream import Downstream
+from tests.client.session.test_long_prompts import slow_down
 from tests.conftest import build_model, save, swarm_of
 
 DEADLINE = 0.5

@@ -8,18 +8,18 @@ import jsonschema_rs
 import numpy as np
 import pytest
 
-from dsd_client.answer_text import Detokenizer
-from dsd_client.chat import call_format
-from dsd_client.chat.answer_format import OutputFormat, tag_ids
-from dsd_client.chat.call_format import QUOTE, TEMPLATES, Braced, Keyed
-from dsd_client.chat.call_grammar import completion_grammar
+from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.chat.tools import formats
+from dsd_client.chat.tools.formats import QUOTE, TEMPLATES, Braced, Keyed
+from dsd_client.chat.tools.grammar import completion_grammar
+from dsd_client.detokenizer import Detokenizer
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.errors import UsageError
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.schema import is_valid
-from tests.chat.test_call_formats import tokenizer_of, tokens_of
-from tests.chat.test_calls import read
+from tests.client.chat.test_call_formats import tokenizer_of, tokens_of
+from tests.client.chat.test_calls import read
 from tests.fuzz.examples import example
 from tests.scale import count
 
@@ -127,7 +127,7 @@ def test_grammar_and_final_check_both_reject_invalid_values():
     for seed in range(runs):
         chance = random.Random(seed)
         schema, arguments = example(chance)
-        constrained = Constrained(schema, call_format.TAGGED)
+        constrained = Constrained(schema, formats.TAGGED)
         for value in (damaged(arguments, chance) for _ in range(6)):
             if not jsonschema_rs.is_valid(schema, value):
                 assert not constrained.admits(constrained.form.example("go", value)), (seed, value)
@@ -147,7 +147,7 @@ def test_a_number_is_admitted_exactly_if_it_is_in_range():
         bounds = {chance.choice(["minimum", "exclusiveMinimum", "x-none"]): low}
         bounds[chance.choice(["maximum", "exclusiveMaximum", "x-none"])] = high
         schema = {"properties": {"v": {"type": "integer" if is_integer else "number", **bounds}}}
-        constrained = Constrained(schema, call_format.WHOLE)
+        constrained = Constrained(schema, formats.WHOLE)
         near = [point + side if is_integer else math.nextafter(point, side * math.inf) for point in points for side in (-1, 1)]
         for value in ({"v": number} for number in (*points, *near)):
             admitted = constrained.admits(constrained.form.example("go", value))

@@ -43,7 +43,9 @@ from tests.scale import count
 pytestmark = pytest.mark.usefixtures("impatient")
 
 VOCAB = 320
-FRAME = Frame(tuple(FrameRow(TreeTokenId(node), TreeTokenId(node - 1), TokenId(7), node == 9) for node in range(1, 10)), TreeTokenId(3))
+FRAME = Frame(
+    tuple(FrameRow(TreeTokenId(node), TreeTokenId(node - 1), TokenId(7), node == 9) for node in range(1, 10)), TreeTokenId(3)
+)
 HIDDEN = HiddenStates(DType.FLOAT32, 9, 8, bytes(range(256)) + bytes(32))
 VERDICT = Verdict(TreeTokenId(4), TokenId(7), 0.5, (Candidate(TokenId(7), -0.2, 1.5), Candidate(TokenId(9), -2.0, 1.0)), 0.75)
 RULE = ChoiceRule(SamplingParams(0.7, 0.9, 50, 1.1, seed=3), choice_index=1, top_count=8)

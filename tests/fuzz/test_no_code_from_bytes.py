@@ -13,10 +13,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from dsd_core.backends.pytorch import model as source
+from dsd_core.backends.pytorch.weight_file import read_header
 from dsd_core.errors import DsdError
-from dsd_core.model import source
-from dsd_core.model.names import is_hub_id
-from dsd_core.model.weight_file import read_header
+from dsd_core.hub.names import is_hub_id
 from dsd_core.network.identity import Identity
 from dsd_core.network.join_token import JoinToken
 from dsd_core.wire.v1 import stage_pb2
@@ -169,11 +169,11 @@ class Cache:
 def test_an_id_that_reaches_the_hub_stays_in_its_cache(model: str) -> None:
     import os
 
-    from dsd_core.model import hub
+    from dsd_core.hub import remote
 
     cache, found = Cache(), None
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(hub.HubRepository, "find", cache.find)
+        patch.setattr(remote.HubRepository, "find", cache.find)
         with contextlib.suppress(DsdError):
             found = source._repository(model)
     if isinstance(found, Path):

@@ -12,7 +12,7 @@ import pytest_asyncio
 from dsd_core.gguf import span_files
 from tests.client.conftest import far, prompt  # noqa: F401  # fixtures
 from tests.conftest import InProcessSwarm, TinyModel, one_stage  # noqa: F401  # anew, with the target below
-from tests.gguf.twin import Twin
+from tests.core.gguf.twin import Twin
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 

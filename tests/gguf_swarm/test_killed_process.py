@@ -7,10 +7,10 @@ import signal
 import pytest
 
 from dsd_client import Client
-from dsd_core.llama.span import LlamaSpan
-from dsd_node.health_service import HealthService
+from dsd_core.backends.llama_cpp.span import LlamaSpan
+from dsd_node.rpc.health import HealthService
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, eventually
-from tests.gguf.twin import Twin
+from tests.core.gguf.twin import Twin
 
 PROMPT = [5, 6, 7, 40, 41]
 TOKENS = 60
@@ -46,7 +46,7 @@ async def test_answers_begin_again_on_the_same_node(
             pass
         target.greedy([*PROMPT[:2], *said, 9], 10).assert_same(idle.result.token_ids)
     await new_swarm.is_free()
-    [told] = [record.getMessage() for record in caplog.records if record.name == "dsd_node.engine"]
+    [told] = [record.getMessage() for record in caplog.records if record.name == "dsd_node.stage.scheduler"]
     assert told.startswith("the backend failed, ending every session in the batch: llama.cpp ended (it was killed, ")
 
 

@@ -1,6 +1,6 @@
 """Interrupted and shared prefills on llama.cpp."""
 
-from tests.client.test_long_prompts import (  # noqa: F401  # collected here with the GGUF target
+from tests.client.session.test_long_prompts import (  # noqa: F401  # collected here with the GGUF target
     caching,
     test_each_retry_continues_where_the_last_ended,
     test_the_prompt_of_an_open_session_is_shared_with_its_caller_only,

@@ -6,16 +6,16 @@ from time import monotonic
 import pytest
 
 from dsd_core.address import Address
+from dsd_core.backends.llama_cpp import span
+from dsd_core.backends.llama_cpp.sequences import Pass
+from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import OutOfCapacity
-from dsd_core.llama import span
-from dsd_core.llama.sequences import Pass
-from dsd_core.llama.span import LlamaSpan
 from dsd_core.membership.record import Role, State
+from dsd_node.limits.quotas import Limits
 from dsd_node.membership.own_record import serving_record
-from dsd_node.quotas import Limits
-from dsd_node.service import kv_budget_bytes
+from dsd_node.rpc.stage import kv_budget_bytes
 from tests.conftest import InProcessSwarm, eventually
-from tests.gguf.twin import Twin
+from tests.core.gguf.twin import Twin
 from tests.node.conftest import open_raw, refusal
 
 PROMPT = [5, 6, 7, 40, 41]

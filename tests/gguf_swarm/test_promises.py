@@ -6,14 +6,14 @@ import pytest
 
 from dsd_client import Client
 from dsd_core.errors import Refused
-from tests.client import test_auditing as audits
-from tests.client import test_failover as failover
-from tests.client.test_failover import replicas  # noqa: F401  # a fixture
+from tests.client.drafters import test_remote_drafter as drafting
+from tests.client.drafters.conftest import start_drafter  # noqa: F401  # a fixture
+from tests.client.session import test_auditing as audits
+from tests.client.session import test_failover as failover
+from tests.client.session.test_failover import replicas  # noqa: F401  # a fixture
 from tests.conftest import InProcessSwarm
-from tests.drafting import test_remote_drafter as drafting
-from tests.drafting.conftest import start_drafter  # noqa: F401  # a fixture
-from tests.gguf.twin import Twin
-from tests.node import test_run_ahead as run_ahead
+from tests.core.gguf.twin import Twin
+from tests.node.stage import test_run_ahead as run_ahead
 
 
 @pytest.mark.parametrize(("speculation", "standby"), [("streaming", 0), ("off", 1)])

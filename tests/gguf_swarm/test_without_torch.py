@@ -6,9 +6,9 @@ import subprocess
 import urllib.request
 from pathlib import Path
 
-from benchmarks.gguf import resident_bytes
+from benchmarks.serving.gguf import resident_bytes
+from tests.core.gguf.twin import Twin
 from tests.end_to_end.conftest import Commands, commands, ended  # noqa: F401  # a fixture
-from tests.gguf.twin import Twin
 from tests.ports import free_port
 
 PROMPT = "question: how many shells"

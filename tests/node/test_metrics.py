@@ -11,14 +11,14 @@ import torch
 from prometheus_client.parser import text_string_to_metric_families
 
 from dsd_core.address import Address
+from dsd_core.backends.pytorch.span import Span, SpanInput
 from dsd_core.errors import AddressInUse
 from dsd_core.membership.record import State
-from dsd_core.model.span import Span, SpanInput
 from dsd_core.network.identity import Identity
+from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.metrics import Metrics
-from dsd_node.quotas import Limits, Quotas
 from tests.conftest import InProcessSwarm, TinyModel, eventually
-from tests.membership.conftest import record_of
+from tests.core.membership.conftest import record_of
 from tests.node.conftest import open_raw, refusal
 
 PROMPT = [5, 6, 7, 8, 9, 10]

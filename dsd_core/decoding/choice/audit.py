@@ -10,7 +10,7 @@ Rules:
    replication, but with a floor: without one, a peer could build up trust and then cheat.
 2. A mismatch counts only when a third pipeline has settled it, and then against the minority.
 3. Gross: banned at once. Mild: a strike. Strikes never expire, and three of them ban. A sliding window, such as
-   "three of the last twenty", never catches a patient cheater (tests/core/test_audit.py shows it).
+   "three of the last twenty", never catches a patient cheater (tests/core/decoding/choice/test_audit.py shows it).
 4. Only peers that are in neither of the other two pipelines can be blamed. If there are several, the culprit is unknown,
    so each gets one strike, however gross the mismatch.
 """

@@ -119,7 +119,7 @@ def greedy(logits: NDArray[np.float32]) -> tuple[TokenId, float]:
 
 
 def gumbel_noise(seed: int, choice_index: int, position: int, tokens: NDArray[np.int64]) -> NDArray[np.float32]:
-    """Standard Gumbel noise, a function of its arguments alone (golden vectors: tests/core/test_coupling.py).
+    """Standard Gumbel noise, a function of its arguments alone (golden vectors: tests/core/decoding/choice/test_coupling.py).
 
     Logarithms are taken in float64 and rounded: float32 logarithms differ between libraries in a third of all values.
     """

@@ -72,7 +72,9 @@ class LateRule:
             if standing is None:
                 tip = self._tree.tip
                 if self._may_branch and self._tree.child(tip.id, verdict.choice) is None:
-                    ahead = self._tree.add(tip.id, verdict.choice, rank=len(tip.children), confidence=LATE_REJECTION_PROBABILITY)
+                    ahead = self._tree.add(
+                        tip.id, verdict.choice, rank=len(tip.children), confidence=LATE_REJECTION_PROBABILITY
+                    )
                     self.correction = ahead.id
                 return After.AWAITED
             if not standing:

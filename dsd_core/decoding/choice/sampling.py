@@ -54,7 +54,12 @@ class SamplingParams:
         _require(0 < self.top_p <= 1, "top-p", self.top_p, "above 0 and at most 1")
         _require(self.top_k >= 0, "top-k", self.top_k, "at least 0")
         penalty, weakest = self.repetition_penalty, 1 / MAX_REPETITION_PENALTY
-        _require(weakest <= penalty <= MAX_REPETITION_PENALTY, "repetition-penalty", penalty, f"from {weakest:g} to {MAX_REPETITION_PENALTY:g}")
+        _require(
+            weakest <= penalty <= MAX_REPETITION_PENALTY,
+            "repetition-penalty",
+            penalty,
+            f"from {weakest:g} to {MAX_REPETITION_PENALTY:g}",
+        )
         _require(self.seed is None or 0 <= self.seed < 2**64, "seed", self.seed, "between 0 and 2^64 - 1")
         for name in ("frequency_penalty", "presence_penalty"):
             nats = getattr(self, name)

@@ -19,8 +19,8 @@ from dsd_core.gguf.conversion.numbers import F32, FLOATS, to_floats, to_type, ty
 from dsd_core.gguf.conversion.tokenizer import TokenizerFiles
 from dsd_core.gguf.format import StoredFile, TensorShape, encode, lay_out
 from dsd_core.gguf.local_file import LocalFile
-from dsd_core.model import weight_header
-from dsd_core.model.repository import CONFIG, Repository, read_json, weight_files
+from dsd_core.hub import safetensors_header
+from dsd_core.hub.repository import CONFIG, Repository, read_json, weight_files
 
 ROPE_FACTORS = "rope_freqs.weight"
 CONVERTED_ELEMENTS = 1 << 20
@@ -32,7 +32,7 @@ class Source:
     """The checkpoint tensor from which a GGUF tensor is converted."""
 
     file: StoredFile
-    stored: weight_header.StoredTensor
+    stored: safetensors_header.StoredTensor
     head_rows: int
     """Rows per attention head if the rows are permuted for RoPE, otherwise 1."""
 
@@ -179,19 +179,19 @@ def _sources(config: Config, files: Mapping[str, StoredFile]) -> dict[str, Sourc
     return sources
 
 
-def _require_convertible(file: StoredFile, name: str, stored: weight_header.StoredTensor) -> None:
+def _require_convertible(file: StoredFile, name: str, stored: safetensors_header.StoredTensor) -> None:
     if stored.dtype not in FLOATS:
         raise UnsupportedModel(
             f"{file} stores {name} as {stored.dtype[:100]}, which is not converted; choose a checkpoint in BF16 or F32"
         )
     if len(stored.shape) not in (1, 2) or 0 in stored.shape:
-        raise weight_header.damaged(str(file), f"{name} has the shape {list(stored.shape)[:9]}")
+        raise safetensors_header.damaged(str(file), f"{name} has the shape {list(stored.shape)[:9]}")
 
 
-def _header(file: StoredFile) -> Mapping[str, weight_header.StoredTensor]:
+def _header(file: StoredFile) -> Mapping[str, safetensors_header.StoredTensor]:
     if isinstance(file, LocalFile):
-        return weight_header.read_header(file.path)
-    return weight_header.read_remote_header(file.beginning, file.size, str(file))
+        return safetensors_header.read_header(file.path)
+    return safetensors_header.read_remote_header(file.beginning, file.size, str(file))
 
 
 def _tokenizer(repository: Repository, rows: int) -> dict[str, bytes]:

@@ -34,7 +34,13 @@ PRE_TOKENIZERS: Mapping[tuple[str, bool, str], str] = {
 }
 """llama.cpp's pre-tokenizer names, keyed by (normalizer, `ignore_merges`, pre-tokenization steps)."""
 
-SPECIAL_TOKEN_NAMES = {"bos_token": "bos", "eos_token": "eos", "unk_token": "unknown", "sep_token": "seperator", "pad_token": "padding"}
+SPECIAL_TOKEN_NAMES = {
+    "bos_token": "bos",
+    "eos_token": "eos",
+    "unk_token": "unknown",
+    "sep_token": "seperator",
+    "pad_token": "padding",
+}
 """GGUF's names for special tokens, in its own spelling, by their names in tokenizer_config.json."""
 SAMPLING = {"temperature": "temp", "top_k": "top_k", "top_p": "top_p", "min_p": "min_p"}
 
@@ -110,7 +116,9 @@ class TokenizerFiles:
         numbers |= {token["content"]: number for number, token in self._added_tokens().items()}
         found = {name: numbers.get(_content(self._config.get(name))) for name in SPECIAL_TOKEN_NAMES}
         named: dict[str, Value] = {
-            f"tokenizer.ggml.{SPECIAL_TOKEN_NAMES[name]}_token_id": number for name, number in found.items() if number is not None
+            f"tokenizer.ggml.{SPECIAL_TOKEN_NAMES[name]}_token_id": number
+            for name, number in found.items()
+            if number is not None
         }
         ends = self._generation.get("eos_token_id")
         others = [end for end in (ends if isinstance(ends, list) else [ends]) if type(end) is int and end != found["eos_token"]]

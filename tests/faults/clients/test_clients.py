@@ -20,9 +20,9 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client
+from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.gateway.requests import ChatRequest
-from dsd_client.local_swarm import LocalSwarm, spans
-from tests.gateway.conftest import ServedGateway, served
+from tests.client.gateway.conftest import ServedGateway, served
 from tests.ports import free_port
 
 PROGRAMS = Path(__file__).parent / "programs"

@@ -3,7 +3,7 @@
 import asyncio
 
 from dsd_client import Client
-from dsd_client.local_swarm import LocalSwarm
+from dsd_client.emulation.local_swarm import LocalSwarm
 
 PROMPT = "The fisherman went to the sea, and the sea was calm. The fisherman cast his net, and the net was empty. " * 3
 NEW = 24

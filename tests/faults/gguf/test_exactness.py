@@ -1,5 +1,5 @@
-"""What `tests/client/test_exactness.py` shows, on llama.cpp's engine."""
+"""What `tests/client/session/test_exactness.py` shows, on llama.cpp's engine."""
 
-from tests.client.test_exactness import *  # noqa: F403
+from tests.client.session.test_exactness import *  # noqa: F403
 
 del test_log_probabilities  # noqa: F821  # closer than keys and values of 16 bits allow

@@ -1,3 +1,3 @@
-"""All of `tests/client/test_failover.py` on llama.cpp's engine."""
+"""All of `tests/client/session/test_failover.py` on llama.cpp's engine."""
 
-from tests.client.test_failover import *  # noqa: F403
+from tests.client.session.test_failover import *  # noqa: F403

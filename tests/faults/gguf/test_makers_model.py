@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 from tokenizers import Tokenizer
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
-from dsd_core.gguf.source import find
-from dsd_core.llama.vocabulary import Vocabulary
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.llama_cpp.vocabulary import Vocabulary
 from dsd_core.model.interface import TreeRows, compute_alone
 from tests.scale import count
 

@@ -8,10 +8,10 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client, SamplingParams
-from dsd_client.local_swarm import LocalSwarm
+from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import ModelNotFound
-from dsd_core.gguf.runtime import GgufRuntime
-from dsd_core.gguf.source import find
 from tests.scale import count
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")

@@ -1,0 +1,1 @@
+"""Speed and accuracy of relaxed acceptance, and audit tolerances."""

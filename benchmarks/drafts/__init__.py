@@ -1,0 +1,1 @@
+"""The draft cache and n-gram lookup as drafters."""

@@ -1,0 +1,72 @@
+"""What drafters give with a real model whose stages, client and links share this machine.
+
+    python -m benchmarks drafters --file QUESTIONS.jsonl [--model NAME|DIR|FILE] [--drafters recall,ngram] [--delay MS]
+
+The clients of all drafters answer each question of a chat in turns. What counts comes after an answer's first tokens, until it
+begins to repeat itself.
+"""
+
+import argparse
+import os
+import time
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, aclosing
+from pathlib import Path
+
+from rich.console import Console
+from rich.table import Table
+
+from benchmarks.drafts.record import chat_prompt
+from benchmarks.effort import WIDTH, first_prompts
+from benchmarks.emulation.linked_swarm import linked_swarm
+from benchmarks.emulation.recorded import spread
+from benchmarks.emulation.thoughts import Tokens, repeats
+from dsd_client.client import Client
+from dsd_core.decoding.ids import TokenId
+
+
+async def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--file", type=Path, help="JSON lines of questions [default: three examples]")
+    parser.add_argument("--model", default="smollm2")
+    parser.add_argument("--drafters", default="recall,ngram", metavar="NAME,...", help="compared with the last")
+    parser.add_argument("--stages", type=int, default=3, metavar="N")
+    parser.add_argument("--delay", type=float, default=50.0, metavar="MS", help="between machines, one way; it is emulated")
+    parser.add_argument("--prompts", type=int, default=8, metavar="N")
+    parser.add_argument("--tokens", type=int, default=96, metavar="N", help="of each answer, at most")
+    parser.add_argument("--threads", type=int, default=os.cpu_count() or 1, metavar="N", help="of each node: they take turns")
+    given = parser.parse_args(arguments)
+    questions, names = spread(first_prompts(given.file, None), given.prompts), given.drafters.split(",")
+    seconds, tokens = dict.fromkeys(names, 0.0), dict.fromkeys(names, 0)
+    async with AsyncExitStack() as stack:
+        linked = await stack.enter_async_context(linked_swarm(given.stages, model=given.model, threads=given.threads))
+        await linked.links.set_delay(given.delay / 1e3)
+        clients = {name: await stack.enter_async_context(Client(linked.swarm.joins, given.model, name)) for name in names}
+        for question in questions:
+            for name, client in clients.items():
+                took, came = await _answer(client, chat_prompt(client.target, question), given.tokens)
+                seconds[name] += took
+                tokens[name] += came
+    title = f"{given.model}, {given.stages} stages, {given.delay:g} ms apart, {len(questions)} answers"
+    table = Table("drafter", "tokens", "ms a token", f"of {names[-1]}", title=title)
+    pace = {name: 1e3 * seconds[name] / tokens[name] for name in names}
+    for name in names:
+        table.add_row(name, f"{tokens[name]}", f"{pace[name]:.1f}", f"{pace[names[-1]] / pace[name]:.2f}")
+    Console(width=WIDTH).print(table)
+
+
+async def _answer(client: Client, prompt: Tokens, most: int) -> tuple[float, int]:
+    """Seconds, and tokens that came in them."""
+    answer: list[TokenId] = []
+    began = now = 0.0
+    at_first = 0
+    async with aclosing(client.stream(prompt, max_new_tokens=most)) as chunks:
+        async for chunk in chunks:
+            now = time.perf_counter()
+            if not answer:
+                began, at_first = now, len(chunk.tokens)
+            for token in chunk.tokens:
+                answer.append(TokenId(token.id))
+                if repeats(answer):
+                    return now - began, len(answer) - at_first
+    return now - began, len(answer) - at_first

@@ -1,0 +1,1 @@
+"""The time and memory that DSD adds to a model's own."""

@@ -1,0 +1,1 @@
+"""Reproductions of the DSI and DSD papers, on emulated stages."""

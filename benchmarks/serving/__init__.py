@@ -1,0 +1,1 @@
+"""The llama.cpp backend, constrained decoding and prefix caching, on real models."""

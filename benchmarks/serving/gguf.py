@@ -1,0 +1,219 @@
+"""GGUF models: a swarm on llama.cpp's engine against the library's own loop over the whole model, and against our torch engine.
+
+    python -m benchmarks gguf [--model NAME|FILE] [--tokens N] [--repeats N] [--threads N] [--delays MS ...]
+                              [--one-node] [--prefill N] [--prefill-repeats N]
+
+The loop and the swarm take turns, each with as many threads, so that both meet the same weather. A figure is the ratio of the
+medians. Decode speeds are of tokens after the first.
+"""
+
+import argparse
+import asyncio
+import os
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from rich.console import Console
+from rich.table import Table
+
+from benchmarks.emulation.link_process import LinkProcess
+from benchmarks.rivals.dequantised import write_safetensors
+from benchmarks.rivals.llama_loop import LlamaLoop
+from benchmarks.rivals.whole_file import file_of
+from dsd_client.chat.history import ChatHistory
+from dsd_client.client import Client
+from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.results import Result
+from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.span import INITIAL_CELLS
+
+QUESTION = "Tell me a long story about a fisherman and the sea."
+CROWD = 16
+NODES = 3
+
+
+async def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", default="smollm2")
+    parser.add_argument("--tokens", type=int, default=64, help="of an answer")
+    parser.add_argument("--repeats", type=int, default=7)
+    parser.add_argument("--threads", type=int, default=os.cpu_count() or 1, help="of the loop, and of each node")
+    parser.add_argument("--delays", type=float, nargs="+", default=[10.0, 50.0], metavar="MS")
+    parser.add_argument("--one-node", action="store_true", help="only decode and prefill of one node against the loop")
+    parser.add_argument("--prefill", type=int, default=2000, help="tokens of the long prompt, at most 4,096")
+    parser.add_argument("--prefill-repeats", type=int, default=3)
+    given = parser.parse_args(arguments)
+    table = Table("what", "measured", "against", "ratio", "goal", title=f"{given.model}, {given.threads} threads")
+    model = find_model(given.model)
+    assert isinstance(model, GgufModel), "only GGUF models are compared"
+    with tempfile.TemporaryDirectory() as folder:
+        file = file_of(model, Path(folder))
+        async with LlamaLoop(str(file), given.threads) as loop:
+            bench = _Bench(given.model, given.tokens, given.repeats, given.threads, loop, table)
+            await bench.beside_the_loop(1, goal="0.9")
+            await bench.prefill(given.prefill, given.prefill_repeats)
+            if not given.one_node:
+                await bench.ready()
+                seconds = await bench.beside_the_loop(NODES, goal="0.7")
+                await bench.beside_torch(file)
+                await bench.crowd()
+                for delay in given.delays:
+                    await bench.over_links(delay / 1e3, seconds)
+    Console().print(table)
+
+
+class _Bench:
+    """One model, and the table that each comparison adds its rows to."""
+
+    def __init__(self, model: str, tokens: int, repeats: int, threads: int, loop: LlamaLoop, table: Table) -> None:
+        self._model = model
+        self._tokens = tokens
+        self._repeats = repeats
+        self._threads = threads
+        self._loop = loop
+        self._table = table
+        self._asked = 0
+        self._layers = find_model(model).shape.num_layers
+
+    def _row(self, what: str, measured: str, against: str, ratio: float, goal: str) -> None:
+        self._table.add_row(what, measured, against, f"{ratio:.2f}", goal)
+        print(f"{what}: {measured}, {against} ({ratio:.2f})", file=sys.stderr)
+
+    async def ready(self) -> None:
+        """How soon a third of the model serves, and what its processes hold beside weights, keys and values."""
+        taken, third = [], spans(self._layers, NODES)[1]
+        for _ in range(self._repeats):
+            started = time.perf_counter()
+            async with LocalSwarm(self._model, [third], threads=self._threads) as swarm:
+                taken.append(time.perf_counter() - started)
+                held = resident_bytes(swarm.nodes[0].pid)
+        self._row("ready with a third", f"{statistics.median(taken):.2f} s", "", statistics.median(taken) / 2, "1 (2 s)")
+        first, end = map(int, third.split(":"))
+        more = held - find_model(self._model).runtime().size(INITIAL_CELLS).span_bytes(range(first, end))
+        self._row("over span and cache", f"{more / 1e6:.0f} MB", f"{held / 1e6:.0f} MB in all", more / 150e6, "1 (150 MB)")
+
+    async def beside_the_loop(self, nodes: int, goal: str) -> float:
+        """Plain decoding by so many nodes of this machine. Returns seconds a token."""
+        async with (
+            LocalSwarm(self._model, spans(self._layers, nodes), threads=self._threads) as swarm,
+            Client(swarm.joins, self._model, audit=None) as client,
+        ):
+            prompt = ChatHistory(client.target).prompt(QUESTION)
+            ours, theirs = [], []
+            for _ in range(self._repeats + 1):
+                ours.append(_pace(await self._answer(client, prompt)))
+                theirs.append(await self._loop.seconds_a_token(prompt, self._tokens))
+        here, there = statistics.median(ours[1:]), statistics.median(theirs[1:])
+        what = "1 node, off" if nodes == 1 else f"{nodes} nodes, off"
+        self._row(what, f"{1 / here:.1f} tokens/s", f"loop {1 / there:.1f}", there / here, goal)
+        return here
+
+    async def prefill(self, tokens: int, repeats: int) -> None:
+        """One node's TTFT for a long prompt, against the loop's. The nodes of a local swarm keep no prefix cache."""
+        async with (
+            LocalSwarm(self._model, spans(self._layers, 1), threads=self._threads) as swarm,
+            Client(swarm.joins, self._model, "none", audit=None) as client,
+        ):
+            prompt = (list(client.target.tokens(QUESTION)) * tokens)[:tokens]
+            ours, theirs = [], []
+            for _ in range(repeats):
+                answer = await client.generate(prompt, max_new_tokens=1, speculation="off")
+                ours.append(answer.stats.seconds_to_first_token)
+                theirs.append(await self._loop.prefill_seconds(prompt))
+        here, there = tokens / statistics.median(ours), tokens / statistics.median(theirs)
+        self._row(f"1 node, prefill of {tokens}", f"{here:.1f} tokens/s", f"loop {there:.1f}", here / there, "0.85")
+
+    async def beside_torch(self, file: Path) -> None:
+        """The same weights, read from the whole model's file."""
+        with tempfile.TemporaryDirectory() as folder:
+            write_safetensors(file, Path(folder))
+            async with (
+                LocalSwarm(self._model, spans(self._layers, 1), threads=self._threads) as swarm,
+                LocalSwarm(folder, spans(self._layers, 1), threads=self._threads) as torch_swarm,
+                Client(swarm.joins, self._model, audit=None) as client,
+                Client(torch_swarm.joins, folder, audit=None) as torch_client,
+            ):
+                prompt = ChatHistory(client.target).prompt(QUESTION)
+                ours, theirs = [], []
+                for _ in range(self._repeats + 1):
+                    ours.append(_pace(await self._answer(client, prompt)))
+                    theirs.append(_pace(await self._answer(torch_client, prompt)))
+        here, there = statistics.median(ours[1:]), statistics.median(theirs[1:])
+        self._row("1 node, off", f"{1 / here:.1f} tokens/s", f"torch, fp32 {1 / there:.1f}", there / here, "3")
+
+    async def crowd(self) -> None:
+        """Answers that are written at once, by one node, against as many in the library's own batch."""
+        options = [["--peer-share", "1"]]
+        async with (
+            LocalSwarm(self._model, spans(self._layers, 1), threads=self._threads, options=options) as swarm,
+            Client(swarm.joins, self._model, audit=None) as client,
+        ):
+            prompt = ChatHistory(client.target).prompt(QUESTION)
+            ours, theirs = [], []
+            for _ in range(3):
+                written = await asyncio.gather(*(self._times(client, prompt) for _ in range(CROWD)))
+                ours.append(_rate_together(written))
+                theirs.append(CROWD / await self._loop.seconds_a_token(prompt, self._tokens, sequences=CROWD))
+        here, there = statistics.median(ours), statistics.median(theirs)
+        self._row(f"{CROWD} clients", f"{here:.0f} tokens/s", f"loop's batch {there:.0f}", here / there, "0.8")
+
+    async def _times(self, client: Client, prompt: Sequence[int]) -> list[float]:
+        """When each token of an answer came."""
+        self._asked += 1
+        times = []
+        async for chunk in client.stream(prompt, max_new_tokens=self._tokens, speculation="off", caller=str(self._asked)):
+            times += [time.perf_counter()] * len(chunk.tokens)
+        return times
+
+    async def over_links(self, delay: float, stages: float) -> None:
+        """Nodes `delay` seconds apart, which take `stages` seconds a token without any."""
+        async with (
+            LinkProcess(NODES, delay=delay) as links,
+            LocalSwarm(self._model, spans(self._layers, NODES), threads=self._threads, options=links.node_options) as swarm,
+            Client(swarm.joins, self._model, audit=None) as client,
+        ):
+            prompt = ChatHistory(client.target).prompt(QUESTION)
+            plain, drafted = [], []
+            for _ in range(self._repeats + 1):
+                plain.append(_pace(await self._answer(client, prompt)))
+                drafted.append(_pace(await self._answer(client, prompt, speculation="streaming")))
+        least = stages + (NODES + 1) * delay
+        off, drafts = statistics.median(plain[1:]), statistics.median(drafted[1:])
+        what = f"{NODES} nodes, {delay * 1e3:g} ms apart"
+        against = f"links and stages {least * 1e3:.0f}"
+        self._row(f"{what}, off", f"{off * 1e3:.0f} ms a token", against, off / least, "at most 1.15")
+        self._row(f"{what}, drafts", f"{1 / drafts:.1f} tokens/s", f"off {1 / off:.1f}", off / drafts, "0.97")
+
+    async def _answer(self, client: Client, prompt: Sequence[int], speculation: str = "off") -> Result:
+        self._asked += 1  # each time by another caller, or the last answer would be remembered
+        return await client.generate(prompt, max_new_tokens=self._tokens, speculation=speculation, caller=str(self._asked))
+
+
+def _pace(answer: Result) -> float:
+    """Seconds a token after the first."""
+    stats = answer.stats
+    return (stats.seconds - stats.seconds_to_first_token) / max(1, stats.new_tokens - 1)
+
+
+def _rate_together(written: Sequence[Sequence[float]]) -> float:
+    """Tokens a second while all write: no prompt is read any more, and nobody has ended."""
+    began, ended = max(times[0] for times in written), min(times[-1] for times in written)
+    return sum(began < at <= ended for times in written for at in times) / (ended - began)
+
+
+def resident_bytes(pid: int) -> int:
+    """Of a process and those that it started, pages that they share counted once."""
+    # Each thread has the children that it started itself.
+    children = [child for thread in Path(f"/proc/{pid}/task").iterdir() for child in (thread / "children").read_text().split()]
+    shares = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
+    own = next(int(line.split()[1]) * 1024 for line in shares if line.startswith("Pss:"))
+    return own + sum(resident_bytes(int(child)) for child in children)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -1,0 +1,1 @@
+"""Speculation modes on emulated stages and on the toy pair."""

@@ -1,0 +1,116 @@
+"""Splits a streamed completion into reasoning, content and tool calls."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from dsd_client.chat.output_format import OutputFormat
+from dsd_client.chat.tools.parser import ToolCallFragment, ToolCallParser
+from dsd_client.detokenizer import overlap
+from dsd_client.results import Token
+
+
+@dataclass(frozen=True, slots=True)
+class ReasoningDelta:
+    """A fragment of the reasoning that a model writes before its content."""
+
+    text: str
+
+
+OutputPart = str | ToolCallFragment | ReasoningDelta
+
+
+def text_in(parts: Sequence[OutputPart]) -> str:
+    return "".join(part for part in parts if isinstance(part, str))
+
+
+def reasoning_in(parts: Sequence[OutputPart]) -> str:
+    return "".join(part.text for part in parts if isinstance(part, ReasoningDelta))
+
+
+class OutputParser:
+    """An incremental parser of completions. `push` returns the parts that are unambiguous so far, and `flush` the rest."""
+
+    def __init__(self, form: OutputFormat, tools: Mapping[str, Any] | None = None) -> None:
+        self._form = form
+        self._calls = ToolCallParser(form.calls, tools) if form.calls else None
+        self._buffer = ""
+        self._is_thinking = form.is_thinking
+        self._may_reason = form.thoughts is not None
+        """Whether reasoning may still follow, because the content has not started."""
+        self._emitted_reasoning = False
+        """Whether any text of the current reasoning block has been emitted."""
+        self._had_reasoning = False
+        self.thinking_tokens = 0
+
+    def read(self, tokens: Iterable[Token], rest: str = "") -> list[OutputPart]:
+        """Parse the text of `tokens`, then `rest`, and count the reasoning tokens in `thinking_tokens`."""
+        parts = list[OutputPart]()
+        for token in tokens:
+            parts += self.push(token.text)
+            self.thinking_tokens += self._is_thinking
+        return [*parts, *self.push(rest)]
+
+    @property
+    def calls(self) -> int:
+        """The number of tool calls started so far."""
+        return self._calls.calls if self._calls else 0
+
+    @property
+    def pending(self) -> int:
+        """The number of characters that were pushed and not yet returned."""
+        return len(self._buffer) + (self._calls.pending if self._calls else 0)
+
+    def push(self, text: str) -> list[OutputPart]:
+        self._buffer += text
+        parts: list[OutputPart] = []
+        while self._may_reason and (thought := self._next_reasoning()) is not None:
+            parts += [ReasoningDelta(thought)] if thought else []
+        if not self._may_reason and self._buffer:
+            rest, self._buffer = self._buffer, ""
+            parts += self._calls.push(rest) if self._calls else [rest]
+        return parts
+
+    def flush(self) -> list[OutputPart]:
+        rest, self._buffer = self._buffer, ""
+        if self._is_thinking:
+            return [ReasoningDelta(rest.rstrip("\n"))] if rest.strip("\n") else []
+        if self._had_reasoning and self._may_reason and not rest.strip("\n"):
+            return []
+        parts: list[OutputPart] = []
+        if self._calls:
+            parts += self._calls.push(rest)
+            rest = self._calls.flush()
+        return [*parts, *([rest] if rest else [])]
+
+    def _next_reasoning(self) -> str | None:
+        """Return the next reasoning fragment: "" if only a tag was consumed, None if input runs out or the content starts."""
+        assert self._form.thoughts is not None
+        if self._is_thinking:
+            return self._read_reasoning(self._form.thoughts.closes)
+        prefix = self._buffer.lstrip("\n")
+        if prefix.startswith(self._form.thoughts.opens):
+            self._is_thinking, self._buffer = True, prefix.removeprefix(self._form.thoughts.opens)
+            return ""
+        if prefix and not any(_may_become(tag, prefix) for tag in (self._form.thoughts.opens, self._form.text)):
+            self._may_reason = False
+            if self._had_reasoning or (self._form.text and prefix.startswith(self._form.text)):
+                self._buffer = prefix.removeprefix(self._form.text)
+        return None
+
+    def _read_reasoning(self, closes: str) -> str | None:
+        """Consume reasoning up to the tag `closes`, dropping the newlines at both ends of the block."""
+        if not self._emitted_reasoning:
+            self._buffer = self._buffer.lstrip("\n")
+        reasoning, closed, rest = self._buffer.partition(closes)
+        if closed:
+            self._is_thinking, self._emitted_reasoning, self._had_reasoning, self._buffer = False, False, True, rest
+            return reasoning.rstrip("\n")
+        certain = reasoning[: len(reasoning) - overlap(reasoning, closes)].rstrip("\n")
+        self._buffer = reasoning[len(certain) :]
+        self._emitted_reasoning |= bool(certain)
+        return certain or None
+
+
+def _may_become(tag: str, prefix: str) -> bool:
+    return len(prefix) < len(tag) and tag.startswith(prefix)

@@ -1,0 +1,176 @@
+"""Prepares a chat request: renders the prompt, builds the grammar and determines the output format."""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from dsd_client.chat.generator import TextGenerator
+from dsd_client.chat.history import ChatHistory
+from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, to_template_messages
+from dsd_client.chat.output_format import OutputFormat, tag_ids
+from dsd_client.chat.output_parser import OutputParser
+from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.chat.rendering import Ending
+from dsd_client.chat.tools.formats import TAGGED, detect_tool_format
+from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
+from dsd_client.chat.tools.schemas import constrain_tools
+from dsd_client.chat.truncation import truncate
+from dsd_core.errors import UsageError
+from dsd_core.grammar.schema import Schema, schema_grammar
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedChat:
+    """A prepared chat request: prompt token ids, stop strings, output format and grammar."""
+
+    prompt: Sequence[int]
+    stop: Sequence[str]
+    form: OutputFormat
+    grammar: str | None
+    tools: Mapping[str, Schema] = field(default_factory=dict)
+    """The argument schema of each tool that may be called."""
+
+    marks: frozenset[int] = frozenset()
+    """The ids of the special tokens that the output parser needs as delimiters."""
+    schema: Schema | None = None
+    """The JSON schema of a completion without tool calls."""
+
+    @property
+    def structure(self) -> OutputStructure:
+        return OutputStructure(self.form, self.tools, self.schema)
+
+    def reader(self) -> OutputParser:
+        return OutputParser(self.form, self.tools)
+
+
+@dataclass(frozen=True, slots=True)
+class ToolChoice:
+    """The tools that may be called (`tools`) and the tools that the prompt describes (`told`).
+
+    The prompt always describes all tools, so changing `tool_choice` between turns does not invalidate the prefix cache.
+    """
+
+    tools: Sequence[FunctionTool] = ()
+    told: Sequence[FunctionTool] = ()
+    required: bool = False
+    parallel: bool = True
+
+    @classmethod
+    def of(cls, tools: Sequence[FunctionTool], choice: str | None, parallel: bool | None = None) -> "ToolChoice":
+        """Interpret `tool_choice`: "auto" (the default), "none", "required" or the name of a tool.
+
+        A required call is a single call unless `parallel` is True, because small models never end a list of calls. Raises
+        InvalidRequest for duplicate tool names or a choice that no tool satisfies.
+        """
+        names = [tool.function.name for tool in tools]
+        if twice := next((name for name in names if names.count(name) > 1), None):
+            raise InvalidRequest(f"there are two tools {twice!r}; give each a name of its own", "tools")
+        if choice == "none":
+            return cls(told=tools)
+        if choice in (None, "auto"):
+            return cls(tools, tools, parallel=parallel is not False)
+        if not tools:
+            raise InvalidRequest("a call is required, and there are no tools; send some", "tool_choice")
+        if choice == "required":
+            return cls(tools, tools, required=True, parallel=parallel is True)
+        return cls(tools, tools, required=True, parallel=False).only([choice])
+
+    def only(self, names: Sequence[str]) -> "ToolChoice":
+        """Return a copy that allows only the named tools. Raises InvalidRequest if `names` is empty or has an unknown name."""
+        known = {tool.function.name: tool for tool in self.tools}
+        if unknown := next((name for name in names if name not in known), None):
+            raise InvalidRequest(f"there is no tool {unknown!r}; name one of the request's tools", "tool_choice")
+        if not names:
+            raise InvalidRequest("no tool is allowed; name some, or choose none", "tool_choice")
+        return replace(self, tools=[known[name] for name in dict.fromkeys(names)])
+
+
+async def prepare_chat(
+    client: TextGenerator,
+    messages: Sequence[Message],
+    choice: ToolChoice,
+    answer: Schema | None = None,
+    template: Mapping[str, Any] | None = None,
+    *,
+    ending: Ending = Ending.NEW_TURN,
+    truncate_to: int | None = None,
+) -> PreparedChat:
+    """Render and tokenize a chat request, and build its grammar.
+
+    `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables. Old
+    turns are dropped from a prompt of more than `truncate_to` tokens. Raises InvalidRequest, which names the field at fault, or
+    another DsdError.
+    """
+    if not messages:
+        raise InvalidRequest("there are no messages; write one", "messages")
+    if ending is Ending.CONTINUED:
+        _require_continuable(messages[-1], is_constrained=answer is not None or choice.required)
+    target = client.target
+    tools = [tool.as_templates_read_it for tool in choice.told]
+    turns = to_template_messages(messages)
+    history = ChatHistory(target, messages=turns, tools=tools, variables=template or {}, ending=ending)
+    try:
+        if truncate_to is not None:
+            history = await asyncio.to_thread(truncate, history, truncate_to)
+        prompt = await asyncio.to_thread(history.whole_prompt)
+    except UsageError as error:
+        raise InvalidRequest(str(error), "messages") from None
+    form = history.output_format
+    schemas: Mapping[str, Schema] = {}
+    own = detect_tool_format(target.tokenizer) if choice.told or choice.tools else None
+    calls = own.calls if own else TAGGED
+    if choice.tools:
+        form = replace(form, calls=calls)
+        grammar, schemas = await _grammar_of_calls(client, form, choice, answer)
+    elif answer is not None:
+        grammar = await _grammar_of_answer(client, form, answer)
+    elif choice.told:
+        grammar = no_call_grammar(form, tag_ids(target.tokenizer), calls)
+    else:
+        grammar = None
+    return PreparedChat(prompt, history.stop, form, grammar, schemas, form.marks(target.tokenizer), answer)
+
+
+def _require_continuable(last: Message, *, is_constrained: bool) -> None:
+    param = "continue_final_message"
+    if last.role != "assistant" or last.tool_calls:
+        raise InvalidRequest(f"{param} needs an assistant's text as the last message; end with one", param)
+    if is_constrained:
+        raise InvalidRequest(f"{param} cannot be combined with a schema or a required call; leave out one of them", param)
+
+
+async def _grammar_of_answer(client: TextGenerator, form: OutputFormat, answer: Schema) -> str:
+    try:
+        if form.is_plain:
+            grammar = await asyncio.to_thread(schema_grammar, answer)
+        else:
+            grammar = await asyncio.to_thread(completion_grammar, form, tag_ids(client.target.tokenizer), answer=answer)
+        await client.compile_constraint(grammar=grammar)
+    except UsageError as error:
+        raise InvalidRequest(str(error), "response_format") from None
+    return grammar
+
+
+async def _grammar_of_calls(
+    client: TextGenerator, form: OutputFormat, choice: ToolChoice, answer: Schema | None
+) -> tuple[str, Mapping[str, Schema]]:
+    """Return the grammar, and the schema that it enforces for each tool."""
+    vocabulary = tag_ids(client.target.tokenizer)
+
+    async def grammar(schemas: Mapping[str, Schema]) -> str:
+        text = await asyncio.to_thread(
+            completion_grammar,
+            form,
+            vocabulary,
+            tools=schemas,
+            required=choice.required,
+            parallel=choice.parallel,
+            answer=answer,
+        )
+        await client.compile_constraint(grammar=text)
+        return text
+
+    if answer is not None:  # First, so that no tool is blamed for a fault of this schema.
+        await _grammar_of_answer(client, replace(form, calls=None), answer)
+    return await constrain_tools(choice.tools, grammar)

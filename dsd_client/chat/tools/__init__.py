@@ -1,0 +1,1 @@
+"""Tool calling: call formats, their grammars, and the parsers of generated calls."""

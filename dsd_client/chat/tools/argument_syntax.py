@@ -1,0 +1,128 @@
+"""Grammars of tool arguments that are not written as JSON: one tag for each argument, or Gemma's braces."""
+
+from collections.abc import Mapping, Sequence
+
+from dsd_client.chat.output_format import tokens_in
+from dsd_client.chat.tools.argument_text import text_before
+from dsd_client.chat.tools.formats import QUOTE, Keyed
+from dsd_core.errors import UsageError
+from dsd_core.grammar.cases import Case
+from dsd_core.grammar.json_syntax import JsonSyntax, intended_kinds
+from dsd_core.grammar.rules import Rules
+from dsd_core.grammar.strings import ANYTHING, quoted
+
+
+class TaggedRules(Rules):
+    """Rules with tags, some of which are tokens of the vocabulary."""
+
+    def __init__(self, vocabulary: Mapping[str, int]) -> None:
+        super().__init__()
+        self._vocabulary = vocabulary
+        self.add("TEXT", r"/(.|\n)+/")
+
+    def literal(self, text: str) -> str:
+        """Return fixed text of a call format, with the tags that are tokens by their ids."""
+        parts = tokens_in(text, self._vocabulary)
+        return " ".join(f"<[{part}]>" if isinstance(part, int) else quoted(part) for part in parts)
+
+    def closing(self, end: str, *, after_intersection: bool) -> str:
+        """Return the tag that closes a value.
+
+        llguidance panics where a special token is forced after a terminal with `&`. There the tag may also be spelled out as
+        text, which reads the same and leaves nothing to force.
+        """
+        if after_intersection and self._is_token(end):
+            return f"({self.literal(end)} | {quoted(end)})"
+        return self.literal(end)
+
+    def until(self, end: str, text: str = "") -> str:
+        """Return any text, or the terminal `text`, followed by `end`."""
+        first, *rest = tokens_in(end, self._vocabulary)
+        if isinstance(first, int):
+            return f"{self.terminal(text) if text else 'TEXT?'} {self.closing(end, after_intersection=' & ' in text)}"
+        terminal = self.terminal(f"({text or f'/{ANYTHING}/'}) {quoted(first)}")
+        # Unless a tag token ends it, the text could swallow `end`, so the match must be lazy.
+        self.add(f"until_{terminal.lower()}{'' if rest else '[lazy]'}", terminal)
+        return f"until_{terminal.lower()} {self.closing(end.removeprefix(first), after_intersection=' & ' in text)}"
+
+    def text_of(self, case: Case, end: str) -> str:
+        return text_before(case, end, is_token=tokens_in(end, self._vocabulary) != [end])
+
+    def _is_token(self, text: str) -> bool:
+        """Test whether `text` starts with a tag that is a token."""
+        return isinstance(next(iter(tokens_in(text, self._vocabulary)), ""), int)
+
+
+class _BareKeys(JsonSyntax):
+    """A syntax whose keys have neither quotes nor escapes. Undeclared ones match KEY."""
+
+    KEY: str
+    _rules: TaggedRules
+
+    def __init__(self, rules: TaggedRules, *, forced: bool) -> None:
+        super().__init__(rules, flexible=True, forced=forced)
+
+    def _key(self, name: str) -> str:
+        return quoted(name)
+
+    def _other_key(self, declared: Sequence[str], limits: Sequence[str]) -> str:
+        excluded = [f"~({'|'.join(map(quoted, declared))})"] if declared else []
+        return self._rules.terminal(" & ".join([f"/{self.KEY}/", *limits, *excluded]))
+
+
+class BracedSyntax(_BareKeys):
+    """JSON without whitespace, with bare keys, and with strings between QUOTE tokens."""
+
+    KEY = r'[^{}\[\],:<"\x00-\x20][^{}\[\],:<"\x00-\x1F]*'
+
+    def _sign(self, sign: str) -> str:
+        return quoted(sign)
+
+    def _string(self, case: Case) -> str:
+        return f"{self._rules.literal(QUOTE)} {self._rules.until(QUOTE, self._rules.text_of(case, QUOTE))}"
+
+
+class KeyedSyntax(_BareKeys):
+    """The syntax that puts each argument between tags: a string verbatim, any other value as JSON."""
+
+    KEY = r'[^<>"\x00-\x20][^<>"\x00-\x1F]*'
+
+    def __init__(self, rules: TaggedRules, form: Keyed, *, forced: bool) -> None:
+        super().__init__(rules, forced=forced)
+        self._form = form
+        self._json = JsonSyntax(rules, flexible=True, forced=forced)
+
+    def _root(self, cases: Sequence[Case]) -> str | None:
+        options = [members or '""' for members in map(self._members, cases) if members is not None]
+        return self._rules.rule(" | ".join(options)) if options else None
+
+    def _sign(self, sign: str) -> str:
+        return ""
+
+    def _member(self, key: str, values: Sequence[Case]) -> str | None:
+        rules, form = self._rules, self._form
+        kinds = [(case, kind) for case in values for kind in intended_kinds(case)]
+        texts = [rules.text_of(case, form.closes) for case, kind in kinds if kind == "string"]
+        others = [(case, kind) for case, kind in kinds if kind != "string"]
+        text = " | ".join(f"({each})" for each in texts) if all(texts) else ""
+        if texts and not form.named_json:
+            # Any text is valid where any string is: the reader takes it for another type only if that is valid too.
+            text, others = self._untyped(text, others) if text else ("", [])
+        options = [f"{rules.literal(form.named)} {rules.until(form.closes, text)}"] if texts else []
+        if written := " | ".join(filter(None, [self._json.of_kind(*each) for each in others])):
+            closes = rules.closing(form.closes, after_intersection=any(kind in ("integer", "number") for _, kind in others))
+            options.append(f"{rules.literal(form.named_json or form.named)} ({written}) {closes}")
+        return f"{rules.literal(form.opens)} {key} {rules.rule(' | '.join(options))}" if options else None
+
+    def _untyped(self, text: str, others: Sequence[tuple[Case, str]]) -> tuple[str, list[tuple[Case, str]]]:
+        """Merge scalars into the terminal of constrained strings; return it and the arrays and objects.
+
+        The lexer never backtracks, so those are told from strings by their first character.
+        """
+        nested = [(case, kind) for case, kind in others if kind in ("array", "object")]
+        scalars = [self._json.scalar(*each) for each in others if each not in nested]
+        if None in scalars:
+            raise UsageError("this model's call format cannot enforce multipleOf where a string is allowed too; leave it out")
+        text = " | ".join(filter(None, [text, *scalars]))
+        openers = "".join(r"\[" if kind == "array" else "{" for _, kind in nested)
+        return f"({text}) & /([^{openers}]{ANYTHING})?/" if nested else text, nested

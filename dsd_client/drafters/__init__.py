@@ -1,0 +1,1 @@
+"""Sources of draft tokens: a local model, a drafter peer, or the draft cache."""

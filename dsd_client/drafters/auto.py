@@ -1,0 +1,52 @@
+"""Choose a draft model for the user: the swarm's recommendation, or else the target's small sibling."""
+
+import logging
+
+from dsd_client.drafters.local import DrafterSource, load_drafter
+from dsd_client.target_model import TargetModel
+from dsd_core.backends.drafter_cache import cached_drafter
+from dsd_core.backends.siblings import find_sibling
+from dsd_core.errors import DsdError
+from dsd_core.hub.names import HubName
+from dsd_core.hub.repository import one_line
+from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.interface import Model, Tokenizer
+
+log = logging.getLogger(__name__)
+
+
+def drafter_candidates(model: Model, tokenizer: Tokenizer, recommended: str) -> list[HubName]:
+    """Return the drafters to try, best first. `recommended` comes from peers, and counts only if it names a hub repository."""
+    names = [recommended, find_sibling(model, tokenizer.get_vocab())]
+    parsed = map(HubName.parse, dict.fromkeys(names))
+    return [name for name in parsed if name is not None and "/" in name.repository_id]
+
+
+def load_auto_drafter(
+    candidates: list[HubName], target: TargetModel, thread: ComputeThread, *, download: bool
+) -> DrafterSource | None:
+    """Load the first candidate that works, or return None. Without `download`, only the cache is searched.
+
+    A drafter affects only speed, so failures are reported in one line and not raised.
+    """
+    if not candidates:
+        if download:
+            log.info("no smaller draft model is known for %s; continuing with --drafter recall", target.name)
+        return None
+    if download:
+        from dsd_core.backends.drafter_download import download_drafter  # The hub's client takes 0.2 s to import.
+
+    drafter, chosen, failures = None, "recall", []
+    for name in candidates:
+        try:
+            if local := (download_drafter(name) if download else cached_drafter(name)):
+                drafter = load_drafter(local, target.tokenizer, target.shape.vocab_size, thread, auto_name=str(name))
+                chosen = str(name)
+                break
+        except (DsdError, OSError, ImportError) as error:
+            failures.append(f"{name} ({one_line(error).partition(';')[0]})")
+    if failures:
+        log.warning("cannot draft with %s; continuing with --drafter %s", " or ".join(failures), chosen)
+    elif drafter is None:
+        log.info("hint: --drafter auto downloads %s, a draft model that can speed up decoding", candidates[0])
+    return drafter

@@ -1,0 +1,168 @@
+"""The drafter interfaces, and the local drafters: n-gram lookup and small draft models."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Protocol
+
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.drafting.belief import Sharpness
+from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal
+from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
+from dsd_core.errors import DsdError, VocabularyMismatch
+from dsd_core.model.compute_thread import ComputeThread
+
+if TYPE_CHECKING:
+    from dsd_core.model.interface import Model, Span
+
+log = logging.getLogger(__name__)
+
+MIN_SHARED_VOCABULARY = 0.99
+"""The share of tokens that must have the same id in target and drafter. Models of one family differ in their control tokens,
+which costs a few drafts and cannot change the output."""
+
+
+class SessionDrafter(Protocol):
+    """A local or remote drafter for one session. Its inputs are defined in decoding/drafting/contexts.py."""
+
+    @property
+    def name(self) -> str:
+        """The drafter's name, with the reason for any fallback."""
+        ...
+
+    @property
+    def is_local(self) -> bool:
+        """True if the drafter computes in the client's process, where it competes with network I/O."""
+        ...
+
+    async def opened(self) -> None:
+        """Wait until the drafter or its fallback has been selected. `propose` also waits for this."""
+        ...
+
+    async def propose(
+        self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0
+    ) -> tuple[Proposal, ...]: ...
+
+    async def close(self) -> None:
+        """Free the drafter's memory once its running work has finished."""
+        ...
+
+
+class DrafterSource(Protocol):
+    """A factory that opens one drafter per session."""
+
+    async def open(self, rule: ChoiceRule, capacity: int) -> SessionDrafter: ...
+
+
+class LocalDrafter:
+    """An in-process drafter. It is created on first use, so that the first frame does not wait for its KV cache."""
+
+    is_local = True
+
+    def __init__(self, name: str, make: Callable[[], Drafter], thread: ComputeThread, *, optional: bool = False) -> None:
+        """Wrap the factory `make`. An `optional` drafter falls back to n-gram lookup if it lacks memory or its backend dies."""
+        self.name = name
+        self._optional = optional
+        self._make = make
+        self._made: Drafter | None = None
+        self._thread = thread
+
+    async def opened(self) -> None:
+        """Return immediately, because a local drafter needs no discovery."""
+
+    async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
+        return await self._thread.submit(lambda: self._propose(contexts, steps, candidates, least))
+
+    async def close(self) -> None:
+        # A closed thread cancels the job. A plain await would pass that on, as if the caller had been cancelled.
+        await asyncio.wait([self._thread.submit(self._close)])
+
+    def _propose(self, contexts: Contexts, steps: int, candidates: int, least: float) -> tuple[Proposal, ...]:
+        try:
+            if self._made is None:
+                self._made = self._make()
+            return self._made.propose(contexts, steps=steps, candidates=candidates, least=least)
+        except DsdError as error:
+            if not self._optional:
+                raise
+            cause = str(error).partition(";")[0]
+            log.warning("the drafter failed (%s); drafting with n-gram lookup", cause)
+            self._close()
+            self.name, self._made = f"ngram: {cause}", MultiStep(NgramGuesser())
+            return self._made.propose(contexts, steps=steps, candidates=candidates, least=least)
+
+    def _close(self) -> None:
+        if self._made is not None:
+            self._made.close()
+
+
+class NgramSource:
+    """Drafts by n-gram lookup."""
+
+    def __init__(self, thread: ComputeThread) -> None:
+        self._thread = thread
+
+    async def open(self, rule: ChoiceRule, capacity: int) -> LocalDrafter:
+        return LocalDrafter("ngram", lambda: MultiStep(NgramGuesser()), self._thread)
+
+
+class DraftModelSource:
+    """A source of drafters that combine one shared draft model with n-gram lookup."""
+
+    def __init__(
+        self, source: "Model", span: "Span", thread: ComputeThread, target_vocab_size: int | None = None, auto_name: str = ""
+    ) -> None:
+        self._auto_name = auto_name
+        self._target_vocab_size = target_vocab_size
+        self._source = source
+        self._span = span
+        self._thread = thread
+        self._sharpness = Sharpness()
+
+    async def open(self, rule: ChoiceRule, capacity: int) -> LocalDrafter:
+        name = f"{self._auto_name or self._source.name} and ngram"
+        return LocalDrafter(name, lambda: self.make(rule, capacity), self._thread, optional=bool(self._auto_name))
+
+    def close(self) -> None:
+        """Unload the model, once the compute thread has ended."""
+        self._span.close()
+
+    def make(self, rule: ChoiceRule, capacity: int) -> Drafter:
+        """Create one session's drafter, for use on the calling thread."""
+        from dsd_core.model.drafter import ModelDrafter
+
+        self._span.use_few_cores()
+        model = ModelDrafter(
+            self._span,
+            rule,
+            capacity,
+            positions=self._source.shape.max_positions,
+            sharpness=self._sharpness,
+            is_awaited=self._thread.is_awaited,
+            vocab_size=self._target_vocab_size,
+        )
+        return MultiStep(WithNgrams(model))
+
+
+def load_drafter(
+    name: str, target_tokenizer: Any, target_vocab_size: int, thread: ComputeThread, *, auto_name: str = ""
+) -> DrafterSource:
+    """Load `ngram`, or a model with the target's token ids, however its embedding is padded.
+
+    `auto_name` is the hub name of a model that the user did not choose. Such a drafter never fails a request.
+    Raises VocabularyMismatch, or what loading raises.
+    """
+    if name == "ngram":
+        return NgramSource(thread)
+    from dsd_core.backends.find import find_model
+    from dsd_core.model.loading_bar import load_with_bar
+
+    source = find_model(name)
+    draft_ids, target_ids = source.tokenizer().get_vocab(), target_tokenizer.get_vocab()
+    if len(draft_ids.items() & target_ids.items()) < MIN_SHARED_VOCABULARY * max(len(draft_ids), len(target_ids)):
+        raise VocabularyMismatch(
+            f"the drafter {auto_name or name} uses different token ids than the target; "
+            "choose a drafter of the same family, or --drafter ngram"
+        )
+    span = load_with_bar(source.runtime(), range(source.shape.num_layers), "the drafter")
+    return DraftModelSource(source, span, thread, target_vocab_size, auto_name)

@@ -1,0 +1,146 @@
+"""Per-caller draft caches, and the `recall` drafter that gives a session access to them."""
+
+from collections import OrderedDict
+from collections.abc import Callable
+from pathlib import Path
+
+import dsd_core
+from dsd_client.drafters.local import DrafterSource, SessionDrafter
+from dsd_client.target_model import TargetModel
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.drafting.cache_file import MAX_DRAFT_CACHE_BYTES, from_bytes
+from dsd_core.decoding.drafting.contexts import Contexts, Proposal
+from dsd_core.decoding.drafting.recall import DraftCache, DraftCacheMerger, Recall
+from dsd_core.decoding.drafting.successors import WIDTH, Successors
+from dsd_core.errors import UsageError
+from dsd_core.model.tokenizer import vocabulary_hash
+
+BUNDLED_CACHES = Path(dsd_core.__file__).parent / "memories"
+"""The directory of bundled draft caches, which are named by vocabulary hash."""
+
+MAX_CALLERS = 32
+"""The maximum number of per-caller draft caches, each up to about 10 MB. The least recently used one is evicted."""
+
+
+class DraftCaches:
+    """One draft cache per caller, so that response times do not reveal other callers' prompts.
+
+    `begin` creates a cache. Unless `lasting` is set, every conversation gets a new one.
+    """
+
+    def __init__(self, begin: Callable[[], DraftCache] = DraftCache, *, lasting: bool = True) -> None:
+        self._begin = begin
+        self._lasting = lasting
+        self._of: OrderedDict[str, DraftCache] = OrderedDict()
+
+    def of(self, caller: str) -> DraftCache:
+        if not self._lasting:
+            return self._begin()
+        memory = self._of.get(caller)
+        if memory is None:
+            memory = self._of[caller] = self._begin()
+        self._of.move_to_end(caller)
+        if len(self._of) > MAX_CALLERS:
+            self._of.popitem(last=False)
+        return memory
+
+
+class RecallSource:
+    """A source of drafts from a caller's draft cache, optionally combined with the local or remote drafter `beside`."""
+
+    def __init__(self, memories: DraftCaches, caller: str = "", beside: DrafterSource | None = None) -> None:
+        self._memories = memories
+        self._caller = caller
+        self.beside = beside
+
+    @property
+    def is_alone(self) -> bool:
+        return self.beside is None
+
+    @property
+    def top_count(self) -> int:
+        """The number of top tokens to request per verdict. It is halved with a draft model, where few are worth sending."""
+        return WIDTH if self.is_alone else WIDTH // 2
+
+    def of(self, caller: str) -> "RecallSource":
+        """Return a view of this source that uses the draft cache of `caller`."""
+        return RecallSource(self._memories, caller, self.beside)
+
+    @classmethod
+    def load(
+        cls, target: TargetModel, file: Path | None = None, *, lasting: bool = True, beside: DrafterSource | None = None
+    ) -> "RecallSource":
+        """Create a source whose caches start from `file`, or else from the bundled cache for the vocabulary, if any.
+
+        Raise UsageError for an invalid file, and VocabularyMismatch for one built with another tokenizer.
+        """
+        beneath = load_initial_cache(target, file)
+        return cls(DraftCaches(lambda: DraftCache(Successors(beneath=beneath)), lasting=lasting), beside=beside)
+
+    async def open(self, rule: ChoiceRule, capacity: int) -> "RecallDrafter":
+        memory = self._memories.of(self._caller)
+        beside = await self.beside.open(rule, capacity) if self.beside is not None else None
+        return RecallDrafter(Recall(memory, rule, capacity), beside, DraftCacheMerger(memory, rule))
+
+
+class RecallDrafter:
+    """A session's draft cache, with an optional second drafter. Without one, the session reads the cache directly."""
+
+    def __init__(self, recall: Recall, drafter: SessionDrafter | None, beside: DraftCacheMerger) -> None:
+        self.recall = recall
+        self.drafter = drafter
+        self._beside = beside
+
+    @property
+    def is_asked(self) -> bool:
+        return self.drafter is not None
+
+    @property
+    def name(self) -> str:
+        return self.drafter.name if self.drafter is not None else "recall"
+
+    @property
+    def is_local(self) -> bool:
+        """True if the second drafter computes in this process. The draft cache itself uses no compute thread."""
+        return self.drafter is not None and self.drafter.is_local
+
+    async def opened(self) -> None:
+        if self.drafter is not None:
+            await self.drafter.opened()
+
+    async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
+        proposals: tuple[Proposal, ...] = tuple(() for _ in contexts.tails)
+        if self.drafter is not None:
+            proposals = await self.drafter.propose(contexts, steps=steps, candidates=candidates, least=least)
+        return self._beside.added(contexts, proposals, candidates)
+
+    async def close(self) -> None:
+        """Close the second drafter. The draft cache remains for the caller's later sessions."""
+        if self.drafter is not None:
+            await self.drafter.close()
+
+
+def load_initial_cache(target: TargetModel, file: Path | None = None) -> Successors | None:
+    """Load the draft cache in `file`, or else the bundled one for the target's vocabulary, or return None.
+
+    Raise UsageError for an invalid file, and VocabularyMismatch for one built with another tokenizer.
+    """
+    vocabulary = vocabulary_hash(target.tokenizer)
+    path = file or BUNDLED_CACHES / f"{vocabulary[:16]}.memory"
+    if file is None and not path.exists():
+        return None
+    return from_bytes(_content(path), vocabulary, target.shape.vocab_size, str(path))
+
+
+def _content(file: Path) -> bytes:
+    try:
+        with file.open("rb") as opened:
+            content = opened.read(MAX_DRAFT_CACHE_BYTES + 1)
+    except OSError as error:
+        why = f"the draft cache {file} cannot be read ({error.strerror}); name another with --drafter recall:FILE"
+        raise UsageError(why) from None
+    if len(content) > MAX_DRAFT_CACHE_BYTES:
+        raise UsageError(
+            f"{file} is not a draft cache (over {MAX_DRAFT_CACHE_BYTES >> 20} MB); make one with `dsd-client remember`"
+        )
+    return content

@@ -1,0 +1,1 @@
+"""Local node processes and emulated network links, for the demo and for benchmarks."""

@@ -1,0 +1,187 @@
+"""Selects a pipeline from the stages that responded to a probe."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TypeGuard, TypeVar
+
+from dsd_client.peers.contact import Contact, PeerName
+from dsd_client.peers.stage import Stage, names_of
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused
+from dsd_core.grammar import RELEASE
+from dsd_core.pipelines.routing import Links, Offer, fastest_pipeline
+from dsd_core.pipelines.ways import advertised_round_trips
+from dsd_core.wire.codec import protocol_of
+from dsd_core.wire.hidden import DType
+
+FAILED_SECONDS, SERVING_SECONDS = 1000.0, 30.0
+"""Routing penalties, in seconds, for a stage that has just failed and for one that already serves this request."""
+ROUNDS = 64
+"""The assumed number of decode rounds per request, for weighing a faster pipeline against one with a cached prefix."""
+
+Failure = TypeVar("Failure", bound=BaseException)
+Answers = Mapping[Contact, Stage | BaseException]
+"""The result of probing each peer: its stage description, or the error."""
+
+
+@dataclass(frozen=True, slots=True)
+class RouteConstraints:
+    """Requirements and preferences for a pipeline. Stages in `failed` or `serving` are used only as a last resort."""
+
+    dtype: DType | None = None
+    failed: frozenset[PeerName] = frozenset()
+    serving: frozenset[PeerName] = frozenset()
+    protocol: int = 1
+    """The minimum protocol version of the last stage. Only that stage samples, so the others may be older."""
+    llguidance: str = ""
+    """The llguidance version that the last stage must have, or "" for any."""
+
+    @classmethod
+    def of(cls, rule: ChoiceRule) -> "RouteConstraints":
+        """Return the requirements for sampling by `rule`. A stage that misses them would silently sample differently."""
+        return cls(protocol=protocol_of(rule), llguidance=RELEASE if rule.grammar else "")
+
+    @property
+    def are_cacheable(self) -> bool:
+        """Whether no constraint is specific to a running session, so that the selected pipeline can be cached."""
+        return self == RouteConstraints(protocol=self.protocol, llguidance=self.llguidance)
+
+    def allow(self, stage: Stage) -> bool:
+        return self.dtype in (None, stage.dtype) and not stage.description.draining and self.are_supported_by(stage)
+
+    def are_supported_by(self, stage: Stage) -> bool:
+        description = stage.description
+        is_last = description.end_layer == description.num_layers
+        is_compatible = description.protocol_version >= self.protocol and self.llguidance in ("", description.llguidance)
+        return not is_last or is_compatible
+
+    def offer(self, stage: Stage) -> Offer:
+        penalty = FAILED_SECONDS if stage.name in self.failed else SERVING_SECONDS if stage.name in self.serving else 0.0
+        return replace(stage.offer, seconds=stage.offer.seconds + penalty)
+
+
+ANY = RouteConstraints()
+
+
+def one_per_peer(answers: Mapping[Contact, Stage | Failure]) -> dict[Contact, Stage | Failure]:
+    """Keep one probe result per peer, from its address with the lowest round-trip time.
+
+    A failed probe of a bare address is dropped if identified peers are known at that address.
+    """
+    identified = {contact.address for contact, answer in answers.items() if contact.peer or isinstance(answer, Stage)}
+    found: dict[PeerName, tuple[Contact, Stage | Failure]] = {}
+    for contact, answer in answers.items():
+        if isinstance(answer, Stage):
+            before = found.get(answer.name)
+            if before is None or not isinstance(before[1], Stage) or answer.round_trip < before[1].round_trip:
+                found[answer.name] = answer.contact, answer
+        elif contact.peer or contact.address not in identified:
+            found.setdefault(contact.name, (contact, answer))
+    return dict(found.values())
+
+
+def select_pipeline(
+    stages: Sequence[Stage], failures: Sequence[BaseException] = (), wishes: RouteConstraints = ANY
+) -> tuple[Stage, ...]:
+    """Select the pipeline that a new session would use. Raises NoPeers, NotCovered or Refused.
+
+    Unresponsive peers are skipped. If the rest do not cover the model, the first of `failures` is raised as the likely cause.
+    """
+    offers = {stage: wishes.offer(stage) for stage in stages if wishes.allow(stage)}
+    if not offers:
+        raise failures[0] if failures else NoPeers("no peer has answered; check that one is running")
+    try:
+        route = fastest_pipeline(offers, stages[0].description.num_layers, links_of(stages))
+    except NotCovered:
+        if failures:
+            raise failures[0] from None
+        raise
+    _require_one_dtype(route)
+    return route
+
+
+def failures_of(answers: Answers) -> list[BaseException]:
+    """Return the errors of failed probes, except for peers whose address another peer has taken over."""
+    held = {contact.address for contact, answer in answers.items() if not _is_impostor(answer)}
+    return [
+        answer
+        for contact, answer in answers.items()
+        if not isinstance(answer, Stage) and not (_is_impostor(answer) and contact.address in held)
+    ]
+
+
+def _is_impostor(answer: Stage | BaseException) -> bool:
+    return isinstance(answer, Refused) and answer.is_impostor
+
+
+def exclusion_errors(stages: Sequence[Stage], wishes: RouteConstraints) -> list[Refused]:
+    """Return an error for each stage that is excluded because it is draining or has an incompatible version."""
+    leaving = [
+        Refused(f"the peer at {stage.address} is being shut down; join another")
+        for stage in stages
+        if stage.description.draining
+    ]
+    return leaving + [_version_error(stage, wishes) for stage in stages if not wishes.are_supported_by(stage)]
+
+
+def _version_error(stage: Stage, wishes: RouteConstraints) -> Refused:
+    description = stage.description
+    if description.protocol_version < wishes.protocol:
+        return Refused(f"the peer at {stage.address} is too old for the requested sampling options; update DSD there")
+    theirs = f"llguidance {description.llguidance}" if description.llguidance else "no llguidance"
+    return Refused(f"the peer at {stage.address} has {theirs}, this side {wishes.llguidance}; install the same on both")
+
+
+def no_pipeline_error(failure: DsdError, answers: Answers, spans: Mapping[Contact, range], num_layers: int) -> DsdError:
+    """Choose the error to report when no pipeline can be formed.
+
+    If peers that are still loading will cover the missing layers, according to their advertised `spans`, report that they are
+    loading. Otherwise report the original `failure`, or the uncovered layers if that failure was about loading.
+    """
+    offers, loading = {}, failure
+    for contact, answer in answers.items():
+        if isinstance(answer, Stage):
+            offers[contact] = Offer(answer.span)
+        elif is_loading(answer):
+            offers[contact] = Offer(spans.get(contact, range(num_layers)))  # It may not have advertised a span yet.
+            loading = answer
+    try:
+        fastest_pipeline(offers, num_layers, Links())
+    except NotCovered as gap:
+        return gap if is_loading(failure) else failure
+    return loading
+
+
+def is_loading(error: BaseException) -> TypeGuard[Refused]:
+    return isinstance(error, Refused) and error.is_loading
+
+
+def cache_aware_pipeline(
+    soonest: tuple[Stage, ...],
+    known: Mapping[tuple[PeerName, ...], int],
+    stages: Mapping[PeerName, Stage],
+    seconds: Callable[[Sequence[Stage]], float],
+) -> tuple[Stage, ...]:
+    """Return the pipeline expected to finish the request first: `soonest`, or one of `stages` with a cached prefix.
+
+    `known` maps pipelines to their number of cached prompt tokens, and `seconds` predicts a frame's latency through a pipeline.
+    """
+
+    def expected_seconds(chain: tuple[Stage, ...]) -> float:
+        return ROUNDS * seconds(chain) - known.get(names_of(chain), 0) * max(stage.node_seconds for stage in chain)
+
+    others = [tuple(stages[name] for name in names) for names in known if stages.keys() >= set(names)]
+    return min([soonest, *others], key=expected_seconds)
+
+
+def links_of(stages: Sequence[Stage]) -> Links[Stage]:
+    """Collect the round-trip times that this client measured to the stages, and those that they advertise between them."""
+    stated = advertised_round_trips({stage: stage.record for stage in stages if stage.record is not None})
+    return Links({stage: stage.round_trip for stage in stages}, stated)
+
+
+def _require_one_dtype(stages: Sequence[Stage]) -> None:
+    dtypes = {stage.dtype: stage for stage in stages}
+    if len(dtypes) > 1:
+        named = ", ".join(f"{stage.address} {dtype.value}" for dtype, stage in dtypes.items())
+        raise Refused(f"the stages compute in different types ({named}); start them with one --dtype")

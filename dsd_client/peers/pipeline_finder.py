@@ -1,0 +1,178 @@
+"""Probes peers for the layers that they serve, and builds a pipeline from their responses."""
+
+import asyncio
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from dsd_client.peers.contact import Contact, PeerName
+from dsd_client.peers.dialler import Dialler
+from dsd_client.peers.directory import Directory
+from dsd_client.peers.pipeline_choice import (
+    Answers,
+    RouteConstraints,
+    cache_aware_pipeline,
+    exclusion_errors,
+    failures_of,
+    links_of,
+    no_pipeline_error,
+    one_per_peer,
+    select_pipeline,
+)
+from dsd_client.peers.stage import Stage
+from dsd_core.errors import DsdError, NoPeers, Refused
+from dsd_core.membership.ids import PeerId
+from dsd_core.model.shape import ModelShape
+from dsd_core.network.banned_peers import BannedPeers
+from dsd_core.network.channels import wait_for_disconnect
+from dsd_core.network.shared_channels import SharedChannel
+from dsd_core.pipelines.routing import traversal_seconds
+from dsd_core.tasks import cancel_all
+
+log = logging.getLogger(__name__)
+
+PROBE_WAIT_SECONDS = 1.0
+"""The time to wait for a peer that the pipeline may not need, in seconds."""
+
+
+class PipelineFinder:
+    """Finds pipelines among the peers of a directory, excluding `banned` peers."""
+
+    def __init__(self, directory: Directory, dialler: Dialler, banned: BannedPeers) -> None:
+        self._directory = directory
+        self._dialler = dialler
+        self._banned = banned
+        self._described: dict[PeerName, Stage] = {}
+        """The candidate stages of the most recent pipeline selection."""
+        self._left_out: set[str] = set()
+        """The reasons already logged for excluding peers, so that each is logged once."""
+
+    async def find(self, model: ModelShape, wishes: RouteConstraints) -> tuple[Stage, ...]:
+        """Probe the candidates and return the pipeline with the lowest predicted latency. Raises DsdError if there is none."""
+        probes = self._probe_all(self._directory.candidates, model)
+        # A peer in the lane being replaced may be frozen, so do not wait for it if the others form a pipeline.
+        fresh = [task for contact, task in probes.items() if contact.name not in wishes.failed | wishes.serving]
+        try:
+            for awaited in (fresh or probes.values(), probes.values()):
+                await asyncio.wait(awaited, timeout=PROBE_WAIT_SECONDS)
+                with suppress(DsdError):
+                    return self._route(_answers(probes), wishes)
+            await asyncio.wait(probes.values())
+            try:
+                return self._route(_answers(probes), wishes)
+            except DsdError as failure:
+                late = [contact for contact in self._directory.late_candidates if contact not in probes]
+                probes |= self._probe_all(late, model)
+                await asyncio.wait(probes.values(), timeout=PROBE_WAIT_SECONDS)
+                with suppress(DsdError):
+                    return self._route(_answers(probes), wishes)
+                answers = _answers(probes, otherwise=failure)
+                raise no_pipeline_error(failure, answers, self._stated_spans(probes), model.num_layers) from None
+        finally:
+            await cancel_all(probes.values())
+
+    def _route(self, answers: Answers, wishes: RouteConstraints) -> tuple[Stage, ...]:
+        """Select a pipeline from the peers that have responded so far, and log why others are excluded."""
+        answers = one_per_peer(answers)
+        described = [answer for answer in answers.values() if isinstance(answer, Stage)]
+        stages = [stage for stage in described if stage.peer not in self._banned]
+        self._described = {stage.name: stage for stage in stages}
+        failures = failures_of(answers)
+        failures += [_ban(stage, self._banned.reason(stage.peer)) for stage in described if stage.peer in self._banned]
+        failures += exclusion_errors(stages, wishes)
+        route = select_pipeline(stages, failures, wishes)
+        for failure in failures:
+            if (reason := str(failure)) not in self._left_out:
+                is_usual = isinstance(failure, Refused) and failure.serves_another_model
+                log.log(logging.DEBUG if is_usual else logging.INFO, "left out: %s", reason)
+                self._left_out.add(reason)
+        return route
+
+    def _stated_spans(self, contacts: Iterable[Contact]) -> dict[Contact, range]:
+        """Return the layer span that each contact advertises, whether it is loaded yet or not."""
+        records, holders = self._directory.records, self._dialler.holders
+        peers = [(contact, contact.peer or holders.get(contact.address)) for contact in contacts]
+        return {contact: records[peer].holding.span for contact, peer in peers if peer and peer in records}
+
+    def cache_aware_pipeline(
+        self, soonest: tuple[Stage, ...], known: Mapping[tuple[PeerName, ...], int], wishes: RouteConstraints
+    ) -> tuple[Stage, ...]:
+        """Return the pipeline expected to finish the request first: `soonest`, or one with a cached prefix.
+
+        `known` maps pipelines to their number of cached prompt tokens.
+        """
+        allowed = {name: stage for name, stage in self._described.items() if wishes.allow(stage)}
+        return cache_aware_pipeline(soonest, known, allowed, self.traversal_seconds)
+
+    def traversal_seconds(self, stages: Sequence[Stage]) -> float:
+        """Predict a frame's latency through a pipeline from the latest measurements, in seconds."""
+        own = self._dialler.round_trips
+        fresh = [
+            replace(stage, round_trip=own.get(stage.contact, stage.round_trip), record=self._directory.serving.get(stage.peer))
+            for stage in stages
+        ]
+        return traversal_seconds(fresh, {stage: stage.offer for stage in fresh}, links_of(fresh))
+
+    async def remeasure(self, stages: Sequence[Stage], times: int) -> list[Stage]:
+        """Probe each stage `times` more times and return the updated stages. An unresponsive one keeps its last values."""
+        return await asyncio.gather(*(self._probe_again(stage, times) for stage in stages))
+
+    async def _probe_again(self, stage: Stage, times: int) -> Stage:
+        with suppress(DsdError):
+            for _ in range(times):
+                stage = await self._asked(stage.contact, stage.peer, stage.channel, stage.model)
+        return stage
+
+    # -- probing -------------------------------------------------------------------------------------------------------
+
+    async def answers(self, contacts: Iterable[Contact], model: ModelShape) -> dict[Contact, Stage | DsdError]:
+        """Probe all contacts concurrently, and return each peer's stage description or error."""
+        contacts = self._dialler.known(contacts)
+        answers = await asyncio.gather(*(self._probe_result(contact, model) for contact in contacts))
+        return one_per_peer(dict(zip(contacts, answers, strict=True)))
+
+    async def _probe_result(self, contact: Contact, model: ModelShape) -> Stage | DsdError:
+        try:
+            return await self._describe(contact, model)
+        except DsdError as error:
+            return error
+
+    def _probe_all(self, contacts: Iterable[Contact], model: ModelShape) -> "dict[Contact, asyncio.Task[Stage]]":
+        return {contact: asyncio.create_task(self._describe(contact, model)) for contact in self._dialler.known(contacts)}
+
+    async def _describe(self, contact: Contact, model: ModelShape) -> Stage:
+        peer, channel = await self._dialler.dial(contact)
+        met = Contact(contact.address, peer)
+        try:
+            with self._dialler.asking(met, channel) as used:
+                if met in self._dialler.round_trips:
+                    with suppress(NoPeers):  # It answered before, so it may be only the connection that broke.
+                        return await self._asked(met, peer, channel, model)
+                    await wait_for_disconnect(used)
+                return await self._asked(met, peer, channel, model)
+        except DsdError:
+            self._dialler.forget_round_trips(met)
+            raise
+
+    async def _asked(self, contact: Contact, peer: PeerId, channel: SharedChannel, model: ModelShape) -> Stage:
+        stage = await Stage.at(contact.address, peer, channel, model, self._directory.serving.get(peer))
+        return replace(stage, round_trip=self._dialler.measured(contact, stage.round_trip))
+
+
+def _answers(probes: "Mapping[Contact, asyncio.Task[Stage]]", otherwise: DsdError | None = None) -> Answers:
+    """Collect the results of finished probes. Pending probes get the error `otherwise`, or are omitted without one."""
+    answers: dict[Contact, Stage | BaseException] = {}
+    for contact, task in probes.items():
+        if task.done():
+            answers[contact] = task.exception() or task.result()
+        elif otherwise is not None:
+            answers[contact] = otherwise
+    return answers
+
+
+def _ban(stage: Stage, why: str) -> Refused:
+    because = f" ({why})" if why else ""
+    return Refused(
+        f"the peer at {stage.address} is banned here{because}; see {stage.peer} in banned_peers of the data directory"
+    )

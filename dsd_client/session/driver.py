@@ -1,0 +1,410 @@
+"""The I/O driver of a session: it performs the session's actions on lanes and a drafter, and feeds the results back.
+
+    verdicts, drafts, lanes found and lost, deadlines --> session.step --> send, draft, emit, open and close lanes
+
+Events are handled as they arrive, however slowly the output is consumed. All decisions are made in the pure core, which can be
+replayed from this module's DEBUG log.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any, TypeVarTuple
+
+from dsd_client.drafters.local import SessionDrafter
+from dsd_client.peers.pipeline_costs import pipeline_costs
+from dsd_client.peers.stage import Stage, are_near
+from dsd_client.session.alarm import Alarm
+from dsd_client.session.auditing import Auditor
+from dsd_client.session.lane_link import LaneLink
+from dsd_client.session.lane_source import LaneSource
+from dsd_client.session.tracing import RequestTrace
+from dsd_core.decoding.drafting.contexts import Contexts
+from dsd_core.decoding.events import (
+    Action,
+    Ask,
+    CloseLane,
+    CommittedToken,
+    Draft,
+    Emit,
+    Event,
+    Finish,
+    FinishReason,
+    LaneDraining,
+    LaneLost,
+    LaneOpened,
+    LanePrefilled,
+    OpenLane,
+    Prune,
+    Send,
+    Stop,
+    Tick,
+    VerdictsArrived,
+)
+from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
+from dsd_core.decoding.session import Session
+from dsd_core.errors import DsdError, Fault, NoPeers, ProtocolError
+from dsd_core.tasks import TaskSet, run_shielded
+
+log = logging.getLogger(__name__)
+
+Given = TypeVarTuple("Given")
+
+RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 2.0
+"""The initial and maximum delay between attempts to open a lane, in seconds. The delay doubles after each attempt."""
+REPLAN_SECONDS = 15.0
+"""Seconds between checks for a significantly faster pipeline."""
+
+
+class Conversation:
+    """Drives one session through any number of requests. Use `async with`; it owns the lanes and the drafter.
+
+    It starts on `link` and opens further lanes from `source` on demand. It fails if no lane is serving and nothing was
+    committed within `timeout` seconds of losing the last one. It cannot be reused after an error.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        link: LaneLink,
+        source: LaneSource,
+        drafter: SessionDrafter | None,
+        *,
+        timeout: float,
+        auditor: Auditor | None = None,
+        on_prefill: Callable[[int, int], None] | None = None,
+    ) -> None:
+        self.session = session
+        self.finish_reason: FinishReason | None = None
+        self.route = link.route
+        """The stage addresses of the current or most recent leading lane."""
+        self.heard: dict[LaneId, tuple[Stage, ...]] = {}
+        """The stages of each lane that has returned verdicts for the current request."""
+        self.trace: RequestTrace | None = None
+        """The trace that records the rounds of the current request, if tracing is enabled."""
+        self._source = source
+        self._drafter = drafter
+        self._timeout = timeout
+        self._auditor = auditor
+        self._on_prefill = on_prefill
+        self._unshared_prompt: Sequence[TokenId] = ()
+        """The prompt until its first token is committed. Other requests may then reuse its KV cache."""
+        self._committed: list[CommittedToken] = []
+        """The committed tokens of the current completion that have not been yielded yet."""
+        self._asked = object()
+        """A marker that identifies the current or most recent request."""
+        self._failure: Exception | None = None
+        self._output_ready = asyncio.Event()
+        """Set when new tokens, the end of the completion or a failure is ready for the consumer."""
+        self._alarm = Alarm(self._on_timer)
+        self._links: dict[LaneId, LaneLink] = {link.lane: link}
+        self._may_draft = link.answered if are_near(link.stages) else link.begun
+        """Set once drafting may start.
+
+        On one machine that is after the first verdict, because the drafter's prefill would slow the target's.
+        """
+        self._closed_links_bytes = (0, 0)
+        self._looking = {replica: asyncio.Lock() for replica in (True, False)}
+        """Locks that allow one search for a replica, and one for any other lane, at a time."""
+        self._opening = asyncio.Lock()
+        """Serializes the opening of lanes, so that each choice of stages takes the other lanes into account."""
+        self._lane_lost = asyncio.Event()
+        """Set when the next lane is lost. Searches then retry immediately, because its stages may have become eligible."""
+        self._answering = asyncio.Event()
+        """Set while a request is running. Failed searches for a lane are retried only then."""
+        self._tasks = TaskSet()
+        self._closing = TaskSet()
+        self._no_lane_since: float | None = None
+        """The time at which the last serving lane was lost. It is reset by the next commit."""
+        self._last_failure: DsdError | None = None
+
+    @property
+    def drafter_name(self) -> str:
+        """The name of the drafter, or "" if there is none."""
+        return self._drafter.name if self._drafter is not None else ""
+
+    async def __aenter__(self) -> "Conversation":
+        for link in self._links.values():
+            self._follow(link)
+            self._step(self._opened(link))
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await run_shielded(self._end())
+
+    async def _end(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+        self._alarm.stop()
+        for lane in list(self._links):
+            self._close(lane)
+        while self._closing:
+            await asyncio.wait(self._closing)
+        if self._drafter is not None:
+            await self._drafter.close()
+
+    @property
+    def bytes_sent(self) -> int:
+        return self._closed_links_bytes[0] + sum(link.bytes_sent for link in self._links.values())
+
+    @property
+    def bytes_received(self) -> int:
+        return self._closed_links_bytes[1] + sum(link.bytes_received for link in self._links.values())
+
+    async def answer(
+        self, prompt: Sequence[int], max_new_tokens: int, end_tokens: frozenset[TokenId] = frozenset()
+    ) -> AsyncGenerator[tuple[CommittedToken, ...], None]:
+        """Generate tokens after `prompt`, which is the whole context, and yield them as they are committed.
+
+        Closing the iterator early cancels the request and leaves the conversation usable. Failures raise DsdError.
+        """
+        self.finish_reason = None
+        self.heard.clear()
+        self._no_lane_since = None
+        tokens = tuple(map(TokenId, prompt))
+        self._act(Ask(tokens, max_new_tokens, end_tokens))
+        self._unshared_prompt = tokens
+        asked = self._asked = object()
+        self._committed.clear()
+        try:
+            while self.finish_reason is None or self._committed:
+                if self._committed:
+                    committed, self._committed = tuple(self._committed), []
+                    yield committed
+                elif self._failure is not None:
+                    raise self._failure
+                else:
+                    await self._output_ready.wait()
+                    self._output_ready.clear()
+        finally:
+            if self._asked is asked:  # An abandoned iterator may be finalized during a later request.
+                self._act(Stop(FinishReason.CANCELLED))
+                self._committed.clear()
+
+    def _on_event(self, event: Event) -> None:
+        """Handle an event, and forward any exception to the consumer of the completion."""
+        try:
+            self._act(event)
+        except Exception as error:  # Bugs must reach the consumer too, or it would wait forever.
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        self._failure = error
+        self._output_ready.set()
+
+    def _act(self, event: Event) -> None:
+        for action in self._step(event):
+            self._perform(action)
+        if isinstance(event, LanePrefilled) and self._on_prefill and (done := self.session.prefilled_tokens()) is not None:
+            self._on_prefill(done, self.session.counts.prompt_tokens)
+        self._set_alarm()
+        if self.session.answering:
+            self._answering.set()
+        else:
+            self._answering.clear()
+
+    def _set_alarm(self) -> None:
+        due = (self._give_up_at() or self.session.deadline) if self.session.answering else None
+        if due is None:
+            self._alarm.stop()
+        else:
+            self._alarm.set(due)
+
+    def _perform(self, action: Action) -> None:
+        match action:
+            case Send():
+                self._send(action)
+            case Prune():
+                if link := self._links.get(action.lane):
+                    link.prune(action.nodes)
+            case Draft():
+                self._start(self._draft, action, self.session.tree.contexts(action.parents))
+            case OpenLane():
+                self._start(self._open_lane, action.replica)
+            case CloseLane():
+                self._close(action.lane)
+            case Finish():
+                self.finish_reason = action.reason
+                self._output_ready.set()
+            case Emit():
+                judge = action.tokens[0].judge
+                if self._unshared_prompt and judge in self._links:
+                    self._source.prefilled(self._links[judge], self._unshared_prompt[:-1])
+                self._unshared_prompt = ()
+                self._no_lane_since = None
+                self._committed += action.tokens
+                self._output_ready.set()
+
+    def _step(self, event: Event) -> list[Action]:
+        try:
+            actions = self.session.step(event, time.monotonic())  # The loop's clock may have only millisecond resolution.
+        except ProtocolError as error:
+            if not isinstance(event, VerdictsArrived):
+                raise
+            self._lose(event.lane, error)
+            return self._step(LaneLost(event.lane))
+        log.debug("%s -> %s", event, actions)
+        if isinstance(event, VerdictsArrived):
+            if self.trace:
+                self.trace.answered(event)
+            if link := self._links.get(event.lane):
+                self.heard[event.lane] = tuple(link.stages)
+        if self.session.leading in self._links:
+            self.route = self._links[self.session.leading].route
+        return actions
+
+    def _on_timer(self) -> None:
+        """Handle the timer: tick the session, or fail if it has had no lane for too long."""
+        if self._give_up_at() is None:
+            self._on_event(Tick())
+        else:
+            self._fail(self._no_lane())
+
+    # -- lanes ---------------------------------------------------------------------------------------------------------
+
+    def _send(self, send: Send) -> None:
+        link = self._links.get(send.lane)
+        if link is not None:  # Otherwise the lane is lost, and the session will get a LaneLost.
+            link.send(send.frame)
+            if self.trace:
+                self.trace.sent(send.lane, send.frame, link.route)
+
+    def _follow(self, link: LaneLink) -> None:
+        self._start(self._listen, link)
+        if self.session.config.lanes + self.session.config.standby == 1:
+            self._start(self._replan, link)
+
+    async def _listen(self, link: LaneLink) -> None:
+        try:
+            await link.serve(self._on_event)
+        except DsdError as error:
+            if error.fault < Fault.PEER:
+                raise
+            self._lose(link.lane, error)
+            self._on_event(LaneLost(link.lane))
+
+    async def _replan(self, link: LaneLink) -> None:
+        """Check periodically for a significantly faster pipeline, and migrate the session's only lane once it responds."""
+        await asyncio.sleep(REPLAN_SECONDS)
+        while link.lane in self._links:
+            if await self._source.has_faster_pipeline(link):
+                return self._on_event(LaneDraining(link.lane))
+            await asyncio.sleep(REPLAN_SECONDS)
+
+    async def _open_lane(self, replica: bool) -> None:
+        link = await self._first_lane() or await self._another_lane(replica)
+        self._follow(link)
+        self._on_event(self._opened(link))
+
+    def _opened(self, link: LaneLink) -> LaneOpened:
+        is_short = link.capacity < self.session.config.capacity
+        drafts_locally = self._drafter is not None and self._drafter.is_local and self._drafter.name != "ngram"
+        costs = pipeline_costs(link.stages, drafts_locally=drafts_locally)
+        return LaneOpened(link.lane, *link.held, capacity=link.capacity if is_short else None, costs=costs)
+
+    async def _first_lane(self) -> LaneLink | None:
+        """Open the conversation's first lane, or return None if it has had one. A stage's refusal is raised to the caller."""
+        async with self._opening:
+            if self._links or self._source.has_opened:
+                return None
+            link = await self._source.open_first(self._timeout, self.session.tree.tokens)
+            self._links[link.lane] = link
+            return link
+
+    async def _another_lane(self, replica: bool) -> LaneLink:
+        """Open an additional or replacement lane, retrying with exponential backoff until one is available."""
+        pause = RETRY_SECONDS
+        async with self._looking[replica]:
+            while True:
+                lane_lost = self._lane_lost
+                try:
+                    return await self._found_lane(replica)
+                except DsdError as error:
+                    if error.fault < Fault.PEER:
+                        raise
+                    is_first = pause == RETRY_SECONDS and not self._links  # Generation is stalled.
+                    log.log(logging.WARNING if is_first else logging.DEBUG, "waiting for other peers: %s", error)
+                    self._last_failure = error
+                pause = RETRY_SECONDS if await _wait_for_event(lane_lost, pause) else min(2 * pause, MAX_RETRY_SECONDS)
+                await self._answering.wait()
+
+    async def _found_lane(self, replica: bool) -> LaneLink:
+        async with self._opening:
+            text = self.session.tree.tokens
+            link = await self._source.open(list(self._links.values()), disjoint=replica, text=text)
+            self._links[link.lane] = link
+        return link
+
+    def _lose(self, lane: LaneId, error: DsdError) -> None:
+        """Close a failed lane. Its stages are reused only if there is no alternative."""
+        link = self._links.get(lane)
+        if link is None:
+            return
+        log.debug("the lane by %s failed: %s", " -> ".join(link.route), error)
+        self._last_failure = error
+        self._source.lost(link, error)
+        self._lane_lost.set()
+        self._lane_lost = asyncio.Event()
+        if link.refuted and self._auditor is not None:
+            self._auditor.report_invalid_verdict(link.stages[-1].peer, link.refuted)
+        self._close(lane)
+
+    def _close(self, lane: LaneId) -> None:
+        link = self._links.pop(lane, None)
+        if link is None:
+            return
+        if self.trace:
+            self.trace.lost(lane)
+        sent, received = self._closed_links_bytes
+        self._closed_links_bytes = sent + link.bytes_sent, received + link.bytes_received
+        end, tokens = self.session.computed_prefix(lane)
+        if self._unshared_prompt:
+            # The prefill was interrupted. A stage in a long pass confirms the close too late for the retry.
+            self._source.prefilled(link, tokens)
+        # Older stages report no progress, but say on closing how much of the prompt they have cached.
+        self._closing.start(self._close_link(link, end, tokens or self._unshared_prompt))
+
+    async def _close_link(self, link: LaneLink, end: TreeTokenId, tokens: Sequence[TokenId]) -> None:
+        """Close a lane whose KV cache is valid up to tree token `end`, and record the prefix that its stages cached."""
+        kept = await link.close(end)
+        self._source.ended(link, tokens[:kept])
+
+    def _give_up_at(self) -> float | None:
+        if self.session.lanes_serving:
+            return None
+        if self._no_lane_since is None:
+            self._no_lane_since = time.monotonic()
+        return self._no_lane_since + self._timeout
+
+    def _no_lane(self) -> NoPeers:
+        why = f": {self._last_failure}" if self._last_failure else "; a stage may be frozen"
+        return NoPeers(f"no replacement stages were found within {self._timeout:g} s{why}")
+
+    # -- tasks ---------------------------------------------------------------------------------------------------------
+
+    async def _draft(self, draft: Draft, contexts: Contexts) -> None:
+        assert self._drafter is not None, "a policy that drafts comes with a drafter"
+        await self._may_draft.wait()
+        proposals = await self._drafter.propose(contexts, steps=draft.steps, candidates=draft.candidates, least=draft.least)
+        self._on_event(draft.answered(proposals))
+
+    def _start(self, work: Callable[[*Given], Coroutine[Any, Any, None]], *given: *Given) -> None:
+        self._tasks.start(self._report(work, *given))
+
+    async def _report(self, work: Callable[[*Given], Coroutine[Any, Any, None]], *given: *Given) -> None:
+        try:
+            await work(*given)
+        except Exception as error:
+            self._fail(error)
+
+
+async def _wait_for_event(event: asyncio.Event, seconds: float) -> bool:
+    """Wait up to `seconds` for `event`, and return whether it was set."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            return await event.wait()
+    return False

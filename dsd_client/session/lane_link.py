@@ -1,0 +1,346 @@
+"""The gRPC connection to one pipeline: frames go to the first stage, and verdicts return from the last."""
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import NoReturn, Self
+
+import grpc.aio
+
+from dsd_client.peers.stage import CALL_SECONDS, Stage
+from dsd_client.session.prune_stream import PruneStream
+from dsd_core.address import Address
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.events import LaneDraining, LanePrefilled, LaneWaiting, VerdictsArrived
+from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
+from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut
+from dsd_core.membership.ids import PeerId, public_bytes_of
+from dsd_core.network.channels import wait_for_disconnect
+from dsd_core.network.status import error_of, errors_of
+from dsd_core.network.stubs import stage_stub
+from dsd_core.network.write_watchdog import WriteWatchdog
+from dsd_core.tasks import cancel_all, first_of
+from dsd_core.wire.codec import (
+    SESSION_ID_BYTES,
+    SESSION_TIME_BYTES,
+    frame_to_wire,
+    prefix_to_wire,
+    rule_to_wire,
+    time_from_wire,
+    verdicts_from_wire,
+)
+from dsd_core.wire.v1 import stage_pb2
+
+IDLE_SECONDS = 1800
+"""The session idle timeout, in seconds. It is the maximum that nodes allow, so that the KV cache survives pauses in a chat."""
+INITIAL_KV_TOKENS = 320
+"""The initial KV capacity of a growable session, in tokens.
+
+Admitted sessions get the rest in order. A smaller value would admit too many, which would then have to wait.
+"""
+DETAIL_SECONDS = 0.5
+"""Seconds to wait for the frame stream's status after a lane fails. That status names the hop that failed."""
+CLOSE_SECONDS = 1.0
+"""Seconds to wait for CloseSession, and before that for a pending OpenSession, which the close must not overtake."""
+OUTBOX_FRAMES = 4096
+"""The maximum number of queued frames in addition to a prompt's. Beyond it, the first stage is considered frozen."""
+
+
+Frames = grpc.aio.StreamUnaryCall[stage_pb2.StreamFramesRequest, stage_pb2.StreamFramesResponse]
+Verdicts = grpc.aio.UnaryStreamCall[stage_pb2.StreamVerdictsRequest, stage_pb2.StreamVerdictsResponse]
+LaneEvent = VerdictsArrived | LaneDraining | LaneWaiting | LanePrefilled
+
+
+@dataclass(frozen=True, slots=True)
+class PrefixCaching:
+    """A session's prefix cache settings: the tag to cache under, and the prefix to look up."""
+
+    tag: Callable[[PeerId], bytes]
+    """A function that returns the caller's cache tag for a stage."""
+    text: Sequence[TokenId] = ()
+    """The prompt prefix to look up in the stages' caches."""
+    is_expected: bool = False
+    """True if every stage is expected to have the whole prefix, so frames are sent without waiting for the lookup."""
+
+
+class LaneLink:
+    """One session on a pipeline. Queued frames are written in order while `serve` runs."""
+
+    def __init__(
+        self,
+        lane: LaneId,
+        stages: Sequence[Stage],
+        rule: ChoiceRule,
+        capacity: int,
+        *,
+        keeping: PrefixCaching | None = None,
+    ) -> None:
+        """Start opening a session of `capacity` tokens on every stage.
+
+        Frames may be sent immediately, because stages buffer them until the session opens. Without `keeping`, prefix caching is
+        off. Raise PeerLost if a stage's channel has been closed since it was chosen.
+        """
+        self.lane = lane
+        self.stages = stages
+        self.capacity = capacity
+        self.addresses = tuple(stage.address for stage in stages)
+        self.route = tuple(map(str, self.addresses))
+        self._frame_bytes = 0
+        self.bytes_received = 0
+        self.refuted = ""
+        """A description of the impossible verdict that the last stage sent, or "" if there was none."""
+        self.begun = asyncio.Event()
+        """Set when the first frame has been written or the lane is closed."""
+        self.answered = asyncio.Event()
+        """Set when the first verdict has arrived or the lane is closed."""
+        self._session_id = _session_id(time.time())
+        self._vocab_size = stages[0].description.vocab_size
+        self._keeping = keeping
+        requests = [_request(stages, index, self._session_id, rule, capacity, keeping) for index in range(len(stages))]
+        with ExitStack() as using:
+            self._channels = [using.enter_context(stage.channel) for stage in stages]
+            self._using = using.pop_all()
+        self._opening = [_opening(*each) for each in zip(self._channels, self.addresses, requests, strict=True)]
+        self._frames: Frames | None = None
+        """The frame stream. It is opened by the first frame or by `expect_frames`, to spare stages that refuse the session."""
+        self._verdicts: Verdicts | None = None
+        self._outbox: asyncio.Queue[Frame] = asyncio.Queue(capacity + OUTBOX_FRAMES)
+        self._watchdog = WriteWatchdog(self._channels[0], self._session_id, CALL_SECONDS)
+        self._prunes = {
+            index: PruneStream(self._channels[index], self._session_id)
+            for index, stage in enumerate(stages)
+            if stage.description.accepts_prunes
+        }
+
+    @property
+    def bytes_sent(self) -> int:
+        return self._frame_bytes + sum(stream.bytes_sent for stream in self._prunes.values())
+
+    def expect_frames(self) -> Self:
+        """Open the frame stream ahead of the first frame, and return this link."""
+        self._begin_frames()
+        return self
+
+    async def opened(self) -> Self:
+        """Return this link once every stage has reserved KV cache. On a refusal, close it and raise the first error."""
+        try:
+            await self._reserved()
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    async def _reserved(self) -> None:
+        await asyncio.wait(self._opening)
+        for opening in self._opening:
+            opening.result()
+
+    @property
+    def is_open(self) -> bool:
+        """True once every stage has reserved KV cache for the session."""
+        return all(task.done() and not task.cancelled() and task.exception() is None for task in self._opening)
+
+    @property
+    def held(self) -> tuple[Sequence[TokenId], TreeTokenId]:
+        """The prefix cached on all stages, and the highest tree token id on any of them; `((), ROOT)` while unknown."""
+        if self._keeping is None:
+            return (), ROOT
+        text = self._keeping.text
+        if self._keeping.is_expected:
+            return text, TreeTokenId(len(text))
+        kept = [min(opening.result(), len(text)) for opening in self._opening] if self.is_open else [0]
+        return text[: min(kept)], TreeTokenId(max(kept))
+
+    def send(self, frame: Frame) -> None:
+        """Queue a frame for the first stage. Raise TimedOut if the queue is full because the stage has stopped reading."""
+        try:
+            self._outbox.put_nowait(frame)
+        except asyncio.QueueFull:
+            raise self._frozen() from None
+
+    def prune(self, nodes: Sequence[TreeTokenId]) -> None:
+        """Tell each stage directly to skip these refuted drafts."""
+        for index, stream in self._prunes.items():
+            if index > 0 or self._outbox.empty():  # Otherwise the `keep` of the next frame tells the first stage as soon.
+                stream.send(nodes)
+
+    async def serve(self, deliver: Callable[[LaneEvent], None]) -> NoReturn:
+        """Write queued frames and pass incoming events to `deliver` until the lane fails, then raise the cause."""
+        with errors_of(f"the stages of the lane by {self.route[0]}"):
+            await first_of(self._write_frames(), self._read_verdicts(deliver), self._watch_frame_stream(), self._watch_writes())
+
+    async def _watch_writes(self) -> NoReturn:
+        await self._watchdog.until_expired()
+        raise self._frozen()
+
+    async def _write_frames(self) -> NoReturn:
+        while True:
+            await self._write(await self._outbox.get())
+
+    def _begin_frames(self) -> Frames:
+        self._frames = stage_stub(self._channels[0]).StreamFrames()
+        return self._frames
+
+    async def _write(self, frame: Frame) -> None:
+        first = not self.begun.is_set()
+        request = stage_pb2.StreamFramesRequest(
+            session_id=self._session_id if first else b"", frame=frame_to_wire(frame, ComputeTime())
+        )
+        frames = self._frames or self._begin_frames()
+        self._frame_bytes += request.ByteSize()
+        try:
+            with self._watchdog:
+                await frames.write(request)
+            self.begun.set()
+        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            raise await self._reason() from None
+
+    async def _read_verdicts(self, deliver: Callable[[LaneEvent], None]) -> NoReturn:
+        if not self.is_open:
+            await self.begun.wait()  # The prompt leaves first: making this call would delay it.
+        self._verdicts = stage_stub(self._channels[-1]).StreamVerdicts(
+            stage_pb2.StreamVerdictsRequest(session_id=self._session_id)
+        )
+        await self._reserved()
+        deliver(LanePrefilled(self.lane))
+        draining = False
+        try:
+            async for message in self._verdicts:
+                if message.draining and not draining:
+                    draining = True
+                    deliver(LaneDraining(self.lane))
+                self.bytes_received += message.ByteSize()
+                if message.waiting:
+                    deliver(LaneWaiting(self.lane))
+                    continue
+                if message.prefilled:
+                    deliver(LanePrefilled(self.lane, TreeTokenId(message.prefilled)))
+                    continue
+                verdicts = self._parse_verdicts(message)
+                self.answered.set()
+                deliver(VerdictsArrived(self.lane, verdicts, time_from_wire(message)))
+        except grpc.aio.AioRpcError as failure:
+            raise await self._reason(error_of(failure, f"the stage at {self.route[-1]}")) from None
+        raise await self._reason()
+
+    async def _watch_frame_stream(self) -> NoReturn:
+        """Raise when the frame stream ends. The first stage may see a failure before the last stage does."""
+        await self.begun.wait()
+        if self._frames is not None:
+            await self._frames.code()
+        raise await self._reason()
+
+    def _parse_verdicts(self, message: stage_pb2.StreamVerdictsResponse) -> tuple[Verdict, ...]:
+        try:
+            return verdicts_from_wire(message, vocab_size=self._vocab_size)
+        except ProtocolError as error:
+            self.refuted = str(error)
+            raise
+
+    async def close(self, keep: TreeTokenId = ROOT) -> int:
+        """Close the session on every stage, and return the number of prefix tokens that all of them cached.
+
+        The cached prefix ends at tree token `keep`. An unreachable stage frees its KV cache when its stream ends.
+        """
+        self.begun.set()
+        self.answered.set()
+        with self._using:
+            for stream in self._prunes.values():
+                await stream.close()
+            # A close that overtook the open would leak the session.
+            await asyncio.wait(self._opening, timeout=CLOSE_SECONDS)
+            await cancel_all(self._opening)
+            asked = zip(self._channels, self._opening, strict=True)
+            kept = await _close([channel for channel, opening in asked if not _is_full(opening)], self._session_id, keep)
+            if self._frames is not None:
+                self._frames.cancel()
+            if self._verdicts is not None:
+                self._verdicts.cancel()
+        return min(kept) if len(kept) == len(self.stages) else 0
+
+    def _frozen(self) -> TimedOut:
+        return TimedOut(f"the stage at {self.route[0]} has stopped reading; it may be frozen")
+
+    async def _reason(self, otherwise: DsdError | None = None) -> DsdError:
+        """Return the error that ended the lane, preferring the frame stream's status, which names the failed hop."""
+        if self._frames is None or self._frames.cancelled():
+            return otherwise or PeerLost(f"the lane by {self.route[0]} was given up")
+        try:
+            async with asyncio.timeout(DETAIL_SECONDS):
+                await self._frames
+        except grpc.aio.AioRpcError as failure:
+            if failure.code() is not grpc.StatusCode.CANCELLED:
+                return error_of(failure, f"the stage at {self.route[0]}")
+        except TimeoutError:
+            pass
+        return otherwise or PeerLost(f"the stage at {self.route[0]} ended the session")
+
+
+def _session_id(now: float) -> bytes:
+    """Return a new session id that sorts by start time. Stages prioritize sessions in that order when KV cache is scarce."""
+    milliseconds = int(now * 1000).to_bytes(SESSION_TIME_BYTES)
+    return milliseconds + secrets.token_bytes(SESSION_ID_BYTES - SESSION_TIME_BYTES)
+
+
+def _request(
+    stages: Sequence[Stage], index: int, session_id: bytes, rule: ChoiceRule, capacity: int, keeping: PrefixCaching | None
+) -> stage_pb2.OpenSessionRequest:
+    """Build the OpenSession request for stage `index`, with its neighbours and, for the last stage, the sampling rule."""
+    grows = all(stage.description.sessions_grow for stage in stages)
+    upstream, downstream = stages[index - 1] if index else None, stages[index + 1] if index + 1 < len(stages) else None
+    return stage_pb2.OpenSessionRequest(
+        session_id=session_id,
+        capacity=min(INITIAL_KV_TOKENS, capacity) if grows else capacity,
+        most_capacity=capacity if grows else 0,
+        upstream_peer=public_bytes_of(upstream.peer) if upstream else b"",
+        downstream=str(downstream.address) if downstream else "",
+        downstream_peer=public_bytes_of(downstream.peer) if downstream else b"",
+        sampling=None if downstream else rule_to_wire(rule),
+        idle_seconds=IDLE_SECONDS,
+        reports_prefill=downstream is None,
+        caller_tag=keeping.tag(stages[index].peer) if keeping else b"",
+        keep=keeping is not None,
+        beginning=prefix_to_wire(keeping.text, is_expected=keeping.is_expected) if keeping and keeping.text else None,
+    )
+
+
+def _opening(channel: grpc.aio.Channel, address: Address, request: stage_pb2.OpenSessionRequest) -> asyncio.Task[int]:
+    """Start an OpenSession call, and return a task that yields the number of cached tokens or raises the refusal."""
+    call = stage_stub(channel).OpenSession(request, timeout=CALL_SECONDS)
+
+    async def opened() -> int:
+        with errors_of(f"the stage at {address}"):
+            return (await call).kept
+
+    return asyncio.create_task(opened())
+
+
+def _is_full(opening: asyncio.Task[int]) -> bool:
+    """Return whether the stage refused for lack of capacity, in which case a CloseSession would only add to its load."""
+    return not opening.cancelled() and isinstance(opening.exception(), OutOfCapacity)
+
+
+async def _close(channels: Sequence[grpc.aio.Channel], session_id: bytes, keep: TreeTokenId) -> list[int]:
+    """Close the session on each channel, and return each stage's number of cached tokens.
+
+    A call is retried once on a broken connection, because it may never have been delivered.
+    """
+    request = stage_pb2.CloseSessionRequest(session_id=session_id, keep=keep)
+
+    async def close(channel: grpc.aio.Channel) -> int:
+        for _ in range(2):
+            try:
+                return (await stage_stub(channel).CloseSession(request, timeout=CLOSE_SECONDS)).kept
+            except grpc.aio.AioRpcError as failure:
+                if failure.code() is not grpc.StatusCode.UNAVAILABLE:
+                    break
+                await wait_for_disconnect(channel)  # If the stage is down, its session is gone too.
+            except grpc.aio.UsageError:  # Our channel is closed: the stage will see that the stream ended.
+                break
+        return 0
+
+    return await asyncio.gather(*map(close, channels))

@@ -1,0 +1,238 @@
+"""Open lanes for a conversation, preferring stages that have not failed recently and are not already serving it."""
+
+import asyncio
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+from dsd_client.peers.contact import PeerName
+from dsd_client.peers.pipeline_choice import RouteConstraints
+from dsd_client.peers.stage import Stage, names_of
+from dsd_client.peers.swarm import Swarm
+from dsd_client.session.lane_link import LaneLink, PrefixCaching
+from dsd_client.session.prefix_index import PrefixIndex
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.ids import LaneId, TokenId
+from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost
+from dsd_core.model.shape import ModelShape
+from dsd_core.network.status import unreachable
+from dsd_core.pipelines.routing import is_worth_migrating
+from dsd_core.wire.hidden import DType
+
+AVOID_SECONDS = 30.0
+"""Seconds for which a stage of a lane that failed is used only if there is no other."""
+
+KV_HEADROOM_TOKENS = 1024
+"""KV tokens reserved beyond the current context on stages whose sessions cannot grow.
+
+Most completions are shorter, and reserved capacity is unavailable to other requests.
+"""
+CACHE_LOOKUP_MIN_TOKENS = 512
+"""The prompt length from which the client waits for a prefix cache lookup. Such a prefill takes longer than a round trip."""
+CACHE_LOOKUP_MIN_ROUND_TRIPS, CACHE_LOOKUP_MIN_SECONDS = 25, 2.0
+"""Stages are also asked about a shorter prompt if its predicted prefill time exceeds both of these."""
+
+BROKEN_SECONDS, BROKEN_PAUSE_SECONDS = 5.0, 0.25
+"""The retry period and retry interval, in seconds, for opening a first lane on live stages whose connections broke."""
+
+
+class LaneSource:
+    """Opens interchangeable lanes, which share a model, dtype, sampling rule and context length."""
+
+    def __init__(
+        self,
+        swarm: Swarm,
+        model: ModelShape,
+        rule: ChoiceRule,
+        positions: int,
+        patience: float = 0.0,
+        kept: PrefixIndex | None = None,
+    ) -> None:
+        """Create a source of lanes with a context length of `positions` tokens.
+
+        The first lane waits up to `patience` seconds for peers that are loading missing layers. `kept` indexes the caller's
+        cached prefixes; None disables prefix caching.
+        """
+        self._swarm = swarm
+        self._model = model
+        self._rule = rule
+        self.capacity = min(positions, model.max_positions)
+        """The session's KV capacity in tokens. On stages whose sessions cannot grow, it starts smaller and is reopened."""
+        self._usual = RouteConstraints.of(rule)
+        self._patience = patience
+        self._first: LaneLink | None = None
+        """The first lane that was opened. Later lanes must use its dtype."""
+        self._refused: dict[tuple[PeerName, ...], DsdError] = {}
+        """The errors of pipelines that have just refused a session. The next attempt skips them."""
+        self._last_tried: tuple[Stage, ...] = ()
+        """The pipeline that was selected last, when every candidate had been tried."""
+        self._failed: dict[PeerName, float] = {}
+        """The time at which each stage was last part of a failed lane."""
+        self._next = LaneId(1)
+        self._kept = kept
+        self._skip_cache = False
+        """True once a lane that resumed from a cached prefix has failed. Later lanes prefill the whole prompt."""
+
+    @property
+    def has_opened(self) -> bool:
+        """True if this source has ever opened a lane successfully."""
+        return self._first is not None and self._first.is_open
+
+    async def begin(self, text: Sequence[TokenId] = ()) -> LaneLink:
+        """Start the first lane without waiting for KV cache reservations, which cuts one round trip from TTFT.
+
+        If a stage refuses, `open_first` takes over. A pipeline that has cached most of the prompt `text` may be preferred to a
+        faster one. If none is known and the prompt is long, this waits for a prefix cache lookup.
+        """
+        stages = await self._choose(())
+        if self._kept is not None and (known := self._kept.known(text)):
+            stages = self._swarm.cache_aware_pipeline(stages, known, self._usual)
+            if length := known.get(names_of(stages), 0):
+                return self._begin(stages, text, text[:length], is_expected=True).expect_frames()
+        if self._kept is not None and _is_worth_asking(stages, len(text)):
+            return await self.open_first(self._patience, text)
+        return self._begin(stages, text).expect_frames()
+
+    async def open_first(self, patience: float, text: Sequence[TokenId] = ()) -> LaneLink:
+        """Open the first lane like `open`, retrying for up to `patience` seconds.
+
+        A full node is retried after its `retry_after` hint. Broken connections are retried after a short pause, by which time a
+        failed stage is no longer selected.
+        """
+        now = asyncio.get_running_loop().time
+        until, until_unbroken = now() + patience, now() + min(patience, BROKEN_SECONDS)
+        retry_stages: tuple[Stage, ...] = ()
+        while True:
+            try:
+                return await self.open(first=retry_stages, text=text)
+            except OutOfCapacity as full:
+                if full.retry_after is None or now() + full.retry_after > until:
+                    raise
+                await asyncio.sleep(full.retry_after)
+                retry_stages = self._last_tried
+            except PeerLost as lost:
+                if now() > until_unbroken:
+                    raise unreachable(lost) from None
+                await asyncio.sleep(BROKEN_PAUSE_SECONDS)
+                retry_stages = ()
+
+    async def open(
+        self,
+        others: Collection[LaneLink] = (),
+        *,
+        disjoint: bool = False,
+        first: tuple[Stage, ...] = (),
+        text: Sequence[TokenId] = (),
+    ) -> LaneLink:
+        """Open a lane on a different pipeline than `others`, and look up `text` in its prefix caches.
+
+        The peers of `others` are avoided where possible, or strictly if `disjoint`. The pipeline `first`, which gave a retry
+        hint, is tried before any discovery. Once all candidates have failed, raise the preferred one's error.
+        """
+        tried: dict[tuple[PeerName, ...], DsdError] = {
+            names_of(link.stages): _taken(link)
+            for link in others
+            if link.capacity == self.capacity  # Otherwise a larger session is needed, possibly on the same stages.
+        } | self._refused
+        self._refused = {}
+        self._last_tried = ()
+        while True:
+            stages, first = first or await self._choose(others), ()
+            names = names_of(stages)
+            if names in tried:
+                self._last_tried = stages
+                raise tried[names]
+            if disjoint and (shared := [link for link in others if set(names) & set(names_of(link.stages))]):
+                raise _taken(shared[0])
+            try:
+                return await self._begin(stages, text, text[:-1]).opened()
+            except DsdError as error:
+                if error.fault < Fault.PEER:
+                    raise
+                tried[names] = error
+                self._blame(names)
+
+    async def has_faster_pipeline(self, link: LaneLink) -> bool:
+        """Return whether another pipeline is now enough faster than that of `link` to justify migrating."""
+        try:
+            await self._swarm.remeasure(link.stages, times=1)  # Routing does not wait to measure stages in use.
+            stages = await self._choose([link])
+        except DsdError as error:
+            if error.fault < Fault.PEER:
+                raise
+            return False
+        if names_of(stages) == names_of(link.stages):
+            return False  # The same peers at other addresses would hold the session twice.
+        return is_worth_migrating(self._swarm.traversal_seconds(stages), than=self._swarm.traversal_seconds(link.stages))
+
+    def lost(self, link: LaneLink, error: DsdError) -> None:
+        """Record a lane's failure and avoid its stages for a while, unless a prefix cache miss may be the only cause."""
+        if self._kept is not None and link.held[0] and not link.answered.is_set():
+            self._kept.forget(names_of(link.stages), link.held[0])
+            if not link.is_open:
+                return self._swarm.invalidate_pipelines()
+            self._skip_cache = True
+        if not link.is_open:
+            self._refused = {names_of(link.stages): error}
+        self._blame(names_of(link.stages))
+
+    def _blame(self, names: Collection[PeerName]) -> None:
+        self._failed |= dict.fromkeys(names, asyncio.get_running_loop().time())
+        self._swarm.invalidate_pipelines()
+
+    async def _choose(self, others: Collection[LaneLink]) -> tuple[Stage, ...]:
+        since = asyncio.get_running_loop().time() - AVOID_SECONDS
+        failed = frozenset(name for name, failed_at in self._failed.items() if failed_at > since)
+        serving = frozenset(name for link in others for name in names_of(link.stages))
+        wishes = replace(self._usual, dtype=self._dtype(others), failed=failed, serving=serving)
+        patience = 0.0 if self.has_opened else self._patience
+        return await self._swarm.pipeline(self._model, wishes, patience=patience)
+
+    def _dtype(self, others: Collection[LaneLink]) -> DType | None:
+        alike = [*others, *([self._first] if self._first is not None and self._first.is_open else [])]
+        return alike[0].stages[0].dtype if alike else None
+
+    def prefilled(self, link: LaneLink, tokens: Sequence[TokenId]) -> None:
+        """Note that the stages of an open lane have prefilled `tokens`, so that the caller's next requests start from there."""
+        if all(stage.description.shares_prefixes for stage in link.stages):
+            self.ended(link, tokens)
+
+    def ended(self, link: LaneLink, tokens: Sequence[TokenId]) -> None:
+        """Record that the stages of a closed lane have cached `tokens`."""
+        if self._kept is not None and tokens:
+            self._kept.remember(names_of(link.stages), tokens)
+
+    def _begin(
+        self,
+        stages: tuple[Stage, ...],
+        text: Sequence[TokenId],
+        beginning: Sequence[TokenId] = (),
+        *,
+        is_expected: bool = False,
+    ) -> LaneLink:
+        """Start opening a lane for the context `text`, whose prefix `beginning` may be cached on the stages."""
+        grows = all(stage.description.sessions_grow for stage in stages)
+        capacity = self.capacity if grows else min(self.capacity, len(text) + KV_HEADROOM_TOKENS)
+        lane, self._next = self._next, LaneId(self._next + 1)
+        keeping = (
+            None if self._kept is None else PrefixCaching(self._kept.tag, () if self._skip_cache else beginning, is_expected)
+        )
+        link = LaneLink(lane, stages, self._rule, capacity, keeping=keeping)
+        if not self.has_opened:
+            self._first = link
+        return link
+
+
+def _is_worth_asking(stages: Sequence[Stage], tokens: int) -> bool:
+    """Return whether a prefix cache lookup, which costs a round trip, is cheap compared with prefilling `tokens`."""
+    if not all(stage.description.sessions_grow for stage in stages):
+        return False
+    seconds = max((curve.seconds(tokens) for stage in stages if (curve := stage.costs)), default=0.0)
+    round_trip = max(stage.round_trip for stage in stages)
+    return tokens >= CACHE_LOOKUP_MIN_TOKENS or seconds > max(
+        CACHE_LOOKUP_MIN_SECONDS, CACHE_LOOKUP_MIN_ROUND_TRIPS * round_trip
+    )
+
+
+def _taken(link: LaneLink) -> NoPeers:
+    route = " -> ".join(link.route)
+    return NoPeers(f"there is no pipeline besides {route}; start more nodes")

@@ -1,0 +1,267 @@
+"""Turn a conversation's committed tokens into streamed text, results and statistics."""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, Collection, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.detokenizer import Detokenizer
+from dsd_client.results import Chunk, Result, Stats, Token
+from dsd_client.session.auditing import Auditor, Claim
+from dsd_client.session.driver import Conversation
+from dsd_client.session.prefix_index import PrefixIndex
+from dsd_client.session.relaxation import Relaxation
+from dsd_client.session.tracing import Traced, begin
+from dsd_client.target_model import TargetModel
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.counts import Counts
+from dsd_core.decoding.events import CommittedToken, DraftKind, FinishReason, Origin
+from dsd_core.decoding.ids import LaneId
+from dsd_core.errors import DsdError, ProtocolError, UsageError
+from dsd_core.grammar.matcher import Matcher
+from dsd_core.grammar.schema import Schema
+
+
+class AnswerStream:
+    """The output stream of a conversation. Iterate over `ask` to generate a completion, then read `result`."""
+
+    def __init__(
+        self,
+        conversation: Conversation,
+        target: TargetModel,
+        rule: ChoiceRule,
+        relaxation: Relaxation,
+        logprobs: int,
+        traced: Traced,
+        auditor: Auditor | None = None,
+        called_at: float | None = None,
+        kept: PrefixIndex | None = None,
+        matcher: Matcher | None = None,
+        schema: Schema | None = None,
+    ) -> None:
+        """Create the output stream of `conversation`.
+
+        `called_at` is the event loop time at which the first request began, if that was before the session opened. `kept`
+        indexes the caller's cached prefixes. `matcher` checks the rule's grammar, which was compiled from `schema`, if any.
+        """
+        self._conversation = conversation
+        self._target = target
+        self._rule = rule
+        self._relaxation = relaxation
+        self._logprobs = logprobs
+        self._lacks_statistics = False
+        """True if the last stage is too old to send the statistics that relaxed acceptance needs."""
+        self._traced = traced
+        self._auditor = auditor
+        self._called_at = called_at
+        self._kept = kept
+        self._matcher = matcher
+        self._checked = np.empty(0, np.int64)
+        """The tokens of the current completion that have been checked against the grammar."""
+        self._schema = schema
+        self._tokens: list[Token] = []
+        self._claims: list[tuple[LaneId | None, int]] = []
+        """For each token, the lane that verified it and the target's choice according to that lane."""
+        self._result: Result | None = None
+
+    @property
+    def result(self) -> Result:
+        """The most recent completion. Reading it before one has finished raises UsageError."""
+        if self._result is None:
+            raise UsageError("there is no result yet; iterate over the chunks first")
+        return self._result
+
+    async def ask(
+        self,
+        prompt: Sequence[int],
+        *,
+        max_new_tokens: int,
+        stop: Sequence[str] = (),
+        marks: Collection[int] = (),
+        structure: OutputStructure | None = None,
+    ) -> AsyncGenerator[Chunk, None]:
+        """Generate a completion of `prompt`, and yield its chunks as they are committed.
+
+        `prompt` is the whole context; only tokens that the stages lack are sent. `marks` are special tokens to keep in the
+        text. `structure` separates free text, where `stop` applies, from structured output.
+
+        Closing the iterator early cancels the request and leaves the partial output in `result`. A failure raises a DsdError
+        whose `text` and `token_ids` hold the output so far.
+        """
+        if self._conversation.session.answering:
+            raise UsageError("the previous request is still running; wait for it to finish or close it first")
+        if max_new_tokens < 1:
+            raise UsageError(f"max_new_tokens is {max_new_tokens}; it must be at least 1")
+        if self._rule.needs_prompt_length and len(prompt) != self._rule.answer_at:
+            expected = self._rule.answer_at
+            raise UsageError(f"the conversation is for one prompt of {expected} tokens, not {len(prompt)}; open another")
+        self._tokens, self._claims, self._checked = [], [], self._checked[:0]
+        if structure is None or self._schema is not None:
+            structure = OutputStructure(schema=self._schema)
+        text = Detokenizer(self._target.tokenizer, prompt, structure.stop_scanner(stop), marks)
+        clock, self._called_at = _RequestMeter(self._conversation, self._called_at), None
+        reason = FinishReason.CANCELLED
+        failure: Exception | None = None
+        trace = self._conversation.trace = begin(self._traced, max_new_tokens)
+        answer = self._conversation.answer(prompt, max_new_tokens, self._target.end_tokens)
+        try:
+            async for committed in answer:
+                clock.token()
+                self._require_grammatical(committed)
+                yield self._chunk(committed, text)
+                if text.stopped:
+                    break
+            rest = self._flush(text)  # Text that was held back may hold a stop string.
+            ended = FinishReason.STOP if text.stopped else (self._conversation.finish_reason or reason)
+            if ended is FinishReason.STOP and structure.has_schemas:
+                await asyncio.to_thread(structure.validate, self._text)
+            reason = ended
+            if rest:
+                yield rest
+        except DsdError as error:
+            failure = error
+            if rest := self._flush(text):
+                yield rest
+            error.text, error.token_ids = self._text, tuple(token.id for token in self._tokens)
+            raise
+        except Exception as bug:
+            failure = bug
+            raise
+        finally:
+            await answer.aclose()
+            self._flush(text)
+            stats = clock.stats(self._rule, self._tokens, self._relaxed())
+            self._result = Result(tuple(self._tokens), self._text, reason, stats)
+            self._conversation.trace = None
+            if trace:
+                trace.end(self._result, self._conversation.route, failure)
+            self._offer_for_audit(prompt)
+
+    def _require_grammatical(self, committed: Sequence[CommittedToken]) -> None:
+        """Raise ProtocolError for a token outside the grammar. Past such a token a stage constrains nothing."""
+        if self._matcher is None:
+            return
+        self._checked = np.append(self._checked, np.array([token.token for token in committed], np.int64))
+        valid = self._matcher.valid_length(self._checked)
+        if valid < len(self._checked):
+            stage = self._conversation.route[-1]
+            raise ProtocolError(f"token {valid + 1} from the last stage at {stage} breaks the grammar; upgrade that node")
+
+    def _relaxed(self) -> dict[str, Any]:
+        """Return the fields of `Stats` that describe relaxed acceptance."""
+        asked, drifts = self._relaxation, [token.drift for token in self._tokens]
+        return {
+            "acceptance_mode": "exact" if self._lacks_statistics else asked.mode,
+            "acceptance_note": "the last stage sends no statistics to judge by" if self._lacks_statistics else asked.note,
+            "relaxed": sum(token.origin is Origin.RELAXED for token in self._tokens),
+            "drift_nats": sum(drifts),
+            "drift_max_nats": max(drifts, default=0.0),
+            "drift_budget": asked.drift_budget,
+            "tolerance": asked.tolerance,
+            "latency_factor": asked.latency_factor,
+        }
+
+    @property
+    def _text(self) -> str:
+        return "".join(token.text for token in self._tokens)
+
+    def _chunk(self, committed: Sequence[CommittedToken], text: Detokenizer) -> Chunk:
+        """Detokenize committed tokens into a chunk, up to the token that completes a stop string."""
+        tokens: list[Token] = []
+        for token in committed:
+            if text.stopped:
+                break
+            tokens.append(self._token(token, text.push(token.token)))
+            self._claims.append((token.judge, token.verdict.choice))
+        self._tokens += tokens
+        return Chunk(tuple(tokens), self._conversation.route)
+
+    def _offer_for_audit(self, prompt: Sequence[int]) -> None:
+        """Submit one claim to the auditor for each lane that returned verdicts, however few."""
+        if self._auditor is None:
+            return
+        ids = tuple(token.id for token in self._tokens)
+        for lane, chain in self._conversation.heard.items():
+            choices = {offset: choice for offset, (judge, choice) in enumerate(self._claims) if judge == lane}
+            self._auditor.submit_claim(Claim(chain, self._rule, tuple(prompt), ids, choices, self._kept))
+
+    def _flush(self, text: Detokenizer) -> Chunk | None:
+        """Append held-back text to the last token and return it as a chunk without tokens, or None if there is none."""
+        rest = text.flush()
+        if not rest or not self._tokens:
+            return None
+        self._tokens[-1] = replace(self._tokens[-1], text=self._tokens[-1].text + rest)
+        return Chunk((), self._conversation.route, rest)
+
+    def _token(self, committed: CommittedToken, text: str) -> Token:
+        top = committed.verdict.top
+        self._lacks_statistics |= self._relaxation.is_lossy and not top
+        own = next((best.log_prob for best in top if best.token == committed.token), None) if self._logprobs else None
+        return Token(committed.token, text, committed.origin, own, top[: self._logprobs], committed.drift)
+
+
+def _by_kind(counts: Counts) -> dict[str, dict[str, float]]:
+    return {
+        kind.value: {
+            "tokens_per_frame": counts.brought[kind] / max(1, counts.frames),
+            "judged": counts.judged[kind],
+            "right": counts.right[kind] / counts.judged[kind] if counts.judged[kind] else 0.0,
+        }
+        for kind in DraftKind
+        if counts.brought[kind] or counts.judged[kind]
+    }
+
+
+class _RequestMeter:
+    """Measures one request's timings and its share of the conversation's cumulative counters."""
+
+    def __init__(self, conversation: Conversation, started: float | None) -> None:
+        self._conversation = conversation
+        self._now = asyncio.get_running_loop().time
+        self._started = self._now() if started is None else started
+        self._first: float | None = None
+        self._last = self._started
+        self._counts_before = replace(conversation.session.counts)
+        self._sent_before = conversation.bytes_sent
+        self._received_before = conversation.bytes_received
+
+    def token(self) -> None:
+        self._last = self._now()
+        self._first = self._first or self._last
+
+    def stats(self, rule: ChoiceRule, tokens: Sequence[Token], relaxed: dict[str, Any]) -> Stats:
+        """Return the statistics of the completion `tokens`. The session may have committed more, past a stop string."""
+        origins = Counter(token.origin for token in tokens)
+        counts = self._conversation.session.counts.since(self._counts_before)
+        conversation = self._conversation
+        seconds = self._last - self._started
+        return Stats(
+            prompt_tokens=counts.prompt_tokens,
+            cached_tokens=counts.cached_tokens,
+            new_tokens=len(tokens),
+            drafted=counts.drafted,
+            accepted=origins[Origin.ACCEPTED] + origins[Origin.RELAXED],
+            recovered=origins[Origin.RECOVERED],
+            bonus=origins[Origin.BONUS],
+            rejections=origins[Origin.RECOVERED],
+            frames=counts.frames,
+            wasted=counts.wasted,
+            near_ties=counts.near_ties,
+            seconds=seconds,
+            seconds_to_first_token=(self._first or self._last) - self._started,
+            tokens_per_second=len(tokens) / seconds if seconds > 0 else 0.0,
+            bytes_sent=conversation.bytes_sent - self._sent_before,
+            bytes_received=conversation.bytes_received - self._received_before,
+            network_seconds=counts.network_seconds,
+            reroutes=counts.reroutes,
+            lanes=conversation.session.lanes_serving,
+            seed=rule.params.seed or 0,
+            policy=self._conversation.session.report(),
+            drafter=self._conversation.drafter_name,
+            drafts=_by_kind(counts),
+            **relaxed,
+        )

@@ -1,0 +1,145 @@
+"""Build a conversation's session: its sampling rule, KV capacity, warm-start state and speculation policy."""
+
+import secrets
+from collections.abc import Sequence
+from dataclasses import replace
+
+from dsd_client.conversation_options import ConversationOptions
+from dsd_client.drafters.local import DrafterSource, SessionDrafter
+from dsd_client.drafters.recall import RecallDrafter, RecallSource
+from dsd_client.peers.stage import Stage, are_near, names_of
+from dsd_client.session.relaxation import AcceptanceOptions
+from dsd_client.session.warm_start import Chain
+from dsd_client.target_model import TargetModel
+from dsd_core.decoding.choice.acceptance import Acceptance
+from dsd_core.decoding.choice.target import ChoiceRule, Grammar
+from dsd_core.decoding.drafting.guide import Guide
+from dsd_core.decoding.lookahead.best_tree import TreeAtATime
+from dsd_core.decoding.lookahead.contention import Contention
+from dsd_core.decoding.lookahead.estimates import Estimates
+from dsd_core.decoding.lookahead.guard import Guard
+from dsd_core.decoding.lookahead.in_flight import InFlight
+from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
+from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Lookahead, Plain
+from dsd_core.decoding.lookahead.streaming import Experience, Streaming
+from dsd_core.decoding.session import Session, SessionConfig
+from dsd_core.errors import UsageError
+from dsd_core.wire.codec import MAX_FRAME_ROWS, MAX_TOP_COUNT_V1
+
+FRAME_BYTES = 1 << 20
+"""The maximum size of a prefill chunk's hidden states, in bytes."""
+MIN_PREFILL_CHUNK, PIPELINED_PREFILL_CHUNK = 16, 128
+"""The minimum prefill chunk size, and the maximum on a pipeline of several stages, in tokens.
+
+Small chunks let the stages work concurrently. For 350 tokens on four stages, TTFT was 146 ms with one chunk, 118 to 126 ms with
+chunks of 128, and 140 ms with chunks of 64.
+"""
+BRANCH_SLACK = 256
+"""The KV tokens that a session reserves for draft branches, in addition to its context."""
+AUTO_LANES = 1
+"""The number of lanes for `--lanes auto`.
+
+With streaming, a second lane is at best 8 % faster, often no faster and sometimes slower, and doubles the wasted computation
+(`python -m benchmarks simulated --lanes 2`).
+"""
+NEAR_TIE_NATS = {"float32": 1e-4, "bfloat16": 5e-2, "float16": 1e-2, "quantised": 0.5}
+"""The margin in nats below which a token choice is a near tie, by the stages' dtype or quantised arithmetic.
+
+Of 220 choices of SmolLM2 (Q4_1) that changed with different kernels, 215 had a smaller margin (`python -m benchmarks margins`).
+"""
+
+
+def choice_rule(
+    given: ConversationOptions,
+    target: TargetModel,
+    asked: AcceptanceOptions,
+    drafts: DrafterSource | None,
+    grammar: Grammar | None,
+    answer_at: int | None,
+) -> ChoiceRule:
+    """Build the sampling rule. Raise UsageError if it needs the prompt length `answer_at` and that is None."""
+    sampling = given["sampling"] or target.sampling
+    seed = secrets.randbits(64) if sampling.seed is None else sampling.seed
+    learns = drafts.top_count if isinstance(drafts, RecallSource) else 0
+    top_count = max(given["logprobs"], MAX_TOP_COUNT_V1 if asked.is_lossy else learns)
+    rule = ChoiceRule(replace(sampling, seed=seed), given["choice_index"], top_count, grammar=grammar)
+    if not rule.needs_prompt_length:
+        return rule
+    if answer_at is None:
+        raise UsageError("schemas, grammars, and frequency and presence penalties need answer_at, the prompt's length")
+    return replace(rule, answer_at=answer_at)
+
+
+def branch_slack(given: ConversationOptions, drafts: DrafterSource | None) -> int:
+    """Return the extra KV tokens to reserve for draft branches.
+
+    Linear drafts need none, because a frame never extends past the token limit. Branches come from several candidates, from the
+    draft cache, and from "late" acceptance, which keeps the target's choice next to a pending draft.
+    """
+    is_tree = isinstance(drafts, RecallSource) and drafts.is_alone
+    branches = given["speculation"] == "streaming" and (given["candidates"] > 1 or given["acceptance"] == "late")
+    return BRANCH_SLACK if drafts is not None and (branches or is_tree) else 0
+
+
+def warm_start_key(given: ConversationOptions, stages: Sequence[Stage], guide: Guide | None) -> Chain:
+    """Return the key under which a caller's conversations share warm-start state."""
+    return (*names_of(stages), given["speculation"], given["candidates"], guide is not None)
+
+
+def first_experience(given: ConversationOptions, stages: Sequence[Stage], drafter: SessionDrafter | None) -> Experience:
+    """Return a cold client's experience. Nearby stages without cost curves start with one frame at a time: they may share
+    cores, and there is little latency to hide."""
+    is_unknown = are_near(stages) and all(stage.costs is None for stage in stages)
+    guard = Guard.in_doubt() if is_unknown and _lanes(given) == 1 else Guard()
+    drafting = Contention() if drafter is not None and drafter.is_local else None
+    return Experience(Estimates(drafting=drafting), guard)
+
+
+def new_session(
+    given: ConversationOptions,
+    target: TargetModel,
+    stages: Sequence[Stage],
+    drafter: SessionDrafter | None,
+    learnt: Experience,
+    *,
+    positions: int,
+    capacity: int,
+    round_seconds: float,
+    acceptance: Acceptance,
+    guide: Guide | None,
+) -> Session:
+    """Create a session with a context length of `positions` tokens, on stages that have reserved `capacity` KV tokens."""
+    recalls = drafter if isinstance(drafter, RecallDrafter) else None
+    asks_drafter = recalls is None or recalls.is_asked
+    config = SessionConfig(
+        capacity=capacity,
+        draft_slack=capacity - min(positions, target.shape.max_positions),
+        chunk=prefill_chunk_size(target.shape.hidden_size, len(stages)),
+        round_seconds=round_seconds,
+        lanes=_lanes(given),
+        standby=given["standby"],
+        near_tie_nats=NEAR_TIE_NATS[target.arithmetic or stages[0].dtype.value],
+        asks_drafter=asks_drafter,
+    )
+    policy = Plain() if drafter is None else _policy(given, learnt, asks_drafter)
+    return Session(policy, config, acceptance, recalls.recall if recalls else None, guide)
+
+
+def _lanes(given: ConversationOptions) -> int:
+    return given["lanes"] or AUTO_LANES
+
+
+def _policy(given: ConversationOptions, learnt: Experience, asks_drafter: bool) -> Lookahead:
+    """Return the speculation policy of a session that has a drafter, initialised from its warm-start state."""
+    lookahead = given["lookahead"]
+    if given["speculation"] == "streaming":
+        return Streaming(given["candidates"], lookahead, learnt)
+    if lookahead is None:
+        return OneAtATime(InFlight(learnt.estimates))
+    return Blocking(FixedLength(lookahead)) if asks_drafter else TreeAtATime(lookahead)
+
+
+def prefill_chunk_size(hidden_size: int, stages: int) -> int:
+    """Return the prefill chunk size in tokens, chosen so that a chunk's float32 hidden states fit in 1 MiB."""
+    most = MAX_FRAME_ROWS if stages == 1 else PIPELINED_PREFILL_CHUNK
+    return max(MIN_PREFILL_CHUNK, min(most, FRAME_BYTES // (4 * hidden_size)))

@@ -1,0 +1,1 @@
+"""Terminal input and output of the chat and generate commands."""

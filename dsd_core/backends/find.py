@@ -1,0 +1,128 @@
+"""Resolve any model name to a `Model`. This is the only place that chooses between llama.cpp and PyTorch."""
+
+import logging
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+
+from dsd_core import embedded
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.errors import InvalidWeights, ModelNotFound, ModelUnavailable, UnsupportedModel
+from dsd_core.hub.names import HubName, expand_short_name, is_commit, is_hub_name, strip_hub_url
+from dsd_core.membership.record import is_same_model
+from dsd_core.model.interface import Model
+from dsd_core.pipelines.needs import SwarmModel
+
+log = logging.getLogger(__name__)
+
+MAX_TRIED_NAMES = 3
+"""Maximum number of peer-announced names or commits to try for a model. Each may cost a hub request."""
+
+
+def find_model(name: str, commit: str = "") -> Model:
+    """Find a model by directory, file, hub id, ID@REVISION or short name. `commit` replaces the revision of a hub model.
+
+    Raises ModelNotFound, UnsupportedModel, or InvalidWeights where its files are malformed.
+    """
+    name = strip_hub_url(name)
+    hub = pinnable(name) if commit else None
+    exact = str(replace(hub, revision=commit)) if hub else name
+    if (found := find(exact)) is not None:
+        return replace(found, name=name)
+    from dsd_core.backends.pytorch.model import resolve  # torch, which who serves or asks GGUF alone does without
+
+    return replace(resolve(exact), name=name) if hub else resolve(name)
+
+
+def pinnable(name: str) -> HubName | None:
+    """Parse the name of a hub model whose revision can move. Returns None for a local model or an explicit commit."""
+    hub = _hub_name(name)
+    is_local = name in embedded.DIRECTORIES or (hub is not None and os.path.exists(hub.repository_id))
+    return None if hub is None or is_local or is_commit(hub.revision) else hub
+
+
+def find_pinned(name: str, served: Sequence[SwarmModel], last_commit: str = "") -> Model:
+    """Find a model that the user named: at the commit that the swarm serves, else at `last_commit`, else at the newest."""
+    hub = pinnable(name)
+    if hub is None:
+        return find_model(name)
+    from dsd_core.hub.listing import is_in_history
+
+    own = _find_at(name, last_commit) if last_commit else None
+    unconfirmed = ""
+    for wanted, commit in islice(_announced_commits(hub, served), MAX_TRIED_NAMES):
+        if own is not None and is_same_model(own.shape, wanted):
+            return own
+        if not is_in_history(hub.repository_id, hub.revision or "main", commit):
+            unconfirmed = unconfirmed or commit
+        elif (found := _find_at(name, commit, has_fallback=own is not None)) and is_same_model(found.shape, wanted):
+            return found
+    found = own or find_model(name)
+    if unconfirmed and not any(is_same_model(found.shape, wanted) for wanted in served):
+        exact = replace(hub, revision=unconfirmed)
+        log.warning("peers serve a commit that the hub does not confirm for %s; if you trust it, name %s", name, exact)
+    return found
+
+
+def _announced_commits(hub: HubName, served: Sequence[SwarmModel]) -> Iterator[tuple[SwarmModel, str]]:
+    """Yield the commits of the same repository that peers serve. An explicit branch or tag matches only itself."""
+    for wanted in served:
+        for name, commit in wanted.revisions.items():
+            theirs = _hub_name(name)
+            if theirs is None or theirs.repository_id.lower() != hub.repository_id.lower():
+                continue
+            if hub.revision in ("", theirs.revision or "main"):
+                yield wanted, commit
+
+
+def _find_at(name: str, commit: str, *, has_fallback: bool = False) -> Model | None:
+    """Find a model at `commit`, or return None if that commit is gone or unusable.
+
+    Unless `has_fallback`, a hub outage raises instead, so that it does not change the pinned revision.
+    """
+    try:
+        return find_model(name, commit)
+    except (ModelNotFound, UnsupportedModel, InvalidWeights) as error:
+        if isinstance(error, ModelUnavailable) and not has_fallback:
+            raise
+        log.warning("%s cannot be used at commit %s: %s", name, commit, error)
+        return None
+
+
+def _hub_name(name: str) -> HubName | None:
+    return HubName.parse(expand_short_name(strip_hub_url(name)))
+
+
+def find_wanted(wanted: SwarmModel | None) -> Model:
+    """Find the model that a swarm serves, or the embedded model if `wanted` is None.
+
+    Candidates are matched by hash, since peers may use different names for one model and their names are untrusted. Raises
+    ModelNotFound if no matching copy is available.
+    """
+    if wanted is None:
+        return find_model(embedded.TARGET_NAME)
+    unavailable: ModelUnavailable | None = None
+    names = [*filter(_may_be_tried, wanted.names[:MAX_TRIED_NAMES]), embedded.TARGET_NAME]
+    # The announced commit may have been squashed away, while the newest one still has the same weights.
+    pinned = [(name, wanted.revisions[name]) for name in names if name in wanted.revisions]
+    for name, commit in [*pinned, *((name, "") for name in names)]:
+        try:
+            source = find_model(name, commit)
+        except ModelUnavailable as error:
+            unavailable = error
+            continue
+        except (ModelNotFound, UnsupportedModel, InvalidWeights):
+            continue
+        if is_same_model(source.shape, wanted):
+            return source
+    if unavailable is not None:
+        raise unavailable
+    raise ModelNotFound(f"the swarm serves {wanted.names[0][:100]!r}, which is not available here; name your copy with --model")
+
+
+def _may_be_tried(name: str) -> bool:
+    """Return whether a peer-supplied name may be resolved: a hub name, or an absolute path as on identically set up machines.
+    """
+    return ".." not in name and (is_hub_name(name) or Path(name).is_absolute())

@@ -1,0 +1,309 @@
+"""The worker side of a span: its weights, and one KV cache shared by all its sessions.
+
+Requests and replies, in their usual order:
+
+    load        path, device, threads, entry, exit, ends, deterministic
+                -> window: the sliding window in tokens, or 0; free: free device bytes, or None
+    resize      cells, sequences: reallocates the KV cache, preserving its contents unless `empty`
+                -> rows, asked: maximum rows, and rows with logits, per pass; free
+    compute     operations int32 [n, 5], positions int32 [rows], counts int32 [rows], sequences int32 [sum of counts],
+                marks int8 [rows] selecting the output rows, and tokens int32 [rows] or hidden states float32 [rows, width]
+                -> hidden states float32 [rows, width], or logits float32 [marked rows, vocabulary]
+    check       tests batch invariance on an empty cache: one pass and several passes must give identical bits
+    threads     threads
+    put away    number, sequence, length: saves the sequence's first `length` tokens to host memory under the id `number`
+                -> nbytes: the size of the saved prefix
+    bring back  number, sequences, length: restores the first `length` saved tokens into each of these empty sequences
+    forget      number: frees a saved prefix
+"""
+
+import ctypes as C
+import os
+from collections.abc import Callable
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.backends.llama_cpp.batch_invariance import MAX_ROWS_WITH_BLAS, AppendOnlyCache, use_reference_kernels
+from dsd_core.backends.llama_cpp.cpu_turns import CpuTurns, queue_directory, usable_cores
+from dsd_core.backends.llama_cpp.devices import CPU, Device, choose, devices_of, has_accelerator
+from dsd_core.backends.llama_cpp.kv_cache import KvCache, State
+from dsd_core.backends.llama_cpp.layouts import Batch
+from dsd_core.backends.llama_cpp.library import Library, OnTensor
+from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
+from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel, UsageError
+
+Array = NDArray[Any]
+
+REMOVE, COPY = 0, 1
+"""KV cache operation codes, packed as [REMOVE, sequence, start, 0, 0] and [COPY, source, target, start, stop]."""
+
+NO_MMAP = {"load_mode": 0, "use_mmap": False}
+"""Model parameters that disable mmap, under their old and new names.
+
+Mapped weights would count as free memory, which would then be given to sessions.
+"""
+
+MAX_PASS_ROWS = 512
+"""Maximum rows per forward pass. Larger batches use more memory and are no faster."""
+
+TILE_ROWS = 64
+"""Rows of a flash attention tile on a CPU. Shorter passes attend at a fraction of the speed."""
+
+NO_FREE_CELLS = 1
+"""The result of llama_decode for rows that do not fit the KV cache, which it leaves unchanged."""
+
+OUTPUT_BYTES = 64 << 20
+"""The logits buffer budget in bytes, raised to a sixteenth of the weights if that is larger.
+
+llama.cpp allocates logits for every output row, even in a span that only returns hidden states.
+"""
+
+
+SWAP_BLOCK_TOKENS = 1024
+"""Tokens per block of a swapped-out prefix, so that a short prefix can be restored without the rest."""
+
+
+def swap_block_tokens(window: int) -> int:
+    """Return the tokens per swap block for a sliding window of `window` tokens (0: no window).
+
+    llama.cpp does not save cells outside the last token's window, but a truncated prefix needs them again.
+    """
+    return window or SWAP_BLOCK_TOKENS
+
+
+def answers(library: Library) -> dict[str, RequestHandler]:
+    span = _Span(library)
+    return {
+        "load": span.load,
+        "resize": span.resize,
+        "compute": span.compute,
+        "check": span.check_invariance,
+        "threads": span.use_threads,
+        "put away": span.put_away,
+        "bring back": span.bring_back,
+        "forget": span.forget,
+    }
+
+
+class _Span:
+    """The worker's llama.cpp model and context. `load` must be the first request."""
+
+    def __init__(self, library: Library) -> None:
+        self._calls = library.calls
+        self._library = library
+        self._model: int | None = None
+        self._context: int | None = None
+        self._cache: KvCache
+        self._size = (0, 0)
+        self._stored: dict[int, list[State]] = {}
+
+    def load(self, request: Message) -> Message:
+        fields = request.fields
+        self._entry, self._exit = fields["entry"].encode(), fields["exit"].encode()
+        self._ends: bool = fields["ends"]
+        self._on_tensor = OnTensor(self._eval_callback())  # llama.cpp stores only the address, so keep a reference
+        self._threads: int = fields["threads"]
+        self._device = choose(devices_of(self._library), fields["device"])
+        self._deterministic: bool = fields["deterministic"]
+        self._turns = CpuTurns(queue_directory() if self._device.kind == CPU else None, usable_cores())
+        self._model = self._load_model(Path(fields["path"]), self._device)
+        if self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model):
+            raise UnsupportedModel("models with recurrent layers cannot roll back rejected drafts; use an attention-only model")
+        self._width: int = self._calls.llama_model_n_embd(self._model)
+        self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(self._model))
+        self._window: int = self._calls.llama_model_n_swa(self._model)
+        return Message("loaded", {"window": self._window, "free": self._free_bytes()})
+
+    def resize(self, request: Message) -> Message:
+        """Reallocate the KV cache, freeing the old one first so that both need not fit in memory."""
+        fields = request.fields
+        cells, sequences = fields["cells"], fields["sequences"]
+        had_one = self._context is not None
+        state = self._cache.save() if had_one and not fields["empty"] else None
+        self._drop()
+        if not self._open(cells, sequences):
+            if had_one and not self._open(*self._size):
+                raise MemoryError("the previous KV cache could not be reallocated")
+            self._put_state(state)
+            raise OutOfCapacity(f"there is no memory for a KV cache of {cells} tokens; close sessions or serve fewer layers")
+        self._size = cells, sequences
+        self._put_state(state)
+        return Message("sized", {"rows": self._max_rows(), "asked": sequences, "free": self._free_bytes()})
+
+    def compute(self, request: Message) -> Message:
+        operations, positions, counts, sequences, marks, rows = request.arrays
+        for kind, *arguments in operations.tolist():
+            if kind == REMOVE:
+                self._cache.remove(*arguments[:2])
+            else:
+                self._cache.copy(*arguments)
+        if not len(rows):
+            return Message("computed", {}, [np.empty((0, self._width), np.float32)])
+        with self._turns.turn(self._threads):
+            output = self._decode(positions, counts, sequences, marks, rows)
+            if self._turns.is_shared:
+                self._library.release_threads()
+        return Message("computed", {}, [output])
+
+    def check_invariance(self, request: Message) -> Message:
+        """Test batch invariance on this machine, since kernels differ by CPU and build. Raises UsageError if it fails."""
+        positions, ones = np.arange(9, dtype=np.int32), np.ones(9, np.int32)
+        hidden = np.random.default_rng(0).standard_normal((9, self._width), np.float32)
+        columns = positions, ones, ones * np.int32(self._spare), ones.astype(np.int8), hidden
+        outputs = set()
+        for cuts in ((0, 9), (0, 2, 5, 6, 9)):
+            passes = ([column[start:stop] for column in columns] for start, stop in pairwise(cuts))
+            outputs.add(b"".join(self._decode(*batch).tobytes() for batch in passes))
+            self._cache.remove(self._spare, 0)
+        if len(outputs) > 1:
+            raise UsageError("llama.cpp is not batch-invariant for this model on this processor; leave --deterministic out")
+        return Message("done")
+
+    def use_threads(self, request: Message) -> Message:
+        self._threads = request.fields["threads"]
+        self._calls.llama_set_n_threads(self._context, self._threads, self._threads)
+        return Message("done")
+
+    def put_away(self, request: Message) -> Message:
+        fields, step = request.fields, swap_block_tokens(self._window)
+        parts = []
+        for start in range(0, fields["length"], step):
+            self._cache.copy(fields["sequence"], self._spare, start, start + step)
+            parts.append(self._cache.save_sequence(self._spare))
+            self._cache.remove(self._spare, 0)
+        self._stored[fields["number"]] = parts
+        return Message("done", {"nbytes": sum(part.nbytes for part in parts)})
+
+    def bring_back(self, request: Message) -> Message:
+        fields, step = request.fields, swap_block_tokens(self._window)
+        length = fields["length"]
+        for part in self._stored[fields["number"]][: -(-length // step)]:
+            if not self._cache.write(min(step, length), partial(self._cache.restore_sequence, self._spare, part)):
+                raise MemoryError("the KV cache has no free cells for a swapped-out prefix")
+            for sequence in fields["sequences"]:
+                self._cache.copy(self._spare, sequence, 0, length)
+            self._cache.remove(self._spare, 0)
+        return Message("done")
+
+    def forget(self, request: Message) -> Message:
+        del self._stored[request.fields["number"]]
+        return Message("done")
+
+    @property
+    def _spare(self) -> int:
+        """The id of a scratch sequence that belongs to no session."""
+        return self._size[1]
+
+    def _free_bytes(self) -> int | None:
+        """Return the device's free bytes, or None for a CPU, for which llama.cpp reports only the total."""
+        if self._device.kind == CPU:
+            return None
+        return next(device.free_bytes for device in devices_of(self._library) if device.index == self._device.index)
+
+    def _load_model(self, path: Path, device: Device) -> int:
+        params = self._calls.llama_model_default_params()
+        # The list is NULL-terminated; an empty list means CPU only.
+        handle = None if device.kind == CPU else self._calls.ggml_backend_dev_get(device.index)
+        devices = (C.c_void_p * 2)(handle, None)
+        params.devices = C.cast(devices, C.c_void_p)
+        for name, value in NO_MMAP.items():
+            setattr(params, name, value)  # harmless if this release's struct lacks the field
+        params.use_extra_bufts = not self._deterministic  # repacked weights
+        model: int | None = self._calls.llama_model_load_from_file(os.fsencode(path), params)
+        if model is None:
+            raise InvalidWeights(f"llama.cpp cannot load {path}; fetch the model again, choose another, or a newer llama.cpp")
+        return model
+
+    def _open(self, cells: int, sequences: int) -> bool:
+        """Create a context with two extra sequences, for scratch and garbage. Return False if allocation fails."""
+        sequences += 2
+        params = self._calls.llama_context_default_params()
+        params.n_ctx, params.n_seq_max, params.kv_unified = cells, sequences, True
+        params.n_batch = params.n_ubatch = self._max_rows()
+        # llama.cpp allocates logits for this many rows, and for at least one row per sequence.
+        params.n_outputs_max = params.n_outputs_max_per_seq = sequences if self._ends else max(sequences, self._max_rows())
+        params.embeddings = not self._ends  # newer releases then allocate no logits
+        params.n_threads = params.n_threads_batch = self._threads
+        if self._entry or self._exit:
+            params.cb_eval = C.cast(self._on_tensor, C.c_void_p)
+        self._context = self._calls.llama_init_from_model(self._model, params)
+        if self._context is None:
+            return False
+        if self._deterministic:
+            use_reference_kernels(self._calls, self._context)
+            self._cache = AppendOnlyCache(self._calls, self._context, garbage=sequences - 1)
+        else:
+            self._cache = KvCache(self._calls, self._context)
+        return True
+
+    def _drop(self) -> None:
+        if self._context is not None:
+            self._calls.llama_free(self._context)
+            self._context = None
+
+    def _put_state(self, state: State | None) -> None:
+        if state is not None:
+            self._cache.restore(state)
+
+    def _max_rows(self) -> int:
+        """Return the maximum rows per forward pass. Except in the last span, every row takes space in the logits buffer."""
+        if self._deterministic and has_accelerator(self._library):
+            return MAX_ROWS_WITH_BLAS
+        if self._ends:
+            return MAX_PASS_ROWS
+        nbytes = max(OUTPUT_BYTES, self._calls.llama_model_size(self._model) // 16)
+        return min(MAX_PASS_ROWS, TILE_ROWS * max(1, int(nbytes // (4 * self._vocabulary * TILE_ROWS))))
+
+    def _decode(self, positions: Array, counts: Array, sequences: Array, marks: Array, rows: Array) -> Array:
+        """Run one pass, and return its logits or hidden states. The rows were validated, so a failure ends the process."""
+        firsts = np.cumsum(counts, dtype=np.int64) - counts
+        lists = sequences.ctypes.data + firsts * sequences.itemsize  # [rows] addresses of each row's sequences
+        if rows.ndim == 2 and self._entry:
+            self._input, rows = rows, np.zeros(len(rows), np.int32)
+        tokens, embeddings = (rows.ctypes.data, None) if rows.ndim == 1 else (None, rows.ctypes.data)
+        addresses = [array.ctypes.data for array in (positions, counts, lists, marks)]
+        if not self._ends:
+            self._output = np.empty((len(positions), self._width), np.float32)
+
+        def attempt() -> bool:
+            code = self._calls.llama_decode(self._context, Batch(len(positions), tokens, embeddings, *addresses))
+            if code not in (0, NO_FREE_CELLS):
+                raise RuntimeError(f"llama_decode returned {code}")
+            return not code
+
+        if not self._cache.write(len(positions), attempt):
+            raise MemoryError("the KV cache has no free cells")
+        return self._logits(int(marks.sum())) if self._ends else self._output
+
+    def _eval_callback(self) -> Callable[[int, bool, None], bool]:
+        """Build the eval callback that injects hidden states at the entry tensor and reads them at the exit tensor.
+
+        llama.cpp calls it hundreds of times per pass: to ask whether to pause at a tensor and, after a pause, whether to
+        continue.
+        """
+        name_of, entry, exit_ = self._calls.ggml_get_name, self._entry, self._exit
+
+        def on_tensor(tensor: int, asks: bool, _: None) -> bool:
+            name = name_of(tensor)
+            if asks:
+                return name in (exit_, entry)
+            if name == entry:
+                self._calls.ggml_backend_tensor_set(tensor, self._input.ctypes.data, 0, self._input.nbytes)
+                return True
+            self._calls.ggml_backend_tensor_get(tensor, self._output.ctypes.data, 0, self._output.nbytes)
+            return False  # skips the final norm and the LM head
+
+        return on_tensor
+
+    def _logits(self, rows: int) -> Array:
+        """Return a [rows, vocab_size] view of llama.cpp's logits buffer, valid until the next forward pass."""
+        if not rows:
+            return np.empty((0, self._vocabulary), np.float32)
+        address = self._calls.llama_get_logits(self._context)
+        logits = memoryview((C.c_float * (rows * self._vocabulary)).from_address(address))
+        return np.frombuffer(logits, np.float32).reshape(rows, self._vocabulary)

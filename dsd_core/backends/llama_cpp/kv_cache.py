@@ -1,0 +1,53 @@
+"""The KV cache of a llama.cpp context. A cell holds one token, and belongs to any number of sequences."""
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.model.host_memory import private_block
+
+State = NDArray[np.uint8]
+"""Cells in llama.cpp's serialised form."""
+
+
+class KvCache:
+    """A handle to a context's KV cache, valid while the context lives. llama.cpp chooses the cell for each new token."""
+
+    def __init__(self, calls: Any, context: int) -> None:
+        self._calls = calls
+        self._context = context
+        self._memory = calls.llama_get_memory(context)
+
+    def remove(self, sequence: int, start: int) -> None:
+        """Truncate a sequence to `start` positions."""
+        self._calls.llama_memory_seq_rm(self._memory, sequence, start, -1)
+
+    def copy(self, source: int, target: int, start: int, stop: int) -> None:
+        """Share the cells at positions [start, stop) with another sequence. A `stop` of -1 means all the rest."""
+        self._calls.llama_memory_seq_cp(self._memory, source, target, start, stop)
+
+    def write(self, cells: int, attempt: Callable[[], bool]) -> bool:
+        """Run a call that fills up to `cells` cells, and return whether it succeeded. A failed call must be safe to repeat."""
+        return attempt()
+
+    def save(self) -> State:
+        """Serialise all cells, for `restore` on this cache or its successor."""
+        state = np.empty(self._calls.llama_state_get_size(self._context), np.uint8)
+        self._calls.llama_state_get_data(self._context, state.ctypes.data, state.nbytes)
+        return state
+
+    def restore(self, state: State) -> None:
+        if not self._calls.llama_state_set_data(self._context, state.ctypes.data, state.nbytes):
+            raise MemoryError("the KV cache could not be restored")
+
+    def save_sequence(self, sequence: int) -> State:
+        nbytes = self._calls.llama_state_seq_get_size(self._context, sequence)
+        state = np.frombuffer(private_block(nbytes), np.uint8)
+        self._calls.llama_state_seq_get_data(self._context, state.ctypes.data, nbytes, sequence)
+        return state
+
+    def restore_sequence(self, sequence: int, state: State) -> bool:
+        """Load saved cells into an empty sequence. Returns False if they do not fit."""
+        return bool(self._calls.llama_state_seq_set_data(self._context, state.ctypes.data, state.nbytes, sequence))

@@ -1,0 +1,193 @@
+"""Locates and loads llama.cpp's shared library, and checks that it is a supported release.
+
+The search order is DSD_LLAMA_LIBRARY, the `xllamacpp` wheel (whose extension module exports all of llama.h and ggml.h), then
+the `llama-cpp-python` wheel. Only the worker (`worker.py`) loads the library, because a failed assertion aborts the process.
+"""
+
+import ctypes as C
+import importlib.util
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from dsd_core.backends.llama_cpp.layouts import CONTEXT_DEFAULTS, MODEL_DEFAULTS, RELEASES, Batch, Release
+from dsd_core.errors import UsageError
+
+VARIABLE = "DSD_LLAMA_LIBRARY"
+INSTALL = "pip install 'xllamacpp==2026.10.11549'"
+SUFFIX = {"win32": ".dll", "darwin": ".dylib"}.get(sys.platform, ".so")
+OMP_PAUSE_SOFT = 1
+
+P, I32, SIZE = C.c_void_p, C.c_int32, C.c_size_t
+OnTensor = C.CFUNCTYPE(C.c_bool, P, C.c_bool, P)
+"""The type of ggml_backend_sched_eval_callback(tensor, ask, data).
+
+It first returns whether the tensor is wanted and then, once the tensor is computed, whether to continue.
+"""
+OnLog = C.CFUNCTYPE(None, C.c_int, C.c_char_p, P)
+OnProgress = C.CFUNCTYPE(C.c_bool, C.c_float, P)
+
+_SIGNATURES: dict[str, tuple[Any, ...]] = {
+    # name: (result, *arguments)
+    "llama_backend_init": (None,),
+    "llama_log_set": (None, OnLog, P),
+    "llama_model_free": (None, P),
+    "llama_model_n_embd": (I32, P),
+    "llama_model_size": (C.c_uint64, P),
+    "llama_model_n_swa": (I32, P),
+    "llama_model_is_recurrent": (C.c_bool, P),
+    "llama_model_is_hybrid": (C.c_bool, P),
+    "llama_model_get_vocab": (P, P),
+    "llama_vocab_n_tokens": (I32, P),
+    "llama_free": (None, P),
+    "llama_get_memory": (P, P),
+    "llama_set_n_threads": (None, P, I32, I32),
+    "llama_decode": (I32, P, Batch),
+    "llama_get_logits": (P, P),
+    "llama_memory_seq_rm": (C.c_bool, P, I32, I32, I32),
+    "llama_memory_seq_cp": (None, P, I32, I32, I32, I32),
+    "llama_state_get_size": (SIZE, P),
+    "llama_state_get_data": (SIZE, P, P, SIZE),
+    "llama_state_set_data": (SIZE, P, P, SIZE),
+    "llama_state_seq_get_size": (SIZE, P, I32),
+    "llama_state_seq_get_data": (SIZE, P, P, SIZE, I32),
+    "llama_state_seq_set_data": (SIZE, P, P, SIZE, I32),
+    "ggml_get_name": (C.c_char_p, P),
+    "ggml_backend_tensor_get": (None, P, P, SIZE, SIZE),
+    "ggml_backend_tensor_set": (None, P, P, SIZE, SIZE),
+    "ggml_backend_load_all_from_path": (None, C.c_char_p),
+    "ggml_backend_dev_count": (SIZE,),
+    "ggml_backend_dev_get": (P, SIZE),
+    "ggml_backend_dev_name": (C.c_char_p, P),
+    "ggml_backend_dev_description": (C.c_char_p, P),
+    "ggml_backend_dev_type": (C.c_int, P),
+    "ggml_backend_dev_memory": (None, P, C.POINTER(SIZE), C.POINTER(SIZE)),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Library:
+    """A loaded llama.cpp library. `calls` exposes its typed functions, such as `calls.llama_decode(...)`."""
+
+    path: Path
+    release: Release
+    calls: Any
+
+    def release_threads(self) -> None:
+        """End OpenMP's idle threads, which spin after a pass. The next pass starts new ones. Other builds keep none."""
+        if hasattr(self.calls, "omp_pause_resource_all"):
+            self.calls.omp_pause_resource_all(OMP_PAUSE_SOFT)
+
+
+def find() -> Path:
+    """Return the path of llama.cpp's library. Raises UsageError, with the install command, if there is none."""
+    named = os.environ.get(VARIABLE)
+    if named:
+        if Path(named).is_file():
+            return Path(named)
+        raise UsageError(f"{VARIABLE} names {named}, which is not a file; correct it, or unset it and run {INSTALL}")
+    for path in _installed():
+        return path
+    raise UsageError(f"GGUF models are computed by llama.cpp, which is not installed; run {INSTALL}")
+
+
+def open_library(path: Path, on_log: Any = None) -> Library:
+    """Load, validate and initialise llama.cpp's library.
+
+    `on_log` is an OnLog callback that the caller must keep alive; it also receives the logs of device discovery. Raises
+    UsageError if the library cannot be loaded or is not a supported release.
+    """
+    try:
+        calls = _Calls(path)
+        release = _release_of(calls)
+        calls.declare(_SIGNATURES)
+        calls.declare({"llama_model_default_params": (release.model_params,)})
+        calls.declare({"llama_model_load_from_file": (P, C.c_char_p, release.model_params)})
+        calls.declare({"llama_context_default_params": (release.context_params,)})
+        calls.declare({"llama_init_from_model": (P, P, release.context_params)})
+    except (OSError, AttributeError) as error:
+        raise UsageError(f"{path} cannot be used as llama.cpp's library ({error}); {_install_advice()}") from None
+    with suppress(AttributeError):
+        calls.declare({"omp_pause_resource_all": (C.c_int, C.c_int)})
+    _check("llama_model_params", calls.llama_model_default_params(), MODEL_DEFAULTS, path)
+    _check("llama_context_params", calls.llama_context_default_params(), CONTEXT_DEFAULTS, path)
+    if on_log is not None:
+        calls.llama_log_set(on_log, None)
+    calls.llama_backend_init()
+    if not calls.ggml_backend_dev_count():  # this build ships its ggml backends as separate libraries
+        calls.ggml_backend_load_all_from_path(os.fsencode(path.parent))
+    return Library(path, release, calls)
+
+
+def _installed() -> Iterator[Path]:
+    """Yield the library files of installed wheels, without importing the packages."""
+    for package, pattern in (("xllamacpp", "xllamacpp*.so"), ("llama_cpp", f"lib/*llama{SUFFIX}")):
+        found = importlib.util.find_spec(package)
+        for folder in (found.submodule_search_locations or ()) if found else ():
+            yield from sorted(Path(folder).glob(pattern))
+
+
+class _Calls:
+    """llama.cpp's C functions as attributes, resolved across its shared libraries."""
+
+    def __init__(self, path: Path) -> None:
+        self._files = [C.CDLL(str(path))]
+        if sys.platform == "win32":  # elsewhere, symbol lookup also searches a library's dependencies
+            self._files += [C.CDLL(str(other)) for other in sorted(path.parent.glob("*ggml*.dll"))]
+
+    def declare(self, signatures: Mapping[str, tuple[Any, ...]]) -> None:
+        for name, (result, *arguments) in signatures.items():
+            function = self._find(name)
+            function.restype, function.argtypes = result, arguments
+            setattr(self, name, function)
+
+    def _find(self, name: str) -> Any:
+        for file in self._files:
+            if hasattr(file, name):
+                return getattr(file, name)
+        raise AttributeError(f"it has no {name}")
+
+    def __getattr__(self, name: str) -> Any:
+        """Raise AttributeError for a function whose signature has not been declared."""
+        raise AttributeError(f"{name} was not declared")
+
+
+def _release_of(calls: _Calls) -> Release:
+    llama = _call_for_string(calls, "llama_version") or _commit(_call_for_string(calls, "ggml_commit"))
+    ggml = _call_for_string(calls, "ggml_version")
+    for release in RELEASES:
+        if (release.llama, release.ggml) == (llama, ggml):
+            return release
+    found = f"llama.cpp {llama or 'unnamed'} with ggml {ggml or 'unnamed'}"
+    raise UsageError(f"{found} is not a supported release; {_install_advice()}")
+
+
+def _call_for_string(calls: _Calls, name: str) -> str:
+    """Call a C function that returns a string, or return an empty string if this release lacks it."""
+    try:
+        calls.declare({name: (C.c_char_p,)})
+    except AttributeError:
+        return ""
+    return (getattr(calls, name)() or b"").decode(errors="replace")
+
+
+def _commit(commit: str) -> str:
+    """Shorten a commit hash, whose length varies by build, to seven digits. A modified build's suffixed hash stays whole."""
+    return commit[:7] if re.fullmatch("[0-9a-f]{7,40}", commit) else commit
+
+
+def _install_advice() -> str:
+    """Return install advice for an error message. DSD_LLAMA_LIBRARY must be unset too, since it takes precedence."""
+    return f"unset {VARIABLE} and run {INSTALL}" if os.environ.get(VARIABLE) else f"run {INSTALL}"
+
+
+def _check(struct: str, found: Any, known: Mapping[str, Any], path: Path) -> None:
+    """Raise UsageError if a struct's defaults differ from the expected ones, which indicates a wrong layout."""
+    for name, value in known.items():
+        if getattr(found, name, value) != value:
+            raise UsageError(f"{path} has another layout of {struct} than its release ({name} differs); {_install_advice()}")

@@ -1,0 +1,118 @@
+"""A resolved GGUF model: its shape, hashes, tokenizer and llama.cpp runtime."""
+
+import hashlib
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from huggingface_hub import constants
+
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime, require_dtype
+from dsd_core.errors import InvalidWeights, ModelNotFound, StorageFull
+from dsd_core.gguf.cuts import Cutter
+from dsd_core.gguf.format import lay_out
+from dsd_core.gguf.hyperparameters import Hyperparameters
+from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.quantisation import quantisation_name
+from dsd_core.gguf.weights import Weights
+from dsd_core.model.interface import Tokenizer
+from dsd_core.model.shape import ModelShape
+
+SAMPLE_BYTES = 1 << 14
+"""Bytes of the last layer's query weights that the manifest hash covers."""
+
+
+@dataclass(frozen=True, slots=True)
+class GgufModel:
+    """A GGUF model of a supported architecture. Implements `Model` for the llama.cpp backend."""
+
+    name: str
+    """The model name as the user gave it."""
+    shape: ModelShape
+    weights: Weights = field(repr=False)
+    cutter: Cutter = field(repr=False)
+    revision: str = ""
+
+    @classmethod
+    def of(cls, name: str, weights: Weights, revision: str = "") -> "GgufModel":
+        """Validate GGUF weights and derive the model's shape and hashes. Raises InvalidWeights or UnsupportedModel."""
+        model = Hyperparameters.of(weights.header, str(weights.file))
+        weights.require_layers(model.stored_layers)
+        cutter = Cutter(model, weights.tensors)
+        width, rows = weights.tensors["token_embd.weight"].shape
+        if width != model.number("embedding_length"):
+            raise InvalidWeights(f"{weights.file} has an embedding width that contradicts its metadata; download it again")
+        sizes = model.num_layers, width, rows, model.number("context_length")
+        quantisation = quantisation_name(weights.header.value("general.file_type"), weights.tensors.values())
+        shape = ModelShape(_manifest_hash(model, weights), *sizes, fingerprint=weights.fingerprint(), quantisation=quantisation)
+        return cls(name, shape, weights, cutter, revision)
+
+    @property
+    def arithmetic(self) -> str:
+        return "quantised"
+
+    def runtime(self, device: str = "auto", dtype: str = "auto") -> GgufRuntime:
+        require_dtype(dtype)
+        return GgufRuntime.on(device, self.shape, self.weights, self.cutter)
+
+    def vocabulary_file(self) -> Path:
+        """Return a local GGUF file with the model's metadata and tokenizer. It may contain no tensors."""
+        file = self.weights.file
+        return file.path if isinstance(file, LocalFile) else write_vocabulary(self.weights)
+
+    def tokenizer(self) -> Tokenizer:
+        if self.weights.header.value("tokenizer.ggml.model") in (None, "none"):
+            raise ModelNotFound(f"{self.name} comes without a tokenizer; choose another conversion of the model")
+        from dsd_core.backends.llama_cpp.vocabulary import load_vocabulary
+
+        return load_vocabulary(self.vocabulary_file())
+
+    def generation_settings(self) -> Mapping[str, Any]:
+        from dsd_core.backends.llama_cpp.vocabulary import generation_settings
+
+        return generation_settings(self.vocabulary_file())
+
+
+def _manifest_hash(model: Hyperparameters, weights: Weights) -> str:
+    """Hash the hyperparameters, tensor shapes and a weight sample. Location, titles and tokenizer do not affect the hash."""
+    manifest = hashlib.sha256(model.architecture.encode())
+    for key, stored in sorted(model.stored.items()):
+        manifest.update(f"\n{key} {stored.hex()}".encode())
+    for name, tensor in sorted(weights.tensors.items()):
+        manifest.update(f"\n{name} {tensor.type} {tensor.shape}".encode())
+    manifest.update(_sample(model, weights))
+    return manifest.hexdigest()
+
+
+def _sample(model: Hyperparameters, weights: Weights) -> bytes:
+    """Sample the last layer's query weights: LoRA changes them, and partial fine-tuning usually trains the last layer."""
+    last = f"blk.{model.num_layers - 1}."
+    queries = (f"{last}{name}.weight" for name in ("attn_q", "attn_qkv", "attn_q_b"))
+    found = [name for name in queries if name in weights.places] or [
+        min(name for name in weights.places if name.startswith(last))
+    ]
+    return weights.sample(found[0], SAMPLE_BYTES)
+
+
+WEIGHT_LAYOUT_KEYS = ("split.", "general.alignment")
+
+
+def write_vocabulary(weights: Weights) -> Path:
+    """Cache a metadata-only GGUF file, named by its SHA-256, and return its path. Raises StorageFull if writing fails."""
+    places = {key: place for key, place in weights.header.places.items() if not key.startswith(WEIGHT_LAYOUT_KEYS)}
+    beginning = weights.file.beginning(max(place.stop for place in places.values()))
+    content = lay_out({key: beginning[place.start : place.stop] for key, place in places.items()}, {}).header
+    path = Path(constants.HF_HOME, "dsd", "vocabularies", f"{hashlib.sha256(content).hexdigest()}.gguf")
+    try:
+        if not path.exists() or path.read_bytes() != content:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            fresh = path.with_suffix(f".{os.getpid()}")
+            fresh.write_bytes(content)
+            fresh.replace(path)
+    except OSError as error:
+        raise StorageFull(
+            f"the vocabulary cannot be stored in {path.parent} ({error.strerror or error}); free disk space, or set HF_HOME"
+        ) from error
+    return path

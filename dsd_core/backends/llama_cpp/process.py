@@ -1,0 +1,155 @@
+"""The parent's handle to a llama.cpp worker process (`worker.py`). It sends one request at a time and survives crashes."""
+
+import os
+import re
+import select
+import signal
+import subprocess
+import sys
+import threading
+from collections import deque
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from numpy.typing import NDArray
+
+import dsd_core
+from dsd_core import errors
+from dsd_core.backends.llama_cpp import library
+from dsd_core.backends.llama_cpp.messages import Message, read, write
+from dsd_core.errors import DsdError, PeerLost, TimedOut
+
+WORKER_TIMEOUT_SECONDS = 600.0
+"""The default timeout of a worker request in seconds, sized for a frame of the largest models on the slowest machines."""
+
+SPIN_VARIABLE, SPIN = "GOMP_SPINCOUNT", "100000"
+"""The default OpenMP spin count: how many iterations an idle thread busy-waits before it sleeps.
+
+With fewer, threads sleep in the middle of a frame that follows a pause; with more, they take CPU time from other programs. A
+client's drafter uses this value, which lies between the two for nodes.
+"""
+
+SPIN_SHARED = "10000"
+"""The OpenMP spin count for nodes on loopback, which share cores with each other's event loops and with the client."""
+
+SPIN_ALONE = "1000000"
+"""The OpenMP spin count for nodes that are not on loopback.
+
+Their threads stay awake between frames, unless another worker also computes (`cpu_turns.py`). After a 40 ms pause, ten layers
+of SmolLM2 took 15.4 ms per token at 10,000, 9.8 ms at 100,000 and 5.6 ms at 1,000,000.
+"""
+
+
+class WorkerProcess:
+    """A thread-safe handle to a llama.cpp worker process. Requests run one at a time."""
+
+    def __init__(self, path: Path) -> None:
+        """Spawn the worker without waiting for it to be ready. Callers should use `start`."""
+        self.cuts_windows = True
+        """Whether the loaded llama.cpp release can split sliding-window models into spans."""
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "dsd_core.backends.llama_cpp.worker", str(path)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            bufsize=1 << 16,
+            env=_environment(),
+            # Keep the terminal's Ctrl-C from reaching the worker: the first option on Windows, the second elsewhere.
+            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
+            start_new_session=True,
+        )
+        self._lock = threading.Lock()
+        self._stderr_tail: deque[str] = deque(maxlen=8)
+        self._listener = threading.Thread(target=self._read_stderr, name="llama.cpp stderr", daemon=True)
+        self._listener.start()
+
+    @classmethod
+    def start(cls) -> "WorkerProcess":
+        """Start a worker and wait until it is ready. Raises UsageError if llama.cpp is missing or unsupported."""
+        process = cls(library.find())
+        try:
+            process.cuts_windows = process._reply(WORKER_TIMEOUT_SECONDS).fields["cuts_windows"]
+        except BaseException:
+            process.close()
+            raise
+        return process
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    @property
+    def ended(self) -> bool:
+        return self._process.poll() is not None
+
+    def ask(self, kind: str, *arrays: NDArray[Any], patience: float | None = None, **fields: Any) -> Message:
+        """Send a request and return the reply, waiting up to `patience` seconds (default: `WORKER_TIMEOUT_SECONDS`).
+
+        Re-raises the worker's DsdError. Raises PeerLost if the worker exits, and TimedOut if it does not reply.
+        """
+        with self._lock:
+            try:
+                write(self._process.stdin, Message(kind, fields, arrays))  # type: ignore[arg-type]
+            except (OSError, ValueError):  # the pipe is broken or closed
+                raise self._lost() from None
+            return self._reply(WORKER_TIMEOUT_SECONDS if patience is None else patience)
+
+    def close(self) -> None:
+        """Kill the worker, even during a request. Closing twice is harmless."""
+        self._process.kill()
+        self._process.wait()
+        self._listener.join()
+        for stream in (self._process.stdin, self._process.stdout, self._process.stderr):
+            with suppress(OSError):  # buffered input can no longer be flushed
+                stream.close()  # type: ignore[union-attr]
+
+    def _reply(self, patience: float) -> Message:
+        self._wait(patience)
+        reply = read(self._process.stdout)  # type: ignore[arg-type]
+        if reply is None:
+            raise self._lost()
+        if reply.kind == "error":
+            raise _error_of(reply)
+        return reply
+
+    def _wait(self, patience: float) -> None:
+        """Wait until the worker replies or exits. After `patience` seconds, kill it and raise TimedOut."""
+        if sys.platform == "win32":  # pipes cannot be polled there, but the read still detects an exit
+            return
+        waiting = select.poll()
+        waiting.register(self._process.stdout, select.POLLIN)  # type: ignore[arg-type]
+        if not waiting.poll(patience * 1000):
+            self._process.kill()
+            raise TimedOut(f"llama.cpp did not answer for {patience:.0f} seconds and was ended; restart with fewer layers")
+
+    def _lost(self) -> DsdError:
+        """Reap the worker and return a PeerLost error with its last stderr line or its exit status."""
+        self._process.kill()
+        code = self._process.wait()
+        self._listener.join(timeout=1)
+        text = self._stderr_tail[-1] if self._stderr_tail else _cause(code)
+        return PeerLost(f"llama.cpp ended ({text}); open the session again")
+
+    def _read_stderr(self) -> None:
+        for line in self._process.stderr:  # type: ignore[union-attr]
+            if line.strip():
+                text = line.decode(errors="replace").strip()
+                self._stderr_tail.append(re.sub(r"^/\S*/", "", text)[:300])  # strip the build directory from assertions
+
+
+def _environment() -> dict[str, str]:
+    ours = str(Path(dsd_core.__file__).parent.parent)
+    paths = [ours, *filter(None, [os.environ.get("PYTHONPATH")])]
+    return {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1", **os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+
+
+def _error_of(reply: Message) -> DsdError:
+    kind: type[DsdError] = getattr(errors, reply.fields["error"])
+    return kind(reply.fields["message"])
+
+
+def _cause(code: int) -> str:
+    if code == -signal.SIGKILL if sys.platform != "win32" else False:
+        return "it was killed, possibly out of memory"
+    return f"exit code {code}"

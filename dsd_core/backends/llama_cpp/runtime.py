@@ -1,0 +1,131 @@
+"""The llama.cpp runtime of a GGUF model: device selection, memory estimates and loading of span files."""
+
+import weakref
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+
+from dsd_core.backends.llama_cpp.devices import CPU, Device, choose, devices_in
+from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.span import LlamaSpan
+from dsd_core.errors import UsageError
+from dsd_core.gguf import span_files
+from dsd_core.gguf.cuts import Cutter
+from dsd_core.gguf.lease import Lease
+from dsd_core.gguf.span_file import SpanFile
+from dsd_core.gguf.weights import Weights
+from dsd_core.model.host_memory import HEADROOM, usable_bytes
+from dsd_core.model.interface import Progress
+from dsd_core.model.shape import ModelShape
+from dsd_core.pipelines.placement import ModelSize
+from dsd_core.wire.hidden import DType
+
+DTYPES = ("auto", "fp32", "float32")
+
+
+def require_dtype(dtype: str) -> None:
+    """Reject any dtype but auto or float32: the GGUF file fixes the weight types, and activations are float32."""
+    if dtype not in DTYPES:
+        raise UsageError(f"a GGUF file fixes its own weight types, so {dtype[:100]!r} is not available; leave --dtype out")
+
+
+@dataclass(frozen=True, slots=True)
+class GgufRuntime:
+    """A GGUF model bound to a device. Implements `Runtime` for the llama.cpp backend."""
+
+    chosen: Device
+    shape: ModelShape
+    weights: Weights = field(repr=False)
+    cutter: Cutter = field(repr=False)
+    other_devices: Sequence[str] = ()
+    """Names of the available devices that were not selected."""
+    is_deterministic: bool = False
+
+    @classmethod
+    def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
+        """Create a runtime on the device `wanted`. Raises UsageError if llama.cpp is not installed or lacks that device."""
+        with closing(WorkerProcess.start()) as worker:
+            devices = devices_in(worker.ask("devices"))
+        chosen = choose(devices, wanted)
+        others = [device.name for device in devices if device is not chosen]
+        return cls(chosen, shape, weights, cutter if worker.cuts_windows else cutter.without_cut_windows(), others)
+
+    @property
+    def device(self) -> str:
+        return self.chosen.name
+
+    @property
+    def dtype(self) -> DType:
+        return DType.FLOAT32
+
+    def deterministic(self) -> "GgufRuntime":
+        if self.chosen.kind != CPU:
+            raise UsageError(f"--deterministic does not work on {self.device}; add --device cpu, or leave it out")
+        return replace(self, is_deterministic=True)
+
+    def size(self, positions: int) -> ModelSize:
+        """Return the bytes needed by each part of the model, including a KV cache of `positions` tokens for each layer."""
+        weights = self._weight_bytes()
+        layers = range(self.shape.num_layers)
+        return ModelSize(
+            layers=tuple(
+                weights[f"blk.{layer}"] + weights[""] + self.cutter.position_bytes[layer] * positions for layer in layers
+            ),
+            embedding=weights["token_embd"],
+            head=weights["token_embd" if self.cutter.is_tied else "output"],
+            is_tied=self.cutter.is_tied,
+            refused=self.cutter.refused,
+        )
+
+    def _weight_bytes(self) -> Counter[str]:
+        """Return the weight bytes of each layer, the embedding and the LM head. The key "" sums the tensors in every span."""
+        nbytes: Counter[str] = Counter()
+        for name, tensor in self.weights.tensors.items():
+            part = ".".join(name.split(".")[:2]) if name.startswith("blk.") else name.split(".")[0]
+            nbytes[part if part.startswith("blk.") or part in ("token_embd", "output") else ""] += tensor.nbytes
+        return nbytes
+
+    def usable_bytes(self) -> int | None:
+        return usable_bytes() if self.chosen.kind == CPU else int(self.chosen.free_bytes * (1 - HEADROOM))
+
+    def is_at_hand(self, layers: range) -> bool:
+        return self.weights.are_local
+
+    def load(self, layers: range, progress: Progress | None = None) -> LlamaSpan:
+        file, lease = self.span_file(layers, progress)
+        try:
+            span = LlamaSpan(file, self.device, deterministic=self.is_deterministic)
+        except BaseException:
+            if lease is not None:
+                lease.close()
+            raise
+        if lease is not None:
+            weakref.finalize(span, lease.close)
+        return span
+
+    def span_file(self, layers: range, progress: Progress | None = None) -> tuple[SpanFile, Lease | None]:
+        """Return a file of `layers` that llama.cpp can load, and a lease that prevents its eviction until closed.
+
+        A local model that is served whole is normally loaded from its original file, and the lease is None.
+        """
+        cut, lease = self.cutter.cut(layers), None
+        path = self.weights.local_path if self.cutter.can_use_original_file and len(layers) == self.shape.num_layers else None
+        if path is not None:
+            self.weights.require_intact()
+        else:
+            directory = span_files.root() / self.shape.manifest_hash
+            path, lease = span_files.provide(directory, layers, cut, self.weights, progress or (lambda loaded, total: None))
+        span_file = SpanFile(
+            path=path,
+            layers=layers,
+            num_layers=self.shape.num_layers,
+            hidden_size=self.shape.hidden_size,
+            vocab_size=self.shape.vocab_size,
+            max_positions=self.shape.max_positions,
+            position_bytes=sum(self.cutter.position_bytes[layers.start : layers.stop]),
+            weight_bytes=sum(piece.nbytes for piece in cut.tensors.values() if piece.source),
+            entry=cut.entry,
+            exit=cut.exit,
+        )
+        return span_file, lease

@@ -1,0 +1,77 @@
+"""One session's share of llama.cpp's KV cache, and the saved inputs of its most recent tokens."""
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.backends.llama_cpp.branches import SessionTree
+
+MAX_SAVED_INPUTS = 512
+"""The number of recent tokens whose inputs are saved for recomputation. A well-behaved client has far fewer in flight."""
+
+
+class LlamaSessionCache:
+    """A session's KV cache on the llama.cpp backend. It implements `SessionKvCache` and is created by `LlamaSpan.reserve`."""
+
+    def __init__(self, branches: SessionTree, nbytes: int, release: Callable[["LlamaSessionCache"], None]) -> None:
+        self.branches = branches
+        self.nbytes = nbytes
+        self.closed = False
+        self.is_kept = False
+        """Whether the session has ended and left a cached prefix: a single path of tokens with no spare capacity."""
+        self.stored: int | None = None
+        """The id under which the worker stores this prefix while it is swapped out of the KV cache, else None."""
+        self._release = release
+        self._inputs: NDArray[Any] | None = None
+
+    @property
+    def capacity(self) -> int:
+        return 0 if self.closed else self.branches.capacity
+
+    @property
+    def last(self) -> int:
+        """The llama.cpp sequence that holds this cached prefix, which must not be swapped out."""
+        sequence = self.branches.nodes[self.capacity].sequence
+        assert sequence is not None, "the last token of a prefix is a leaf"
+        return sequence
+
+    def resize(self, nodes: int, nbytes: int) -> None:
+        self.branches.capacity, self.nbytes = nodes, nbytes
+
+    def keep(self, nodes: int, nbytes: int) -> None:
+        self.resize(nodes, nbytes)
+        self.is_kept, self._inputs = True, None
+
+    def swap_out(self, stored: int, nbytes: int) -> None:
+        self.branches, self.stored, self.nbytes = SessionTree(self.capacity), stored, nbytes
+
+    def resume(self, branches: SessionTree, nbytes: int) -> None:
+        self.branches, self.nbytes = branches, nbytes
+        self.is_kept, self.stored = False, None
+
+    def close(self) -> None:
+        if not self.closed:
+            self.lose()
+            self._release(self)
+
+    def lose(self) -> None:
+        """Mark the allocation as closed without releasing it, as when the worker's KV cache no longer exists."""
+        self.closed = True
+        self.nbytes = 0
+        self._inputs = None
+
+    def save_inputs(self, inputs: NDArray[Any]) -> None:
+        """Save the inputs of new tokens in a ring buffer for recomputation. Call this before the tokens are planned."""
+        if self._inputs is None:
+            self._inputs = np.empty((MAX_SAVED_INPUTS, *inputs.shape[1:]), inputs.dtype)
+        end = self.branches.number + len(inputs)
+        last = inputs[-MAX_SAVED_INPUTS:]
+        self._inputs[np.arange(end - len(last), end) % MAX_SAVED_INPUTS] = last
+
+    def saved_input(self, number: int) -> NDArray[Any]:
+        """Return a tree token's saved input by its arrival index."""
+        assert self._inputs is not None, "only what was computed is computed again"
+        again: NDArray[Any] = self._inputs[number % MAX_SAVED_INPUTS]
+        return again

@@ -1,0 +1,107 @@
+"""Resolve a model name to GGUF weights in a file, a directory or a hub repository."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.errors import InvalidWeights, ModelNotFound
+from dsd_core.gguf.choice import choose, matching, models_among, names_quantisation, to_convert
+from dsd_core.gguf.conversion.file import convert
+from dsd_core.gguf.format import StoredFile
+from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.weights import Weights, part_names
+from dsd_core.hub.names import SHORT_NAMES, HubName, expand_short_name
+from dsd_core.hub.repository import Directory
+from dsd_core.hub.suggestions import suggest_name
+
+__all__ = ["GgufModel", "find"]
+
+
+def find(name: str) -> GgufModel | None:
+    """Resolve a user-supplied name to a GGUF model, or return None if it does not refer to one. The accepted forms are:
+
+        model.gguf, sha256-0123...              a file with any name, or any part of a split file
+        models/tiny                             a directory with one GGUF model in it
+        OWNER/NAME-GGUF, OWNER/NAME:Q4_K_M      a repository of the hub, and a quantisation; also with @REVISION
+        OWNER/NAME:Q8_0, models/tiny:Q8_0       a safetensors checkpoint, converted locally
+        smollm2                                 one of SHORT_NAMES
+
+    Raises ModelNotFound, InvalidWeights or UnsupportedModel.
+    """
+    try:
+        files, commit = _files(expand_short_name(name))
+    except ModelNotFound as error:
+        if name not in SHORT_NAMES:
+            raise
+        repository_id = SHORT_NAMES[name].partition(":")[0]
+        raise type(error)(f"{str(error).partition(';')[0]}; fetch it once with: hf download {repository_id}") from error
+    return GgufModel.of(name, Weights.of(files), commit) if files else None
+
+
+def _files(name: str) -> tuple[Sequence[StoredFile], str]:
+    """Return all parts of the model's file, none if it is not a GGUF model, and their hub commit if they have one."""
+    path = _path(name)
+    if path is not None and path.is_file():
+        if path.suffix == ".safetensors":
+            raise ModelNotFound(f"{name} is one file of a model; name its directory")
+        return _parts(path), ""
+    if path is not None and path.is_dir():
+        return _in_directory(path, ""), ""
+    place, _, quantisation = name.rpartition(":")
+    path = _path(place) if place else None
+    if path is not None and path.is_dir():
+        return _in_directory(path, quantisation), ""
+    hub = HubName.parse(name) if "/" in name else None
+    if name.lower().endswith(".gguf") and not (hub and hub.quantisation):
+        raise _missing(name)
+    if hub is None or not (hub.quantisation or "gguf" in name.lower()):
+        return [], ""
+    return _on_the_hub(hub)
+
+
+def _in_directory(directory: Path, wanted: str) -> Sequence[StoredFile]:
+    """Open the `wanted` quantisation in a directory, converting safetensors if necessary.
+
+    Returns no files if `wanted` is empty and the directory has safetensors, or no GGUF model.
+    """
+    files = [each.name for each in directory.iterdir()]
+    if not matching(files, wanted):
+        folders = [name for name in files if names_quantisation(name)]
+        files += [f"{folder}/{path.name}" for folder in folders for path in (directory / folder).glob("*")]
+    if quantisation := to_convert(files, wanted, str(directory)):
+        return [convert(Directory(directory), lambda file: LocalFile.open(directory / file), quantisation)]
+    if not wanted and (not models_among(files) or any(file.endswith(".safetensors") for file in files)):
+        return []
+    return _parts(directory / choose(files, wanted, str(directory))[0])
+
+
+def _on_the_hub(name: HubName) -> tuple[Sequence[StoredFile], str]:
+    from dsd_core.gguf.hub import HubFiles
+
+    found = HubFiles.find(name.repository_id, name.revision or "main")
+    if quantisation := to_convert(found.sizes, name.quantisation, name.repository_id):
+        return [convert(found.repository, found.open, quantisation)], found.commit
+    return [found.open(part) for part in choose(found.sizes, name.quantisation, name.repository_id)], found.commit
+
+
+def _path(name: str) -> Path | None:
+    """Return `name` as a path with `~` expanded, or None if no such path exists."""
+    try:
+        path = Path(name).expanduser()
+        return path if path.exists() else None
+    except (OSError, ValueError, RuntimeError):  # too long for any file, with a null byte in it, or of an unknown user
+        return None
+
+
+def _parts(path: Path) -> list[StoredFile]:
+    """Open a GGUF file, or all parts of the split file that it belongs to. Raises InvalidWeights if a part is missing."""
+    parts = [path.with_name(name) for name in part_names(path.name)]
+    for part in parts:
+        if not part.exists():
+            raise InvalidWeights(f"{part.name} is missing in {path.parent}, a part of the same model; download it too")
+    return [LocalFile.open(part) for part in parts]
+
+
+def _missing(name: str) -> ModelNotFound:
+    beside = (str(each) for each in Path(name).expanduser().parent.glob("*.gguf"))
+    return ModelNotFound(f"there is no file {name[:200]}; {suggest_name(name, beside, 'check the path')}")

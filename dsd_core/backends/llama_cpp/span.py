@@ -1,0 +1,457 @@
+r"""A range of a GGUF model's layers, run by llama.cpp in a worker process.
+
+    LlamaSpan --rows--> `SequenceAllocator`: assigns rows to sequences --passes--> worker process (context.py)
+             \--reserve--> LlamaSessionCache: one session's share of the KV cache
+
+All sessions share one KV cache. It is allocated up front and slows down as it fills, so it is resized to follow the sessions'
+reservations. A finished session's cached prefix stays resident until another session computes, and is then swapped out to the
+worker's host memory.
+"""
+
+import os
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.backends.llama_cpp.branches import Row, SessionTree
+from dsd_core.backends.llama_cpp.context import COPY, REMOVE, swap_block_tokens
+from dsd_core.backends.llama_cpp.cpu_turns import usable_cores
+from dsd_core.backends.llama_cpp.devices import CPU, choose, devices_in
+from dsd_core.backends.llama_cpp.messages import Message
+from dsd_core.backends.llama_cpp.process import WORKER_TIMEOUT_SECONDS, WorkerProcess
+from dsd_core.backends.llama_cpp.sequences import Operation, Pass, Remove, SequenceAllocator
+from dsd_core.backends.llama_cpp.session_frame import Inputs, SessionFrame, hidden_of, tokens_of
+from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel
+from dsd_core.gguf.span_file import SpanFile
+from dsd_core.hub.file_stamp import file_stamp, require_unchanged
+from dsd_core.model.host_memory import available_bytes
+from dsd_core.model.interface import Output, SessionKvCache, TreeRows
+from dsd_core.wire.hidden import DType
+
+INITIAL_CELLS = 4096
+"""The initial KV cache size in tokens, restored when the last session closes."""
+MIN_CELLS = 512
+"""The smallest initial KV cache size in tokens, used when memory is short."""
+CELL_STEP = 256
+"""The granularity of the KV cache size in tokens. llama.cpp rounds up to a multiple of it."""
+
+INITIAL_SEQUENCES, MAX_SEQUENCES = 64, 254
+"""Sequences per context, initially and with many sessions.
+
+llama.cpp allocates a row of logits for each. It allows 256, of which the worker uses two itself.
+"""
+SEQUENCES_PER_SESSION = 4
+"""The number of sequences per session below which the context is enlarged to `MAX_SEQUENCES`."""
+MAX_SESSIONS = MAX_SEQUENCES // 2
+"""Maximum concurrent sessions. With sliding-window attention, each needs two sequences."""
+
+MIN_DISK_BYTES_PER_SECOND = 20e6
+"""The lowest expected disk throughput in bytes per second, which sets the timeout for loading weights."""
+
+MIN_BYTES_PER_THREAD = 8 << 20
+"""Minimum bytes of weights per thread for a small model. Below this, synchronisation costs more than a thread saves."""
+
+
+class LlamaSpan:
+    """A range of a GGUF model's layers, run by llama.cpp in a worker process. Implements `Span`."""
+
+    def __init__(self, file: SpanFile, device: str = "auto", *, deterministic: bool = False) -> None:
+        """Start the worker and load the file. Raises UsageError, InvalidWeights, UnsupportedModel or OutOfCapacity."""
+        self.layers = file.layers
+        self.starts = file.layers.start == 0
+        self.ends = file.layers.stop == file.num_layers
+        self.hidden_size = file.hidden_size
+        self.vocab_size = file.vocab_size
+        self.weight_bytes = file.weight_bytes
+        self.states = DType.FLOAT32
+        self._file = file
+        self._stamp = file_stamp(file.path)
+        self._device = device
+        self._deterministic = deterministic
+        self._threads = _threads()
+        self._memories: list[LlamaSessionCache] = []
+        """The sessions and cached prefixes that are resident in the KV cache."""
+        self._stored: list[LlamaSessionCache] = []
+        """The cached prefixes that are swapped out to the worker's host memory."""
+        self._numbers = count()
+        self._start()
+
+    def kv_bytes(self, nodes: int) -> int:
+        return nodes * self._file.position_bytes
+
+    def room(self) -> int | None:
+        """Return the KV cache bytes that can still be reserved, or None if free memory is unknown.
+
+        Sessions may use half of the sum of free memory and the current cache; the other half holds a copy of the cache while it
+        is resized.
+        """
+        free = available_bytes() if self._free_bytes is None else self._free_bytes
+        return None if free is None else max(0, (free + self.kv_bytes(self._cells)) // 2 - self.kv_bytes(self._reserved))
+
+    def reserve(self, nodes: int) -> SessionKvCache:
+        """Reserve KV cache for a session of `nodes` tokens, restarting a dead worker first. Raises OutOfCapacity."""
+        if self._worker.ended:
+            require_unchanged(self._file.path, self._stamp)
+            self.close()
+            self._start()
+        self._ensure_capacity(nodes)
+        memory = LlamaSessionCache(self._sequences.open(nodes), self.kv_bytes(nodes), self._release)
+        self._memories.append(memory)
+        return memory
+
+    def grow(self, memory: SessionKvCache, nodes: int) -> None:
+        """Raise a session's capacity to `nodes` tokens.
+
+        Like `keep`, `resume` and `copy`, raises PeerLost if llama.cpp exits.
+        """
+        own = _open(memory)
+        self._ensure_capacity(nodes - own.capacity, sessions=0)
+        own.resize(nodes, self.kv_bytes(nodes))
+
+    def keep(self, memory: SessionKvCache, line: Sequence[int]) -> None:
+        """Retain the path `line` as a cached prefix, or release the session's KV cache if part of the path was evicted."""
+        own = _open(memory)
+        if not line or not _are_cached(own, line):
+            return own.close()
+        self._sequences.keep(own.branches, line)
+        own.keep(len(line), self.kv_bytes(len(line)))
+        self._shrink()
+
+    def resume(self, memory: SessionKvCache, kept: int, nodes: int) -> None:
+        own = _open(memory)
+        if own.stored is None:
+            self._resume_in_cache(own, kept, nodes)
+            return
+        stored, branches = own.stored, self._swap_in(own, kept, nodes)
+        self._stored.remove(own)
+        self._memories.append(own)
+        own.resume(branches, self.kv_bytes(nodes))
+        self._ask("forget", number=stored)
+
+    def copy(self, memory: SessionKvCache, line: Sequence[int], nodes: int) -> SessionKvCache:
+        """Open a session of `nodes` tokens that starts with the prefix `line`. Resident KV cells are shared, not duplicated."""
+        source = _open(memory)
+        self._ensure_capacity(nodes)
+        if source.closed or (source.stored is None and not _are_cached(source, line)):
+            raise OutOfCapacity("part of the prefix has left the cache; prefill it again")
+        if source.stored is None:
+            branches = self._sequences.copy_prefix(source.branches, line, nodes)
+        else:
+            branches = self._swap_in(source, len(line), nodes)
+        copied = LlamaSessionCache(branches, self.kv_bytes(nodes), self._release)
+        self._memories.append(copied)
+        return copied
+
+    def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | DsdError]]:
+        """Run a batch of frames and yield their outputs or errors in order, as they finish.
+
+        Raises PeerLost or TimedOut if llama.cpp exits or hangs, which closes all sessions.
+        """
+        self._swap_out_prefixes()
+        frames = deque([self._begin(rows) for rows in batch])
+        running = {frame.branches: frame for frame in frames if isinstance(frame, SessionFrame)}
+        arrivals = [frame.arrival for frame in running.values()]
+        try:
+            for planned in self._sequences.plan(arrivals, rows=self._max_rows, asked=self._max_logit_rows):
+                self._run(planned, running)
+                if results := self._results(frames):
+                    yield results
+            if results := self._results(frames):  # frames that failed validation or planning
+                yield results
+        finally:
+            for frame in frames:  # left over if the caller stopped iterating
+                self._discard(frame)
+
+    def use_few_cores(self) -> None:
+        self._threads = max(1, min(self._threads, self.weight_bytes // MIN_BYTES_PER_THREAD))
+        self._ask("threads", threads=self._threads)
+
+    def close(self) -> None:
+        self._invalidate_all()
+        self._worker.close()
+
+    def _start(self) -> None:
+        """Start a worker, load the weights and allocate an empty KV cache."""
+        self._worker = WorkerProcess.start()
+        try:
+            self._load()
+            self._cells, cells = 0, INITIAL_CELLS
+            while cells > MIN_CELLS and not self._fits(cells):
+                cells //= 2
+            self._empty_cache(cells)
+            if self._deterministic:
+                self._ask("check")
+        except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
+            self._worker.close()
+            what, layers = str(error).rpartition("; ")[0], f"{self.layers.start}:{self.layers.stop}"
+            raise UnsupportedModel(f"layers {layers} cannot be served: {what}; choose others") from error
+        except BaseException:
+            self._worker.close()
+            raise
+
+    def _load(self) -> None:
+        """Load the weights onto the chosen device. Raises OutOfCapacity before reading them if they do not fit."""
+        file = self._file
+        device = choose(devices_in(self._worker.ask("devices")), self._device)
+        free = available_bytes() if device.kind == CPU else device.free_bytes
+        if free is not None and file.weight_bytes > free:
+            layers = f"{self.layers.start}:{self.layers.stop}"
+            raise OutOfCapacity(f"layers {layers} need {file.weight_bytes} bytes and {free} are free; serve fewer layers")
+        loaded = self._worker.ask(
+            "load",
+            patience=WORKER_TIMEOUT_SECONDS + file.weight_bytes / MIN_DISK_BYTES_PER_SECOND,
+            path=str(file.path),
+            entry=file.entry,
+            exit=file.exit,
+            ends=self.ends,
+            device=device.name,
+            threads=self._threads,
+            deterministic=self._deterministic,
+        )
+        self._window: int = loaded.fields["window"]
+        self._free_bytes: int | None = loaded.fields["free"]
+
+    def _begin(self, rows: TreeRows) -> SessionFrame | DsdError:
+        """Free pruned tokens and validate the new rows. Return the frame to compute, or the error."""
+        memory = rows.memory
+        assert isinstance(memory, LlamaSessionCache), "the KV cache belongs to this backend"
+        if memory.closed:
+            return PeerLost("the session's KV cache is gone; open it again")
+        self._sequences.free(memory.branches, rows.freed)
+        try:
+            inputs = tokens_of(rows, self.vocab_size) if self.starts else hidden_of(rows, self.hidden_size)
+            memory.branches.check(rows.nodes.tolist(), rows.parents.tolist())
+        except (ProtocolError, OutOfCapacity) as error:
+            return error
+        memory.save_inputs(inputs)
+        return SessionFrame(rows, memory, inputs, ends=self.ends)
+
+    def _run(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame]) -> None:
+        """Run one forward pass and distribute its output to the sessions' frames."""
+        rows = planned.rows
+        marks = [row.is_asked or not self.ends for row in rows]
+        reply = self._ask(
+            "compute",
+            np.array([_packed(operation) for operation in planned.operations], np.int32).reshape(-1, 5),
+            np.array([row.position for row in rows], np.int32),
+            np.array([len(row.sequences) for row in rows], np.int32),
+            np.array([sequence for row in rows for sequence in row.sequences], np.int32),
+            np.array(marks, np.int8),
+            _inputs_of(rows, frames),
+        )
+        _scatter_output(reply.arrays[0], rows, marks, frames)
+
+    def _results(self, frames: deque[SessionFrame | DsdError]) -> list[Output | DsdError]:
+        """Pop the finished frames from the front of the queue and return their results."""
+        results = []
+        while frames and (isinstance(frames[0], DsdError) or frames[0].is_done):
+            results.append(self._result(frames.popleft()))
+        return results
+
+    def _result(self, frame: SessionFrame | DsdError) -> Output | DsdError:
+        if isinstance(frame, DsdError):
+            return frame
+        if frame.branches.is_lost:
+            self._discard(frame)
+            return OutOfCapacity(f"cannot recompute a branch older than {MAX_SAVED_INPUTS} tokens; use fewer branches")
+        try:
+            return frame.result()
+        except UnsupportedModel as error:
+            self._discard(frame)
+            self._clean()
+            return error
+
+    def _discard(self, frame: SessionFrame | DsdError) -> None:
+        """Remove a frame's tokens from its session's tree."""
+        if isinstance(frame, SessionFrame):
+            frame.branches.waiting = []
+            self._sequences.free(frame.branches, frame.arrival.nodes)
+
+    def _ask(self, kind: str, *arrays: NDArray[Any], **fields: Any) -> Message:
+        try:
+            return self._worker.ask(kind, *arrays, **fields)
+        except (PeerLost, TimedOut):
+            self._invalidate_all()
+            raise
+
+    def _invalidate_all(self) -> None:
+        for memory in (*self._memories, *self._stored):
+            memory.lose()
+        self._memories, self._stored = [], []
+
+    # -- prefix cache --------------------------------------------------------------------------------------------------
+
+    def _resume_in_cache(self, memory: LlamaSessionCache, kept: int, nodes: int) -> None:
+        memory.is_kept = False  # or it could be swapped out to free capacity for itself
+        try:
+            self._ensure_capacity(nodes - memory.capacity, sessions=0)
+        except OutOfCapacity:
+            memory.is_kept = True
+            raise
+        self._sequences.cut(memory.branches, kept)
+        memory.resize(nodes, self.kv_bytes(nodes))
+
+    def _swap_out_prefixes(self) -> None:
+        for memory in [each for each in self._memories if each.is_kept]:
+            self._swap_out(memory)
+
+    def _swap_out(self, memory: LlamaSessionCache) -> None:
+        """Swap a cached prefix out of the KV cache, where it slows all sessions. Drop it if host memory is short."""
+        free = available_bytes()
+        if free is not None and memory.nbytes > free:
+            return memory.close()
+        self._run(self._sequences.settle(), {})
+        number = next(self._numbers)
+        reply = self._ask("put away", number=number, sequence=memory.last, length=memory.capacity)
+        self._memories.remove(memory)
+        self._stored.append(memory)
+        self._sequences.close(memory.branches)
+        memory.swap_out(number, reply.fields["nbytes"])
+
+    def _swap_in(self, memory: LlamaSessionCache, kept: int, nodes: int) -> SessionTree:
+        """Restore the first `kept` tokens of a swapped-out prefix for a session, keeping the copy. Raises OutOfCapacity."""
+        part = swap_block_tokens(self._window)
+        self._ensure_capacity(max(nodes, min(memory.capacity, -(-kept // part) * part)))  # only whole blocks can be restored
+        branches = self._sequences.open_prefix(nodes, kept)
+        if kept:
+            self._run(self._sequences.settle(), {})
+            sequences = [branches.nodes[kept].sequence, *([] if branches.guard is None else [branches.guard])]
+            self._ask("bring back", number=memory.stored, sequences=sequences, length=kept)
+        return branches
+
+    # -- KV cache size -------------------------------------------------------------------------------------------------
+
+    @property
+    def _reserved(self) -> int:
+        """The total capacity, in tokens, of all sessions and prefixes resident in the KV cache."""
+        return sum(memory.capacity for memory in self._memories)
+
+    def _ensure_capacity(self, nodes: int, sessions: int = 1) -> None:
+        """Ensure that the KV cache fits `nodes` more tokens and `sessions` more sessions. Raises OutOfCapacity."""
+        needed, sequences = self._needs(nodes, sessions)
+        if needed > self._cells or sequences > self._sequences.count or len(self._memories) + sessions > MAX_SESSIONS:
+            self._swap_out_prefixes()
+            needed, sequences = self._needs(nodes, sessions)
+        if len(self._memories) + sessions > MAX_SESSIONS:
+            raise OutOfCapacity(f"{MAX_SESSIONS} sessions are open, and llama.cpp has no sequences for more; ask another node")
+        if needed <= self._cells and sequences == self._sequences.count:
+            return
+        if needed > self._cells and not self._fits(needed):
+            raise OutOfCapacity(f"{nodes} tokens need {self.kv_bytes(nodes)} bytes, more than is left; ask for fewer")
+        # Double the size, so that the cache is not reallocated for every new session.
+        cells = max(needed, self._cells)
+        if needed > self._cells and self._fits(2 * self._cells):
+            cells = max(needed, 2 * self._cells)
+        self._resize(cells, sequences)
+        self._sequences.grow(sequences)
+
+    def _needs(self, nodes: int, sessions: int) -> tuple[int, int]:
+        """Return the cells and sequences needed after adding `nodes` tokens and `sessions` sessions."""
+        slack = CELL_STEP if self._deterministic else 0  # a full append-only cache would be compacted at every pass
+        cells = -(-(self._reserved + nodes + slack) // CELL_STEP) * CELL_STEP
+        are_few = (len(self._memories) + sessions) * SEQUENCES_PER_SESSION > self._sequences.count
+        return cells, MAX_SEQUENCES if are_few else self._sequences.count
+
+    def _fits(self, cells: int) -> bool:
+        """Return whether a KV cache of `cells` cells fits in memory beside a temporary copy of the current contents."""
+        free = available_bytes() if self._free_bytes is None else self._free_bytes
+        return free is None or self.kv_bytes(cells + self._reserved) <= free + self.kv_bytes(self._cells)
+
+    def _release(self, memory: LlamaSessionCache) -> None:
+        if memory.stored is not None:
+            self._stored.remove(memory)
+            with suppress(DsdError):  # a dead worker has freed it too
+                self._ask("forget", number=memory.stored)
+            return
+        self._memories.remove(memory)
+        self._sequences.close(memory.branches)
+        self._shrink()
+
+    def _shrink(self) -> None:
+        """Shrink the KV cache if no session is active."""
+        if not all(memory.is_kept for memory in self._memories):
+            return
+        wanted = max(INITIAL_CELLS, 2 * self._needs(0, 0)[0])
+        with suppress(DsdError):  # the next session handles a dead worker
+            if self._memories and self._cells > 2 * wanted:
+                self._resize(wanted, self._sequences.count)
+            elif not self._memories and (self._cells, self._sequences.count) > (INITIAL_CELLS, INITIAL_SEQUENCES):
+                self._empty_cache(INITIAL_CELLS)
+
+    def _empty_cache(self, cells: int) -> None:
+        self._resize(cells, INITIAL_SEQUENCES, empty=True)
+        self._sequences = SequenceAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=self._window)
+
+    def _clean(self) -> None:
+        """Rebuild the KV cache without its freed cells, whose non-finite values corrupt other rows even when masked."""
+        self._run(Pass(self._sequences.take_due(), []), {})
+        self._resize(self._cells, self._sequences.count)
+
+    def _resize(self, cells: int, sequences: int, *, empty: bool = False) -> None:
+        reply = self._ask("resize", cells=cells, sequences=sequences, empty=empty)
+        self._cells = cells
+        self._max_rows, self._max_logit_rows = reply.fields["rows"], reply.fields["asked"]
+        self._free_bytes = reply.fields["free"]
+
+
+def _threads() -> int:
+    """Return the thread count: OMP_NUM_THREADS if set, else the number of usable cores."""
+    named = os.environ.get("OMP_NUM_THREADS", "")
+    if named.isdecimal() and int(named):
+        return int(named)
+    return len(usable_cores())
+
+
+def _open(memory: SessionKvCache) -> LlamaSessionCache:
+    """Return a session's KV cache as this backend's type. Raises PeerLost if it is closed."""
+    assert isinstance(memory, LlamaSessionCache), "the KV cache belongs to this backend"
+    if memory.closed:
+        raise PeerLost("the session's KV cache is gone; open it again")
+    return memory
+
+
+def _are_cached(memory: LlamaSessionCache, line: Sequence[int]) -> bool:
+    nodes = memory.branches.nodes
+    return all(node in nodes and nodes[node].cached for node in line)
+
+
+def _packed(operation: Operation) -> tuple[int, int, int, int, int]:
+    if isinstance(operation, Remove):
+        return REMOVE, operation.sequence, operation.start, 0, 0
+    return COPY, operation.source, operation.target, operation.start, operation.stop
+
+
+def _inputs_of(rows: Sequence[Row], frames: Mapping[SessionTree, SessionFrame]) -> Inputs:
+    """Gather the inputs of a pass from the sessions' frames, in row order."""
+    places: dict[SessionTree, list[int]] = {}
+    for place, row in enumerate(rows):
+        places.setdefault(row.branches, []).append(place)
+    parts = [frames[branches].inputs_of([rows[place] for place in indices]) for branches, indices in places.items()]
+    if len(parts) == 1:
+        return parts[0]
+    inputs: Inputs = np.empty((len(rows), *parts[0].shape[1:]), parts[0].dtype) if parts else np.empty(0, np.int32)
+    for part, indices in zip(parts, places.values(), strict=True):
+        inputs[indices] = part
+    return inputs
+
+
+def _scatter_output(
+    output: NDArray[np.float32], rows: Sequence[Row], marks: Sequence[bool], frames: Mapping[SessionTree, SessionFrame]
+) -> None:
+    """Distribute `output`, which has one row per marked input row, to the frames. Recomputed rows are discarded."""
+    shares: dict[SessionTree, tuple[list[Row], list[int]]] = {}
+    place = 0
+    for row, is_marked in zip(rows, marks, strict=True):
+        if row.index is not None:
+            new_rows, places = shares.setdefault(row.branches, ([], []))
+            new_rows.append(row)
+            places += [place] * is_marked
+        place += is_marked
+    for branches, (new_rows, places) in shares.items():
+        frames[branches].take(new_rows, output if len(places) == len(output) else output[places])

@@ -1,0 +1,101 @@
+"""The process that holds llama.cpp's library: `python -m dsd_core.backends.llama_cpp.worker LIBRARY`, started by `process.py`.
+
+It reads requests from stdin and replies on stdout, one at a time (`messages.py`). It exits when stdin closes, even during a
+request, so it never outlives its parent. llama.cpp's errors and assertion messages go to stderr.
+
+`HANDLER_FACTORIES` lists functions that take the library and return handlers by request kind. To add a kind, write such a
+function, which may keep state between requests, and add it to the tuple:
+
+    def answers(library: Library) -> dict[str, Answer]:
+        vocabulary = LoadedVocabulary(library)
+        return {"tokenize": vocabulary.tokenize}
+
+    def tokenize(self, request: Message) -> Message: ...        # request.fields, request.arrays
+
+    process = WorkerProcess.start()                              # at the other end, in the node
+    reply = process.ask("tokenize", text="...")
+"""
+
+import os
+import select
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import BinaryIO
+
+from dsd_core.backends.llama_cpp import context, devices, loaded_vocabulary
+from dsd_core.backends.llama_cpp.library import Library, OnLog, open_library
+from dsd_core.backends.llama_cpp.messages import Message, RequestHandler, read, write
+from dsd_core.errors import DsdError
+
+HANDLER_FACTORIES: tuple[Callable[[Library], dict[str, RequestHandler]], ...] = (
+    devices.answers,
+    context.answers,
+    loaded_vocabulary.answers,
+)
+
+ERROR, CONTINUED = 4, 5
+"""Values of ggml_log_level. Levels below ERROR log every tensor; CONTINUED inherits the previous line's level."""
+
+
+def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
+    """Load the library, send `ready`, and handle requests until the input ends."""
+    try:
+        library = open_library(path, _on_log)
+    except DsdError as error:
+        return write(replies, _refusal(error))
+    answers = {kind: answer for offer in HANDLER_FACTORIES for kind, answer in offer(library).items()}
+    write(replies, Message("ready", {"cuts_windows": library.release.cuts_windows}))
+    for request in requests:
+        try:
+            reply = answers[request.kind](request)
+        except DsdError as error:
+            reply = _refusal(error)
+        write(replies, reply)
+
+
+def _refusal(error: DsdError) -> Message:
+    return Message("error", {"error": type(error).__name__, "message": str(error)})
+
+
+class _Log:
+    """A llama.cpp log callback that forwards only errors to stderr."""
+
+    def __init__(self) -> None:
+        self._is_error = False
+
+    def __call__(self, level: int, text: bytes, _: None) -> None:
+        self._is_error = level == ERROR or (level == CONTINUED and self._is_error)
+        if self._is_error:
+            os.write(2, text)
+
+
+_on_log = OnLog(_Log())
+"""The log callback, kept alive here because llama.cpp stores only its address."""
+
+
+def _requests_from(stream: BinaryIO) -> Iterator[Message]:
+    while message := read(stream):
+        yield message
+
+
+def _end_with_input() -> None:
+    """Exit as soon as the parent closes stdin. This runs in a thread, since stdin is not read during a request."""
+    waiting = select.poll()
+    waiting.register(0, 0)  # an empty mask reports only hang-ups and errors
+    waiting.poll()
+    os._exit(0)
+
+
+def main() -> None:
+    # Redirect the library's prints to stderr, so that they cannot corrupt the replies.
+    replies = os.fdopen(os.dup(1), "wb", buffering=1 << 16)
+    os.dup2(2, 1)
+    if hasattr(select, "poll"):  # on Windows, the current request finishes first
+        threading.Thread(target=_end_with_input, name="end of input", daemon=True).start()
+    serve(Path(sys.argv[1]), _requests_from(os.fdopen(0, "rb", buffering=1 << 16)), replies)
+
+
+if __name__ == "__main__":
+    main()

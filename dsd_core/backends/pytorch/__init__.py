@@ -1,0 +1,1 @@
+"""The PyTorch backend, which serves safetensors checkpoints with the layers of transformers."""

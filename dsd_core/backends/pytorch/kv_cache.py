@@ -1,0 +1,190 @@
+"""The PyTorch backend's KV cache for one session on one span, reserved up front and freed on close.
+
+The layout is [layers, 2 (keys, values), heads, slots, head_dim]. Attention reads the used slots as views, and rollback never
+copies. The cache grows layer by layer and frees old memory as it goes, so two full copies never coexist.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from dsd_core.backends.pytorch.slots import TreeSlots
+from dsd_core.errors import OutOfCapacity
+from dsd_core.model.host_memory import available_bytes, private_block, release_pages
+
+
+@dataclass(frozen=True, slots=True)
+class KvLayout:
+    """The dimensions and dtype of one KV cache slot, which holds one token's keys and values."""
+
+    layers: int
+    heads: int
+    head_dim: int
+    dtype: torch.dtype
+
+    def nbytes(self, slots: int) -> int:
+        return 2 * self.layers * self.heads * self.head_dim * self.dtype.itemsize * slots
+
+
+Layer = tuple[torch.Tensor, torch.Tensor]
+"""One layer's cached keys and values, each of shape [1, heads, slots, head_dim]."""
+
+
+class KvStore:
+    """A preallocated KV cache for one session, with the mapping from tree tokens to slots."""
+
+    def __init__(self, layout: KvLayout, slots: int, device: torch.device) -> None:
+        """Allocate and zero a KV cache of `slots` tokens. Raises OutOfCapacity if it does not fit."""
+        self.capacity = slots
+        self._layout = layout
+        self._device = device
+        _require(layout.nbytes(slots), slots, device)
+        self._layers = [_halves(block.zero_()) for block in _allocate(layout, slots, device)]
+        self.tree = TreeSlots(slots)
+
+    @property
+    def nbytes(self) -> int:
+        return sum(keys.nbytes + values.nbytes for keys, values in self._layers)
+
+    @property
+    def closed(self) -> bool:
+        return not self._layers
+
+    def close(self) -> None:
+        """Free the KV cache, immediately unless a forward pass is still reading it. Idempotent."""
+        self._layers = []
+
+    def grow(self, slots: int) -> None:
+        """Grow the KV cache to a total of `slots` tokens. On OutOfCapacity, its contents and capacity are unchanged."""
+        self._require_open()
+        more = self._layout.nbytes(slots) - self.nbytes
+        _require(more + self.nbytes // len(self._layers), slots, self._device)  # one layer exists twice during the move
+        try:
+            self._move(slots)
+        except OutOfCapacity:
+            with suppress(OutOfCapacity):  # layers that stay larger are harmless, and `nbytes` counts them
+                self._move(self.capacity)
+            raise
+        self.capacity = slots
+        self.tree.grow(slots)
+
+    def copy_from(self, other: "KvStore", line: Sequence[int]) -> None:
+        """Fill this empty cache with a path of tree tokens from `other`, renumbered 1, 2, ...
+
+        Raises OutOfCapacity if any of them has been freed.
+        """
+        other._require_open()
+        if not other.tree.has(line):
+            raise OutOfCapacity("part of the prefix to copy was freed; prefill it again")
+        slots = np.array(other.tree.slots_of(line), dtype=np.int64)
+        runs = np.split(slots, np.flatnonzero(np.diff(slots) != 1) + 1) if len(slots) else []
+        for layer, source in zip(self._layers, other._layers, strict=True):
+            for new, old in zip(layer, source, strict=True):
+                first = 0
+                for run in runs:  # a single run, unless freed branches left gaps
+                    new.narrow(2, first, len(run)).copy_(old.narrow(2, int(run[0]), len(run)))
+                    first += len(run)
+        self.tree.begin(len(line))
+
+    def _move(self, slots: int) -> None:
+        """Reallocate each layer with `slots` slots, stopping at the first layer that already has that size."""
+        for number, block in enumerate(_allocate(self._layout, slots, self._device)):
+            if self._layers[number][0].shape[2] == slots:
+                return
+            self._replace(number, block)
+
+    def _replace(self, number: int, block: torch.Tensor) -> None:
+        """Copy a layer's used slots into `block`, and free its old memory before the next layer is moved."""
+        old, used = self._layers[number], self.tree.used
+        for new, source in zip(block, old, strict=True):
+            new[:, :, :used].copy_(source[:, :, :used])
+            new[:, :, used:].zero_()
+        self._layers[number] = _halves(block)
+        if self._device.type == "cpu":
+            release_pages(old[0].data_ptr(), old[0].nbytes + old[1].nbytes)
+
+    def _require_open(self) -> None:
+        if not self._layers:
+            raise ValueError("the session's KV cache is closed; open a new session")
+
+    def writer(self, slots: NDArray[np.int64], used: int) -> "SlotWriter":
+        """Return the cache object for one forward pass, which writes to `slots` and reads the first `used` slots.
+
+        Raises ValueError if the KV cache is closed.
+        """
+        self._require_open()
+        return SlotWriter(self._layers, slots, used)
+
+    def erase(self, slots: NDArray[np.int64]) -> None:
+        """Zero the given KV slots. A NaN or infinity would corrupt other rows even with an attention weight of 0."""
+        for keys, values in self._layers:
+            index = torch.tensor(slots, device=keys.device)
+            keys.index_fill_(2, index, 0)
+            values.index_fill_(2, index, 0)
+
+
+def _require(nbytes: int, slots: int, device: torch.device) -> None:
+    available = available_bytes(device)
+    if available is not None and nbytes > available:
+        raise OutOfCapacity(_refusal(nbytes, slots))
+
+
+def _refusal(nbytes: int, slots: int) -> str:
+    return f"{slots} slots need {nbytes} bytes, more than is left; close sessions or ask for fewer slots"
+
+
+def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[torch.Tensor]:
+    """Yield an uninitialised block [2, 1, heads, slots, head_dim] for each layer. Raises OutOfCapacity on failure.
+
+    The caller must zero whatever it does not write. That commits the pages, which the operating system allocates lazily, and
+    removes stale bytes that could read as NaN.
+    """
+    shape = (2, 1, layout.heads, slots, layout.head_dim)
+    try:
+        if device.type == "cpu":  # one mapping, since single layers may be too small for huge pages
+            yield from torch.frombuffer(private_block(layout.nbytes(slots)), dtype=layout.dtype).view(layout.layers, *shape)
+            return
+        for _ in range(layout.layers):
+            yield torch.empty(shape, dtype=layout.dtype, device=device)
+    except (RuntimeError, MemoryError, OSError, OverflowError) as error:  # torch.OutOfMemoryError is a RuntimeError
+        raise OutOfCapacity(_refusal(layout.nbytes(slots), slots)) from error
+
+
+def _halves(block: torch.Tensor) -> Layer:
+    return block[0], block[1]
+
+
+class SlotWriter:
+    """The cache object passed to the model for one forward pass. It stores new keys and values and returns all used slots.
+
+    It has the one method of transformers' Cache that an attention layer calls.
+    """
+
+    def __init__(self, layers: list[Layer], slots: NDArray[np.int64], used: int) -> None:
+        self._layers = layers
+        self._used = used
+        self._first = int(slots[0])
+        self._count = len(slots)
+        is_run = self._count == 1 or bool((np.diff(slots) == 1).all())
+        self._index = None if is_run else torch.tensor(slots, device=layers[0][0].device)
+
+    def update(self, keys: torch.Tensor, values: torch.Tensor, layer: int, **_: Any) -> tuple[torch.Tensor, torch.Tensor]:
+        """Store a layer's new keys and values [1, heads, rows, head_dim], and return views [1, heads, used, head_dim].
+
+        transformers 5.24 and later also pass attention arguments meant for other cache types, which are ignored.
+        """
+        stored_keys, stored_values = self._layers[layer]
+        self._store(stored_keys, keys)
+        self._store(stored_values, values)
+        return stored_keys.narrow(2, 0, self._used), stored_values.narrow(2, 0, self._used)
+
+    def _store(self, stored: torch.Tensor, new: torch.Tensor) -> None:
+        if self._index is None:
+            stored.narrow(2, self._first, self._count).copy_(new)
+        else:
+            stored.index_copy_(2, self._index, new)

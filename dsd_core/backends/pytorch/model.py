@@ -1,0 +1,170 @@
+"""Resolve a safetensors model in a local directory, or in a Hugging Face hub repository at a fixed commit.
+
+Resolving reads the config, the safetensors headers, and a few weight samples that identify the model. Remote code is never run,
+and pickled weights are never opened.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from threading import Lock
+from typing import TYPE_CHECKING, Any
+
+from dsd_core import embedded
+from dsd_core.backends.pytorch import families
+from dsd_core.backends.pytorch.stored_model import StoredModel
+from dsd_core.backends.pytorch.tokenizer import load_tokenizer
+from dsd_core.errors import ModelNotFound, UnsupportedModel
+from dsd_core.hub.file_stamp import file_stamp
+from dsd_core.hub.fingerprint import fingerprint, sample_range
+from dsd_core.hub.names import is_hub_id
+from dsd_core.hub.repository import CONFIG, Directory, Repository, one_line, read_json, weight_files
+from dsd_core.hub.safetensors_header import TensorShape
+from dsd_core.hub.suggestions import known_models, sibling_model_directories, suggest_name
+
+if TYPE_CHECKING:
+    from transformers import PretrainedConfig, PreTrainedTokenizerBase
+
+    from dsd_core.backends.pytorch.runtime import TorchRuntime
+
+VOLATILE_SETTINGS = frozenset({"transformers_version", "_name_or_path", "dtype", "torch_dtype", "use_cache"})
+"""Settings that differ between copies of the same model, or that do not change what it computes."""
+
+_QUERIES = re.compile(r"[\w.]*layers\.(\d{1,4})\.\w+\.(q_proj|qkv_proj|query_key_value)\.weight")
+"""Matches the name of a layer's query weights. It is strict because the name becomes part of a cache path."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSource(StoredModel):
+    """A resolved safetensors model. Implements `Model` for the PyTorch backend."""
+
+    arithmetic = ""
+
+    def runtime(self, device: str = "auto", dtype: str = "auto") -> "TorchRuntime":
+        """Bind the model to a PyTorch device and dtype. Raises UsageError if either is unavailable."""
+        from dsd_core.backends.pytorch.runtime import TorchRuntime
+
+        return TorchRuntime.choose(self, device, dtype)
+
+    def tokenizer(self) -> "PreTrainedTokenizerBase":
+        """Load the model's tokenizer with transformers. Raises ModelNotFound if it has no usable one."""
+        return load_tokenizer(self)
+
+    def generation_settings(self) -> Mapping[str, Any]:
+        """Return the settings of generation_config.json, taking `eos_token_id` from the model config if it is absent."""
+        settings = read_json(self.repository, "generation_config.json") or {}
+        named = settings.get("eos_token_id")
+        return settings | {"eos_token_id": self.config.eos_token_id if named is None else named}
+
+
+def resolve(model: str) -> ModelSource:
+    """Find a safetensors model by directory, hub id, ID@REVISION, or the name of an embedded model.
+
+    Raises ModelNotFound, UnsupportedModel, or InvalidWeights if its safetensors files are missing or malformed.
+    """
+    name = embedded.name_of(model)
+    repository = Directory(embedded.DIRECTORIES[name]) if name in embedded.DIRECTORIES else _repository(model)
+    if {Path(file).suffix for file in repository.files} & {".gguf", ".safetensors"} == {".gguf"}:
+        raise ModelNotFound(f"{repository} has only GGUF weights; add a quantisation, as in {repository}:Q4_K_M")
+    settings = read_json(repository, CONFIG)
+    if settings is None:
+        raise ModelNotFound(f"{repository} has no {CONFIG}; name the directory or repository of a model")
+    config = _text_config(settings, repository)
+    shards = weight_files(repository)
+    stamps = {} if repository.commit else {file: file_stamp(repository.directory / file) for file in shards}
+    headers = {file: repository.header(file) for file in shards}
+    files = {tensor: file for file, header in headers.items() for tensor in header}
+    tensors = {tensor: shape for header in headers.values() for tensor, shape in header.items()}
+    sampled = _last_queries(tensors)
+    sample = b"" if sampled is None else repository.beginning(files[sampled], sampled)
+    manifest_hash = _manifest_hash(settings, tensors, sample)
+    return ModelSource(name, config, tensors, files, repository, manifest_hash, _fingerprint(repository, files), stamps)
+
+
+def _repository(model: str) -> Repository:
+    try:
+        path = Path(model).expanduser()
+        is_directory, exists = path.is_dir(), path.exists()
+    except RuntimeError:
+        raise ModelNotFound(f"there is no user whose home is meant by {model[:100]!r}; check the path") from None
+    except (OSError, ValueError):  # a name too long for any file, or with a null byte in it
+        raise ModelNotFound(f"{model[:100]!r} can be neither a directory nor an id; check the spelling") from None
+    if is_directory:
+        return Directory(path)
+    if exists or model.startswith((".", "/", "~")) or model.partition("@")[0].count("/") > 1:
+        what_to_do = suggest_name(
+            str(path), sibling_model_directories(path), "check the path, or give a hub id like Qwen/Qwen3-8B"
+        )
+        raise ModelNotFound(f"there is no model directory {model}; {what_to_do}")
+    if not is_hub_id(model):
+        what_to_do = suggest_name(model, known_models(model), "name a directory, or an id like Qwen/Qwen3-8B")
+        raise ModelNotFound(f"the hub has no model {model[:100]!r}; {what_to_do}")
+    from dsd_core.hub.remote import HubRepository
+
+    return HubRepository.find(model)
+
+
+def _text_config(settings: dict[str, Any], repository: Repository) -> "PretrainedConfig":
+    """Build the text decoder's config. The architecture is checked first, so that unsupported ones never reach transformers."""
+    text_settings = settings.get("text_config", settings)
+    family = families.require_supported(settings.get("model_type"))
+    if settings.get("quantization_config"):
+        text_settings = text_settings | {"quantization_config": settings["quantization_config"]}
+    config = _build_config(text_settings, family, repository)
+    families.require_servable(config)
+    return config
+
+
+def _build_config(settings: dict[str, Any], family: str, repository: Repository) -> "PretrainedConfig":
+    from huggingface_hub.errors import StrictDataclassError
+    from transformers import AutoConfig
+
+    known = {name: value for name, value in settings.items() if name not in ("model_type", "auto_map")}
+    try:
+        config: PretrainedConfig = AutoConfig.for_model(family, **known)
+    except (StrictDataclassError, ValueError, TypeError, KeyError, AttributeError) as error:
+        raise UnsupportedModel(
+            f"the {CONFIG} of {repository} does not describe a {family} model ({one_line(error)}); correct it"
+        ) from error
+    return config
+
+
+def _fingerprint(repository: Repository, files: Mapping[str, str]) -> str:
+    """Fingerprint the tensors of `files`, which maps each tensor to its file."""
+    layout, lock = cache(repository.layout), Lock()
+
+    def read_sample(name: str) -> bytes:
+        with lock:  # so that a header is parsed once, not once by each thread
+            stored = layout(files[name])[name]
+        return repository.sample(files[name], *sample_range(stored.start, stored.nbytes))
+
+    return fingerprint(files, read_sample)
+
+
+def _last_queries(tensors: Mapping[str, TensorShape]) -> str | None:
+    """Return the name of the last layer's query weights, or None if there are none.
+
+    They distinguish most fine-tunes: LoRA changes query weights, and partial fine-tuning usually trains the last layer.
+    """
+    queries = [(int(match[1]), name) for name in tensors if (match := _QUERIES.fullmatch(name))]
+    return max(queries)[1] if queries else None
+
+
+def _manifest_hash(settings: dict[str, Any], tensors: Mapping[str, TensorShape], sample: bytes) -> str:
+    """Hash config.json, the tensor shapes and a weight sample.
+
+    The raw file is used because a config object's defaults depend on the transformers version.
+    """
+    shapes = {name: [tensor.dtype, *tensor.shape] for name, tensor in tensors.items()}
+    manifest = json.dumps([_stable(settings), shapes, sample.hex()], sort_keys=True, separators=(",", ":"))
+    return hashlib.sha256(manifest.encode()).hexdigest()
+
+
+def _stable(setting: Any) -> Any:
+    if not isinstance(setting, dict):
+        return setting
+    return {name: _stable(value) for name, value in setting.items() if name not in VOLATILE_SETTINGS}

@@ -1,0 +1,88 @@
+"""The PyTorch runtime of a safetensors model: device and dtype selection, memory estimates and span loading."""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+
+from dsd_core.backends.pytorch import tensors
+from dsd_core.backends.pytorch.checkpoint import Checkpoint
+from dsd_core.backends.pytorch.families import family_of
+from dsd_core.backends.pytorch.span import Span, choose_device, choose_dtype, kv_layout
+from dsd_core.backends.pytorch.stored_model import StoredModel
+from dsd_core.backends.pytorch.weight_file import DTYPES
+from dsd_core.errors import UsageError
+from dsd_core.model.host_memory import usable_bytes
+from dsd_core.model.interface import Progress
+from dsd_core.pipelines.placement import ModelSize
+from dsd_core.wire.hidden import DType
+
+
+@dataclass(frozen=True, slots=True)
+class TorchRuntime:
+    source: StoredModel
+    torch_device: torch.device
+    torch_dtype: torch.dtype
+
+    other_devices = ()
+
+    @classmethod
+    def choose(cls, source: StoredModel, device: str, dtype: str) -> "TorchRuntime":
+        """Create a runtime with the named device and dtype. Raises UsageError if either is unavailable."""
+        chosen = choose_device(device)
+        return cls(source, chosen, choose_dtype(dtype, chosen, source))
+
+    @property
+    def device(self) -> str:
+        return str(self.torch_device)
+
+    @property
+    def dtype(self) -> DType:
+        return tensors.wire_dtype(self.torch_dtype)
+
+    def deterministic(self) -> "TorchRuntime":
+        raise UsageError("--deterministic needs llama.cpp; serve a GGUF model or add :Q8_0 to the name, or leave it out")
+
+    def size(self, positions: int) -> ModelSize:
+        return model_size(self.source, self.torch_dtype, positions)
+
+    def usable_bytes(self) -> int | None:
+        return usable_bytes(self.torch_device)
+
+    def is_at_hand(self, layers: range) -> bool:
+        files = self.source.files
+        at_an_end = layers.start == 0 or layers.stop == self.source.num_layers
+        inside = [f"layers.{layer}." for layer in layers]
+        needed = [name for name in files if (at_an_end and "layers." not in name) or any(mark in name for mark in inside)]
+        return all((self.source.repository.directory / file).is_file() for file in {files[name] for name in needed})
+
+    def load(self, layers: range, progress: Progress | None = None) -> Span:
+        return Span.load(self.source, layers, device=self.device, dtype=self.dtype.value, progress=progress)
+
+
+def model_size(source: StoredModel, dtype: torch.dtype, kv_slots: int) -> ModelSize:
+    """Return the bytes needed by each part of the model in `dtype`, with a KV cache of `kv_slots` tokens for each layer.
+
+    Raises InvalidWeights if the checkpoint has no token embedding.
+    """
+    family = family_of(source.config)
+    checkpoint = Checkpoint(source, family.embedding)
+    own_head = checkpoint.head_name(family.head)
+    embedding = checkpoint.base_name(f"{family.embedding}.weight")
+
+    def nbytes(belongs: Callable[[str], bool]) -> int:
+        weights = (tensor for name, tensor in source.tensors.items() if belongs(name) and tensor.dtype in DTYPES)
+        elements = (math.prod(tensor.shape) for tensor in weights)  # older checkpoints hold masks too, as booleans
+        return sum(elements) * dtype.itemsize
+
+    def layer_bytes(layer: int) -> int:
+        prefix = checkpoint.base_name(f"layers.{layer}.")
+        return nbytes(lambda name: name.startswith(prefix)) + kv_layout(source, range(layer, layer + 1), dtype).nbytes(kv_slots)
+
+    return ModelSize(
+        layers=tuple(layer_bytes(layer) for layer in range(source.num_layers)),
+        embedding=nbytes(lambda name: name == embedding),
+        head=nbytes(lambda name: name == (own_head or embedding)),
+        is_tied=own_head is None,
+    )

@@ -1,0 +1,293 @@
+"""A contiguous span of model layers on PyTorch, loaded once and shared by many sessions.
+
+A span is the Hugging Face model with fewer layers (see decoder.py), so its inputs and outputs equal the full model's hidden
+states at the same layers. A token's row depends only on its ancestors. A tree can therefore be split into frames in any way,
+and any pipeline of spans gives the full model's logits.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from dsd_core.backends.pytorch import tensors
+from dsd_core.backends.pytorch.attention import TreeMask
+from dsd_core.backends.pytorch.checkpoint import Checkpoint, Progress
+from dsd_core.backends.pytorch.decoder import Decoder, load_decoder
+from dsd_core.backends.pytorch.families import family_of, fixed_positions
+from dsd_core.backends.pytorch.kv_cache import KvLayout, KvStore
+from dsd_core.backends.pytorch.stored_model import StoredModel
+from dsd_core.backends.pytorch.weight_file import DTYPES
+from dsd_core.errors import InvalidSpan, OutOfCapacity, PromptTooLong, ProtocolError, UnsupportedModel, UsageError
+from dsd_core.model.host_memory import available_bytes
+from dsd_core.model.interface import Output, SessionKvCache, TreeRows
+from dsd_core.wire.hidden import DType
+
+__all__ = ["KvStore", "Progress", "Span", "SpanInput"]
+
+DTYPE_NAMES = {
+    "fp32": torch.float32,
+    "float32": torch.float32,
+    "bf16": torch.bfloat16,
+    "bfloat16": torch.bfloat16,
+    "fp16": torch.float16,
+    "float16": torch.float16,
+}
+
+MIN_BYTES_PER_CORE = 8 << 20
+"""Minimum bytes of weights per CPU thread. With less, synchronisation costs more than it saves: on some kernels, waking a
+second thread makes a frame take 13.5 ms instead of 3 ms.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class SpanInput:
+    """One session's input to a span, with one row per tree token. Ancestors must be in the same input or an earlier one."""
+
+    kv: KvStore
+    slots: NDArray[np.int64]
+    """The distinct KV slot of each row, shape [rows]. Consecutive ascending slots are fastest."""
+    positions: NDArray[np.int64]
+    """Depth of each row in the token tree, which is its RoPE position; shape [rows]."""
+    visible: NDArray[np.bool_]
+    """Mask [rows, used] of the KV slots that each row attends to, including its own. `used` is the highest used slot + 1."""
+    slot_positions: NDArray[np.int64]
+    """Position of the token in each KV slot, shape [used]. Entries of free slots are arbitrary."""
+    tokens: NDArray[np.int64] | None
+    """Input token ids, shape [rows]; None except for the first span."""
+    hidden: torch.Tensor | None
+    """Input hidden states [rows, hidden_size], in any dtype and on any device; None for the first span."""
+    asked: Sequence[int] | None = None
+    """Indices of the rows that need logits, or None for all. In the last span, the output of other rows is undefined."""
+
+    @classmethod
+    def of(cls, rows: TreeRows) -> "SpanInput":
+        """Build a span's input: release the KV slots of freed tree tokens, then allocate slots for the new rows."""
+        kv = _store(rows.memory)
+        kv.tree.free(rows.freed)
+        taken = kv.tree.take(rows.nodes, rows.parents, rows.positions)
+        tokens, hidden = (rows.tokens, None) if rows.hidden is None else (None, tensors.unpack(rows.hidden))
+        return cls(kv, taken.slots, rows.positions, taken.visible, taken.slot_positions, tokens, hidden, rows.asked)
+
+
+class Span:
+    """A range of model layers loaded in PyTorch. Not thread-safe: one thread calls `forward` and `logits`."""
+
+    def __init__(self, source: StoredModel, layers: range, decoder: Decoder, dtype: torch.dtype, device: torch.device) -> None:
+        """Wrap a loaded decoder. Callers create spans with `load`."""
+        self.layers = layers
+        self.starts = layers.start == 0
+        self.ends = layers.stop == source.num_layers
+        self.hidden_size = source.hidden_size
+        self.vocab_size = source.vocab_size
+        self.dtype = dtype
+        self.device = device
+        self.weight_bytes = decoder.weight_bytes
+        self._config = source.config
+        self._decoder = decoder
+        self._kv_layout = kv_layout(source, layers, dtype)
+        self._fixed_positions = fixed_positions(source.config)
+
+    @classmethod
+    def load(
+        cls,
+        source: StoredModel,
+        layers: range,
+        *,
+        device: str = "auto",
+        dtype: str = "auto",
+        progress: Progress | None = None,
+    ) -> "Span":
+        """Download and load only the weights that `layers` need. `progress` receives the loaded and total bytes.
+
+        Raises InvalidSpan, InvalidWeights, UnsupportedModel, OutOfCapacity (before reading), or UsageError for an unavailable
+        device or dtype.
+        """
+        _require_layers(source, layers)
+        chosen_device = choose_device(device)
+        chosen_dtype = choose_dtype(dtype, chosen_device, source)
+        decoder = load_decoder(source, layers, chosen_dtype, chosen_device, progress)
+        return cls(source, layers, decoder, chosen_dtype, chosen_device)
+
+    def use_few_cores(self) -> None:
+        """Limit PyTorch's thread count to what the span's weights can keep busy. Extra threads would only spin."""
+        torch.set_num_threads(max(1, min(torch.get_num_threads(), self.weight_bytes // MIN_BYTES_PER_CORE)))
+
+    @property
+    def states(self) -> DType:
+        """The wire dtype of the span's hidden states."""
+        return tensors.wire_dtype(self.dtype)
+
+    def kv_bytes(self, slots: int) -> int:
+        """Return the size in bytes of a KV cache for `slots` tree tokens."""
+        return self._kv_layout.nbytes(slots)
+
+    def room(self) -> int | None:
+        """Return the bytes of memory available on the span's device, or None if unknown."""
+        return available_bytes(self.device)
+
+    def reserve(self, slots: int) -> KvStore:
+        """Allocate one session's KV cache for `slots` tree tokens. Raises OutOfCapacity if it does not fit."""
+        return KvStore(self._kv_layout, slots, self.device)
+
+    def grow(self, memory: SessionKvCache, nodes: int) -> None:
+        """Grow a KV cache to a total of `nodes` tree tokens. Raises OutOfCapacity if it does not fit."""
+        _store(memory).grow(nodes)
+
+    def keep(self, memory: SessionKvCache, line: Sequence[int]) -> None:
+        """Reduce a KV cache to the prefix `line`. It stays in place at full capacity, as it slows no other session."""
+        _store(memory).tree.keep(line)
+
+    def resume(self, memory: SessionKvCache, kept: int, nodes: int) -> None:
+        """Reuse the first `kept` tokens of a cached prefix. Nothing is copied unless the cache must grow to `nodes` tokens."""
+        store = _store(memory)
+        if nodes > store.capacity:
+            store.grow(nodes)
+        store.tree.keep(range(1, kept + 1))
+
+    def copy(self, memory: SessionKvCache, line: Sequence[int], nodes: int) -> KvStore:
+        store = self.reserve(nodes)
+        store.copy_from(_store(memory), line)
+        return store
+
+    def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | Exception]]:
+        """Compute the sessions of a batch sequentially, yielding each result as soon as it is ready."""
+        for rows in batch:
+            try:
+                yield [self._compute_one(rows)]
+            except Exception as error:  # any error fails only this session
+                yield [error]
+
+    def _compute_one(self, rows: TreeRows) -> Output:
+        [hidden] = self.forward([SpanInput.of(rows)])
+        if not self.ends:
+            return Output(tensors.pack(hidden), None)
+        if not rows.asked:
+            return Output(None, np.empty((0, self.vocab_size), dtype=np.float32))
+        asked = list(rows.asked)
+        # For a single row, a view is cheaper than a gather.
+        return Output(None, self.logits(hidden[asked] if len(asked) > 1 else hidden[asked[0], None]).numpy())
+
+    def close(self) -> None:
+        """Do nothing, since the weights are freed when the span is garbage-collected."""
+
+    @torch.inference_mode()
+    def forward(self, batch: Sequence[SpanInput]) -> list[torch.Tensor]:
+        """Return each session's hidden states [rows, hidden_size] after the span's last layer, on the span's device.
+
+        The last span also applies the final norm. Raises ProtocolError for malformed input, PromptTooLong beyond the positions
+        that RoPE covers, and UnsupportedModel if activations overflow the dtype. The failing input is not cached.
+        """
+        # Sessions run sequentially. Batching them would read the weights only once, and the interface allows it.
+        return [self._forward_one(rows) for rows in batch]
+
+    @torch.inference_mode()
+    def logits(self, hidden: torch.Tensor) -> torch.Tensor:
+        """Return float32 logits [rows, vocab_size] on the CPU for hidden states from `forward`. Requires the last span."""
+        if self._decoder.head is None:
+            raise ValueError(f"layers {self.layers.start}:{self.layers.stop} do not end the model: they have no head")
+        logits = self._decoder.head(hidden.to(self.device, self.dtype)).float()
+        return _scaled(logits, self._config).cpu()
+
+    def _forward_one(self, rows: SpanInput) -> torch.Tensor:
+        self._check(rows)
+        if self._decoder.last_mlp is not None:
+            self._decoder.last_mlp.ask(rows.asked, of=len(rows.slots))
+        output = self._decoder.forward(
+            **self._embedding_input(rows),
+            position_ids=torch.tensor(rows.positions, device=self.device)[None],
+            **{self._decoder.cache_name: rows.kv.writer(rows.slots, len(rows.slot_positions))},
+            use_cache=False,  # stops transformers from creating its own cache
+            tree_mask=TreeMask(rows.visible, rows.positions, rows.slot_positions, self.dtype, self.device),
+        )
+        hidden: torch.Tensor = output.last_hidden_state[0]
+        if not _is_finite(hidden):
+            rows.kv.erase(rows.slots)
+            raise UnsupportedModel(f"values left the range of {self.dtype}; serve this model with --dtype bf16 or fp32")
+        return hidden
+
+    def _embedding_input(self, rows: SpanInput) -> dict[str, torch.Tensor]:
+        if rows.tokens is not None:
+            return {"input_ids": torch.tensor(rows.tokens, device=self.device)[None]}
+        assert rows.hidden is not None
+        return {"inputs_embeds": rows.hidden[None].to(self.device, self.dtype)}
+
+    def _check(self, rows: SpanInput) -> None:
+        """Reject input that could harm other sessions. For example, an out-of-range token id aborts the CUDA context."""
+        if self.starts and not _are_tokens(rows.tokens, self.vocab_size):
+            raise ProtocolError(f"the first stage takes token ids below {self.vocab_size}")
+        if not self.starts and not _are_hidden_states(rows.hidden, (len(rows.slots), self.hidden_size)):
+            raise ProtocolError(f"a later stage takes finite hidden states of size {self.hidden_size}")
+        if len(rows.slot_positions) > rows.kv.capacity:
+            raise OutOfCapacity(f"the session reserved {rows.kv.capacity} slots and uses {len(rows.slot_positions)}")
+        if self._fixed_positions is not None and int(rows.positions.max()) >= self._fixed_positions:
+            raise PromptTooLong(f"the model serves {self._fixed_positions} positions; shorten the prompt or the completion")
+
+
+def _store(memory: SessionKvCache) -> KvStore:
+    assert isinstance(memory, KvStore), "the KV cache must belong to this backend"
+    return memory
+
+
+def choose_device(device: str) -> torch.device:
+    """Resolve a device name; "auto" is CUDA if available, otherwise the CPU. Raises UsageError if it is unavailable."""
+    if device == "auto":
+        return torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    try:
+        chosen = torch.device(device)
+        torch.empty(0, device=chosen)
+    except (RuntimeError, AssertionError) as error:
+        raise UsageError(f"there is no device {device!r} here; use cpu, cuda or auto") from error
+    return chosen
+
+
+def choose_dtype(dtype: str, device: torch.device, source: StoredModel) -> torch.dtype:
+    """Resolve a dtype name; "auto" is fp32 on a CPU, otherwise the stored embedding's dtype. Raises UsageError if unknown."""
+    if dtype in DTYPE_NAMES:
+        return DTYPE_NAMES[dtype]
+    if dtype != "auto":
+        raise UsageError(f"there is no dtype {dtype!r}; use auto, fp32, bf16 or fp16")
+    if device.type == "cpu":
+        return torch.float32
+    embedding = family_of(source.config).embedding
+    stored = source.tensors[Checkpoint(source, embedding).base_name(f"{embedding}.weight")]
+    return DTYPES.get(stored.dtype, torch.float32)
+
+
+def _require_layers(source: StoredModel, layers: range) -> None:
+    if layers.step != 1 or not 0 <= layers.start < layers.stop <= source.num_layers:
+        raise InvalidSpan(
+            f"{source.name} has the layers 0:{source.num_layers}, not {layers.start}:{layers.stop}; choose among them"
+        )
+
+
+def kv_layout(source: StoredModel, layers: range, dtype: torch.dtype) -> KvLayout:
+    """Return the dimensions and dtype of a KV cache slot for `layers`."""
+    config = source.config
+    heads = getattr(config, family_of(config).key_heads) or config.num_attention_heads
+    head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
+    return KvLayout(len(layers), int(heads), int(head_dim), dtype)
+
+
+def _scaled(logits: torch.Tensor, config: object) -> torch.Tensor:
+    """Apply the logit scaling and soft-capping that some model families configure."""
+    divisor = getattr(config, "logits_scaling", None)
+    cap = getattr(config, "final_logit_softcapping", None)
+    if divisor is not None:
+        logits = logits / divisor
+    return logits if cap is None else torch.tanh(logits / cap) * cap
+
+
+def _are_tokens(tokens: NDArray[np.int64] | None, vocab_size: int) -> bool:
+    return tokens is not None and len(tokens) > 0 and int(tokens.min()) >= 0 and int(tokens.max()) < vocab_size
+
+
+def _are_hidden_states(hidden: torch.Tensor | None, shape: tuple[int, int]) -> bool:
+    return hidden is not None and shape[0] > 0 and hidden.shape == shape and _is_finite(hidden)
+
+
+def _is_finite(values: torch.Tensor) -> bool:
+    """Return whether all values are finite. Any NaN or infinity shows in the sum, which takes one pass instead of two."""
+    return bool(values.sum(dtype=torch.float32).isfinite())

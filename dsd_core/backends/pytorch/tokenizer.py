@@ -1,0 +1,47 @@
+"""Load the tokenizer of a safetensors model with transformers, from the same place and commit as its weights."""
+
+from typing import TYPE_CHECKING
+
+from dsd_core.backends.pytorch.stored_model import StoredModel
+from dsd_core.errors import ModelNotFound
+from dsd_core.hub.repository import one_line
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+TOKENIZER_FILES = (
+    "tokenizer_config.json",
+    "tokenizer.json",
+    "tokenizer.model",
+    "vocab.json",
+    "merges.txt",
+    "added_tokens.json",
+    "special_tokens_map.json",
+    "chat_template.jinja",
+    "generation_config.json",
+)
+"""All files that a tokenizer may need, plus the sampling defaults. A repository usually has only some of them."""
+
+
+def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
+    """Fetch and load the tokenizer alone. Raises ModelNotFound if the model comes without a usable one."""
+    from transformers import AutoTokenizer
+
+    for file in TOKENIZER_FILES:
+        source.repository.fetch(file)
+    try:
+        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
+            source.repository.directory,
+            local_files_only=True,
+            trust_remote_code=False,
+            fix_mistral_regex=True,  # affects only tokenizers that transformers knows to have a wrong regex
+        )
+    except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
+        raise ModelNotFound(
+            f"{source.repository} has no usable tokenizer ({one_line(error)}); choose a model that comes with one"
+        ) from error
+    # Output is streamed, so spaces must not be removed afterwards. Some configs, such as SmolLM3's, ask for that.
+    tokenizer.clean_up_tokenization_spaces = False
+    # DSD reports overlong prompts itself, so mark the warning of transformers as already shown.
+    tokenizer.deprecation_warnings["sequence-length-is-longer-than-the-specified-maximum"] = True
+    return tokenizer

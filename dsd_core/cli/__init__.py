@@ -1,0 +1,1 @@
+"""Command-line support that both programs share: options, settings files, logging and exit codes."""

@@ -1,0 +1,105 @@
+"""The event loop, signal handling and error reporting shared by `dsd-node` and `dsd-client`."""
+
+import asyncio
+import atexit
+import gc
+import os
+import signal
+import sys
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, NoReturn, TypeVar
+
+import click
+
+from dsd_core.cli import standard_streams
+from dsd_core.errors import DsdError, StorageFull
+
+Value = TypeVar("Value")
+
+INTERRUPTED = 130
+"""The exit code after Ctrl-C: 128 plus the signal number, by shell convention."""
+TERMINATED = 143
+"""The exit code after SIGTERM."""
+
+
+def main(command: click.Command, program: str, *, terminated: int = TERMINATED) -> NoReturn:
+    """Run a click command and exit.
+
+    A DsdError prints one line to stderr and exits with its own code. Ctrl-C exits with 130, SIGTERM with `terminated`, and a
+    broken pipe on stdout silently with 1.
+    """
+    standard_streams.prepare_streams()
+    try:
+        code = command.main(prog_name=program, standalone_mode=False) or 0
+        sys.exit(code if standard_streams.is_written() else StorageFull.exit_code)
+    except (DsdError, ExceptionGroup) as failure:
+        error = _first(failure)
+        click.echo(f"{program}: {' '.join(str(error).split())}", err=True)
+        sys.exit(error.exit_code)
+    except click.ClickException as error:
+        error.show()
+        sys.exit(error.exit_code)
+    except (KeyboardInterrupt, click.Abort):
+        _exit_immediately(INTERRUPTED)
+    except asyncio.CancelledError:  # SIGTERM; cleanup has already run.
+        _exit_immediately(terminated)
+    except BrokenPipeError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Otherwise the flush at exit fails too.
+        sys.exit(1)
+    finally:
+        gc.freeze()  # Skips the final garbage collection, which takes a second with torch loaded.
+
+
+def _first(failure: Exception) -> DsdError:
+    """Return the first error of a possibly nested exception group. Re-raise it if it is not a DsdError."""
+    while isinstance(failure, ExceptionGroup):
+        failure = failure.exceptions[0]
+    if not isinstance(failure, DsdError):
+        raise failure
+    return failure
+
+
+def run(coroutine: Coroutine[Any, Any, Value]) -> Value:
+    """Run a command's coroutine to its end, on uvloop where the platform has it. SIGTERM and SIGHUP cancel it."""
+    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+        runner.get_loop().set_default_executor(_DetachedExecutor())
+        return runner.run(cancelled_by_sigterm(coroutine))
+
+
+class _DetachedExecutor(ThreadPoolExecutor):
+    """An executor that does not wait for its threads at shutdown, because one may be in a long hub download."""
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        super().shutdown(wait=False, cancel_futures=True)
+
+
+def _exit_immediately(code: int) -> NoReturn:
+    """Run the exit handlers and end the process without waiting for executor threads."""
+    atexit._run_exitfuncs()  # Exports traces and removes temporary files.
+    with suppress(OSError):  # The pipe may already be closed.
+        sys.stdout.flush()
+    os._exit(code)
+
+
+async def cancelled_by_sigterm(coroutine: Coroutine[Any, Any, Value]) -> Value:
+    """Await `coroutine`, and cancel the current task on SIGTERM or SIGHUP so that cleanup runs.
+
+    An ignored SIGHUP stays ignored, so a process started with nohup outlives its terminal.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+    if sys.platform != "win32":
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, task.cancel)
+    return await coroutine
+
+
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    try:
+        import uvloop
+    except ImportError:  # uvloop does not support Windows.
+        return None
+    return uvloop.new_event_loop

@@ -1,0 +1,239 @@
+"""Resolve options in order of precedence: flags, DSD_* environment variables, the user's config.toml, defaults."""
+
+import json
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+
+import click
+
+from dsd_core.cli.option_types import STRIPPED_STRING
+from dsd_core.errors import UsageError
+from dsd_core.written_text import read_text
+
+TABLES = ("client", "node")
+"""Tables of the settings file, one for each program."""
+_PER_CALL = {"json", "json-lines", "help", "version"}
+"""Options that config.toml and the environment may not set, because they change what a command prints."""
+_SECRET = {"api-key"}
+
+
+def config_file() -> Path:
+    """Return the path of the user's config.toml, which need not exist."""
+    if sys.platform == "win32":
+        home = Path(os.environ.get("APPDATA") or Path.home() / "AppData" / "Roaming")
+    else:
+        home = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+    return home / "dsd" / "config.toml"
+
+
+class Program(click.Group):
+    """A click group whose options can also be set in the environment and in config.toml.
+
+    For example, `--max-new-tokens` is also $DSD_MAX_NEW_TOKENS, and `max-new-tokens` in the file.
+    """
+
+    table = "client"
+    """The name of this program's table in config.toml."""
+
+    def add_command(self, cmd: click.Command, name: str | None = None) -> None:
+        for option in settable(cmd).values():
+            option.envvar = option.envvar or variable(option)
+            option.type = STRIPPED_STRING if option.type is click.STRING else option.type
+        super().add_command(cmd, name)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the subcommand with defaults from config.toml. Raise UsageError if the file is invalid."""
+        given = read(config_file(), self)
+        ctx.default_map = {
+            name: {option.name: given[key] for key, option in settable(command).items() if key in given}
+            for name, command in self.commands.items()
+        }
+        try:
+            return super().invoke(ctx)
+        except click.BadParameter as error:
+            _add_source_hint(error, self)
+            raise
+
+    @property
+    def options(self) -> dict[str, click.Option]:
+        """The configurable options of all subcommands, by their key in config.toml."""
+        return {key: option for command in reversed(list(self.commands.values())) for key, option in settable(command).items()}
+
+
+class NodeProgram(Program):
+    table = "node"
+
+
+def _add_source_hint(error: click.BadParameter, program: Program) -> None:
+    """Make `error` name the environment variable or config.toml key that the invalid value came from."""
+    if error.ctx is None or not isinstance(error.param, click.Option) or error.param.name is None:
+        return
+    match error.ctx.get_parameter_source(error.param.name):
+        case click.core.ParameterSource.ENVIRONMENT:
+            error.param_hint = f"${error.param.envvar}"
+        case click.core.ParameterSource.DEFAULT_MAP:
+            error.param_hint = f"{key_of(error.param)} in [{program.table}] of {config_file()}"
+
+
+def settable(command: click.Command) -> dict[str, click.Option]:
+    """Return the options of `command` that config.toml and the environment may set, by key."""
+    options = {key_of(option): option for option in command.params if isinstance(option, click.Option)}
+    return {key: option for key, option in options.items() if key not in _PER_CALL}
+
+
+def key_of(option: click.Option) -> str:
+    """Return an option's key in the settings file: its first long flag. Further flags are command-line aliases."""
+    return next(flag for flag in option.opts if flag.startswith("--")).removeprefix("--")
+
+
+def variable(option: click.Option) -> str:
+    return "DSD_" + key_of(option).upper().replace("-", "_")
+
+
+# -- the file ----------------------------------------------------------------------------------------------------------
+
+
+def read(path: Path, program: Program) -> dict[str, Any]:
+    """Read the program's table of a config file as click defaults, by key. Raise UsageError if it is invalid."""
+    import tomllib
+
+    try:
+        content = tomllib.loads(read_text(path))
+    except FileNotFoundError:
+        return {}
+    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+        raise UsageError(f"{path} cannot be read: {error}; repair it, or move it away") from None
+    for name in content:
+        _require_known(name, TABLES, f"{path} has an unknown table {name!r}")
+    table = content.get(program.table, {})
+    if not isinstance(table, dict):
+        raise UsageError(f"{path}: {program.table} is a table; write [{program.table}] on a line of its own")
+    options = program.options
+    for key in table:
+        _require_known(key, options, f"{path}: [{program.table}] has no option {key!r}")
+    return {key: _value(value, options[key], f"{path}: {key} in [{program.table}]") for key, value in table.items()}
+
+
+def _require_known(name: str, known: Mapping[str, Any] | tuple[str, ...], problem: str) -> None:
+    if name not in known:
+        near = get_close_matches(name, known, n=1, cutoff=0.5)
+        raise UsageError(f"{problem}; {f'did you mean {near[0]}?' if near else 'valid names are ' + ', '.join(sorted(known))}")
+
+
+def _value(value: Any, option: click.Option, where: str) -> Any:
+    if option.is_flag:
+        return _require(value, bool, where, "true or false")
+    if option.multiple:
+        values = value if isinstance(value, list) else [value]
+        return [_require(each, str | int | float, where, "a string or an array of strings") for each in values]
+    return _require(value, str | int | float, where, "a string or a number")
+
+
+def _require(value: Any, kind: Any, where: str, wanted: str) -> Any:
+    if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
+        raise UsageError(f"{where} is {value!r}; it must be {wanted}")
+    return value
+
+
+# -- config show -------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """The effective value of an option, and its source."""
+
+    key: str
+    value: Any
+    """The option's value, or None if it is unset."""
+    origin: str
+    problem: str = ""
+    """The reason why the value is invalid, or "" if it is valid."""
+
+    def as_json(self) -> dict[str, Any]:
+        return {"value": self.value, "origin": self.origin} | ({"problem": self.problem} if self.problem else {})
+
+
+@click.group("config", no_args_is_help=True)
+def config() -> None:
+    """Inspect the settings from config.toml, environment variables and defaults."""
+
+
+@config.command()
+@click.option("--origin", is_flag=True, help="Show the source of each setting.")
+@click.option("--json", "as_json", is_flag=True, help="Print the settings as one JSON object.")
+@click.pass_context
+def show(ctx: click.Context, origin: bool, as_json: bool) -> None:
+    """Print all settings, in the form of config.toml. Secrets are not shown."""
+    top = ctx.find_root()
+    assert isinstance(top.command, Program)
+    settings = list(_settings(top, top.command))
+    if as_json:
+        click.echo(json.dumps({each.key: each.as_json() for each in settings}))
+        return
+    click.echo(f"# {config_file()}\n[{top.command.table}]")
+    for setting in settings:
+        line = f"# {setting.key} =" if setting.value in (None, []) else f"{setting.key} = {_as_toml(setting.value)}"
+        remarks = [setting.origin] * (origin or bool(setting.problem)) + [setting.problem] * bool(setting.problem)
+        click.echo(f"{line:<48}# {': '.join(remarks)}" if remarks else line)
+
+
+def _settings(top: click.Context, program: Program) -> Iterator[Setting]:
+    contexts = {
+        name: command.make_context(name, [], parent=top, resilient_parsing=True) for name, command in program.commands.items()
+    }
+    for key in sorted(program.options):
+        name = next(name for name, command in program.commands.items() if key in settable(command))
+        option = settable(program.commands[name])[key]
+        assert option.name is not None
+        source = contexts[name].get_parameter_source(option.name)
+        value, problem = contexts[name].params[option.name], ""
+        if value is None:
+            value, problem = _refused(option, contexts[name])
+        yield Setting(key, _shown(option, value), _origin(source, option), problem)
+
+
+def _refused(option: click.Option, context: click.Context) -> tuple[Any, str]:
+    """Return the option's configured value and its validation error, or `(None, "")` if it is not configured."""
+    value, source = option.consume_value(context, {})
+    if source not in (click.core.ParameterSource.ENVIRONMENT, click.core.ParameterSource.DEFAULT_MAP):
+        return None, ""
+    try:
+        return option.type_cast_value(context, value), ""
+    except click.BadParameter as error:
+        return value, " ".join(error.message.split())
+
+
+def _origin(source: click.core.ParameterSource | None, option: click.Option) -> str:
+    match source:
+        case click.core.ParameterSource.ENVIRONMENT:
+            return f"${option.envvar}"
+        case click.core.ParameterSource.DEFAULT_MAP:
+            return str(config_file())
+        case _:
+            return "default"
+
+
+def _shown(option: click.Option, value: Any) -> Any:
+    """Convert a value for JSON or TOML output. Redact API keys, and join tokens, which may hold a swarm's secret."""
+    if value is not None and key_of(option) in _SECRET:
+        return "(set)"
+    if isinstance(value, tuple):
+        shown = [_shown(option, each) for each in value]
+        return shown if option.multiple else ",".join(map(str, shown))
+    if isinstance(value, Path):
+        return str(value)
+    if key_of(option) == "join" and isinstance(value, str):
+        from dsd_core.network.join_token import JoinToken
+
+        return f"{value[:12]}..." if JoinToken.looks_like_one(value) else value
+    return value
+
+
+def _as_toml(value: Any) -> str:
+    """Format a string, number, boolean or list as TOML, whose syntax for these matches JSON's."""
+    return json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,84 @@
+"""Failures of the Hugging Face hub: which to retry and when, and how to report them."""
+
+import contextlib
+import logging
+import re
+import time
+from collections.abc import Iterator
+
+from huggingface_hub import constants, errors
+
+from dsd_core.errors import ModelNotFound, ModelUnavailable, StorageFull
+from dsd_core.hub.download import NetworkError
+from dsd_core.hub.repository import one_line
+from dsd_core.hub.suggestions import known_models, suggest_name
+
+log = logging.getLogger(__name__)
+
+TEMPORARY = frozenset({408, 425, 429, 500, 502, 503, 504})
+"""HTTP statuses after which the same request may succeed later."""
+PAUSES = (0.5, 1.0, 2.0, 4.0, 8.0)
+"""Seconds to wait after each consecutive failure."""
+MAX_PAUSE_SECONDS = 600
+"""The longest wait that the hub may ask for. Its rate limits reset every five minutes."""
+
+
+def is_temporary(error: Exception) -> bool:
+    """Return whether the hub is overloaded or unreachable, so that a retry may succeed."""
+    if isinstance(error, errors.HfHubHTTPError):
+        return error.response.status_code in TEMPORARY or error.response.status_code >= 500
+    return isinstance(error, (NetworkError, ConnectionError, TimeoutError, RuntimeError))
+
+
+def wait_or_raise(error: Exception, failures: int) -> None:
+    """Sleep until a failed request may be retried, or raise `error`. `failures` counts the earlier failures in a row."""
+    requested = _requested_pause(error)
+    if not is_temporary(error) or failures >= len(PAUSES) or requested > MAX_PAUSE_SECONDS:
+        raise error
+    if requested:
+        log.info("the hub is busy; retrying in %d s, as it asks", requested)
+    time.sleep(requested + PAUSES[failures])
+
+
+def _requested_pause(error: Exception) -> int:
+    """Return the seconds that the `RateLimit` or `Retry-After` header asks to wait, or 0."""
+    if not isinstance(error, errors.HfHubHTTPError):
+        return 0
+    response = error.response
+    # Other responses carry `RateLimit` too, where it only says when the quota renews.
+    limit = response.headers.get("ratelimit", "") if response.status_code == 429 else ""
+    match = re.search(r";\s*t\s*=\s*(\d{1,9})", limit) or re.fullmatch(r"(\d{1,9})", response.headers.get("retry-after", ""))
+    return int(match[1]) if match else 0
+
+
+def not_cached(repository_id: str) -> ModelNotFound:
+    """Build the error for a model that the cache lacks while the hub is unreachable."""
+    what_to_do = suggest_name(repository_id, known_models(repository_id), "check the name, or go online once to fetch it")
+    kind = ModelNotFound if constants.HF_HUB_OFFLINE else ModelUnavailable
+    return kind(f"{repository_id} is not in the local cache and the hub cannot be reached; {what_to_do}")
+
+
+@contextlib.contextmanager
+def hub_errors(repository_id: str, file: str) -> Iterator[None]:
+    """Turn the hub's errors into one-line ones: ModelNotFound, ModelUnavailable if a retry may succeed, or StorageFull."""
+    try:
+        yield
+    except (errors.LocalEntryNotFoundError, errors.OfflineModeIsEnabled) as error:
+        raise not_cached(repository_id) from error
+    except errors.EntryNotFoundError as error:
+        raise ModelNotFound(f"{repository_id} lacks a file of a model ({one_line(error)}); choose another") from error
+    except errors.GatedRepoError as error:
+        raise ModelNotFound(f"{repository_id} is gated; accept its terms on the hub and set HF_TOKEN") from error
+    except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError, errors.HFValidationError) as error:
+        otherwise = "check the id and revision, and HF_TOKEN if it is private"
+        what_to_do = suggest_name(repository_id, known_models(repository_id), otherwise)
+        raise ModelNotFound(f"the hub has no model {repository_id}; {what_to_do}") from error
+    except (OSError, RuntimeError, NetworkError) as error:
+        if isinstance(error, OSError) and error.errno in StorageFull.NUMBERS:
+            raise StorageFull(
+                f"no space for {file} of {repository_id} in {constants.HF_HUB_CACHE} ({error.strerror}); free disk space there "
+                "(*.incomplete are leftovers of downloads that were killed), or set HF_HOME to a directory with more"
+            ) from error
+        raise (ModelUnavailable if is_temporary(error) else ModelNotFound)(
+            f"the hub did not answer for {repository_id} ({one_line(error)}); try again, or name a local directory"
+        ) from error

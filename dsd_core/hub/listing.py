@@ -1,0 +1,148 @@
+"""Resolve a revision of a hub repository to a commit and its files. The cache answers when the hub does not."""
+
+import contextlib
+import json
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Self
+from urllib.parse import quote
+
+from huggingface_hub import HfApi, constants, errors
+from huggingface_hub.utils import build_hf_headers, get_session, hf_raise_for_status  # type: ignore[attr-defined]
+
+from dsd_core.hub.cache import download_directory, recall, remember
+from dsd_core.hub.download import NetworkError
+from dsd_core.hub.errors import hub_errors, not_cached, wait_or_raise
+from dsd_core.hub.names import is_commit
+from dsd_core.hub.repository import INDEX, one_line
+
+log = logging.getLogger(__name__)
+
+FALLBACK_SECONDS = 10.0
+"""Timeout of a lookup that the cache can answer instead. It ignores the HF_HUB_* timeouts, which may be very long."""
+MIN_LOOKUP_SECONDS = 30.0
+"""Timeout of a lookup without a cached fallback, unless HF_HUB_DOWNLOAD_TIMEOUT is longer: a mirror can be slow to start."""
+MAX_HISTORY_PAGES = 20
+"""Pages of a branch's history that are searched for a commit."""
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """The files of a repository at one commit."""
+
+    repository_id: str
+    commit: str
+    sizes: Mapping[str, int]
+    """Bytes of each file by its path in the repository; 0 if unknown."""
+    checksums: Mapping[str, str]
+    """SHA-256 of each large file, which is also its blob's name in the cache."""
+
+    @property
+    def snapshot(self) -> Path:
+        """The directory of the files that have been downloaded whole."""
+        return download_directory(self.repository_id) / "snapshots" / self.commit
+
+    @classmethod
+    def find(cls, repository_id: str, revision: str) -> Self:
+        """Resolve a branch, tag or commit. A commit that was listed before costs no request. Raises ModelNotFound."""
+        remembered = cls._remembered(repository_id, revision)
+        if remembered is not None and remembered.commit == revision:
+            return remembered
+        cached = remembered or cls._downloaded(repository_id, revision)
+        if constants.HF_HUB_OFFLINE:
+            if cached is None:
+                raise not_cached(repository_id)
+            return cached
+        log.info("looking for %s on the hub", repository_id)
+        with hub_errors(repository_id, "the list of files"):
+            if cached is None:
+                return cls._request_with_retries(repository_id, revision)
+            try:
+                return cls._request(repository_id, revision, FALLBACK_SECONDS)
+            except NetworkError as error:
+                log.warning("the hub did not list %s (%s); using the cached revision", repository_id, one_line(error))
+                return cached
+
+    @classmethod
+    def _request_with_retries(cls, repository_id: str, revision: str) -> Self:
+        """Request the file list, retrying while the hub is busy but failing at once if it is unreachable."""
+        failures = 0
+        while True:
+            try:
+                return cls._request(repository_id, revision, max(MIN_LOOKUP_SECONDS, constants.HF_HUB_DOWNLOAD_TIMEOUT))
+            except errors.HfHubHTTPError as error:
+                wait_or_raise(error, failures)
+                failures += 1
+            except NetworkError as error:
+                raise not_cached(repository_id) from error
+
+    @classmethod
+    def _request(cls, repository_id: str, revision: str, timeout: float) -> Self:
+        try:
+            info = HfApi().model_info(repository_id, revision=revision, files_metadata=True, timeout=timeout)
+        except (json.JSONDecodeError, UnicodeDecodeError, TypeError, KeyError) as error:  # such as a captive portal's page
+            raise NetworkError("its response is not a list of files") from error
+        commit, files = str(info.sha), info.siblings or []
+        sizes = {file.rfilename: file.size or 0 for file in files}
+        checksums = {file.rfilename: file.lfs.sha256 for file in files if file.lfs}
+        for name in {revision, commit}:
+            remember(_key(repository_id, name), "files", [commit, sizes, checksums])
+        remember(_key(repository_id, revision), commit, True)  # for `is_in_history`
+        return cls(repository_id, commit, sizes, checksums)
+
+    @classmethod
+    def _remembered(cls, repository_id: str, revision: str) -> Self | None:
+        """Return the cached listing from the last lookup of a revision, or None."""
+        match recall(_key(repository_id, revision), "files"):
+            case [str(commit), dict(sizes), dict(checksums)]:
+                if recall(_key(repository_id, commit), "files") is None:  # earlier releases stored it by branch only
+                    remember(_key(repository_id, commit), "files", [commit, sizes, checksums])
+                return cls(repository_id, commit, sizes, checksums)
+        return None
+
+    @classmethod
+    def _downloaded(cls, repository_id: str, revision: str) -> Self | None:
+        """List what another program or an earlier release downloaded, or return None if that names no weights."""
+        directory = download_directory(repository_id)
+        try:
+            commit = (directory / "refs" / revision).read_text().strip()
+        except OSError:
+            commit = revision
+        snapshot = directory / "snapshots" / commit
+        names = recall(commit, "files")
+        sizes = dict.fromkeys(map(str, names), 0) if isinstance(names, list) else {}
+        with contextlib.suppress(OSError, ValueError, LookupError, AttributeError, TypeError):  # `weight_files` reports these
+            sizes |= dict.fromkeys(map(str, json.loads((snapshot / INDEX).read_bytes())["weight_map"].values()), 0)
+        sizes |= {path.relative_to(snapshot).as_posix(): path.stat().st_size for path in snapshot.rglob("*") if path.is_file()}
+        has_weights = any(name.endswith((".gguf", ".safetensors")) for name in sizes)
+        return cls(repository_id, commit, sizes, {}) if has_weights else None
+
+
+def is_in_history(repository_id: str, revision: str, commit: str) -> bool:
+    """Return whether `commit` is known to be `revision` or one of its ancestors.
+
+    Anybody can add a commit to a repository by opening a pull request, so a commit that a peer names needs this check.
+    """
+    if not is_commit(commit):
+        return False
+    if recall(_key(repository_id, revision), commit) is True:
+        return True
+    url: Any = f"{constants.ENDPOINT}/api/models/{repository_id}/commits/{quote(revision, safe='')}"
+    try:
+        for _ in range(MAX_HISTORY_PAGES):  # not `HfApi.list_repo_commits`, which has no timeout
+            response = get_session().get(url, headers=build_hf_headers(), timeout=FALLBACK_SECONDS)
+            hf_raise_for_status(response)
+            if any(entry["id"] == commit for entry in response.json()):
+                remember(_key(repository_id, revision), commit, True)
+                return True
+            if (url := response.links.get("next", {}).get("url")) is None:
+                break
+    except (NetworkError, errors.OfflineModeIsEnabled, ValueError, LookupError, TypeError) as error:
+        log.debug("the hub did not list the commits of %s: %s", repository_id, one_line(error))
+    return False
+
+
+def _key(repository_id: str, revision: str) -> str:
+    return f"{repository_id.replace('/', '--')}@{revision}"

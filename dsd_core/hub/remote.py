@@ -1,0 +1,103 @@
+"""Access the files of a Hugging Face hub repository through the `Repository` interface."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from dsd_core.errors import InvalidWeights, ModelNotFound
+from dsd_core.hub.cache import recall
+from dsd_core.hub.checksums import blob_checksum
+from dsd_core.hub.download import download
+from dsd_core.hub.errors import hub_errors
+from dsd_core.hub.listing import Listing
+from dsd_core.hub.names import HubName, expand_short_name
+from dsd_core.hub.remote_file import HubFile
+from dsd_core.hub.repository import weight_files
+from dsd_core.hub.safetensors_header import SAMPLE_BYTES, StoredTensor, TensorShape, read_header, read_range, read_remote_header
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class HubRepository:
+    """A hub repository pinned to one commit, so that its files stay consistent if the owner updates it.
+
+    The usual huggingface_hub variables apply: HF_HOME, HF_TOKEN and HF_HUB_OFFLINE.
+    """
+
+    repository_id: str
+    commit: str
+    directory: Path
+    files: frozenset[str]
+    sizes: Mapping[str, int] = field(default_factory=dict, compare=False)
+    """Bytes of each file, where the hub states them."""
+
+    @classmethod
+    def find(cls, model: str) -> "HubRepository":
+        """Resolve ID or ID@REVISION to a repository at a fixed commit. Raises ModelNotFound if that fails."""
+        repository_id, _, revision = model.partition("@")
+        return cls.of(Listing.find(repository_id, revision or "main"))
+
+    @classmethod
+    def of(cls, listing: Listing) -> "HubRepository":
+        return cls(listing.repository_id, listing.commit, listing.snapshot, frozenset(listing.sizes), listing.sizes)
+
+    def __str__(self) -> str:
+        return self.repository_id
+
+    def fetch(self, file: str) -> Path | None:
+        path = self.directory / file
+        if path.is_file() or file not in self.files:  # a commit never changes, so there is nothing to ask
+            return path if path.is_file() else None
+        with hub_errors(self.repository_id, file):
+            return download(self.repository_id, file, self.commit)
+
+    def header(self, file: str) -> Mapping[str, TensorShape]:
+        try:  # earlier releases cached shapes without offsets, which is enough to start offline
+            return {name: TensorShape(dtype, tuple(shape)) for name, (dtype, shape) in recall(self.commit, file).items()}
+        except (ValueError, TypeError, AttributeError):
+            return self.layout(file)
+
+    def layout(self, file: str) -> Mapping[str, StoredTensor]:
+        if (self.directory / file).is_file():
+            return read_header(self.directory / file)
+        remote = self._remote(file)
+        try:
+            return read_remote_header(remote.beginning, remote.size, str(remote))
+        except InvalidWeights:  # the damage may be in the cached copy
+            remote.forget_beginning()
+            return read_remote_header(remote.beginning, remote.size, str(remote))
+
+    def beginning(self, file: str, tensor: str) -> bytes:
+        remembered = recall(self.commit, f"beginning of {tensor}")  # by earlier releases
+        if isinstance(remembered, str):
+            return bytes.fromhex(remembered)
+        stored = self.layout(file)[tensor]
+        return self.sample(file, stored.start, min(stored.nbytes, SAMPLE_BYTES))
+
+    def sample(self, file: str, start: int, count: int) -> bytes:
+        if (self.directory / file).is_file():
+            return read_range(self.directory / file, start, count)
+        return self._remote(file).sample(start, count)
+
+    def checksum(self, file: str) -> str | None:
+        return blob_checksum(self.directory / file)
+
+    def _remote(self, file: str) -> HubFile:
+        return HubFile(Listing(self.repository_id, self.commit, {file: self.sizes.get(file, 0)}, {}), file)
+
+
+def download_checkpoint(model: str) -> None:
+    """Download the safetensors weights of a hub model whole, so that any of its layers can be served offline.
+
+    Other formats in the repository, such as ONNX, are skipped. Raises ModelNotFound or StorageFull.
+    """
+    name = HubName.parse(expand_short_name(model))
+    if name is None:
+        raise ModelNotFound(f"{model[:100]!r} is not the name of a hub model; check the spelling")
+    repository = HubRepository.of(Listing.find(name.repository_id, name.revision or "main"))
+    for file in weight_files(repository):
+        if not (repository.directory / file).is_file():
+            log.info("downloading %s of %s", file, repository)
+            repository.fetch(file)

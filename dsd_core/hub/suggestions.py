@@ -1,0 +1,42 @@
+"""Suggest similar names when a model is not found."""
+
+from collections.abc import Iterable
+from difflib import get_close_matches
+from pathlib import Path
+
+from dsd_core import embedded
+from dsd_core.hub.names import SHORT_NAMES
+
+MIN_SIMILARITY = 0.6
+"""Minimum similarity, from 0 to 1, for a name to be suggested. This is difflib's default."""
+
+
+def suggest_name(name: str, known: Iterable[str], otherwise: str) -> str:
+    """Return "did you mean ...?" with the closest known name, or `otherwise` if none is similar enough."""
+    by_lower = {each.lower(): each for each in known if each != name}
+    near = get_close_matches(name.lower(), by_lower, n=1, cutoff=MIN_SIMILARITY)
+    return f"did you mean {by_lower[near[0]]}?" if near else otherwise
+
+
+def sibling_model_directories(path: Path) -> list[str]:
+    """Return the model directories in the parent directory of `path`."""
+    try:
+        return [str(each.parent) for each in path.parent.glob("*/config.json")]
+    except OSError:
+        return []
+
+
+def known_models(name: str) -> list[str]:
+    """Return the candidates for a misspelt model name: aliases, embedded and cached models, and sibling directories."""
+    return [*SHORT_NAMES, *embedded.DIRECTORIES, *cached_models(), *sibling_model_directories(Path(name))]
+
+
+def cached_models() -> list[str]:
+    """Return the ids of the models in the hub's download cache."""
+    from huggingface_hub import constants
+
+    try:
+        folders = [each.name for each in Path(constants.HF_HUB_CACHE).glob("models--*") if each.is_dir()]
+    except OSError:
+        return []
+    return [folder.removeprefix("models--").replace("--", "/") for folder in folders]

@@ -1,0 +1,312 @@
+"""`dsd-node doctor`: diagnose problems that would keep this machine from serving. It contacts only named or saved peers."""
+
+import asyncio
+import json
+import shutil
+import socket
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+from pathlib import Path
+
+import grpc.aio
+from huggingface_hub import constants
+from rich.console import Console
+from rich.text import Text
+
+from dsd_core.address import Address
+from dsd_core.errors import AddressInUse, DsdError, Fault, InvalidSpan
+from dsd_core.hub.repository import one_line
+from dsd_core.membership.ids import PeerId
+from dsd_core.model.interface import Runtime
+from dsd_core.network.certificates import peer_id_at
+from dsd_core.network.channels import SERVER_OPTIONS
+from dsd_core.network.status import error_of
+from dsd_core.network.stubs import peer_stub
+from dsd_core.network.transport import Secure
+from dsd_core.wire.v1 import peer_pb2
+from dsd_node.commands.libraries import require_sound_libraries
+from dsd_node.listening import bind
+from dsd_node.membership.lan import addresses_of_this_machine
+from dsd_node.membership.revision_pin import read_pin
+from dsd_node.membership.serving_plan import ServingPlan, plan_serving
+from dsd_node.membership.swarm_membership import find_seeds
+from dsd_node.node_config import NodeConfig, parse_layers
+from dsd_node.stage.scheduler import Scheduler
+
+CALL_SECONDS = 5.0
+"""The timeout in seconds for an RPC to a peer, which may have to dial this machine back first."""
+MAX_PEERS_CHECKED = 3
+"""The maximum number of peers asked to dial this machine back. More would give the same result."""
+MAX_CLOCK_SKEW_SECONDS = 30.0
+"""The clock skew in seconds above which `doctor` warns. DSD works without synchronised clocks, but skew makes logs hard to
+compare and may affect other programs."""
+GIB = 1 << 30
+TESTED_RELEASES = "install the tested dependency versions: in a checkout, pip install --constraint constraints.txt ."
+
+
+class Level(StrEnum):
+    OK = "ok"
+    WARNING = "warning"
+    WRONG = "wrong"
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    subject: str
+    level: Level
+    says: str
+    """The result of the check and, if there is a problem, how to fix it."""
+
+
+async def doctor(config: NodeConfig) -> bool:
+    """Run all checks and print the findings. Return True if none of them is an error."""
+    found = [*await _machine(config), *await _network(config)]
+    if config.json:
+        print(json.dumps({"well": _has_no_errors(found), "findings": list(map(asdict, found))}), flush=True)
+    else:
+        _show(found)
+    return _has_no_errors(found)
+
+
+def _has_no_errors(found: Sequence[Finding]) -> bool:
+    return all(finding.level is not Level.WRONG for finding in found)
+
+
+def _show(found: Sequence[Finding]) -> None:
+    styles = {Level.OK: "green", Level.WARNING: "yellow", Level.WRONG: "bold red"}
+    console = Console()
+    for finding in found:
+        level = Text(f"{finding.level:<8}", styles[finding.level])
+        console.print(Text.assemble(level, f"{finding.subject:<14}", finding.says), soft_wrap=True)
+
+
+# -- the machine -------------------------------------------------------------------------------------------------------
+
+
+async def _machine(config: NodeConfig) -> list[Finding]:
+    found = [_libraries()]
+    try:
+        pin = read_pin(config.data_dir, config.model)
+        plan = await asyncio.to_thread(plan_serving, config.model, config.device, config.dtype, config.memory, [], pin)
+    except DsdError as error:
+        return [*found, Finding("model", Level.WRONG, str(error))]
+    found.append(Finding("model", Level.OK, f"{plan.source.name}, {plan.source.shape.num_layers} layers"))
+    found.append(_device(plan.runtime))
+    try:
+        layers = _named_layers(config, plan)
+    except DsdError as error:
+        return [*found, Finding("layers", Level.WRONG, str(error))]
+    found += [_memory(plan, layers), _cache(plan, layers or plan.all_layers)]
+    return [*found, await _computing(plan)] if _has_no_errors(found) else found
+
+
+def _libraries() -> Finding:
+    try:
+        require_sound_libraries()
+    except DsdError as error:
+        return Finding("libraries", Level.WRONG, str(error))
+    return Finding("libraries", Level.OK, "no version that is known to be unsafe")
+
+
+def _device(runtime: Runtime) -> Finding:
+    says = f"{runtime.device}, {runtime.dtype.value}"
+    if runtime.other_devices:
+        says += f"; --device also accepts {', '.join(runtime.other_devices)}"
+    return Finding("device", Level.OK, says)
+
+
+def _named_layers(config: NodeConfig, plan: ServingPlan) -> range | None:
+    """Return the span given by --layers, or None for automatic placement. Raises InvalidSpan if it cannot be served."""
+    if config.layers is None:
+        return None
+    layers, last = parse_layers(config.layers), plan.all_layers.stop
+    if not layers or layers.stop > last:
+        raise InvalidSpan(f"{plan.source.name} has the layers 0:{last}, not {config.layers}; choose among them")
+    if layers in plan.size.refused:
+        plan.runtime.load(layers)  # raises immediately, naming the valid split points
+    return layers
+
+
+def _memory(plan: ServingPlan, named: range | None) -> Finding:
+    """Check that the memory budget fits both the weights and the KV cache."""
+    if named is not None:
+        needed, span = plan.size.span_bytes(named), f"{named.start}:{named.stop}"
+        says = f"{plan.memory / GIB:.1f} GiB; layers {span} and their KV cache may take {needed / GIB:.1f}"
+        if needed > plan.memory:
+            return Finding("memory", Level.WARNING, f"{says}: select fewer with --layers")
+        return Finding("memory", Level.OK, says)
+    try:
+        layers = len(plan.layers(PeerId("")))
+    except DsdError as error:
+        return Finding("memory", Level.WRONG, str(error))
+    return Finding("memory", Level.OK, f"{plan.memory / GIB:.1f} GiB, for {layers} of {plan.source.shape.num_layers} layers")
+
+
+def _cache(plan: ServingPlan, layers: range) -> Finding:
+    """Check that the hub cache has disk space for `layers`. A model in a local directory needs none."""
+    cache = Path(constants.HF_HUB_CACHE)
+    if Path(plan.source.name).is_dir():
+        return Finding("model cache", Level.OK, "not needed: the model is a directory of this machine")
+    existing = next(path for path in (cache, *cache.parents) if path.exists())
+    free, needed = shutil.disk_usage(existing).free, plan.size.span_bytes(layers)
+    says = f"{cache} has {free / GIB:.1f} GiB free"
+    if free < needed:
+        advice = "free disk space, set HF_HOME, or select fewer with --layers"
+        says += f"; layers {layers.start}:{layers.stop} may take {needed / GIB:.1f}: {advice}"
+        return Finding("model cache", Level.WARNING, says)
+    return Finding("model cache", Level.OK, says)
+
+
+async def _computing(plan: ServingPlan) -> Finding:
+    """Run one token through a small span, which tests the backend more reliably than a check of library versions."""
+    part = _smallest_local_span(plan)
+    if part is None:
+        says = f"not tried: {plan.source.name} is not all on this machine; dsd-node start fetches the layers that it serves"
+        return Finding("computing", Level.WARNING, says)
+    try:
+        await _send_token(plan, part)
+    except DsdError as error:
+        return Finding("computing", Level.WRONG, str(error))
+    except Exception as error:  # untested versions of our dependencies can raise anything
+        says = f"layers {part.start}:{part.stop} fail ({type(error).__name__}: {one_line(error)}); {TESTED_RELEASES}"
+        return Finding("computing", Level.WRONG, says)
+    return Finding("computing", Level.OK, f"a token has gone through layers {part.start}:{part.stop}")
+
+
+def _smallest_local_span(plan: ServingPlan) -> range | None:
+    """Return the smallest span whose weights are already on disk, or None. A check should not download gigabytes."""
+    parts = plan.size.allowed or [range(layer, layer + 1) for layer in plan.all_layers]
+    return next((part for part in sorted(parts, key=plan.size.span_bytes) if plan.runtime.is_at_hand(part)), None)
+
+
+async def _send_token(plan: ServingPlan, part: range) -> None:
+    engine = Scheduler(await asyncio.to_thread(plan.runtime.load, part))
+    try:
+        await engine.canary()
+    finally:
+        engine.close()
+
+
+# -- the network -------------------------------------------------------------------------------------------------------
+
+
+async def _network(config: NodeConfig) -> list[Finding]:
+    try:
+        seeds = find_seeds(config.join, private=False, data_dir=config.data_dir)
+        secure = Secure.from_data_dir(config.data_dir, seeds.secret)
+    except DsdError as error:
+        return [Finding("identity", Level.WRONG, str(error))]
+    found = [Finding("identity", Level.OK, secure.peer_id)]
+    async with _listening(config, secure) as (port, problem):
+        if port is None:
+            return [*found, Finding("port", Level.WRONG, problem)]
+        found += [Finding("port", Level.OK, problem or f"{config.listen} is free"), await _tls(config, secure, port)]
+        others = [(address, peer) for address, peer in seeds.peers if peer != secure.peer_id]
+        if not others:
+            return [*found, Finding("reachable", Level.WARNING, "not checked; name a peer with --join")]
+        for address, peer in others[:MAX_PEERS_CHECKED]:
+            found += await _peer(config, secure, address, peer, port)
+    return found
+
+
+@asynccontextmanager
+async def _listening(config: NodeConfig, secure: Secure) -> AsyncIterator[tuple[int | None, str]]:
+    """Ensure that a server with our key listens on the configured port: the running node, or else a temporary server.
+
+    Yield the port and a remark, or None and the error message if the port is unavailable.
+    """
+    server = grpc.aio.server(options=SERVER_OPTIONS)
+    try:
+        port = bind(server, secure, config.listen)
+    except AddressInUse as error:
+        running = await _answers_with_our_key(config, secure)
+        yield (config.listen.port, f"your node is running at {config.listen}") if running else (None, str(error))
+        return
+    await server.start()
+    try:
+        yield port, ""
+    finally:
+        await server.stop(None)
+
+
+async def _answers_with_our_key(config: NodeConfig, secure: Secure) -> bool:
+    try:
+        return await peer_id_at(_local_address(config, config.listen.port)) == secure.peer_id
+    except DsdError:
+        return False
+
+
+def _local_address(config: NodeConfig, port: int) -> Address:
+    return Address("127.0.0.1" if config.listen.is_unspecified else config.listen.host, port)
+
+
+async def _tls(config: NodeConfig, secure: Secure, port: int) -> Finding:
+    try:
+        peer = await peer_id_at(_local_address(config, port))
+    except DsdError as error:
+        return Finding("TLS", Level.WRONG, f"{error}; a firewall or a proxy of this machine may be in the way")
+    if peer != secure.peer_id:
+        return Finding("TLS", Level.WRONG, f"{peer} answers at our port; something on this machine intercepts connections")
+    return Finding("TLS", Level.OK, "1.3, with our key")
+
+
+async def _peer(config: NodeConfig, secure: Secure, address: Address, known: PeerId | None, port: int) -> list[Finding]:
+    """Check the RTT and the clock skew to one peer, and whether it can dial this machine back."""
+    announced = config.announce or Address(config.listen.host, port)
+    try:
+        peer = known or await secure.meet(address)
+        async with secure.channel(address, peer) as channel:
+            await _call(channel, address, 0)  # connect first, so that the RTT excludes the handshake
+            asked_at = time.monotonic()
+            empty = peer_pb2.ListPeersRequest(manifest_hash=b"\0" * 32)
+            await peer_stub(channel).ListPeers(empty, timeout=CALL_SECONDS)
+            round_trip = time.monotonic() - asked_at
+            response = await _call(channel, address, announced.port)
+    except grpc.aio.AioRpcError as failure:
+        error = error_of(failure, f"the peer at {address}")
+        return [Finding("peer", Level.WARNING if error.fault is Fault.LOAD else Level.WRONG, str(error))]
+    except DsdError as error:
+        return [Finding("peer", Level.WRONG, str(error))]
+    far = Finding("round trip", Level.OK, f"{round_trip * 1000:.1f} ms to {address}")
+    return [far, _clock(response, address), await _reached(response, announced, address)]
+
+
+async def _call(channel: grpc.aio.Channel, address: Address, port: int) -> peer_pb2.DialBackResponse:
+    return await peer_stub(channel).DialBack(peer_pb2.DialBackRequest(port=port), timeout=CALL_SECONDS)
+
+
+def _clock(response: peer_pb2.DialBackResponse, address: Address) -> Finding:
+    ahead = time.time() - response.unix_millis / 1000
+    if abs(ahead) > MAX_CLOCK_SKEW_SECONDS:
+        says = f"{abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} {address}; synchronise both clocks with NTP"
+        return Finding("clock", Level.WARNING, says)
+    return Finding("clock", Level.OK, f"within {MAX_CLOCK_SKEW_SECONDS:.0f} s of {address}")
+
+
+async def _reached(response: peer_pb2.DialBackResponse, announced: Address, address: Address) -> Finding:
+    """Check that the dial-back succeeded, and that the announced host matches the source address that the peer saw."""
+    seen = Address(response.host, announced.port)
+    if not response.reached:
+        if announced.is_loopback and not address.is_loopback:
+            says = f"{announced} is a loopback address; listen on 0.0.0.0:{announced.port}"
+        else:
+            says = f"{address} does not reach us ({response.reason}); open the port, or forward it in the router"
+        return Finding("reachable", Level.WRONG, says)
+    if response.host not in await _hosts(announced):
+        says = f"at {seen}, but others would dial {announced}; start the node with --announce {seen}"
+        return Finding("reachable", Level.WRONG, says)
+    return Finding("reachable", Level.OK, f"{address} has dialled {seen} and found us")
+
+
+async def _hosts(announced: Address) -> set[str]:
+    """Resolve the announced host to its IP addresses."""
+    if announced.is_unspecified:
+        return {address.host for address in addresses_of_this_machine(announced.port)} | {"127.0.0.1"}
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(announced.host, announced.port, type=socket.SOCK_STREAM)
+    except OSError:
+        return set()
+    return {str(where[4][0]) for where in found}

@@ -1,0 +1,45 @@
+"""`dsd-node start`: listen, load a span, print the ready message, and serve until stopped."""
+
+import gc
+from contextlib import nullcontext
+
+from dsd_core.errors import UsageError
+from dsd_core.model.interface import Span
+from dsd_core.model.loading_bar import load_with_bar
+from dsd_core.network.transport import Secure, transport
+from dsd_node.commands.libraries import require_sound_libraries
+from dsd_node.directory_lock import DirectoryLock
+from dsd_node.listening import bind as bind
+from dsd_node.membership.serving_plan import ServingPlan
+from dsd_node.membership.swarm_membership import find_seeds
+from dsd_node.metrics import Metrics
+from dsd_node.node import GRACE_SECONDS as GRACE_SECONDS
+from dsd_node.node import LAN_ROUNDS as LAN_ROUNDS
+from dsd_node.node import SEED_ROUNDS as SEED_ROUNDS
+from dsd_node.node import Load, Node, StartSettings
+from dsd_node.node_config import NodeConfig as NodeConfig
+from dsd_node.node_config import parse_layers as parse_layers
+
+
+async def serve(config: NodeConfig, load: Load | None = None) -> None:
+    """Run a node until it is stopped. Raises DsdError if it cannot start.
+
+    With automatic layer placement, the node switches to other layers when the swarm needs them much more.
+    """
+    require_sound_libraries()
+    seeds = find_seeds(config.join, private=config.private, data_dir=config.data_dir)
+    ends = transport(config.data_dir, insecure_loopback=config.insecure_loopback, secret=seeds.secret)
+    if config.join and not isinstance(ends, Secure):
+        raise UsageError("nodes without TLS cannot gossip; leave out --join, and give the client each node's address")
+    metrics = Metrics()
+    life: StartSettings | None = (config, seeds)
+    async with metrics.served(config.metrics) if config.metrics else nullcontext():
+        with DirectoryLock(config.data_dir) as lock:
+            while life is not None:
+                life = await Node(*life, ends, metrics).run(load or _load, lock)
+                gc.unfreeze()
+                gc.collect()
+
+
+def _load(plan: ServingPlan, layers: range) -> Span:
+    return load_with_bar(plan.runtime, layers, f"layers {layers.start}:{layers.stop}")

@@ -1,0 +1,210 @@
+"""Per-peer quotas on a node's KV cache, sessions, streams and unary RPCs.
+
+    a known peer         at most `peer_share` of each resource
+    an unknown peer      at most half of that, until it has completed a session
+    all unknown peers    at most three quarters together, so that new identities, which are free, cannot lock others out
+
+A growing session may exceed its peer's share of the KV cache while capacity is spare; see `KvBudget`.
+
+Streams can last for hours, so they have their own pool. Gossip uses short unary RPCs, so no number of open streams makes a node
+appear dead to its swarm.
+"""
+
+import asyncio
+from collections import Counter, OrderedDict
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from dsd_core.errors import OutOfCapacity, Refused, UsageError
+from dsd_core.membership.ids import PeerId
+from dsd_node.limits.kv_budget import UNKNOWN_PEERS_SHARE, KvBudget, share_of
+from dsd_node.limits.retry_hints import RETRY_SECONDS as RETRY_SECONDS
+from dsd_node.limits.retry_hints import Refusals
+
+MAX_SESSIONS = 128
+"""The maximum number of sessions on a node. The KV budget is capped at this many full-length contexts."""
+MAX_CALLS = 1024
+"""The maximum number of concurrent streams on a node and, separately, of concurrent unary RPCs."""
+PEER_SHARE = 0.25
+"""The default quota of one peer, as a fraction of a node's KV cache, sessions and concurrent RPCs."""
+MAX_KNOWN_PEERS = 4096
+"""The maximum number of peers remembered as having completed a session. The least recently seen one is evicted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The resource totals that a node divides among its peers."""
+
+    kv_bytes: int = 0
+    """The initial KV cache budget in bytes; see `Quotas.grant`."""
+    sessions: int = MAX_SESSIONS
+    calls: int = MAX_CALLS
+    """The limit on concurrent streams and, separately, on concurrent unary RPCs."""
+    peer_share: float = PEER_SHARE
+
+    def __post_init__(self) -> None:
+        if not 0 < self.peer_share <= 1:
+            raise UsageError(f"a peer's share is {self.peer_share}; it must be above 0 and at most 1")
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """An amount that a peer has acquired from a pool. It must be released exactly once."""
+
+    peer: PeerId
+    amount: int
+    stranger: bool
+    pool: "Pool"
+
+
+class Pool:
+    """A limited resource with a quota for each peer."""
+
+    def __init__(self, unit: str, total: int, peer_share: float) -> None:
+        self._unit = unit
+        self.total = total
+        self._peer_share = peer_share
+        self._held: Counter[PeerId] = Counter()
+        self._in_use = 0
+        self._held_by_unknown = 0
+        self._refusals = Refusals()
+
+    @property
+    def free(self) -> int:
+        return self.total - self._in_use
+
+    def claim(self, peer: PeerId, amount: int, *, stranger: bool) -> Claim:
+        """Acquire `amount` for `peer`, or raise OutOfCapacity. The error has a retry hint unless `amount` can never fit."""
+        share = share_of(self.total, self._peer_share, stranger=stranger)
+        if amount > share:
+            raise OutOfCapacity(f"you may hold {share} {self._unit} here, not {amount}; ask for less, or another node")
+        if self._held[peer] + amount > share:
+            raise self._refusals.later(f"you hold {self._held[peer]} {self._unit} here, and may hold {share}", peer)
+        if self._in_use + amount > self.total:
+            raise self._refusals.later(f"the node has allocated {self._in_use} of {self.total} {self._unit}")
+        if stranger and self._held_by_unknown + amount > self.total * UNKNOWN_PEERS_SHARE:
+            raise self._refusals.later(
+                f"unknown peers hold {self._held_by_unknown} of {self.total} {self._unit}; the rest is reserved"
+            )
+        self._account(claim := Claim(peer, amount, stranger, self), +1)
+        return claim
+
+    def release(self, claim: Claim) -> None:
+        self._account(claim, -1)
+        self._refusals.freed(claim.peer, holds_more=self._held[claim.peer] > 0)
+        if not self._held[claim.peer]:
+            del self._held[claim.peer]
+
+    def _account(self, claim: Claim, sign: int) -> None:
+        self._held[claim.peer] += sign * claim.amount
+        self._in_use += sign * claim.amount
+        self._held_by_unknown += sign * claim.amount * claim.stranger
+
+
+class Quotas:
+    """Tracks each peer's use of a node's resources. Every claim must be released here, even after a failure."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._memory = KvBudget(limits.kv_bytes, limits.peer_share)
+        self._memory_refusals = Refusals()
+        self._growing: dict[bytes, asyncio.Future[None]] = {}
+        """A future for each session that is waiting for more KV capacity."""
+        self._session_slots = Pool("sessions", limits.sessions, limits.peer_share)
+        self._streams = Pool("streams", limits.calls, limits.peer_share)
+        self._calls = Pool("calls", limits.calls, limits.peer_share)
+        self._sessions: dict[bytes, Claim] = {}
+        self._known: OrderedDict[PeerId, None] = OrderedDict()
+
+    def grant(self, kv_bytes: int) -> None:
+        """Set the KV cache budget in bytes, which is known only after the weights have been loaded."""
+        self._memory.total = kv_bytes
+
+    def __contains__(self, session_id: bytes) -> bool:
+        """Return whether a session with this id is open or being opened."""
+        return session_id in self._sessions
+
+    @property
+    def sessions(self) -> int:
+        """The number of sessions that are open or being opened."""
+        return len(self._sessions)
+
+    @property
+    def total_bytes(self) -> int:
+        """The node's total KV cache budget in bytes."""
+        return self._memory.total
+
+    @property
+    def free_bytes(self) -> int:
+        return self._memory.free
+
+    def max_reservation(self, peer: PeerId) -> int:
+        """Return the maximum bytes of KV cache that one session of `peer` may reserve."""
+        return self._memory.max_reservation(stranger=peer not in self._known)
+
+    def open_session(self, session_id: bytes, owner: PeerId, first: int, most: int | None = None) -> None:
+        """Admit a session with `first` bytes of KV cache, which may grow to `most`. Raises OutOfCapacity if it does not fit."""
+        stranger = owner not in self._known
+        place = self._session_slots.claim(owner, 1, stranger=stranger)
+        try:
+            full = self._memory.open(session_id, self._memory.ask(owner, first, most, stranger=stranger))
+            if full is not None:
+                raise self._memory_refusals.later(full.why, owner if full.by_share else None)
+        except OutOfCapacity:
+            self._session_slots.release(place)
+            raise
+        self._sessions[session_id] = place
+
+    async def grow(self, session_id: bytes, nbytes: int) -> None:
+        """Wait until the session's allocation has grown to `nbytes` in total, which may require other sessions to finish.
+
+        A session may have only one such call pending. Raises OutOfCapacity beyond its reservation, and Refused if it is closed
+        while waiting.
+        """
+        if self._memory.grow(session_id, nbytes):
+            return
+        grown = self._growing[session_id] = asyncio.get_running_loop().create_future()
+        try:
+            await grown
+        except asyncio.CancelledError:
+            if self._growing.pop(session_id, None) is not None:
+                self._memory.stop_waiting(session_id)
+            raise
+
+    def close_session(self, session_id: bytes) -> None:
+        place = self._sessions.pop(session_id)
+        self._session_slots.release(place)
+        if (waiting := self._growing.pop(session_id, None)) is not None and not waiting.done():
+            waiting.set_exception(Refused("the session was closed while it waited for memory; open a new one"))
+        for grown_id in self._memory.close(session_id):
+            grown = self._growing.pop(grown_id)
+            if not grown.done():
+                grown.set_result(None)
+        self._memory_refusals.freed(place.peer, holds_more=self._memory.holds(place.peer) > 0)
+
+    def to_preempt(self, quiet: Sequence[bytes]) -> list[bytes]:
+        """Return the idle sessions to preempt for the oldest waiting session that this would unblock.
+
+        Earlier entries of `quiet` are preferred.
+        """
+        return next(filter(None, (self._memory.to_preempt(quiet, waiting) for waiting in self._memory.waiting)), [])
+
+    def to_preempt_for(
+        self, quiet: Sequence[bytes], session_id: bytes, owner: PeerId, first: int, most: int | None = None
+    ) -> list[bytes]:
+        """Return the idle sessions to preempt to admit a new session. Raises OutOfCapacity if it could never fit."""
+        asked = self._memory.ask(owner, first, most, stranger=owner not in self._known)
+        return self._memory.to_preempt(quiet, session_id, asked)
+
+    def begin_call(self, peer: PeerId, *, streams: bool) -> Claim:
+        """Count an RPC against the peer's quota and return a claim for `end_call`. Raises OutOfCapacity at the limit."""
+        return (self._streams if streams else self._calls).claim(peer, 1, stranger=peer not in self._known)
+
+    def end_call(self, claim: Claim) -> None:
+        claim.pool.release(claim)
+
+    def mark_known(self, peer: PeerId) -> None:
+        """Mark a peer as known because it has completed a session, which entitles it to the full quota."""
+        self._known[peer] = None
+        self._known.move_to_end(peer)
+        if len(self._known) > MAX_KNOWN_PEERS:
+            self._known.popitem(last=False)

@@ -1,0 +1,1 @@
+"""The node's gRPC services, and the interceptor that admits calls."""

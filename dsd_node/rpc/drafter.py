@@ -1,0 +1,140 @@
+"""The gRPC service of a drafter node, which runs a small draft model for clients that have none."""
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, TypeAlias
+
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.drafting.belief import Sharpness
+from dsd_core.decoding.drafting.contexts import Drafter
+from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
+from dsd_core.errors import ProtocolError, Refused, TimedOut
+from dsd_core.membership.ids import PeerId
+from dsd_core.model.drafter import ModelDrafter
+from dsd_core.model.interface import Model
+from dsd_core.model.tokenizer import vocabulary_hash
+from dsd_core.network.transport import Transport
+from dsd_core.wire import VERSIONS
+from dsd_core.wire.codec import SESSION_ID_BYTES, rule_from_wire
+from dsd_core.wire.drafts import TrunkReceiver, proposals_to_wire
+from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc
+from dsd_core.wire.versions import versions_from_wire
+from dsd_node.limits.quotas import Quotas
+from dsd_node.metrics import Metrics
+from dsd_node.rpc.stage import MAX_IDLE_SECONDS
+from dsd_node.stage.scheduler import Scheduler
+
+log = logging.getLogger(__name__)
+
+MAX_BRANCHES = 1024
+"""The maximum number of tokens beyond the context length that a session may reserve for branches of the draft tree."""
+
+
+Context: TypeAlias = Any
+"""The gRPC servicer context, whose type parameters differ between methods."""
+
+
+class DraftService(drafter_pb2_grpc.DraftServiceServicer):
+    """Serves draft requests. A session lasts as long as its stream, and the scheduler runs one request at a time."""
+
+    def __init__(
+        self,
+        source: Model,
+        engine: Scheduler,
+        transport: Transport,
+        quotas: Quotas,
+        metrics: Metrics | None = None,
+    ) -> None:
+        self._source = source
+        self._engine = engine
+        self._transport = transport
+        self._quotas = quotas
+        self._metrics = metrics or Metrics()
+        self._sharpness = Sharpness()
+        tokenizer = source.tokenizer()
+        self._vocabulary = bytes.fromhex(vocabulary_hash(tokenizer))
+        self._unpadded_size = max(tokenizer.get_vocab().values()) + 1
+        """The vocabulary size without padding ids. Those are never drafted, because the target model may have fewer."""
+
+    async def DescribeDrafter(
+        self, request: drafter_pb2.DescribeDrafterRequest, context: Context
+    ) -> drafter_pb2.DescribeDrafterResponse:
+        theirs = versions_from_wire(request.protocol_version, request.oldest_protocol_version)
+        VERSIONS.agree(theirs, peer="the caller")
+        return drafter_pb2.DescribeDrafterResponse(
+            protocol_version=VERSIONS.newest,
+            oldest_protocol_version=VERSIONS.oldest,
+            model=self._source.name,
+            vocabulary_hash=self._vocabulary,
+            vocab_size=self._source.shape.vocab_size,
+            max_positions=self._source.shape.max_positions,
+        )
+
+    async def StreamDrafts(
+        self, request_iterator: AsyncIterator[drafter_pb2.StreamDraftsRequest], context: Context
+    ) -> AsyncIterator[drafter_pb2.StreamDraftsResponse]:
+        owner = self._transport.caller(context)
+        first = await _next(request_iterator, MAX_IDLE_SECONDS)
+        if first is None or not first.HasField("open"):
+            raise ProtocolError("the first message of a draft stream must open its session")
+        idle_seconds = min(first.open.idle_seconds or MAX_IDLE_SECONDS, MAX_IDLE_SECONDS)
+        async with self._session(owner, first.open) as drafter:
+            yield drafter_pb2.StreamDraftsResponse()
+            trunk = TrunkReceiver(first.open.capacity, self._engine.span.vocab_size)
+            while request := await _next(request_iterator, idle_seconds):
+                yield await self._draft(drafter, trunk, request.contexts)
+                self._quotas.mark_known(owner)
+
+    async def _draft(
+        self, drafter: Drafter, trunk: TrunkReceiver, message: drafter_pb2.DraftContexts
+    ) -> drafter_pb2.StreamDraftsResponse:
+        contexts = trunk.from_wire(message)
+        steps, candidates, least = message.steps, message.candidates, message.least
+        asked_at = time.perf_counter()
+        proposals = await self._engine.run(
+            lambda: drafter.propose(contexts, steps=steps, candidates=candidates, least=least)
+        )
+        self._metrics.on_drafted(time.perf_counter() - asked_at)
+        return proposals_to_wire(proposals)
+
+    @asynccontextmanager
+    async def _session(self, owner: PeerId, request: drafter_pb2.OpenDrafts) -> AsyncIterator[Drafter]:
+        """Open a drafting session and yield its drafter. The quota is checked first, so a refused peer costs no compute."""
+        rule = rule_from_wire(request.sampling)
+        capacity, most = request.capacity, self._source.shape.max_positions + MAX_BRANCHES
+        if not 0 < capacity <= most:
+            raise Refused(f"the drafter supports 1 to {most} tokens, not {capacity}; ask for fewer")
+        session_id = secrets.token_bytes(SESSION_ID_BYTES)
+        self._quotas.open_session(session_id, owner, self._engine.span.kv_bytes(capacity))
+        try:
+            drafter = await self._engine.run(lambda: self._drafter(rule, capacity))
+            log.info("drafting session %s opened: %d tokens", session_id.hex()[:8], capacity)
+            try:
+                yield drafter
+            finally:
+                await self._engine.release(drafter)
+        finally:
+            self._quotas.close_session(session_id)
+            log.info("drafting session %s closed", session_id.hex()[:8])
+
+    def _drafter(self, rule: ChoiceRule, capacity: int) -> Drafter:
+        positions = self._source.shape.max_positions
+        model = ModelDrafter(
+            self._engine.span, rule, capacity, positions=positions, sharpness=self._sharpness, vocab_size=self._unpadded_size
+        )
+        return MultiStep(WithNgrams(model))
+
+
+async def _next(
+    requests: AsyncIterator[drafter_pb2.StreamDraftsRequest], seconds: float
+) -> drafter_pb2.StreamDraftsRequest | None:
+    """Return the next message of a stream, or None at its end. Raises TimedOut after `seconds`."""
+    try:
+        async with asyncio.timeout(seconds):
+            return await anext(requests, None)
+    except TimeoutError:
+        raise TimedOut(f"the session was closed after {seconds:.0f} idle seconds; open a new one") from None

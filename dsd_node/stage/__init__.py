@@ -1,0 +1,1 @@
+"""A pipeline stage: continuous batching, chunked prefill, KV cache allocation and prefix caching."""

@@ -1,0 +1,71 @@
+"""Calibration: a node times synthetic passes before it serves, and again when it is first idle."""
+
+import asyncio
+import logging
+import random
+import sys
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
+
+from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_core.network.cpu_tag import machine_secret_file
+from dsd_node.stage.pass_costs import ROW_COUNTS
+from dsd_node.stage.scheduler import Scheduler
+
+log = logging.getLogger(__name__)
+
+BUDGET_SECONDS = 1.0
+"""The compute time of one calibration. Passes of one and two rows are timed once even if they take longer."""
+MAX_SWEEPS = 2
+LOCK_SECONDS = 4.0
+"""The longest wait for other nodes of this machine to finish calibrating."""
+IDLE_SECONDS = (20.0, 40.0)
+"""The range of idle time before the second calibration. It is random so that nodes started together spread out."""
+
+
+async def calibrate(engine: Scheduler) -> None:
+    """Time passes of increasing size until the budget is spent or a request arrives."""
+    frames_before, remaining = engine.frames_submitted, BUDGET_SECONDS
+    async with _machine_lock() if engine.uses_cpu else nullcontext():
+        for sweep in range(MAX_SWEEPS):
+            row_seconds = engine.row_seconds
+            for rows in ROW_COUNTS:
+                is_required = sweep == 0 and rows <= 2
+                if engine.frames_submitted != frames_before or (rows * row_seconds > remaining and not is_required):
+                    break
+                try:
+                    seconds = await engine.probe(rows)
+                except OutOfCapacity:
+                    break
+                remaining -= seconds
+                row_seconds = seconds / rows
+
+
+async def recalibrate_when_idle(engine: Scheduler) -> None:
+    """Calibrate once more, because other nodes may have been loading their weights the first time."""
+    frames_before = None
+    while frames_before != engine.frames_submitted:
+        frames_before = engine.frames_submitted
+        await asyncio.sleep(random.uniform(*IDLE_SECONDS))
+    try:
+        await calibrate(engine)
+    except DsdError as error:  # The health service reports a broken backend.
+        log.debug("calibration failed: %s", error)
+
+
+@asynccontextmanager
+async def _machine_lock() -> AsyncIterator[None]:
+    """Let the nodes of one machine calibrate in turn. Proceed without the lock if it is unavailable."""
+    with ExitStack() as held:
+        if sys.platform != "win32":
+            import fcntl
+
+            with suppress(OSError, TimeoutError):
+                file = held.enter_context(machine_secret_file().open("rb"))
+                async with asyncio.timeout(LOCK_SECONDS):
+                    while True:
+                        with suppress(BlockingIOError):
+                            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                            break
+                        await asyncio.sleep(0.02)
+        yield

@@ -1,0 +1,224 @@
+"""The KV cache allocator: a session's cache is allocated when it opens, grows with it, and becomes a cached prefix at its end.
+
+    claim --> allocated --> grown --> cached or freed
+      \\--> cancelled
+
+The prefix cache uses only memory that sessions leave free, so `Quotas` does not account for it.
+"""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from weakref import WeakKeyDictionary
+
+from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
+from dsd_core.errors import DsdError, PeerLost
+from dsd_core.membership.ids import PeerId
+from dsd_core.model.interface import SessionKvCache
+from dsd_node.limits.quotas import Quotas
+from dsd_node.stage.prefix_cache import CachedPrefix, Caller, PrefixCache
+from dsd_node.stage.scheduler import Scheduler
+from dsd_node.stage.session import ServedSession
+
+log = logging.getLogger(__name__)
+
+GROWTH_TOKENS = 256
+"""The headroom in tokens that is added whenever a KV cache grows. With less, a session would grow and possibly wait more often;
+with more, it would hold capacity that others could use."""
+
+
+@dataclass(frozen=True, slots=True)
+class KvRequest:
+    """A new session's request for KV cache."""
+
+    owner: PeerId
+    initial_tokens: int
+    """The KV capacity to allocate immediately, in tokens."""
+    max_tokens: int | None
+    """The KV capacity that the session may grow to, in tokens; None for a fixed size."""
+    caller: Caller | None = None
+    """The caller whose prefix cache entries the session uses; None disables prefix caching for it."""
+    prefix: PrefixHashes = PrefixHashes()  # noqa: RUF009  # frozen
+    """The prefix hashes of the prompt, to look up in the prefix cache."""
+    is_expected: bool = False
+    """Whether opening must fail unless the whole prefix is cached."""
+
+
+@dataclass(slots=True)
+class KvClaim:
+    """KV capacity that is reserved for a new session. It must be either allocated or cancelled."""
+
+    session_id: bytes
+    wanted: KvRequest
+    first: int
+    """The initial KV capacity that is reserved, in tokens."""
+    context: CachedPrefix | None
+    """The cached prefix that the session starts from, or None on a cache miss."""
+    cached_tokens: int
+    """The number of prompt tokens found in the prefix cache."""
+    takes_context: bool
+    """Whether the session takes over the cached prefix instead of copying it."""
+    is_lost: bool = False
+    """Whether the request was cancelled while taking over the cached prefix, in which case the scheduler frees it."""
+    numbering: int = 0
+    """The number of times that the cached prefix's tree tokens had been renumbered when the claim was made."""
+
+    @property
+    def tokens(self) -> Sequence[int]:
+        """The prompt tokens found in the prefix cache."""
+        return self.context.text.tokens[: self.cached_tokens].tolist() if self.context else ()
+
+
+class KvAllocator:
+    """Allocates, grows and frees the KV caches of a node's sessions, and owns its prefix cache."""
+
+    def __init__(self, engine: Scheduler, quotas: Quotas, keep_seconds: float) -> None:
+        """Create the allocator. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
+        self._engine = engine
+        self._quotas = quotas
+        self.kept = PrefixCache(keep_seconds)
+        self._renumberings: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
+        """The number of times that each KV cache's tree tokens were renumbered. Renumbering invalidates a planned copy."""
+
+    def claim(self, session_id: bytes, wanted: KvRequest, open_prompts: Sequence[CachedPrefix] = ()) -> KvClaim:
+        """Look up the prefix cache and reserve KV capacity for a new session.
+
+        Raises OutOfCapacity if it does not fit, or PeerLost if a required prefix is no longer cached.
+        """
+        context, read = self.kept.match(wanted.caller, wanted.prefix, open_prompts) if wanted.caller else (None, 0)
+        if wanted.is_expected and read < len(wanted.prefix):
+            raise _prefix_evicted()
+        first = self._initial_tokens(wanted, read, context)
+        self._quotas.open_session(session_id, wanted.owner, *self._nbytes(first, wanted.max_tokens))
+        takes_context = context is not None and context in self.kept and self._may_take(context, read)
+        if takes_context and context is not None:
+            self.kept.take(context, read)
+        numbering = self._renumberings.get(context.memory, 0) if context else 0
+        return KvClaim(session_id, wanted, first, context, read, takes_context, numbering=numbering)
+
+    def _may_take(self, context: CachedPrefix, read: int) -> bool:
+        """Return whether a session may take over a cached prefix instead of copying its first `read` tokens.
+
+        A user who regenerates a completion or edits a message may return to the original. An unmatched suffix is therefore
+        discarded only if it is shorter than a block and there is no capacity for both versions.
+        """
+        rest = len(context.text) - read
+        return rest == 0 or (rest < BLOCK and context.memory.nbytes > self._quotas.free_bytes)
+
+    def to_preempt_for(self, session_id: bytes, wanted: KvRequest, quiet: Sequence[bytes]) -> Sequence[bytes]:
+        """Return the idle sessions in `quiet` that must be preempted to admit a new session."""
+        nbytes = self._nbytes(self._initial_tokens(wanted, 0), wanted.max_tokens)
+        return self._quotas.to_preempt_for(quiet, session_id, wanted.owner, *nbytes)
+
+    async def open(self, claim: KvClaim) -> SessionKvCache:
+        """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
+        span, context = self._engine.span, claim.context
+        await self._evict_to_fit(claim.wanted.owner, spared=context)
+        if context is None:
+            return await self._engine.reserve(claim.first)
+
+        def copy() -> SessionKvCache:
+            if not context.memory.closed and self._renumberings.get(context.memory, 0) == claim.numbering:
+                line = context.nodes[: claim.cached_tokens] if context.nodes else range(1, claim.cached_tokens + 1)
+                with suppress(DsdError):
+                    return span.copy(context.memory, line, claim.first)
+            if claim.wanted.is_expected:
+                raise _prefix_evicted()
+            claim.context, claim.cached_tokens = None, 0
+            return span.reserve(claim.first)
+
+        if not claim.takes_context:  # the prefix may be evicted or changed before the copy runs
+            return await self._engine.allocate_with(copy)
+
+        def resume() -> SessionKvCache:
+            span.resume(context.memory, claim.cached_tokens, claim.first)
+            return context.memory
+
+        try:
+            return await self._engine.allocate_with(resume)
+        except asyncio.CancelledError:
+            claim.is_lost = True
+            raise
+
+    def cancel(self, claim: KvClaim) -> None:
+        self._quotas.close_session(claim.session_id)
+        if claim.takes_context and claim.context is not None:
+            self.kept.end(claim.context.memory)
+            if not claim.is_lost:
+                self.kept.put_back(claim.context)
+
+    async def grow(self, claim: KvClaim, memory: SessionKvCache, needed: int) -> None:
+        """Grow a session's KV cache to `needed` tokens plus headroom, waiting for other sessions to finish if necessary."""
+        assert claim.wanted.max_tokens is not None, "only sessions that grow ask for it"
+        nodes, span = min(claim.wanted.max_tokens, needed + GROWTH_TOKENS), self._engine.span
+        await self._quotas.grow(claim.session_id, span.kv_bytes(nodes))
+        await self._evict_to_fit(claim.wanted.owner)
+        await self._engine.run(lambda: span.grow(memory, nodes))
+
+    async def end(self, session_id: bytes, session: ServedSession) -> int:
+        """Move a closed session's KV cache into the prefix cache, or free it. Return the number of tokens cached."""
+        self.kept.end(session.memory)
+        kept = await self._cache_prefix(session)
+        if not kept:
+            await self._engine.release(session.memory)
+        self._quotas.close_session(session_id)
+        await self._evict_to_fit(session.owner)
+        return kept
+
+    async def drop_expired(self, now: float) -> None:
+        """Evict expired prefixes, and any that exceed the free capacity, such as one that was spared to be copied."""
+        await self._free(self.kept.pop_expired(now))
+        await self._evict_to_fit()
+
+    async def drop_all(self) -> None:
+        await self._free(self.kept.clear())
+
+    async def _cache_prefix(self, session: ServedSession) -> int:
+        caller, memory = session.caller, session.memory
+        if caller is None or memory.closed or not (session.has_computed or session.goes_on):
+            return 0
+        line, tokens = await session.committed_path()
+        if not line:
+            return 0
+
+        def keep() -> None:
+            self._renumberings[memory] = self._renumberings.get(memory, 0) + 1
+            self._engine.span.keep(memory, line)
+
+        try:
+            await self._engine.run(keep)
+        except DsdError as error:
+            log.info("a session's prefix was not cached: %s", error)
+            return 0
+        if memory.closed or session.caller is None:  # the backend could not retain it, or the node is draining
+            return 0
+        await self._free(self.kept.insert(CachedPrefix(caller, HashedTokens(tokens), memory, session.last_frame_at)))
+        return len(line)
+
+    def _initial_tokens(self, wanted: KvRequest, read: int, context: CachedPrefix | None = None) -> int:
+        """Return a session's initial KV capacity in tokens: enough for its cached prefix and its first frame.
+
+        Enlarging a long cached prefix may move it in memory, so that is deferred until the capacity is needed.
+        """
+        if wanted.max_tokens is None:
+            return wanted.initial_tokens
+        held, needed = context.memory.capacity if context else 0, read + GROWTH_TOKENS
+        return min(wanted.max_tokens, max(wanted.initial_tokens, min(held, needed) if held >= read + BLOCK else needed))
+
+    def _nbytes(self, first: int, most: int | None) -> tuple[int, int | None]:
+        """Convert a session's initial and maximum KV capacity from tokens to bytes."""
+        kv_bytes = self._engine.span.kv_bytes
+        return kv_bytes(first), kv_bytes(most) if most else None
+
+    async def _evict_to_fit(self, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> None:
+        await self._free(self.kept.evict(self.kept.nbytes - self._quotas.free_bytes, peer, spared))
+
+    async def _free(self, contexts: Sequence[CachedPrefix]) -> None:
+        if contexts:  # one job for all: the entries are untracked now, so a cancellation in between would leak them
+            await self._engine.release(*(context.memory for context in contexts))
+
+
+def _prefix_evicted() -> PeerLost:
+    return PeerLost("the cached prefix was evicted; open the session without it")

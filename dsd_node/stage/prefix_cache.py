@@ -1,0 +1,132 @@
+"""The prefix cache: KV caches of closed sessions, reused by later sessions that start with the same tokens.
+
+Each entry belongs to one caller, identified by its authenticated peer id and a tag. No other caller can use or detect it.
+Cached prefixes count as free KV capacity and are evicted when sessions need it. The requesting peer's entries go first, and
+among those the oldest of the caller that holds the most, so one caller's many conversations do not evict those of others.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_core.membership.ids import PeerId
+from dsd_core.model.interface import SessionKvCache
+
+MAX_CACHED_PREFIXES = 256
+"""The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses its oldest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The owner of a cached prefix: a peer, and a tag that separates that peer's users."""
+
+    peer: PeerId
+    tag: bytes
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class CachedPrefix:
+    """A cached prefix: a token sequence and its KV cache, in which the tree tokens are numbered 1, 2, ... from the root."""
+
+    caller: Caller
+    text: HashedTokens
+    memory: SessionKvCache
+    since: float
+    nodes: Sequence[int] | None = None
+    """The ids of the tree tokens, if they belong to an open session and so have not been renumbered yet."""
+
+
+class PrefixCache:
+    """A node's prefix cache. Methods that evict entries return them, and the calling code must free their KV caches."""
+
+    def __init__(self, seconds: float) -> None:
+        """Create a cache whose entries expire after `seconds`; 0 disables prefix caching."""
+        self.seconds = seconds
+        self._contexts: list[CachedPrefix] = []
+        """The cached prefixes, oldest first."""
+        self._taken: list[CachedPrefix] = []
+        """Prefixes that open sessions have taken over. Others may still copy them, since prompts are often repeated."""
+
+    def __len__(self) -> int:
+        return len(self._contexts)
+
+    def __contains__(self, context: CachedPrefix) -> bool:
+        return context in self._contexts
+
+    @property
+    def nbytes(self) -> int:
+        return sum(context.memory.nbytes for context in self._contexts)
+
+    def insert(self, context: CachedPrefix) -> list[CachedPrefix]:
+        """Insert a prefix. Evict and return the caller's entries that it extends, and one entry if the cache is full."""
+        replaced = [old for old in self._owned_by(context.caller, self._contexts) if context.text.starts_with(old.text)]
+        dropped = self._drop(replaced)
+        self._contexts.append(context)
+        if len(self._contexts) > MAX_CACHED_PREFIXES:
+            most = Counter(each.caller for each in self._contexts)
+            dropped += self._drop([max(self._contexts, key=lambda each: most[each.caller])])
+        return dropped
+
+    def match(
+        self, caller: Caller, beginning: PrefixHashes, open_prompts: Sequence[CachedPrefix] = ()
+    ) -> tuple[CachedPrefix | None, int]:
+        """Return the caller's entry that shares the longest prefix with `beginning`, and that length in tokens.
+
+        An entry that a session has taken over, or one of `open_prompts`, can only be copied.
+        """
+        contexts = self._owned_by(caller, (*self._contexts, *self._taken, *open_prompts))
+        found = [(context.text.match_length(beginning), context) for context in contexts]
+        length, context = max(found, key=lambda each: each[0], default=(0, None))
+        return (context, length) if length else (None, 0)
+
+    def take(self, context: CachedPrefix, read: int) -> None:
+        """Hand an entry over to a session. Its first `read` tokens remain available for copying until `end` is called."""
+        self._contexts.remove(context)
+        self._taken.append(replace(context, text=HashedTokens(context.text.tokens[:read])))
+
+    def end(self, memory: SessionKvCache) -> None:
+        """Stop offering copies of the prefix that the session with this KV cache took over, if any."""
+        self._taken = [context for context in self._taken if context.memory is not memory]
+
+    def put_back(self, context: CachedPrefix) -> None:
+        """Reinsert an entry whose session failed to open."""
+        self._contexts.append(context)
+
+    def pop_expired(self, now: float) -> list[CachedPrefix]:
+        """Remove and return the entries that have expired or whose KV cache the backend has freed."""
+        return self._drop(
+            [context for context in self._contexts if context.memory.closed or now - context.since >= self.seconds]
+        )
+
+    def evict(self, nbytes: int, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> list[CachedPrefix]:
+        """Evict and return entries until `nbytes` are freed for a session of `peer`, or none are left.
+
+        `spared` is never evicted, because the session is about to copy it.
+        """
+        if nbytes <= 0:
+            return []
+        found: list[CachedPrefix] = []
+        left = [context for context in self._contexts if context is not spared]
+        held = Counter[Caller]()
+        for context in left:
+            held[context.caller] += context.memory.nbytes
+        while left and nbytes > 0:
+            found.append(context := max(left, key=lambda each: (each.caller.peer == peer, held[each.caller])))
+            left.remove(context)
+            held[context.caller] -= context.memory.nbytes
+            nbytes -= context.memory.nbytes
+        return self._drop(found)
+
+    def clear(self) -> list[CachedPrefix]:
+        return self._drop(list(self._contexts))
+
+    @staticmethod
+    def _owned_by(caller: Caller, contexts: Sequence[CachedPrefix]) -> Iterator[CachedPrefix]:
+        """Yield the caller's entries, skipping those whose KV cache the backend has freed."""
+        return (context for context in contexts if context.caller == caller and not context.memory.closed)
+
+    def _drop(self, contexts: Sequence[CachedPrefix]) -> list[CachedPrefix]:
+        dropped = [context for context in self._contexts if context in contexts]
+        self._contexts = [context for context in self._contexts if context not in contexts]
+        return dropped

@@ -1,0 +1,338 @@
+"""One session on a pipeline stage: its frames are received, scheduled and forwarded.
+
+    upstream --> tree, inbox --> scheduler --> downstream, or verdicts to the client
+
+A session lasts as long as its stream of frames. Closing that stream closes the session on all later stages of the lane.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.frames import NO_TIME, Frame
+from dsd_core.decoding.ids import ROOT, TreeTokenId
+from dsd_core.decoding.prefix_hashes import HashedTokens
+from dsd_core.decoding.stage_tree import StageTree
+from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut
+from dsd_core.grammar.matcher import Matcher
+from dsd_core.membership.ids import PeerId
+from dsd_core.model.interface import SessionKvCache
+from dsd_core.tasks import cancel_all, first_of
+from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
+from dsd_core.wire.hidden import HiddenStates, hidden_from_wire, hidden_to_wire
+from dsd_core.wire.v1 import stage_pb2
+from dsd_node.metrics import Metrics
+from dsd_node.stage.downstream import Downstream
+from dsd_node.stage.inbox import InboundFrame, Inbox
+from dsd_node.stage.prefix_cache import CachedPrefix, Caller
+from dsd_node.stage.run_ahead import RunAhead
+from dsd_node.stage.scheduler import SLOW_CHUNK_TOKENS, SOLO_CHUNK_TOKENS, Computed, Scheduler, kv_cache_lost
+
+MAX_VERDICT_BATCHES = 256
+"""The maximum number of verdict batches queued for the client. A full queue pauses the session's frames."""
+FIRST_FRAME_SECONDS = 60.0
+"""Seconds that a new session keeps its KV cache without a first frame. Until a stream is attached, only this timeout detects a
+client that has gone."""
+
+
+KEEPALIVE_SECONDS = 1.0
+"""Seconds between the keepalives of a session that is waiting for KV capacity."""
+Grow = Callable[[int], Coroutine[Any, Any, None]]
+"""A coroutine function that grows a session's KV cache to hold at least the given number of tokens."""
+END_SECONDS = 1.0
+"""Seconds to wait, after a session's stream ends, for its owner to report the last committed token."""
+
+
+class ServedSession:
+    """A session's token tree, KV cache and frame-processing tasks. Exactly one of `downstream` and `rule` is set."""
+
+    def __init__(
+        self,
+        engine: Scheduler,
+        memory: SessionKvCache,
+        *,
+        owner: PeerId,
+        upstream: PeerId,
+        downstream: Downstream | None,
+        rule: ChoiceRule | None,
+        matcher: Matcher | None,
+        metrics: Metrics,
+        idle_seconds: float,
+        now: float,
+        caller: Caller | None = None,
+        read: Sequence[int] = (),
+        most: int | None = None,
+        grow: Grow | None = None,
+        reports_prefill: bool = False,
+    ) -> None:
+        """Create a session whose KV cache already contains the tokens `read`.
+
+        When it closes, its prefix is cached for `caller`, unless that is None. `grow` extends the KV cache up to `most` tokens;
+        without these two arguments its size is fixed.
+        """
+        self.owner = owner
+        """The peer that opened the session. Only this peer may read its verdicts or close it."""
+        self.upstream = upstream
+        """The only peer that may send frames to this session."""
+        self.caller = caller
+        self.draining = False
+        """Whether this stage is draining. The flag is attached to all outgoing frames and verdicts."""
+        self.idle_seconds = idle_seconds
+        self.last_frame_at = now
+        """The event loop time at which a frame last arrived or finished."""
+        self.progress_at = now
+        """The event loop time of the last commit, or of the last keepalive from an earlier stage."""
+        self.frames_here = 0
+        """The number of this session's frames that are queued or running."""
+        self.has_computed = False
+        """Whether this stage has computed at least one of the session's frames."""
+        self.goes_on = len(read) > 0
+        """Whether the session started from a cached prefix, which is worth caching again even if nothing was added."""
+        self._engine = engine
+        self.memory = memory
+        self._downstream = downstream
+        self._rule = rule
+        self._matcher = matcher
+        """The matcher for constrained decoding. Only the compute thread uses it."""
+        self._metrics = metrics
+        self._tree = StageTree(most or memory.capacity, read)
+        self._grow = grow
+        self._committed_to = TreeTokenId(len(read))
+        self._end: asyncio.Future[TreeTokenId | None] = asyncio.get_running_loop().create_future()
+        """Resolves to the id of the last committed tree token when the owner reports it."""
+        self._computed_to: TreeTokenId | None = None
+        """The id of the last tree token that this stage computed."""
+        self._reports_prefill = reports_prefill
+        self._prefilled_to = TreeTokenId(len(read))
+        """The id of the last tree token that was cached, or computed without a verdict."""
+        self._prompt: CachedPrefix | None = None
+        """The prefilled prompt as a prefix cache entry, built when another session first looks for it."""
+        self._served = asyncio.Event()
+        """Set whenever no stream of frames is being served for this session."""
+        self._served.set()
+        self._ahead = RunAhead(engine, memory, rule, matcher)
+        self._inbox = Inbox()
+        self._verdicts: asyncio.Queue[stage_pb2.StreamVerdictsResponse | DsdError] = asyncio.Queue(MAX_VERDICT_BATCHES)
+        self._attached = False
+        self._has_verdict_reader = False
+        self._closed: asyncio.Future[DsdError] = asyncio.get_running_loop().create_future()
+
+    def attach(self) -> None:
+        """Claim the session for a stream of frames. Raises Refused if another has it."""
+        if self._attached:
+            raise Refused("the session already has a stream of frames; open a session of your own")
+        self._attached = True
+        self._served.clear()
+
+    async def serve(self, requests: AsyncIterator[stage_pb2.StreamFramesRequest], first: stage_pb2.StreamFramesRequest) -> None:
+        """Process the attached stream's frames until it ends. If the session ends first, raise the reason."""
+        jobs = [self._read(requests, first), self._compute(), self.until_closed()]
+        if self._downstream is not None:
+            jobs += [self._downstream.watch(), self._downstream.watch_writes()]
+        try:
+            try:
+                await first_of(*jobs)
+            finally:
+                await self._ahead.close()
+        finally:
+            self._served.set()
+
+    async def verdicts(self) -> AsyncIterator[stage_pb2.StreamVerdictsResponse]:
+        """Yield batches of verdicts for the client, and finally raise the error that ended the session."""
+        if self._rule is None:
+            raise Refused("this stage is not the last of the session's lane, so it gives no verdicts")
+        if self._has_verdict_reader:
+            raise Refused("the session's verdicts are being read already; open a session of your own")
+        self._has_verdict_reader = True
+        while True:
+            batch = await self._verdicts.get()
+            if isinstance(batch, DsdError):
+                raise batch
+            yield batch
+
+    def prune(self, nodes: Sequence[int]) -> None:
+        """Skip these refuted drafts unless their pass has begun. Raises ProtocolError if there are too many."""
+        if len(nodes) > MAX_FRAME_ROWS:
+            raise ProtocolError(f"a message prunes at most {MAX_FRAME_ROWS} tree tokens, not {len(nodes)}")
+        self._tree.prune(map(TreeTokenId, nodes))
+
+    @property
+    def is_advancing(self) -> bool:
+        """Whether queued frames will be computed. Waits for memory and for the next stage have deadlines of their own."""
+        return not self._engine.has_stalled and not self._verdicts.full()
+
+    def prompt(self) -> CachedPrefix | None:
+        """Return what has been prefilled so far, for other sessions of the same caller to copy."""
+        if self.caller is None or self._prefilled_to not in self._tree:
+            return None
+        if self._prompt is None:
+            nodes, tokens = self._tree.line(self._prefilled_to)
+            self._prompt = CachedPrefix(self.caller, HashedTokens(tokens), self.memory, self.last_frame_at, nodes)
+        return self._prompt
+
+    def ends_at(self, node: TreeTokenId) -> None:
+        """Record the last tree token that the owner committed before closing the session."""
+        if not self._end.done():
+            self._end.set_result(node or None)
+
+    async def committed_path(self) -> tuple[list[TreeTokenId], NDArray[np.int64]]:
+        """Return the ids and tokens of a closed session's committed path, as far as it is in the KV cache.
+
+        The stream may end before the owner reports the last committed token, so wait up to END_SECONDS for that. Without it,
+        return the path computed so far: a client that gave up during a long prefill is likely to retry.
+        """
+        await self._served.wait()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(END_SECONDS):
+                if end := await self._end:
+                    return self._tree.line(end)
+        return self._tree.line(self._computed_to)
+
+    def forget(self) -> None:
+        """Drop the token tree to free its memory. gRPC keeps this session alive in a traceback until another stream ends."""
+        self._tree, self._prompt = StageTree(0), None
+
+    async def close(self, reason: DsdError) -> None:
+        """Stop all of the session's work, without freeing its KV cache. Repeated calls have no effect."""
+        if self._closed.done():
+            return
+        self._closed.set_result(reason)
+        if self._downstream is not None:
+            self._downstream.close()
+        if self._verdicts.full():
+            self._verdicts.get_nowait()
+        self._verdicts.put_nowait(reason)
+
+    def overdue(self, now: float) -> DsdError | None:
+        """Return the error to close the session with if it has idled too long or lost its KV cache, or else None."""
+        if self.memory.closed:
+            return kv_cache_lost()
+        limit = self.idle_seconds if self._attached else min(self.idle_seconds, FIRST_FRAME_SECONDS)
+        if now - self.last_frame_at > limit:
+            return TimedOut(f"the session was closed after {limit:.0f} idle seconds; open a new one")
+        return None
+
+    async def until_closed(self) -> None:
+        """Raise the reason for closing the session, once there is one."""
+        raise await asyncio.shield(self._closed)  # cancelling this job must not cancel the shared future
+
+    # -- in ------------------------------------------------------------------------------------------------------------
+
+    async def _read(
+        self, requests: AsyncIterator[stage_pb2.StreamFramesRequest], first: stage_pb2.StreamFramesRequest
+    ) -> None:
+        await self._accept(first.frame)
+        async for request in requests:
+            await self._accept(request.frame)
+
+    async def _accept(self, message: stage_pb2.Frame) -> None:
+        """Check and register a frame at arrival. A full inbox makes the sender wait."""
+        span = self._engine.span
+        self.last_frame_at = asyncio.get_running_loop().time()
+        self.frames_here += 1
+        if message.waiting:
+            self.progress_at = self.last_frame_at
+            return await self._inbox.put(InboundFrame(Frame((), ROOT), None, NO_TIME, message.draining, 0.0, is_waiting=True))
+        frame = frame_from_wire(message, vocab_size=span.vocab_size)
+        hidden = self._hidden(message, len(frame.nodes))
+        if frame.keep > self._committed_to:
+            self._committed_to, self.progress_at = frame.keep, self.last_frame_at
+        self._ahead.arrived(frame)
+        self._tree.register(frame)
+        now = time.perf_counter()  # a loop's own clock may tick in whole milliseconds
+        await self._inbox.put(InboundFrame(frame, hidden, time_from_wire(message), message.draining, now))
+
+    def _hidden(self, message: stage_pb2.Frame, rows: int) -> HiddenStates | None:
+        span = self._engine.span
+        if message.HasField("hidden") == span.starts:
+            raise ProtocolError("the first stage takes no hidden states, and every other stage requires them")
+        if span.starts:
+            return None
+        return hidden_from_wire(message.hidden, rows=rows, width=span.hidden_size, dtype=span.states)
+
+    # -- out -----------------------------------------------------------------------------------------------------------
+
+    async def _compute(self) -> None:
+        while True:
+            arrived = await self._inbox.get()
+            if arrived.is_waiting:
+                await self._send_keepalive(arrived)
+            elif ahead := await self._ahead.take(arrived.frame):
+                await self._on_computed(await ahead, arrived)
+            else:
+                await self._announce_slow_start(arrived)
+                for part in self._chunks(arrived):
+                    await self._ensure_capacity(part)
+                    given = part.frame, part.hidden, self._rule, self._matcher
+                    await self._on_computed(await self._engine.compute(self._tree, self.memory, *given), part)
+            self.frames_here -= 1
+            self.last_frame_at = asyncio.get_running_loop().time()
+
+    def _chunks(self, arrived: InboundFrame) -> Iterator[InboundFrame]:
+        """Split a long frame into prefill chunks, so that the next stage starts early. Their size adapts to other sessions."""
+        if len(arrived.frame.nodes) <= SLOW_CHUNK_TOKENS:
+            yield arrived
+            return
+        for part in arrived.chunks(max(SOLO_CHUNK_TOKENS, self._engine.chunk_tokens_for(self._tree))):
+            yield from part.chunks(self._engine.chunk_tokens_for(self._tree))
+
+    async def _announce_slow_start(self, arrived: InboundFrame) -> None:
+        """Keep later stages from closing the session while its first frame is still on the way."""
+        is_understood = self._grow is not None  # Sessions grow only where every peer knows the `waiting` field.
+        if is_understood and not self.has_computed and len(arrived.frame.nodes) * self._engine.row_seconds > KEEPALIVE_SECONDS:
+            await self._send_keepalive(arrived)
+
+    async def _on_computed(self, computed: Computed | None, arrived: InboundFrame) -> None:
+        self._metrics.on_scheduled(nodes=len(arrived.frame.nodes), alive=len(computed.frame.nodes) if computed else 0)
+        if computed is not None:
+            self.has_computed, self._computed_to = True, computed.frame.nodes[-1].id
+            self.last_frame_at = asyncio.get_running_loop().time()
+            if prefilled := [node.id for node in computed.frame.nodes if not node.wants_verdict]:
+                self._prefilled_to, self._prompt = prefilled[-1], None
+            self._ahead.begin(self._tree, arrived.frame, computed.verdicts)
+            since = time.perf_counter() - arrived.at
+            seconds = min(since, computed.seconds)  # a run-ahead pass starts before its frame arrives
+            self._metrics.on_computed(waited_seconds=since - seconds, seconds=seconds)
+            await self._forward(computed, arrived, seconds)
+
+    async def _ensure_capacity(self, arrived: InboundFrame) -> None:
+        """Grow the KV cache to fit a frame, sending keepalives down the lane while waiting for capacity."""
+        needed = self._tree.held + sum(node.id in self._tree for node in arrived.frame.nodes)
+        if needed <= self.memory.capacity or self._grow is None:
+            return
+        growing = asyncio.create_task(self._grow(needed))
+        try:
+            while not (await asyncio.wait([growing], timeout=KEEPALIVE_SECONDS))[0]:
+                await self._send_keepalive(arrived)
+        finally:
+            await cancel_all([growing])
+        growing.result()
+
+    async def _send_keepalive(self, arrived: InboundFrame) -> None:
+        draining = arrived.draining or self.draining
+        if self._downstream is not None:
+            await self._downstream.send(stage_pb2.Frame(waiting=True, draining=draining))
+        else:
+            await self._verdicts.put(stage_pb2.StreamVerdictsResponse(waiting=True, draining=draining))
+
+    async def _forward(self, computed: Computed, arrived: InboundFrame, seconds: float) -> None:
+        spent, draining = arrived.time.plus(seconds), arrived.draining or self.draining
+        if computed.hidden is not None and self._downstream is not None:
+            hidden = hidden_to_wire(computed.hidden)
+            self._metrics.on_sent(len(hidden.data))  # payload only: sizing the message costs as much as serializing it
+            await self._downstream.send(frame_to_wire(computed.frame, spent, hidden, draining=draining))
+        elif computed.verdicts:
+            await self._verdicts.put(verdicts_to_wire(computed.verdicts, spent, draining=draining))
+        elif self._reports_prefill:
+            await self._verdicts.put(stage_pb2.StreamVerdictsResponse(prefilled=self._prefilled_to, draining=draining))
+
+
+def session_ended() -> PeerLost:
+    """Return the error that a client receives when the upstream side of its session has closed."""
+    return PeerLost("the session was closed")

@@ -1,0 +1,110 @@
+"""Calls as Mistral, Kimi, DeepSeek and Seed write them pass the grammar and are parsed; `tool_choice: "none"` admits none."""
+
+import json
+import random
+from functools import cache
+
+import numpy as np
+import pytest
+from tokenizers import AddedToken
+
+from dsd_client.chat.output_format import GPT_OSS_TEXT, REASONING_TAGS, TAG, OutputFormat, tag_ids
+from dsd_client.chat.tools import formats as forms
+from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
+from dsd_client.detokenizer import Detokenizer
+from dsd_core.decoding.choice.target import Grammar
+from dsd_core.grammar.matcher import Matcher
+from dsd_core.grammar.vocabulary import read_vocabulary
+from tests.client.chat.test_calls import read
+from tests.conftest import build_tokenizer
+from tests.tokenizer_families import build_sentencepiece
+
+PROPERTIES = {"of": {"type": ["string", "integer"]}, "most": {"type": "integer"}}
+TOOLS = {"count": {"type": "object", "properties": PROPERTIES, "additionalProperties": False}}
+DSML = """<｜DSML｜function_calls>
+<｜DSML｜invoke name="count">
+<｜DSML｜parameter name="of" string="true">a</b</｜DSML｜parameter>
+</｜DSML｜invoke>
+<｜DSML｜invoke name="count">
+<｜DSML｜parameter name="most" string="false">35</｜DSML｜parameter>
+</｜DSML｜invoke>
+</｜DSML｜function_calls>"""
+OUTPUTS = {
+    "MISTRAL": '[TOOL_CALLS]count[ARGS]{"of": "a</b"}[TOOL_CALLS]count[ARGS]{"most": 35}',
+    "MISTRAL_WITH_ID": '[TOOL_CALLS]count[CALL_ID]a1B2c3D4e[ARGS]{"of": "a</b"}[TOOL_CALLS]count[ARGS]{"most": 35}',
+    "MISTRAL_NEMO": '[TOOL_CALLS][{"name": "count", "arguments": {"of": "a</b"}}, '
+    '{"name": "count", "arguments": {"most": 35}}]',
+    "KIMI": '<|tool_calls_section_begin|><|tool_call_begin|>functions.count:9<|tool_call_argument_begin|>{"of": "a</b"}'
+    '<|tool_call_end|><|tool_call_begin|>functions.count:10<|tool_call_argument_begin|>{"most": 35}<|tool_call_end|>'
+    "<|tool_calls_section_end|>",
+    "DSML": DSML,
+    "DSML_V4": DSML.replace("function_calls", "tool_calls"),
+    "SEED": "<seed:tool_call>\n<function=count>\n<parameter=of>a</b</parameter>\n</function>\n</seed:tool_call>\n"
+    "<seed:tool_call>\n<function=count>\n<parameter=most>35</parameter>\n</function>\n</seed:tool_call>",
+}
+pytestmark = [
+    pytest.mark.parametrize("tags", ["text", "added", "special"]),
+    pytest.mark.parametrize("family", ["bpe", "sentencepiece"]),
+]
+
+
+@cache
+def tokenizer_of(family, tags):
+    tokenizer = build_tokenizer() if family == "bpe" else build_sentencepiece(legacy=False)
+    names = set(TAG.findall(" ".join(tag for form in forms.TEMPLATES.values() for tag in form.tags)))
+    if tags != "text":
+        names -= {"</function>", "</parameter>"}
+        tokenizer.add_tokens([AddedToken(name, normalized=False, special=tags == "special") for name in sorted(names)])
+    return tokenizer, read_vocabulary(tokenizer, len(tokenizer))
+
+
+def tokens_of(tokenizer, text):
+    return tokenizer.encode(tokenizer.eos_token + text, add_special_tokens=False)[1:]
+
+
+def admits(family, tags, grammar, text):
+    tokenizer, vocabulary = tokenizer_of(family, tags)
+    allowed = Matcher(vocabulary, Grammar(grammar, (tokenizer.eos_token_id,))).allowed(np.array(tokens_of(tokenizer, text)))
+    return allowed is not None and tokenizer.eos_token_id in allowed
+
+
+@pytest.mark.parametrize("name", OUTPUTS)
+def test_calls_pass_the_grammar_and_are_parsed(family, tags, name):
+    form, output, (tokenizer, _) = OutputFormat(calls=getattr(forms, name)), OUTPUTS[name], tokenizer_of(family, tags)
+    for required, before in ((True, ""), (False, ""), (False, "1 < 2.\n\n")):
+        grammar = completion_grammar(form, tag_ids(tokenizer), tools=TOOLS, required=required)
+        assert admits(family, tags, grammar, before + output)
+        assert not admits(family, tags, grammar, before + output.replace("35", "true"))
+        assert admits(family, tags, grammar, "1 < 2 <") != required
+    detokenizer = Detokenizer(tokenizer, tokens_of(tokenizer, "the"), marks=form.marks(tokenizer))
+    text = "".join(map(detokenizer.push, tokens_of(tokenizer, "Well.\n" + output)))
+    for seed in range(10):
+        said, calls = read(form.calls, text, random.Random(seed), TOOLS)
+        assert said == "Well."
+        assert [(tool, json.loads(values)) for tool, values in calls] == [("count", {"of": "a</b"}), ("count", {"most": 35})]
+
+
+def test_dsml_says_whether_a_value_is_a_string(family, tags):
+    grammar = completion_grammar(OutputFormat(calls=forms.DSML), tag_ids(tokenizer_of(family, tags)[0]), tools=TOOLS)
+    for arguments in ({"of": "7"}, {"of": 7}, {"of": ""}, {}):
+        call = forms.DSML.example("count", arguments)
+        assert admits(family, tags, grammar, call)
+        assert read(forms.DSML, call, random.Random(0), TOOLS) == ("", [("count", json.dumps(arguments))])
+    assert not admits(family, tags, grammar, forms.DSML.example("count", {"most": "7"}))
+
+
+def test_no_call_can_start_where_calls_are_forbidden(family, tags):
+    for form in forms.TEMPLATES.values():
+        if "▁" in form.tag and (family, tags) == ("sentencepiece", "text"):
+            continue  # SentencePiece encodes that character as a space.
+        text = GPT_OSS_TEXT if form is forms.GPT_OSS else ""
+        grammar = no_call_grammar(OutputFormat(text=text), tag_ids(tokenizer_of(family, tags)[0]), form)
+        assert admits(family, tags, grammar, text + 'Any {"a": "text"} <tool [\n')
+        assert not admits(family, tags, grammar, text + "\n<tool_response>")
+        assert not admits(family, tags, grammar, text + '{"name": "count"}')
+        assert not admits(family, tags, grammar, ("Well.\n" if form.tag else "") + form.example("count", {}))
+
+
+def test_reasoning_is_allowed_where_calls_are_forbidden(family, tags):
+    grammar = no_call_grammar(OutputFormat(REASONING_TAGS["<think>"]), tag_ids(tokenizer_of(family, tags)[0]), forms.TAGGED)
+    assert admits(family, tags, grammar, "<think>Hm.</think>\n\nSeven.")

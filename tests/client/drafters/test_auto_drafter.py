@@ -1,0 +1,175 @@
+"""`--drafter auto` and the default drafter, against a hub on loopback."""
+
+import logging
+import shutil
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from dsd_client import Client
+from dsd_client.drafters.auto import drafter_candidates
+from dsd_core.backends import drafter_download, siblings
+from dsd_core.backends.drafter_cache import cached_drafter
+from dsd_core.backends.drafter_download import download_drafter
+from dsd_core.backends.find import find_model
+from dsd_core.backends.siblings import Sibling, find_sibling
+from dsd_core.errors import OutOfCapacity, UsageError
+from dsd_core.hub.names import HubName
+from dsd_core.membership.recommendation import recommended_drafter
+from dsd_core.membership.record import Holding, Role
+from tests.conftest import END, build_tokenizer
+from tests.core.gguf.hub import CHECKPOINT, REPOSITORY, serving
+from tests.core.gguf.small_model import write_model
+from tests.node.membership.test_newcomers import Nodes, config, stopped
+
+QWEN2 = {"<|im_start|>": 151644}
+
+
+@pytest.fixture
+def hub(drafter, tmp_path, monkeypatch):
+    with serving(shutil.copytree(drafter.directory, tmp_path / "repository"), tmp_path / "home", monkeypatch) as hub:
+        yield hub
+
+
+@pytest.fixture
+def sibling(monkeypatch):
+    monkeypatch.setattr(siblings, "SIBLINGS", [Sibling((END, 0), 1, 8, CHECKPOINT, f"{CHECKPOINT}:Q8_0")])
+
+
+@pytest.fixture
+def ask(target, caplog):
+    """Check an answer's text, and return what drafted it and what was logged about drafters."""
+    caplog.set_level(logging.INFO, "dsd_client")
+
+    async def ask(join, drafter):
+        caplog.clear()
+        async with Client(join, str(target), drafter) as client:
+            result = await client.generate([5, 6], max_new_tokens=6, speculation="blocking", lookahead=2)
+        target.greedy([5, 6], 6).assert_same(result.token_ids)
+        loggers = ("dsd_client.drafters.auto", "dsd_client.drafters.local")
+        return result.stats.drafter, [record.getMessage() for record in caplog.records if record.name in loggers]
+
+    return ask
+
+
+async def test_the_default_hints_until_auto_has_cached_the_sibling(one_stage, hub, sibling, ask):
+    name, [hint] = await ask(one_stage.addresses, None)
+    assert (name, hub.lookups, hub.requests) == ("recall", [], [])
+    assert f"--drafter auto downloads {CHECKPOINT}" in hint
+    assert await ask(one_stage.addresses, "auto") == (f"{CHECKPOINT} and ngram", [])
+    requests = hub.lookups + hub.requests
+    assert await ask(one_stage.addresses, None) == (f"{CHECKPOINT} and ngram", [])
+    assert await ask(one_stage.addresses, "recall") == ("recall", [])
+    assert hub.lookups + hub.requests == requests
+
+
+async def test_an_unknown_family_is_mentioned_only_if_auto_was_asked_for(one_stage, hub, ask):
+    assert await ask(one_stage.addresses, None) == ("recall", [])
+    name, [line] = await ask(one_stage.addresses, "auto")
+    assert name == "recall"
+    assert line.startswith("no smaller draft model is known")
+
+
+def no_memory(*arguments, **options):
+    raise OutOfCapacity("no memory is left; close something")
+
+
+@pytest.mark.parametrize("fault", ["missing", "too large", "damaged", "vocabulary", "weights memory", "KV memory"])
+async def test_an_unusable_drafter_costs_one_line(one_stage, hub, sibling, ask, fault, monkeypatch):
+    match fault:
+        case "missing":
+            hub.status = 404
+        case "too large":
+            monkeypatch.setattr(drafter_download, "MAX_DRAFTER_BYTES", 1000)
+        case "damaged":
+            (hub.directory / "model.safetensors").write_bytes(b"<html>" * 10)
+        case "vocabulary":
+            add_tokens(hub.directory, 20)
+        case "weights memory":
+            monkeypatch.setattr("dsd_core.model.loading_bar.load_with_bar", no_memory)
+        case "KV memory":
+            monkeypatch.setattr("dsd_core.model.drafter.ModelDrafter", no_memory)
+    name, [line] = await ask(one_stage.addresses, "auto")
+    assert CHECKPOINT not in name
+    assert "\n" not in line
+    assert fault != "too large" or hub.requests == []
+
+
+def add_tokens(directory, count):
+    tokenizer = build_tokenizer()
+    tokenizer.add_tokens([f"<|extra{number}|>" for number in range(count)])
+    tokenizer.save_pretrained(directory)
+
+
+async def test_a_few_control_tokens_may_differ(one_stage, hub, sibling, ask):
+    add_tokens(hub.directory, 2)
+    assert await ask(one_stage.addresses, "auto") == (f"{CHECKPOINT} and ngram", [])
+
+
+async def test_a_recommendation_outlives_the_founder(target, hub, ask, capsys, tmp_path, monkeypatch):
+    (tmp_path / CHECKPOINT).mkdir(parents=True)  # A directory of that name must not be taken for the model.
+    monkeypatch.chdir(tmp_path)
+    nodes = Nodes(lambda: capsys.readouterr().out)
+    async with stopped(nodes):
+        [founder] = await nodes.start(config([], model=str(target), layers="0:4", recommend_drafter=CHECKPOINT))
+        [joiner] = await nodes.start(config([founder["join"]], layers="0:4"))
+        await nodes.end(0)
+        async with Client([joiner["address"]], drafter="none") as client:
+            holding = client._swarm._directory.records[joiner["peer_id"]].holding
+        assert (holding.drafter, holding.drafter_is_inherited) == (CHECKPOINT, True)
+        assert await ask([joiner["address"]], "auto") == (f"{CHECKPOINT} and ngram", [])
+
+
+def test_an_operator_outvotes_inherited_recommendations():
+    plain = Holding("m", "aa", "float32", range(4), 4, 8, 8, 8)
+    inherited, own = replace(plain, drafter="a/old", drafter_is_inherited=True), replace(plain, drafter="z/new")
+
+    def winner(*holdings):
+        return recommended_drafter([SimpleNamespace(role=Role.TARGET, holding=each) for each in holdings], plain)
+
+    assert winner(plain, replace(own, manifest_hash="bb")) == ""
+    assert winner(plain, plain, inherited) == "a/old"
+    assert winner(inherited, inherited, own) == "z/new"
+    assert winner(replace(own, drafter="b/rare"), own, own) == "z/new"
+
+
+@pytest.mark.parametrize("name", ["/models/small", "./small", "../a", "~/small", "small.gguf", "recall:a/b", "a/" + "b" * 200])
+def test_only_hub_models_can_be_recommended(name, target, tokenizer):
+    assert drafter_candidates(target.source, tokenizer, name) == []
+    with pytest.raises(UsageError, match="recommend a hub model"):
+        config([], recommend_drafter=name)
+
+
+def test_only_complete_files_of_the_right_quantisation_count_as_cached(hub):
+    write_model(hub.directory / "m-Q4_0.gguf", parts=2)
+    write_model(hub.directory / "m-Q5_0.gguf")
+    split, converted = HubName(REPOSITORY, quantisation="Q4_0"), HubName(CHECKPOINT, quantisation="F16")
+    for name in (split, converted):
+        assert cached_drafter(name) is None
+        assert download_drafter(name) == cached_drafter(name)
+        assert find_model(cached_drafter(name)).weights.are_local
+    assert cached_drafter(replace(split, quantisation="Q5_0")) is None
+    find_model(cached_drafter(split)).weights.local_path.with_name("m-Q4_0-00002-of-00002.gguf").unlink()
+    assert cached_drafter(split) is None
+
+
+@pytest.mark.parametrize(
+    ("title", "vocabulary", "layers", "width", "expected"),
+    [
+        ("SmolLM2 1.7B", {"<repo_name>": 3}, 24, 2048, "SmolLM2-135M-Instruct:Q8_0"),
+        ("SmolLM2 360M", {"<repo_name>": 3}, 32, 960, ""),
+        ("Llama 3.1 8B", {"<|eot_id|>": 128009}, 32, 4096, "Llama-3.2-1B-Instruct-GGUF:Q4_K_M"),
+        ("Qwen2.5 7B", QWEN2, 28, 3584, "Qwen2.5-0.5B-Instruct-GGUF:Q8_0"),
+        ("Qwen2.5 Coder 7B", QWEN2, 28, 3584, "Qwen2.5-Coder-0.5B-Instruct-GGUF:Q8_0"),
+        ("Qwen3 Coder 30B", QWEN2 | {"<think>": 151667}, 48, 2048, "Qwen3-0.6B-GGUF:Q8_0"),
+        ("Qwen3 1.7B", QWEN2 | {"<think>": 151667}, 28, 2048, ""),
+        ("R1 Distill Qwen 7B", {"<think>": 151648}, 28, 3584, "DeepSeek-R1-Distill-Qwen-1.5B-GGUF:Q4_K_M"),
+        ("Gemma 3 4B", {"<start_of_turn>": 105}, 34, 2560, "gemma-3-270m-it-GGUF:Q8_0"),
+        ("Mistral 7B", {"[INST]": 3}, 32, 4096, ""),
+    ],
+)
+def test_a_local_file_is_recognised_by_its_metadata(title, vocabulary, layers, width, expected, tmp_path):
+    model = find_model(str(write_model(tmp_path / "sha256-0123", {"general.name": title})))
+    model = replace(model, shape=replace(model.shape, num_layers=layers, hidden_size=width))
+    assert find_sibling(model, vocabulary).partition("/")[2] == expected

@@ -1,0 +1,70 @@
+"""Talks over HTTP, each request with all that was said: nodes that still know the text read only what is new."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest_asyncio
+from openai import AsyncOpenAI
+
+from dsd_client import Client
+from tests.client.gateway.conftest import ServedGateway, served
+from tests.conftest import TinyModel, swarm_of
+
+FIRST = [{"role": "user", "content": "the quick brown fox jumps over the lazy dog"}]
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def keeping(target: TinyModel) -> AsyncIterator[ServedGateway]:
+    """Before two stages that keep what they read."""
+    async with (
+        swarm_of(target, 2, keep_seconds=600.0) as swarm,
+        Client(swarm.addresses, str(target), "none") as client,
+        served(client, max_new_tokens=12, api_key="mia", api_keys=["tom"]) as gateway,
+    ):
+        yield gateway
+
+
+async def say(openai: AsyncOpenAI, gateway: ServedGateway, messages: list[dict[str, str]]) -> tuple[str, int, int]:
+    """The answer, how many tokens were asked, and how many of them were not read again."""
+    said = await openai.chat.completions.create(
+        model=gateway.model,
+        messages=messages,  # type: ignore[arg-type]
+        temperature=0,
+    )
+    assert said.usage is not None
+    assert said.usage.prompt_tokens_details is not None
+    cached = said.usage.prompt_tokens_details.cached_tokens
+    return said.choices[0].message.content or "", said.usage.prompt_tokens, cached or 0
+
+
+async def test_a_turn_reads_only_what_is_new(keeping: ServedGateway) -> None:
+    async with keeping.openai("mia") as mia, keeping.openai("tom") as tom:
+        answer, asked, cached = await say(mia, keeping, FIRST)
+        assert cached == 0
+        talk = [*FIRST, {"role": "assistant", "content": answer}, {"role": "user", "content": "and then?"}]
+        second, _, cached = await say(mia, keeping, talk)
+        assert cached >= asked - 1
+        assert await say(tom, keeping, talk) == (second, _, 0), "what is kept of one caller serves no other"
+
+
+async def test_two_requests_go_on_with_one_talk_at_once(keeping: ServedGateway) -> None:
+    async with keeping.openai("mia") as mia:
+        answer, asked, _ = await say(mia, keeping, FIRST)
+        before = [*FIRST, {"role": "assistant", "content": answer}]
+        talks = [[*before, {"role": "user", "content": said}] for said in ("and then?", "why?")]
+        at_once = await asyncio.gather(*(say(mia, keeping, talk) for talk in talks))
+        assert [said[0] for said in at_once] == [(await say(mia, keeping, talk))[0] for talk in talks]
+        assert max(cached for _, _, cached in at_once) >= asked - 1
+
+
+async def test_an_answer_is_written_anew_or_to_an_edited_question(keeping: ServedGateway) -> None:
+    """As pages with a button for it ask, and with several versions of one talk: what they share is not read again."""
+    async with keeping.openai("mia") as mia:
+        answer, _, _ = await say(mia, keeping, FIRST)
+        before = [*FIRST, {"role": "assistant", "content": answer}]
+        questions = [[*before, {"role": "user", "content": said}] for said in ("and then?", "why?")]
+        answers = [(await say(mia, keeping, question))[0] for question in questions]
+        for _ in range(2):
+            for question, first in zip(questions, answers, strict=True):
+                again, asked, cached = await say(mia, keeping, question)
+                assert (again, cached) == (first, asked - 1)

@@ -1,0 +1,182 @@
+"""/v1/responses, as OpenAI's client asks it: the same answers as a chat's, and what is remembered of them."""
+
+import json
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import openai as sdk
+import pytest
+from openai import AsyncOpenAI
+
+from dsd_client import Client
+from dsd_client.chat.output_format import OutputFormat, ReasoningTags
+from dsd_client.chat.output_parser import OutputParser
+from dsd_client.gateway import response_store
+from dsd_client.gateway.answers import ChunkEvent
+from dsd_client.gateway.log_probabilities import LogProbabilities
+from dsd_client.gateway.response_form import OutputItemsWriter
+from dsd_client.gateway.response_requests import LOGPROBS, Item, MessageItem, ResponseRequest
+from dsd_client.gateway.response_store import ResponseStore
+from dsd_client.results import Chunk, Token
+from dsd_core.decoding.events import Origin
+from tests.client.gateway.conftest import ServedGateway, served
+from tests.client.gateway.test_structured import SHELLS, Shells
+
+ASKED: dict[str, Any] = {"input": "how many shells does mia have?", "max_output_tokens": 12}
+HURRY = {"role": "system", "content": "Hurry."}
+
+
+async def test_a_response_says_what_a_chat_would(openai: AsyncOpenAI, model: str) -> None:
+    asked: Any = [{"role": "system", "content": "Count."}, {"role": "user", "content": ASKED["input"]}]
+    chat = await openai.chat.completions.create(model=model, messages=asked, max_tokens=12)
+    response = await openai.responses.create(model=model, instructions="Count.", **ASKED)
+    assert response.output_text == chat.choices[0].message.content
+    assert response.usage is not None
+    assert response.usage.total_tokens == (chat.usage and chat.usage.total_tokens)
+    led = await openai.responses.create(model=model, instructions="Count.", **{**ASKED, "input": [HURRY, *asked[1:]]})
+    asked[0]["content"] = "Count.\n\nHurry."
+    chat = await openai.chat.completions.create(model=model, messages=asked, max_tokens=12)
+    assert led.output_text == chat.choices[0].message.content
+
+
+async def test_its_events_are_those_that_clients_wait_for(openai: AsyncOpenAI, model: str) -> None:
+    whole = await openai.responses.create(model=model, **ASKED)
+    async with openai.responses.stream(model=model, **ASKED) as stream:
+        events: Sequence[Any] = [event async for event in stream]
+    kinds = [event.type for event in events]
+    assert kinds[:4] == [
+        "response.created",
+        "response.in_progress",
+        "response.output_item.added",
+        "response.content_part.added",
+    ]
+    assert kinds[-4:-1] == ["response.output_text.done", "response.content_part.done", "response.output_item.done"]
+    assert kinds[-1] == ("response.completed" if whole.status == "completed" else "response.incomplete")
+    assert [event.sequence_number for event in events] == sorted({event.sequence_number for event in events})
+    assert events[-1].response.output_text == whole.output_text
+    assert "".join(event.delta for event in events if event.type == "response.output_text.delta") == whole.output_text
+
+
+async def test_it_tells_log_probabilities(openai: AsyncOpenAI, model: str) -> None:
+    """Of the answer's own tokens, the same as a chat does, whole and in events."""
+    asked: Any = [{"role": "user", "content": ASKED["input"]}]
+    chat = await openai.chat.completions.create(model=model, messages=asked, max_tokens=12, logprobs=True, top_logprobs=2)
+    said = chat.choices[0].logprobs
+    expected = (said and said.content) or []
+    whole: Any = await openai.responses.create(model=model, top_logprobs=2, **ASKED)
+    logprobs = whole.output[0].content[0].logprobs
+    assert [(one.token, len(one.top_logprobs)) for one in logprobs] == [(one.token, 2) for one in expected]
+    assert [one.logprob for one in logprobs] == pytest.approx([one.logprob for one in expected], abs=1e-4)
+    events: Any = await openai.responses.create(model=model, include=[LOGPROBS], stream=True, **ASKED)
+    told = [one async for event in events if event.type == "response.output_text.delta" for one in event.logprobs]
+    assert [one.token for one in told] == [one.token for one in logprobs]
+    assert not any(one.top_logprobs for one in told)
+
+
+def test_thoughts_and_tags_have_no_log_probabilities() -> None:
+    texts = ["<think>", "hm", "</think>", "\n\n", "Sev", "", "en é"]
+    tokens = [Token(number, text, Origin.ACCEPTED, log_prob=-1.0) for number, text in enumerate(texts)]
+    tokenizer = SimpleNamespace(decode=lambda ids, **_: texts[ids[0]])
+    reader = OutputParser(OutputFormat(ReasoningTags("<think>", "</think>")))
+    form = OutputItemsWriter(ResponseRequest(), "tiny", reader, lambda _: None, LogProbabilities(tokenizer, 0))
+    written = form.write(ChunkEvent(0, Chunk(tuple(tokens), ()))).decode()
+    events = [json.loads(line.removeprefix("data: ")) for line in written.splitlines() if line.startswith("data: ")]
+    told = [(event["delta"], [one["token"] for one in event["logprobs"]]) for event in events if "logprobs" in event]
+    assert told == [("Sev", ["Sev"]), ("en é", ["", "en é"])]
+
+
+async def test_it_obeys_a_schema(openai: AsyncOpenAI, model: str) -> None:
+    parsed = await openai.responses.parse(model=model, input=ASKED["input"], text_format=Shells)
+    assert isinstance(parsed.output_parsed, Shells)
+    form: Any = {"format": {"type": "json_schema", "name": "shells", "schema": SHELLS}}
+    said = await openai.responses.create(model=model, input=ASKED["input"], text=form)
+    assert 0 <= json.loads(said.output_text)["shells"] <= 99
+    form = {"format": {"type": "json_schema", "name": "shells", "schema": {"not": {"type": "null"}}}}
+    with pytest.raises(sdk.BadRequestError, match="at #/not") as refused:
+        await openai.responses.create(model=model, input=ASKED["input"], text=form)
+    assert refused.value.param == "text.format"
+
+
+async def test_it_goes_on_from_what_is_remembered(openai: AsyncOpenAI, model: str) -> None:
+    """By the response, by an item of it, or with all that was said: it is the same conversation. Instructions are not."""
+    first = await openai.responses.create(model=model, instructions="Count.", **ASKED)
+    question: Any = {"role": "user", "content": "and tom?"}
+    asked: Any = {"role": "user", "content": ASKED["input"]}
+    ways: list[dict[str, Any]] = [
+        {"previous_response_id": first.id, "input": [question]},
+        {"input": [asked, {"type": "item_reference", "id": first.output[0].id}, question]},
+        {"input": [asked, first.output[0].model_dump(), question], "store": False},
+    ]
+    answers = [await openai.responses.create(model=model, max_output_tokens=12, **way) for way in ways]
+    assert len({answer.output_text for answer in answers}) == 1
+    assert len({answer.usage and answer.usage.input_tokens for answer in answers}) == 1
+    assert (await openai.responses.retrieve(answers[0].id)).output_text == answers[0].output_text
+    with pytest.raises(sdk.NotFoundError):
+        await openai.responses.retrieve(answers[2].id)
+    await openai.responses.delete(first.id)
+    with pytest.raises(sdk.NotFoundError, match="no such response here any more") as lost:
+        await openai.responses.create(model=model, input="and tom?", previous_response_id=first.id)
+    assert lost.value.param == "previous_response_id"
+
+
+async def test_what_is_remembered_is_its_caller_s(client: Client, served_gateway: ServedGateway, model: str) -> None:
+    async with (
+        served(client, api_keys=["one", "other"], max_new_tokens=4) as gateway,
+        gateway.openai("one") as one,
+        gateway.openai("other") as other,
+    ):
+        first = await one.responses.create(model=model, input="hi")
+        assert (await one.responses.create(model=model, input="hi", previous_response_id=first.id)).id
+        reference = {"type": "item_reference", "id": first.output[0].id}
+        for asked in ({"previous_response_id": first.id}, {"input": [reference]}):
+            with pytest.raises(sdk.NotFoundError):
+                await other.responses.create(**{"model": model, "input": "hi", **asked})
+        with pytest.raises(sdk.NotFoundError):
+            await other.responses.delete(first.id)
+        assert (await one.responses.retrieve(first.id)).id == first.id
+
+
+def test_only_so_much_is_remembered_for_so_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(response_store, "MAX_RESPONSES", 3)
+    now = 0.0
+    kept = ResponseStore(lambda: now)
+
+    def keep(caller: str, name: str, characters: int = 1) -> None:
+        said: list[Item] = [MessageItem(role="user", content="x" * characters)]
+        kept.put(caller, {"id": name}, said)
+
+    def held(caller: str) -> list[str]:
+        kept._forget_the_past()
+        return [name for (of, name), _ in kept._of(caller)]
+
+    for name in "abcd":
+        keep("mia", name)
+    keep("tom", "t")
+    assert (held("mia"), held("tom")) == (["b", "c", "d"], ["t"])
+    monkeypatch.setattr(response_store, "MAX_CHARACTERS_PER_CALLER", 2000)
+    keep("mia", "e", 1900)
+    assert (held("mia"), held("tom")) == (["e"], ["t"])
+    monkeypatch.setattr(response_store, "MAX_TOTAL_CHARACTERS", 2000)
+    keep("tom", "u", 1000)
+    assert (held("mia"), held("tom")) == ([], ["u"])
+    now = response_store.RESPONSE_TTL_SECONDS
+    assert held("tom") == []
+
+
+@pytest.mark.parametrize(
+    ("asked", "param"),
+    [
+        ({"input": []}, "input"),
+        ({"input": [{"type": "reasoning"}], "instructions": "Count."}, "input"),
+        ({"input": [{"role": "user", "content": [{"type": "input_image", "image_url": "x"}]}]}, "input.0.content.0.type"),
+        ({"tools": [{"type": "web_search"}]}, "tools.0.type"),
+        ({"background": True}, "background"),
+        ({"top_logprobs": 21}, "top_logprobs"),
+        ({"input": [{"type": "function_call_output", "call_id": "x", "output": "7"}]}, "input"),
+    ],
+)
+async def test_what_it_cannot_do_is_named(openai: AsyncOpenAI, model: str, asked: Any, param: str) -> None:
+    with pytest.raises(sdk.BadRequestError) as refused:
+        await openai.responses.create(**{"model": model, **ASKED, **asked})
+    assert refused.value.param == param

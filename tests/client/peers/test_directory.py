@@ -1,0 +1,101 @@
+"""Who there is, by what a client was told, and what it makes of their answers."""
+
+import pytest
+
+from dsd_client.peers.contact import Contact
+from dsd_client.peers.directory import Directory
+from dsd_client.peers.peer_list import PeerList
+from dsd_client.peers.pipeline_choice import failures_of, one_per_peer
+from dsd_client.peers.stage import Stage
+from dsd_core.address import Address
+from dsd_core.errors import NoPeers, Refused
+from dsd_core.membership.ids import PeerId
+from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
+from dsd_core.network.transport import PLAINTEXT_PEER_ID
+from dsd_core.wire.v1 import stage_pb2
+
+HERE, THERE = Address("192.0.2.1", 4100), Address("192.0.2.2", 4100)
+ALICE, BOB = PeerId("alice"), PeerId("bob")
+
+
+def record(peer: PeerId, address: Address = HERE, state: State = State.SERVING) -> PeerRecord:
+    holding = Holding("tiny", "00", "float32", range(4), 4, 32, 320, 512)
+    return PeerRecord(peer, b"", 1, 60, (1,), (address,), Role.TARGET, state, holding, Capacity(1, 1))
+
+
+def told(*records: PeerRecord, named: tuple[tuple[Address, PeerId | None], ...] = ()) -> Directory:
+    directory = Directory(named)
+    directory.update_from(PeerList(records), now=0.0)
+    return directory
+
+
+def stage(address: Address, peer: PeerId, round_trip: float = 0.01) -> Stage:
+    return Stage(address, peer, None, stage_pb2.DescribeResponse(), round_trip)  # type: ignore[arg-type]  # nobody is called
+
+
+def test_two_at_one_address_are_two() -> None:
+    directory = told(record(ALICE), record(BOB))
+    assert set(directory.candidates) == {Contact(HERE, ALICE), Contact(HERE, BOB)}
+
+
+def test_who_serves_no_more_is_asked_late_until_its_record_runs_out() -> None:
+    directory = told(record(ALICE), record(BOB, THERE))
+    directory.update_from(PeerList((record(ALICE, state=State.JOINING),)), now=59.0)
+    assert directory.candidates == []
+    assert set(directory.late_candidates) == {Contact(HERE, ALICE), Contact(THERE, BOB)}
+    directory.update_from(PeerList(), now=61.0)
+    assert directory.late_candidates == []
+
+
+def test_when_nothing_is_heard_those_who_were_named_stay() -> None:
+    directory = told(record(BOB, THERE), named=((HERE, None),))
+    directory.forget_expired(59.0)
+    assert directory.candidates == [Contact(HERE), Contact(THERE, BOB)]
+    directory.forget_expired(61.0)
+    assert directory.candidates == [Contact(HERE)]
+
+
+@pytest.mark.parametrize(
+    ("named", "claims", "answered", "kept"),
+    [
+        (None, (ALICE,), (), [ALICE]),
+        (None, (ALICE, BOB), (), []),
+        (None, (ALICE, BOB), (BOB,), [BOB]),
+        (None, (ALICE, BOB), (ALICE, BOB), [ALICE, BOB]),
+        (None, (ALICE,), (BOB,), []),
+        (BOB, (ALICE,), (), []),
+        (BOB, (ALICE, BOB), (), [BOB]),
+        (BOB, (ALICE,), (ALICE,), [ALICE]),
+    ],
+)
+def test_who_is_kept_for_another_time(
+    named: PeerId | None, claims: tuple[PeerId, ...], answered: tuple[PeerId, ...], kept: list[PeerId]
+) -> None:
+    """Where there is doubt, whoever answered: else one who only claims an address would be asked there the next time."""
+    directory = told(*map(record, claims), named=((HERE, named),))
+    lasting = directory.seeds_to_save([Contact(HERE, peer) for peer in answered])
+    assert {contact.peer for contact in lasting} == set(kept)
+
+
+def test_in_the_clear_addresses_tell_peers_apart() -> None:
+    one, other = stage(HERE, PLAINTEXT_PEER_ID), stage(THERE, PLAINTEXT_PEER_ID)
+    assert list(one_per_peer({one.contact: one, other.contact: other}).values()) == [one, other]
+
+
+def test_of_a_peer_the_nearest_answer_counts() -> None:
+    far, near, gone = stage(HERE, ALICE, 0.1), stage(THERE, ALICE, 0.01), NoPeers("nobody is there")
+    found = {Contact(Address("192.0.2.3", 1), ALICE): gone, Contact(HERE): far, Contact(THERE, ALICE): near}
+    assert one_per_peer(found) == {Contact(THERE, ALICE): near}
+
+
+def test_an_address_is_whoever_is_known_to_live_there() -> None:
+    gone = NoPeers("nobody is there")
+    assert one_per_peer({Contact(HERE): gone}) == {Contact(HERE): gone}
+    assert one_per_peer({Contact(HERE): gone, Contact(HERE, ALICE): gone}) == {Contact(HERE, ALICE): gone}
+
+
+def test_who_left_its_address_to_another_is_not_missed() -> None:
+    impostor, gone = Refused("somebody else is there"), NoPeers("nobody is there")
+    impostor.is_impostor = True
+    assert failures_of({Contact(HERE, ALICE): impostor, Contact(HERE, BOB): stage(HERE, BOB)}) == []
+    assert failures_of({Contact(HERE, ALICE): impostor, Contact(THERE, BOB): gone}) == [impostor, gone]

@@ -1,0 +1,138 @@
+"""Sessions take memory as they need it, and all that were let in end."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from dsd_client import Client
+from dsd_client.session import lane_link, lane_source
+from dsd_core.errors import OutOfCapacity
+from dsd_node.rpc import stage
+from dsd_node.stage import kv_allocator, session
+from tests.client.gateway.conftest import served
+from tests.conftest import POSITIONS, InProcessSwarm, TinyModel, build_model, save, swarm_of
+
+ROOM = 400
+"""Positions of each node, for sessions that may have 300 each."""
+
+
+@pytest.fixture(autouse=True)
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lane_link, "INITIAL_KV_TOKENS", 24)
+    monkeypatch.setattr(kv_allocator, "GROWTH_TOKENS", 16)
+    monkeypatch.setattr(session, "KEEPALIVE_SECONDS", 0.01)
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def small(target: TinyModel) -> AsyncIterator[InProcessSwarm]:
+    async with swarm_of(target, 2, keep_seconds=600.0) as swarm:
+        for node in swarm.nodes:
+            node.service._quotas.grant(node.engine.span.kv_bytes(ROOM))
+        yield swarm
+
+
+async def test_an_answer_takes_what_it_writes_and_not_what_it_might(
+    small: InProcessSwarm, target: TinyModel, prompt: list[int]
+) -> None:
+    async with (
+        Client(small.addresses, str(target), "none") as client,
+        client.conversation(positions=250, speculation="off") as talk,
+    ):
+        assert small.nodes[0].engine.reserved_bytes == small.nodes[0].engine.span.kv_bytes(24)
+        chunks = [chunk async for chunk in talk.ask(prompt, max_new_tokens=60)]
+        target.greedy(prompt, 60).assert_same([token for chunk in chunks for token in chunk.token_ids])
+        held = small.nodes[0].engine.reserved_bytes // small.nodes[0].engine.span.kv_bytes(1)
+        assert len(prompt) + 59 <= held <= len(prompt) + 60 + 16
+
+
+async def test_crowds_wait_for_each_other_and_all_end(small: InProcessSwarm, target: TinyModel, prompt: list[int]) -> None:
+    waited = 0
+    say = session.ServedSession._send_keepalive
+
+    async def count(*given: Any) -> None:
+        nonlocal waited
+        waited += 1
+        await say(*given)
+
+    session.ServedSession._send_keepalive = count  # type: ignore[method-assign]
+    try:
+        async with Client(small.addresses, str(target), "none", timeout=60) as client:
+            questions = [[*prompt, token] for token in prompt[:8]]
+            answers = await asyncio.gather(
+                *(client.generate(question, max_new_tokens=90, speculation="off") for question in questions)
+            )
+    finally:
+        session.ServedSession._send_keepalive = say  # type: ignore[method-assign]
+    for question, answer in zip(questions, answers, strict=True):
+        target.greedy(question, 90).assert_same(answer.token_ids)
+    assert waited, "eight answers need twice the room that there is"
+
+
+@pytest.mark.parametrize(("room", "least", "most"), [(100_000, 40_000, 40_000), (16_000, 5000, 7200)])
+async def test_an_answer_without_a_limit_is_promised_the_room_that_there_is(
+    target: TinyModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int, least: int, most: int
+) -> None:
+    """At the first try, from Python and over HTTP."""
+    long = save(build_model("qwen3", len(target.tokenizer), max_position_embeddings=40_000), target.tokenizer, tmp_path)
+    asked, wanted = [], stage.StageService._kv_request
+    monkeypatch.setattr(stage.StageService, "_kv_request", lambda *args: asked.append(args[2].most_capacity) or wanted(*args))
+    hello: Any = [{"role": "user", "content": "hello"}]
+    async with swarm_of(long, 1) as swarm:
+        swarm.nodes[0].service._quotas.grant(swarm.nodes[0].engine.span.kv_bytes(room))
+        async with Client(swarm.addresses, str(long), "none") as client, served(client) as gateway, gateway.openai() as openai:
+            assert (await client.chat(hello, schema={"const": "a"})).value == "a"
+            form: Any = {"type": "json_schema", "json_schema": {"name": "a", "schema": {"const": "a"}}}
+            await openai.chat.completions.create(model=gateway.model, messages=hello, response_format=form)
+    assert [least <= positions <= most for positions in asked] == [True, True], asked
+
+
+def test_the_eldest_session_comes_first() -> None:
+    ids = [lane_link._session_id(float(second)) for second in range(9)]
+    assert ids == sorted(ids)
+
+
+async def test_what_will_never_fit_is_refused_at_once(small: InProcessSwarm, target: TinyModel, prompt: list[int]) -> None:
+    async with Client(small.addresses, str(target), "none") as client:
+        with pytest.raises(OutOfCapacity) as refused:
+            await client.generate(prompt, max_new_tokens=POSITIONS - len(prompt), speculation="off")
+        assert refused.value.retry_after is None
+
+
+async def test_who_is_not_asked_gives_way_and_goes_on_later(
+    small: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stage, "QUIET_SECONDS", 0.0)
+    async with (
+        Client(small.addresses, str(target), "none") as client,
+        client.conversation(positions=250, speculation="off") as talk,
+    ):
+        _ = [chunk async for chunk in talk.ask(prompt, max_new_tokens=60)]
+        text = [*prompt, *talk.result.token_ids]
+        for token in prompt[:3]:
+            await client.generate([token, *prompt], max_new_tokens=220, speculation="off")
+        _ = [chunk async for chunk in talk.ask([*text, *prompt[:3]], max_new_tokens=20)]
+        target.greedy([*text, *prompt[:3]], 20).assert_same(talk.result.token_ids)
+
+
+async def test_of_stages_whose_sessions_do_not_grow_a_larger_one_is_asked_for_in_time(
+    target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As those of the first release."""
+    monkeypatch.setattr(lane_source, "KV_HEADROOM_TOKENS", 80)
+    describe = stage.StageService.Describe
+
+    async def as_before(*given: Any) -> Any:
+        description = await describe(*given)
+        description.ClearField("sessions_grow")
+        return description
+
+    monkeypatch.setattr(stage.StageService, "Describe", as_before)
+    async with swarm_of(target, 2) as swarm, Client(swarm.addresses, str(target), "ngram") as client:
+        for speculation in ("off", "streaming"):
+            answer = await client.generate(prompt, max_new_tokens=200, speculation=speculation)
+            target.greedy(prompt, 200).assert_same(answer.token_ids)
+            assert answer.stats.reroutes >= 1

@@ -1,0 +1,118 @@
+"""Prefill reports its progress, survives a disconnect, and may be slow without being taken for frozen."""
+
+import asyncio
+import time
+
+import pytest
+import pytest_asyncio
+
+from dsd_client import Client
+from dsd_client.session import lane_link
+from dsd_core.errors import NoPeers, TimedOut
+from dsd_core.tasks import first_of
+from dsd_node.stage import downstream, scheduler
+from tests.conftest import eventually, swarm_of
+from tests.node.conftest import open_raw
+
+PROMPT = [1 + 7 * index % 300 for index in range(200)]
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def caching(target, monkeypatch):
+    monkeypatch.setattr(scheduler.Scheduler, "chunk_tokens_for", lambda *_: 16)
+    async with swarm_of(target, 2, keep_seconds=600.0) as swarm:
+        yield swarm
+
+
+def slow_down(node, seconds):
+    """Delay every pass of a node, and return the growing list of their row counts."""
+    compute, passes = node.engine.span.compute, []
+
+    def slowly(batch):
+        passes.append(sum(len(rows.nodes) for rows in batch))
+        time.sleep(seconds)
+        return compute(batch)
+
+    node.engine.span.compute = slowly
+    return passes
+
+
+async def give_up_early(client):
+    """Disconnect after two progress reports, and return the first and the last count."""
+    counts, enough = [], asyncio.Event()
+
+    def report(done, total):
+        assert total == len(PROMPT)
+        counts.append(done)
+        if len(counts) == 3:
+            enough.set()
+
+    await first_of(client.generate(PROMPT, max_new_tokens=4, on_prefill=report), enough.wait())
+    return counts[0], counts[-1]
+
+
+@pytest.mark.parametrize("slow", [0, 1])
+async def test_each_retry_continues_where_the_last_ended(caching, target, slow, monkeypatch):
+    async with Client(caching.addresses, str(target), "none") as client:
+        await client.generate([*PROMPT[:5], 310], max_new_tokens=1)  # A cached template header must not hide the rest.
+        monkeypatch.setattr(lane_link, "CLOSE_SECONDS", 0.03)  # A pass outlasts the close.
+        slow_down(caching.nodes[slow], 0.06)
+        reached = 5
+        for _ in range(3):
+            start, end = await give_up_early(client)
+            assert reached <= start < end
+            reached = end
+        result = await client.generate(PROMPT, max_new_tokens=4)
+    assert result.stats.cached_tokens >= reached >= 5 + 6 * 16
+    target.greedy(PROMPT, 4).assert_same(result.token_ids)
+
+
+async def test_a_new_client_looks_up_a_short_prompt_on_slow_stages(caching, target, tmp_path):
+    caching.nodes[0].engine.costs.add_probe(1, 1.0)
+    for cached in (0, len(PROMPT) - 1):
+        async with Client(caching.addresses, str(target), "none", data_dir=tmp_path) as client:
+            assert (await client.generate(PROMPT, max_new_tokens=1)).stats.cached_tokens == cached
+
+
+async def test_the_prompt_of_an_open_session_is_shared_with_its_caller_only(caching, target):
+    async with Client(caching.addresses, str(target), "ngram") as client, client.conversation(positions=300) as first:
+        for prompt in (PROMPT[:30], PROMPT):  # The second turn leaves gaps in the node ids.
+            async for _ in first.ask(prompt, max_new_tokens=6):
+                pass
+        for caller, cached in (("other", 0), ("", len(PROMPT) - 1)):
+            async with client.question(PROMPT, max_new_tokens=6, caller=caller, at_once=False) as (chunks, second):
+                async for _ in chunks:
+                    pass
+            assert (second.result.stats.cached_tokens, second.result.token_ids) == (cached, first.result.token_ids)
+
+
+async def test_a_prefill_may_outlast_the_timeout_while_it_advances(caching, target):
+    slow_down(caching.nodes[1], 0.2)
+    async with Client(caching.addresses, str(target), "none", timeout=0.7) as client:
+        result = await client.generate(PROMPT[:128], max_new_tokens=1)
+    assert result.stats.seconds > 2 * 0.7
+    assert result.stats.reroutes == 0
+
+
+async def test_a_prefill_that_stops_advancing_is_given_up(caching, target):
+    passes = slow_down(caching.nodes[1], 0.05)
+    async with Client(caching.addresses, str(target), "none", timeout=0.3) as client:
+        request = asyncio.create_task(client.generate(PROMPT, max_new_tokens=1))
+        await eventually(lambda: len(passes) > 1)
+        async with caching.nodes[1].engine.held_up():
+            with pytest.raises(NoPeers):
+                await request
+
+
+async def test_a_blocked_write_ends_the_session_only_when_the_next_stage_stalls(caching, monkeypatch):
+    monkeypatch.setattr(downstream, "WRITE_SECONDS", 0.3)
+    monkeypatch.setattr(scheduler, "STALL_SECONDS", 0.1)
+    async with open_raw(caching.nodes) as session:
+        await session.greedy([5, 6], 1)
+        with caching.nodes[0].service._sessions[session.session_id]._downstream._watchdog:
+            await asyncio.sleep(0.7)
+            assert caching.sessions == 2
+            async with caching.nodes[1].engine.held_up():
+                failure = await session.failure()
+    assert isinstance(failure, TimedOut)
+    assert caching.nodes[1].address in str(failure)

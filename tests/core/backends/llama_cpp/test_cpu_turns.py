@@ -1,0 +1,92 @@
+"""Passes wait for each other only where cores are short, and never for a process that cannot finish."""
+
+import signal
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+
+from dsd_core.backends.llama_cpp import cpu_turns
+from dsd_core.backends.llama_cpp.cpu_turns import CpuTurns
+
+HOLDER = """
+import pathlib, sys
+from dsd_core.backends.llama_cpp.cpu_turns import CpuTurns
+with CpuTurns(pathlib.Path(sys.argv[1]), {0, 1}).turn(2):
+    print(flush=True)
+    input()
+"""
+
+
+@pytest.fixture
+def queue(tmp_path, monkeypatch):
+    monkeypatch.setattr(cpu_turns, "MAX_TICKET_SECONDS", 600.0)
+    return tmp_path / "queue"
+
+
+def start_pass(queue, cores=(0, 1), threads=2, work=lambda: None):
+    done = threading.Event()
+
+    def run():
+        with CpuTurns(queue, set(cores)).turn(threads):
+            work()
+        done.set()
+
+    threading.Thread(target=run, daemon=True).start()
+    return done
+
+
+def test_passes_run_in_order_of_arrival(queue):
+    order, passes = [], []
+    with CpuTurns(queue, {0, 1}).turn(2):
+        for number in range(4):
+            passes.append(start_pass(queue, work=lambda number=number: order.append(number)))
+            while len(list(queue.iterdir())) < number + 2 and not order:
+                time.sleep(0.005)
+        assert not passes[0].wait(0.15)
+    assert all(done.wait(20) for done in passes)
+    assert order == [0, 1, 2, 3]
+    assert not list(queue.iterdir())
+
+
+@pytest.mark.parametrize(("cores", "threads"), [((2, 3), 2), ((0, 1, 2, 3), 2), ((0, 1), 1)])
+def test_passes_that_do_not_compete_run_at_once(queue, cores, threads):
+    with CpuTurns(queue, {0, 1}).turn(2):
+        assert start_pass(queue, cores, threads).wait(20)
+
+
+@pytest.mark.parametrize("fate", [signal.SIGKILL, signal.SIGSTOP])
+def test_a_dead_or_stopped_holder_blocks_nobody(queue, fate):
+    with subprocess.Popen([sys.executable, "-c", HOLDER, queue], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        try:
+            holder.stdout.readline()
+            done = start_pass(queue)
+            assert not done.wait(0.05)
+            holder.send_signal(fate)
+            assert done.wait(20)
+        finally:
+            holder.kill()
+
+
+def test_a_ticket_expires(queue, monkeypatch):
+    monkeypatch.setattr(cpu_turns, "MAX_TICKET_SECONDS", 0.05)
+    with CpuTurns(queue, {0, 1}).turn(2):
+        assert start_pass(queue).wait(20)
+
+
+def test_a_directory_that_others_can_write_is_not_used(queue):
+    queue.mkdir()
+    queue.chmod(0o777)
+    with CpuTurns(queue, {0, 1}).turn(2):
+        assert not list(queue.iterdir())
+
+
+def test_a_process_notices_others_between_its_turns(queue):
+    own, other, shared = CpuTurns(queue, {0, 1}), CpuTurns(queue, {0, 1}), []
+    for turns in (own, own, other, own, own):
+        with turns.turn(2):
+            shared.append(turns.is_shared)
+            time.sleep(0.02)  # file times are coarse
+    assert shared[1:] == [False, True, True, False]

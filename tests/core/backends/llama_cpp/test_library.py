@@ -1,0 +1,146 @@
+"""Which file is llama.cpp's library, and whether it is a supported release."""
+
+import ctypes.util
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from dsd_core.backends.llama_cpp import library
+from dsd_core.backends.llama_cpp.context import _Span
+from dsd_core.backends.llama_cpp.devices import ACCELERATOR, CPU, GPU, INTEGRATED, Device, _plain_name, choose, devices_of
+from dsd_core.backends.llama_cpp.layouts import RELEASES
+from dsd_core.errors import UsageError
+
+
+def test_a_file_that_is_named_comes_first(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    named = tmp_path / "libllama.so"
+    monkeypatch.setenv(library.VARIABLE, str(named))
+    with pytest.raises(UsageError, match="which is not a file"):
+        library.find()
+    named.touch()
+    assert library.find() == named
+
+
+def test_without_a_library_one_command_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(library.VARIABLE, raising=False)
+    monkeypatch.setattr(library.importlib.util, "find_spec", lambda name: None)
+    with pytest.raises(UsageError, match=r"run pip install 'xllamacpp==2026\.10\.11549'"):
+        library.find()
+
+
+def test_another_library_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    name = ctypes.util.find_library("m") or ctypes.util.find_library("c")
+    monkeypatch.delenv(library.VARIABLE, raising=False)
+    with pytest.raises(UsageError, match="is not a supported release; run pip install"):
+        library.open_library(Path(str(name)))
+    monkeypatch.setenv(library.VARIABLE, str(name))
+    with pytest.raises(UsageError, match="is not a supported release; unset DSD_LLAMA_LIBRARY and run pip install"):
+        library.open_library(Path(str(name)))
+
+
+class Claims:
+    """Calls of a library that says which release it is, or only from which commit it was built."""
+
+    def __init__(self, llama: str | None, ggml: str, commit: str = "unknown") -> None:
+        says = {"llama_version": llama, "ggml_version": ggml, "ggml_commit": commit}
+        self._says = {name: said.encode() for name, said in says.items() if said is not None}
+
+    def declare(self, signatures: Mapping[str, Any]) -> None:
+        for name in signatures:
+            if name not in self._says:
+                raise AttributeError(name)
+            setattr(self, name, lambda said=self._says[name]: said)
+
+
+def test_releases_are_known_by_name() -> None:
+    assert library._release_of(Claims("0.6.0-dev", "0.26.0")).ggml == "0.26.0"  # type: ignore[arg-type]
+    with pytest.raises(UsageError, match=r"llama\.cpp 7\.0\.0 with ggml 7\.1\.0 is not a supported release"):
+        library._release_of(Claims("7.0.0", "7.1.0"))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("commit", ["3c585b3", "3c585b3ab", "3c585b3" + "0" * 33])
+def test_releases_without_a_version_are_known_by_their_commit(commit: str) -> None:
+    found = library._release_of(Claims(None, "0.12.0", commit))  # type: ignore[arg-type]
+    assert "n_outputs_max" not in dir(found.context_params)
+
+
+@pytest.mark.parametrize(
+    ("ggml", "commit"), [("0.12.0", "unknown"), ("0.12.0", "3c585b3-dirty"), ("0.12.0", "3c585"), ("0.12.1", "3c585b3")]
+)
+def test_neighbours_of_a_known_commit_are_refused(ggml: str, commit: str) -> None:
+    with pytest.raises(UsageError, match=f"llama.cpp {commit} with ggml {ggml} is not a supported release"):
+        library._release_of(Claims(None, ggml, commit))  # type: ignore[arg-type]
+
+
+def test_a_shifted_layout_is_noticed() -> None:
+    known = {release.llama: release.context_params for release in RELEASES}
+    early, late = known["0.4.1-dev"], known["0.6.0-dev"]
+    said = late()
+    for name, value in library.CONTEXT_DEFAULTS.items():
+        setattr(said, name, value)
+    library._check("llama_context_params", said, library.CONTEXT_DEFAULTS, Path("lib"))
+    shifted = early.from_buffer_copy(said)
+    with pytest.raises(UsageError, match="another layout of llama_context_params"):
+        library._check("llama_context_params", shifted, library.CONTEXT_DEFAULTS, Path("lib"))
+
+
+def device(name: str, kind: int) -> Device:
+    return Device(name, "", kind, 0, 0, 0)
+
+
+def test_devices_go_by_the_names_that_people_say() -> None:
+    assert [_plain_name(name) for name in ("CPU", "CUDA0", "CUDA1", "MTL0", "Vulkan10")] == [
+        "cpu", "cuda", "cuda:1", "metal", "vulkan:10",
+    ]  # fmt: skip
+
+
+def test_the_first_graphics_card_is_the_default() -> None:
+    devices = [device("cpu", CPU), device("vulkan", INTEGRATED), device("cuda", GPU), device("cuda:1", GPU)]
+    assert choose(devices, "auto").name == "cuda"
+    assert choose(devices[:2], "auto").name == "vulkan"
+    assert choose(devices[:1], "auto").name == "cpu"
+    assert choose(devices, "CUDA:0").name == "cuda"
+    assert choose(devices, "cuda:1").name == "cuda:1"
+
+
+def test_what_only_helps_is_no_device() -> None:
+    """Such as BLAS, which stands first in the list of some builds."""
+    listed = [(b"BLAS", ACCELERATOR, 0), (b"Vulkan0", GPU, 7), (b"CPU", CPU, 9)]
+
+    def tell_memory(device: int, free: Any, total: Any) -> None:
+        free._obj.value = total._obj.value = listed[device][2]
+
+    calls = SimpleNamespace(
+        ggml_backend_dev_count=lambda: len(listed),
+        ggml_backend_dev_get=lambda index: index,
+        ggml_backend_dev_name=lambda device: listed[device][0],
+        ggml_backend_dev_description=lambda device: b"",
+        ggml_backend_dev_type=lambda device: listed[device][1],
+        ggml_backend_dev_memory=tell_memory,
+    )
+    opened = library.Library(Path(), RELEASES[0], calls)
+    found = devices_of(opened)
+    assert [device.name for device in found] == ["vulkan", "cpu"]
+    span = _Span(opened)
+    span._device = found[1]
+    assert span._max_rows() < 32, "from there on BLAS would multiply"
+    for device, free in zip(found, (7, None), strict=True):
+        span._device = device
+        assert span._free_bytes() == free
+
+
+def test_a_device_that_is_not_there_is_refused_by_name() -> None:
+    with pytest.raises(UsageError, match="has no device 'cuda'; use auto or one of: cpu, metal"):
+        choose([device("cpu", CPU), device("metal", GPU)], "cuda")
+
+
+def test_neither_torch_nor_transformers_is_imported() -> None:
+    modules = "devices", "library", "messages", "process", "worker"
+    imports = "; ".join(f"import dsd_core.backends.llama_cpp.{module}" for module in modules)
+    program = f"{imports}; import sys; print({{'torch', 'transformers'}} & set(sys.modules))"
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "set()\n"

@@ -1,0 +1,99 @@
+"""A worker process: it answers, it ends when it must, and whoever asked it hears why."""
+
+import io
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from dsd_core.backends.llama_cpp import library, process
+from dsd_core.backends.llama_cpp.messages import Message, read, write
+from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.errors import PeerLost, UsageError
+
+
+@pytest.fixture
+def worker() -> Iterator[WorkerProcess]:
+    started = WorkerProcess.start()
+    yield started
+    started.close()
+
+
+def is_alive(pid: int) -> bool:
+    """Nor is it dead and waiting for somebody to notice."""
+    try:
+        os.kill(pid, 0)
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except ProcessLookupError:
+        return False
+    except FileNotFoundError:  # gone just now, or a system without such files
+        return not Path("/proc/self").exists()
+
+
+def test_messages_come_as_they_went() -> None:
+    stream = io.BytesIO()
+    arrays = np.arange(6, dtype=np.float32).reshape(2, 3), np.empty((0, 4), np.int32), np.arange(8, dtype=np.int64)[::2]
+    write(stream, Message("compute", {"text": "naïve"}, arrays))
+    whole = stream.getvalue()
+    stream.seek(0)
+    found = read(stream)
+    assert found is not None
+    assert (found.kind, found.fields) == ("compute", {"text": "naïve"})
+    for sent, came in zip(arrays, found.arrays, strict=True):
+        assert came.dtype == sent.dtype
+        np.testing.assert_array_equal(came, sent)
+    assert read(stream) is None
+    assert all(read(io.BytesIO(whole[:length])) is None for length in range(len(whole)))
+
+
+def test_it_answers_until_something_ends_it_and_says_what(worker: WorkerProcess) -> None:
+    devices = worker.ask("devices").fields["devices"]
+    assert "cpu" in [name for name, *_ in devices]
+    with pytest.raises(PeerLost, match=r"llama\.cpp ended \(KeyError: 'nonsense'\); open the session again"):
+        worker.ask("nonsense")
+    with pytest.raises(PeerLost, match=r"llama\.cpp ended"):
+        worker.ask("devices")
+    assert worker.ended
+
+
+def test_a_worker_that_was_killed_says_nothing_of_itself(worker: WorkerProcess) -> None:
+    os.kill(worker.pid, signal.SIGKILL)
+    with pytest.raises(PeerLost, match="it was killed, possibly out of memory"):
+        worker.ask("devices")
+
+
+def test_silence_has_an_end(worker: WorkerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process, "WORKER_TIMEOUT_SECONDS", 0.05)
+    os.kill(worker.pid, signal.SIGSTOP)
+    with pytest.raises(process.TimedOut, match="did not answer"):
+        worker.ask("devices")
+
+
+def test_an_unknown_library_is_refused_by_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(library.VARIABLE, __file__)
+    with pytest.raises(UsageError, match=r"cannot be used as llama\.cpp's library"):
+        WorkerProcess.start()
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="signals")
+def test_it_ends_with_whoever_started_it() -> None:
+    program = (
+        "import time; from dsd_core.backends.llama_cpp.process import WorkerProcess; "
+        "print(WorkerProcess.start().pid, flush=True); time.sleep(60)"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as owner:
+        assert owner.stdout
+        pid = int(owner.stdout.readline())
+        assert is_alive(pid)
+        assert os.getpgid(pid) != os.getpgid(owner.pid), "the terminal's Ctrl-C would reach it"
+        owner.kill()
+    deadline = time.monotonic() + 10
+    while is_alive(pid):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)

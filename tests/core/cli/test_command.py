@@ -1,0 +1,54 @@
+"""How a command ends that could not do what it was told."""
+
+import subprocess
+import sys
+
+import click
+import pytest
+
+from dsd_core.cli import command
+from dsd_core.errors import OutOfCapacity
+
+
+def leave_with(error: Exception, monkeypatch: pytest.MonkeyPatch) -> object:
+    """The exit code of a command that raises it."""
+
+    @click.command()
+    def failing() -> None:
+        raise error
+
+    monkeypatch.setattr(sys, "argv", ["dsd-node"])
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    with pytest.raises(SystemExit) as left:
+        command.main(failing, "dsd-node")
+    return left.value.code
+
+
+def test_an_error_of_several_tasks_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    error = ExceptionGroup("unhandled", [ExceptionGroup("unhandled", [OutOfCapacity("too small")]), ValueError("later")])
+    assert leave_with(error, monkeypatch) == OutOfCapacity.exit_code
+    assert capsys.readouterr().err == "dsd-node: too small\n"
+
+
+HANGS_UP = """
+import asyncio, os, signal
+from dsd_core import command
+async def hang_up():
+    os.kill(os.getpid(), signal.SIGHUP)
+    await asyncio.sleep(0.1)
+    print("still here")
+command.run(hang_up())
+"""
+
+
+@pytest.mark.parametrize(("before", "said"), [("trap '' HUP;", "still here\n"), ("", "")])
+def test_whoever_is_started_to_outlive_its_terminal_does(before: str, said: str) -> None:
+    """As nohup starts a command."""
+    line = f'{before} exec "$0" -c "$1"'
+    done = subprocess.run(["sh", "-c", line, sys.executable, HANGS_UP], capture_output=True, text=True, check=False)
+    assert done.stdout == said
+
+
+def test_a_bug_keeps_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ValueError, match="a bug"):
+        leave_with(ExceptionGroup("unhandled", [ValueError("a bug")]), monkeypatch)

@@ -1,0 +1,64 @@
+"""A cold client on CPU stages in virtual time, with true and false costs. `answer` checks the text of every run."""
+
+import pytest
+
+from benchmarks.emulation.virtual_time import acceptance
+from dsd_core.decoding.costs import CostCurve
+from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Plain
+from dsd_core.decoding.lookahead.streaming import Experience, Streaming
+from tests.core.decoding.lookahead.cpu_world import COMPUTE_BOUND, MEMORY_BOUND, STAGES, CpuWorld, curve
+
+BAD_INPUT = {
+    "costs far too low": {"stages": (curve(1, 1, 1, 1, 1),) * STAGES},
+    "free rows": {"stages": (curve(40, 40, 40, 40, 40),) * STAGES},
+    "costs far too high": {"stages": (curve(4e3, 4e4, 1e5, 2e5, 1e6),) * STAGES},
+    "no costs": {"stages": (None,) * STAGES},
+    "one released node": {"stages": (COMPUTE_BOUND, None, COMPUTE_BOUND)},
+    "sharing not advertised": {"stages_share_cores": False, "drafter_shares_cores": False},
+    "a stage slows down": {"slow_from": 16},
+    "a slow drafter": {"draft": 100},
+}
+
+
+def answered(policy, delay, tokens=64, **options):
+    return CpuWorld(policy, acceptance(0.75), delay, **options).answer(tokens)
+
+
+@pytest.mark.parametrize("real", [COMPUTE_BOUND, MEMORY_BOUND], ids=["compute bound", "memory bound"])
+@pytest.mark.parametrize("delay", [0.5, 10, 50])
+def test_a_first_request_on_shared_cores_keeps_up_with_off_and_blocking(delay, real):
+    policies = Streaming(), Plain(), Blocking(FixedLength(3))
+    default, off, blocking = (answered(policy, delay, real=real, shared=True) for policy in policies)
+    assert 0.95 * default.tpot() <= min(off.tpot(), blocking.tpot())
+    assert default.committed_at[0] == blocking.committed_at[0] == off.committed_at[0]
+
+
+@pytest.mark.parametrize(("delay", "shared"), [(0.5, True), (50, True), (10, False)])
+@pytest.mark.parametrize("case", BAD_INPUT)
+def test_it_recovers_to_the_speed_of_off(case, delay, shared):
+    default, off = (answered(policy, delay, 96, shared=shared, **BAD_INPUT[case]) for policy in (Streaming(), Plain()))
+    assert 0.97 * default.tpot(32) <= off.tpot(32), default.session.report()
+
+
+def test_a_warm_client_does_not_delay_the_first_token():
+    experience = Experience()
+    for _ in range(2):
+        warm = answered(Streaming(experience=experience), 50, 24, shared=True)
+    assert warm.committed_at[0] == answered(Plain(), 50, 2, shared=True).committed_at[0]
+
+
+@pytest.mark.parametrize("shared", [True, False])
+def test_measurements_overrule_what_is_advertised_about_cores(shared):
+    world = answered(Streaming(), 10, 96, shared=shared, stages_share_cores=not shared, drafter_shares_cores=not shared)
+    assert (world.session.report()["stage_sharing"] > 0.4) is shared, world.session.report()
+
+
+def test_a_cost_curve_is_interpolated_and_extended():
+    costs = CostCurve(((1, 1.0), (3, 4.0), (5, 5.0)))
+    assert [costs.seconds(rows) for rows in (1, 2, 3, 4, 5, 9)] == [1.0, 2.5, 4.0, 4.5, 5.0, 9.0]
+
+
+@pytest.mark.parametrize("points", [(), ((2, 1.0),), ((1, 1.0), (1, 2.0)), ((1, 0.0),), ((1, float("nan")),), ((1, 1e9),)])
+def test_a_malformed_cost_curve_is_refused(points):
+    with pytest.raises(ValueError, match="cost curve"):
+        CostCurve(points)

@@ -1,0 +1,130 @@
+"""Where each architecture may be cut, and what a span's metadata says: read from it, without llama.cpp."""
+
+from collections.abc import Mapping
+
+import numpy as np
+import pytest
+
+from dsd_core.errors import InvalidSpan, InvalidWeights, UnsupportedModel
+from dsd_core.gguf.cuts import Cutter
+from dsd_core.gguf.format import TensorShape, Value, decode, encode
+from dsd_core.gguf.hyperparameters import Hyperparameters
+from tests.core.gguf.small_model import METADATA, tensors
+
+WINDOW = {"attention.sliding_window": 8, "rope.freq_base": 10000.0}
+
+
+def cutter(
+    architecture: str, layers: int, extra: Mapping[str, Value] | None = None, more: Mapping[str, TensorShape] | None = None
+) -> Cutter:
+    values = {key.removeprefix("llama."): value for key, value in METADATA.items() if key.startswith("llama.")}
+    values |= {"block_count": layers, **(extra or {})}
+    stored = {f"{architecture}.{key}": encode(value) for key, value in values.items()}
+    return Cutter(Hyperparameters(architecture, values, stored, "model.gguf"), tensors(layers) | (more or {}))
+
+
+def refusal(model: Cutter, span: range) -> str:
+    with pytest.raises(InvalidSpan) as caught:
+        model.cut(span)
+    return str(caught.value)
+
+
+def said(model: Cutter, span: range) -> dict[str, Value]:
+    return {key.partition(".")[2]: decode(value) for key, value in model.cut(span).metadata.items()}
+
+
+@pytest.mark.parametrize(
+    ("architecture", "layers", "extra", "borders"),
+    [
+        ("llama", 6, {}, "1 to 5"),
+        ("smollm3", 12, {}, "4, 8"),
+        ("gemma4", 6, {}, "2 to 4"),
+        ("cohere2", 8, WINDOW, "1 to 6"),
+        ("ernie4_5-moe", 6, {"interleave_moe_layer_step": 2}, "2, 4"),
+    ],
+)
+def test_a_refusal_names_the_borders(architecture: str, layers: int, extra: Mapping[str, Value], borders: str) -> None:
+    model = cutter(architecture, layers, extra)
+    allowed = [at for at in range(1, layers) if not {range(at), range(at, layers)} & model.refused]
+    assert len(allowed) == {"1 to 5": 5, "4, 8": 2, "2 to 4": 3, "1 to 6": 6, "2, 4": 2}[borders]
+    for span in model.refused:
+        assert refusal(model, span).endswith(f"cannot be served alone; cut it at {borders}")
+
+
+def test_layers_that_are_not_there() -> None:
+    assert refusal(cutter("llama", 4), range(2, 5)) == "there are no layers 2:5; the model has 0:4"
+
+
+def test_for_older_libraries_a_model_with_sliding_layers_is_whole() -> None:
+    for architecture in ("gemma3", "afmoe"):
+        model = cutter(architecture, 12, WINDOW).without_cut_windows()
+        assert refusal(model, range(8)).endswith("serve all of its layers, 0:12")
+        assert model.allows(range(12))
+    assert cutter("llama", 4).without_cut_windows().allows(range(2))
+
+
+def test_a_model_that_is_served_whole_or_not_at_all() -> None:
+    model = cutter("exaone4", 64)
+    assert refusal(model, range(32)).endswith("serve all of its layers, 0:64")
+    assert len(model.cut(range(64)).tensors) == len(model.tensors)
+
+
+def test_small_deepseeks_are_not_mistaken_for_others() -> None:
+    model = cutter("deepseek2", 30, {"attention.q_lora_rank": 32})
+    assert {len(span) for span in model.refused} == {26, 27}
+    assert cutter("deepseek2", 27).refused == frozenset()
+
+
+def test_what_counts_layers_is_counted_anew() -> None:
+    heads = np.array([4, 4, 2, 2, 1, 1], np.int32)
+    model = cutter("glm4moe", 6, {"attention.head_count_kv": heads, "leading_dense_block_count": 3, "nextn_predict_layers": 1})
+    assert model.num_layers == 5
+    span = said(model, range(2, 5))
+    assert list(span["attention.head_count_kv"]) == [2, 2, 1]  # type: ignore[arg-type]
+    assert (span["block_count"], span["leading_dense_block_count"], span["nextn_predict_layers"]) == (3, 1, 0)
+    assert not any(piece.source.startswith("blk.5.") for piece in model.cut(range(2, 5)).tensors.values())
+
+
+def test_a_span_in_the_middle_has_a_vocabulary_of_one() -> None:
+    model = cutter("llama", 4)
+    cut = model.cut(range(1, 3))
+    assert decode(cut.metadata["llama.vocab_size"]) == 1
+    assert (cut.tensors["token_embd.weight"].shape, cut.tensors["token_embd.weight"].source) == ((64, 1), "")
+    assert cut.tensors["blk.1.attn_q.weight"].source == "blk.2.attn_q.weight"
+    assert (cut.entry, cut.exit) == ("", "l_out-1")
+
+
+def test_a_tied_head_is_the_embedding() -> None:
+    model = cutter("llama", 4)
+    assert model.cut(range(2, 4)).tensors["token_embd.weight"].source == ""
+    tied = Cutter(model.model, {name: tensor for name, tensor in model.tensors.items() if name != "output.weight"})
+    assert tied.cut(range(2, 4)).tensors["token_embd.weight"].source == "token_embd.weight"
+
+
+def test_all_spans_have_the_ropes_of_long_contexts() -> None:
+    ropes = {name: TensorShape(0, (8,)) for name in ("rope_factors_long.weight", "rope_factors_short.weight")}
+    model = cutter("phi3", 4, more=ropes)
+    assert not model.can_use_original_file
+    assert {model.cut(range(4)).tensors[name].source for name in ropes} == {"rope_factors_long.weight"}
+
+
+@pytest.mark.parametrize(
+    ("architecture", "extra", "message"),
+    [
+        ("qwen35", {"ssm.state_size": 16}, "qwen35 keeps a recurrent state"),
+        ("gemma4", {"embedding_length_per_layer_input": 256}, "each layer of this gemma4 model needs the token ids"),
+        ("smallthinker", {}, "smallthinker is not served from GGUF files; choose a model of another architecture"),
+    ],
+)
+def test_what_cannot_be_served_is_refused_by_name(architecture: str, extra: Mapping[str, Value], message: str) -> None:
+    with pytest.raises(UnsupportedModel, match=message):
+        cutter(architecture, 4, extra)
+
+
+def test_metadata_of_the_wrong_kind() -> None:
+    with pytest.raises(InvalidWeights, match=r"its llama.block_count is not a natural number; download it again"):
+        cutter("llama", 4, {"block_count": "four"})
+    with pytest.raises(
+        InvalidWeights, match=r"its gemma2.attention.sliding_window_pattern does not have one number for each layer"
+    ):
+        cutter("gemma2", 4, {**WINDOW, "attention.sliding_window_pattern": np.array([True])})

@@ -1,0 +1,64 @@
+"""Each family that we serve: a chain of spans gives the whole model's scores, on llama.cpp itself."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dsd_core.gguf.families import FAMILIES
+from tests.core.gguf.tiny_models import TINY
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+class Chains:
+    """The process that compares (`chain_process.py`), started anew when the library has ended it."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._process: subprocess.Popen[str] | None = None
+
+    def compare(self, family: str) -> dict[str, float] | str:
+        process = self._process = self._process or self._start()
+        assert process.stdin is not None
+        assert process.stdout is not None
+        process.stdin.write(f"{family}\n")
+        process.stdin.flush()
+        if answer := process.stdout.readline():
+            return json.loads(answer)  # type: ignore[no-any-return]
+        self.close()
+        return "the library ended its process"
+
+    def close(self) -> None:
+        if self._process is not None:
+            self._process.communicate()
+            self._process = None
+
+    def _start(self) -> subprocess.Popen[str]:
+        environment = os.environ | {"HF_HOME": str(self._folder), "OMP_NUM_THREADS": "1", "GGML_NO_BACKTRACE": "1"}
+        command = [sys.executable, "-m", "tests.core.gguf.chain_process", str(self._folder)]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        return subprocess.Popen(command, cwd=ROOT, env=environment, **pipes)  # type: ignore[call-overload, no-any-return]
+
+
+@pytest.fixture(scope="module")
+def chains(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chains]:
+    pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
+    chains = Chains(tmp_path_factory.mktemp("families"))
+    yield chains
+    chains.close()
+
+
+@pytest.mark.parametrize("family", TINY)
+def test_a_chain_gives_the_whole_models_scores(chains: Chains, family: str) -> None:
+    differences = chains.compare(family)
+    assert isinstance(differences, dict), differences
+    assert max(differences.values()) <= TINY[family].deviation, differences
+
+
+def test_each_family_is_tested() -> None:
+    assert {tiny.architecture or name for name, tiny in TINY.items()} == set(FAMILIES)

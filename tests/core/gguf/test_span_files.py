@@ -1,0 +1,169 @@
+"""Span files on disk: made once, shared, checked, and removed."""
+
+import errno
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from huggingface_hub import constants
+
+from dsd_core.backends.llama_cpp.devices import CPU, Device
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.errors import StorageFull
+from dsd_core.gguf import span_files
+from dsd_core.gguf.lease import Lease
+from dsd_core.gguf.weights import Weights
+from tests.core.gguf.small_model import write_model
+
+SPAN = range(1, 3)
+
+
+@pytest.fixture
+def runtime(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> GgufRuntime:
+    monkeypatch.setattr(constants, "HF_HOME", str(tmp_path / "home"))
+    model = find(str(write_model(tmp_path / "model.gguf")))
+    assert model is not None
+    return GgufRuntime(Device("cpu", "", CPU, 0, 0, 0), model.shape, model.weights, model.cutter)
+
+
+def make(runtime: GgufRuntime, layers: range = SPAN) -> tuple[Path, Lease]:
+    file, lease = runtime.span_file(layers)
+    assert lease is not None
+    return file.path, lease
+
+
+@pytest.fixture
+def copied(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Tensors that were read from the model."""
+    names: list[str] = []
+    pieces = Weights.pieces
+
+    def counted(weights: Weights, name: str) -> Any:
+        names.append(name)
+        return pieces(weights, name)
+
+    monkeypatch.setattr(Weights, "pieces", counted)
+    return names
+
+
+def test_it_is_made_once_and_shared(runtime: GgufRuntime, copied: list[str]) -> None:
+    path, lease = make(runtime)
+    once = len(copied)
+    again, other = make(runtime)
+    assert (again, len(copied)) == (path, once)
+    lease.close()
+    span_files.remove_stale(0)
+    assert path.exists()  # the other still serves it
+    other.close()
+    span_files.remove_stale(3600)
+    assert path.exists()
+    span_files.remove_stale(0)
+    assert not path.parent.exists()
+
+
+def test_it_is_as_large_as_its_layers(runtime: GgufRuntime) -> None:
+    file, lease = runtime.span_file(SPAN)
+    assert lease is not None
+    lease.close()
+    size = runtime.size(10)
+    assert size.span_bytes(SPAN) - 10 * file.position_bytes - file.weight_bytes == 4 * 64  # the norm counts with each layer
+    assert 0 < file.path.stat().st_size - file.weight_bytes < 5000
+    assert file.position_bytes == 2 * (2 * 16 * 2 * 2)
+
+
+def test_a_whole_local_model_needs_no_copy(runtime: GgufRuntime, tmp_path: Path) -> None:
+    file, lease = runtime.span_file(range(4))
+    assert (file.path, lease) == (tmp_path / "model.gguf", None)
+
+
+def test_a_damaged_tensor_is_copied_anew(runtime: GgufRuntime, copied: list[str]) -> None:
+    path, lease = make(runtime)
+    lease.close()
+    sound = path.read_bytes()
+    path.write_bytes(sound[: len(sound) // 2] + bytes(100) + sound[len(sound) // 2 + 100 :])
+    copied.clear()
+    make(runtime)[1].close()
+    assert (path.read_bytes(), len(copied)) == (sound, 1)
+
+
+@pytest.mark.parametrize("damage", [lambda whole: whole[:-1], lambda whole: b"gguf" + whole[4:], lambda whole: b""])
+def test_a_damaged_file_is_made_anew(runtime: GgufRuntime, damage: Callable[[bytes], bytes]) -> None:
+    path, lease = make(runtime)
+    lease.close()
+    sound = path.read_bytes()
+    path.write_bytes(damage(sound))
+    make(runtime)[1].close()
+    assert path.read_bytes() == sound
+
+
+def test_a_disk_without_room(runtime: GgufRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Spans that nobody serves make room first."""
+    idle, lease = make(runtime, range(2))
+    lease.close()
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(10, 10, 0))  # type: ignore[attr-defined]
+    with pytest.raises(
+        StorageFull, match=r"^layers 1:3 cannot be stored in .*/spans \(\d+ bytes are needed and 0 are free\); free"
+    ):
+        make(runtime)
+    assert not idle.exists()
+    assert not list(span_files.root().rglob("*.gguf*"))
+
+
+def test_a_disk_that_fills_up_keeps_nothing_half_written(runtime: GgufRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    pieces = Weights.pieces
+
+    def full_after_three(weights: Weights, name: str) -> Any:
+        if name == "blk.1.attn_output.weight":
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return pieces(weights, name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Weights, "pieces", full_after_three)
+        with pytest.raises(StorageFull, match="No space left on device") as caught:
+            make(runtime)
+    assert "\n" not in str(caught.value)
+    assert [path.suffix for path in span_files.root().rglob("*.*")] == [".lock"]
+    path, lease = make(runtime)
+    lease.close()
+    assert path.exists()
+
+
+def test_a_node_that_is_killed_leaves_no_lock(runtime: GgufRuntime) -> None:
+    path, lease = make(runtime)
+    lease.close()
+    lock = path.with_suffix(".served")
+    script = f"""if True:
+        from pathlib import Path
+        from dsd_core.gguf.lease import Lease
+        lease = Lease.take(Path({str(lock)!r}), alone=False)
+        print("serving", flush=True)
+        input()
+    """
+    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as node:
+        assert node.stdout is not None
+        assert node.stdout.readline() == "serving\n"
+        span_files.remove_stale(0)
+        assert path.exists()
+        node.kill()
+    span_files.remove_stale(0)
+    assert not path.exists()
+
+
+def test_a_lease_is_held_alone_or_together(tmp_path: Path) -> None:
+    path = tmp_path / "folder" / "any.lock"
+    together = [Lease.take(path, alone=False) for _ in range(2)]
+    assert Lease.try_take(path) is None
+    for lease in together:
+        lease.close()
+        lease.close()
+    alone = Lease.try_take(path)
+    assert alone is not None
+    path.unlink()
+    Lease.take(path, alone=True).close()  # its file was removed, so the old one guards nothing
+    alone.close()

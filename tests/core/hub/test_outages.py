@@ -1,0 +1,120 @@
+"""A busy or silent hub, with GGUF files, converted checkpoints and safetensors."""
+
+import shutil
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from huggingface_hub import constants
+
+from dsd_client.commands import demo
+from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.errors import ModelUnavailable
+from dsd_core.hub import errors, listing, remote_file
+from dsd_core.hub.cache import download_directory, remember
+from dsd_core.hub.names import SHORT_NAMES
+from tests.core.gguf.hub import CHECKPOINT, COMMIT, Handler, serving
+from tests.core.gguf.small_model import write_model
+from tests.core.gguf.test_hub import span_file
+
+GGUF, CONVERTED = f"{CHECKPOINT}:Q4_0", f"{CHECKPOINT}:Q8_0"
+
+
+@pytest.fixture
+def hub(target, tmp_path, monkeypatch):
+    directory = shutil.copytree(target.directory, tmp_path / "repository")
+    write_model(directory / "small-Q4_0.gguf", kind=2)
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 10**9)
+    monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 300)
+    monkeypatch.setattr("dsd_core.gguf.format.INITIAL_READ_BYTES", 4096)
+    with serving(directory, tmp_path / "home", monkeypatch) as hub:
+        yield hub
+
+
+@pytest.fixture
+def pauses(monkeypatch):
+    slept = []
+    monkeypatch.setattr(errors, "time", SimpleNamespace(sleep=slept.append))
+    return slept
+
+
+def start(name):
+    model = find_model(name)
+    if isinstance(model, GgufModel):
+        span_file(model, range(2))
+    else:
+        model.runtime("cpu").load(range(2)).close()
+    return model.shape
+
+
+@pytest.mark.parametrize("name", [GGUF, CONVERTED, CHECKPOINT])
+def test_cached_weights_are_served_whatever_the_hub_does(hub, pauses, monkeypatch, name):
+    shape = start(name)
+    for hub.status in (429, 503, 401, 200):  # 200 without JSON is a captive portal
+        assert start(name) == shape
+    monkeypatch.setattr(listing, "FALLBACK_SECONDS", 0.05)
+    hub.is_silent = True
+    assert start(name) == shape
+    assert pauses == []
+
+
+def test_a_slow_hub_is_waited_for_when_nothing_is_cached(hub, monkeypatch):
+    describe = Handler.description
+    monkeypatch.setattr(Handler, "description", lambda self: time.sleep(0.1) or describe(self))
+    monkeypatch.setattr(listing, "FALLBACK_SECONDS", 0.01)
+    monkeypatch.setattr(listing, "MIN_LOOKUP_SECONDS", 0.01)
+    assert listing.Listing.find(CHECKPOINT, "main").commit == COMMIT
+    monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 0.01)
+    hub.is_silent = True
+    with pytest.raises(ModelUnavailable, match="cannot be reached"):
+        find_model("someone/else-GGUF")
+
+
+@pytest.mark.parametrize("refusal", [(429, {"RateLimit": '"resolvers";r=0;t=40'}), (503, {"Retry-After": "40"})])
+def test_lookups_and_downloads_wait_as_long_as_the_hub_asks(hub, pauses, refusal):
+    find_model(f"{CHECKPOINT}@{COMMIT}:Q4_0")
+    hub.refusals = [refusal]
+    model = find_model(GGUF)
+    hub.refusals = [refusal]
+    span_file(model, range(2))
+    assert list(map(int, pauses)) == [40, 40]
+    hub.refusals = [(429, {"Retry-After": "86400"})]
+    with pytest.raises(ModelUnavailable, match="429"):
+        span_file(model, range(2, 4))
+
+
+def test_ranges_are_bounded(hub, monkeypatch):
+    monkeypatch.setattr(remote_file, "MAX_RANGE_BYTES", 5000)
+    local = find_model(f"{hub.directory}:Q4_0")
+    assert span_file(find_model(GGUF), range(2, 4)).read_bytes() == span_file(local, range(2, 4)).read_bytes()
+    ends = [map(int, asked.removeprefix("bytes=").split("-")) for asked in hub.ranges]
+    assert max(last + 1 - first for first, last in ends) == 5000
+
+
+def test_the_cache_of_an_earlier_release_opens_offline(hub, target, monkeypatch, caplog):
+    """It has shapes and one sample of the files that were not downloaded."""
+    source, query = target.source, "model.layers.3.self_attn.q_proj.weight"
+    directory = download_directory(CHECKPOINT)
+    shutil.copytree(target.directory, directory / "snapshots" / COMMIT, ignore=shutil.ignore_patterns("*.safetensors"))
+    (directory / "refs").mkdir()
+    (directory / "refs" / "main").write_text(COMMIT)
+    remember(COMMIT, "files", sorted(source.repository.files))
+    remember(COMMIT, "model.safetensors", {name: [tensor.dtype, tensor.shape] for name, tensor in source.tensors.items()})
+    remember(COMMIT, f"beginning of {query}", source.repository.beginning("model.safetensors", query).hex())
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    shape = find_model(CHECKPOINT).shape
+    assert (shape.manifest_hash, shape.fingerprint) == (source.manifest_hash, "")
+    assert "cannot be fingerprinted" in caplog.text
+
+
+def test_the_demo_looks_its_model_up_once(hub, monkeypatch, caplog):
+    caplog.set_level("INFO", "dsd_core")
+    monkeypatch.setitem(SHORT_NAMES, demo.CHAT_MODEL, CONVERTED)
+    monkeypatch.setattr(GgufModel, "runtime", lambda self: None)
+    name = demo.fetch_chat_model()
+    hub.requests.clear()
+    start(name)
+    assert (len(hub.lookups), hub.requests, caplog.text.count("looking for")) == (1, [], 1)
+    assert not list(Path(constants.HF_HUB_CACHE).rglob("*.gguf"))

@@ -1,0 +1,61 @@
+"""A name that is nearly right is answered with the right one."""
+
+from pathlib import Path
+
+import pytest
+from huggingface_hub import constants
+
+from dsd_core.backends.pytorch.model import resolve
+from dsd_core.errors import ModelNotFound
+from dsd_core.hub.names import strip_hub_url
+from dsd_core.hub.suggestions import cached_models, suggest_name
+
+
+def test_the_nearest_is_named_whatever_its_case() -> None:
+    known = ["Qwen/Qwen3-8B", "Qwen/Qwen3-0.6B"]
+    assert suggest_name("qwen/qwen3-8b", known, "look again") == "did you mean Qwen/Qwen3-8B?"
+    for name in ("meta-llama/other", "Qwen/Qwen3-8B@of-another-revision"):
+        assert suggest_name(name.partition("@")[0], known[:1], "look again") == "look again"
+
+
+def test_a_directory_beside(tmp_path: Path) -> None:
+    (tmp_path / "target").mkdir()
+    (tmp_path / "target" / "config.json").write_text("{}")
+    (tmp_path / "targets").mkdir()  # no model
+    with pytest.raises(ModelNotFound, match=rf"did you mean {tmp_path / 'target'}\?"):
+        resolve(str(tmp_path / "tarket"))
+    with pytest.raises(ModelNotFound, match="check the path"):
+        resolve(str(tmp_path / "zzz" / "q"))
+
+
+@pytest.mark.parametrize("name", ["smolm2", "SmolLM2", "smollm2:F16"])
+def test_a_short_name(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    with pytest.raises(ModelNotFound, match=r"did you mean smollm2\?"):
+        resolve(name)
+
+
+def test_a_directory_that_is_named_without_a_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    (tmp_path / "my-model").mkdir()
+    (tmp_path / "my-model" / "config.json").write_text("{}")
+    with pytest.raises(ModelNotFound, match=r"did you mean my-model\?"):
+        resolve("my-modle")
+
+
+@pytest.mark.parametrize("address", ["https://huggingface.co/Qwen/Qwen3-8B/", "hf.co/Qwen/Qwen3-8B"])
+def test_the_address_of_a_model(address: str) -> None:
+    assert strip_hub_url(address) == "Qwen/Qwen3-8B"
+    for other in ("models/hf.co/", "hf.co/", "hf.co//"):
+        assert strip_hub_url(other) == other
+
+
+def test_a_model_that_was_fetched_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    (tmp_path / "models--Qwen--Qwen3-8B").mkdir()
+    assert cached_models() == ["Qwen/Qwen3-8B"]
+    with pytest.raises(ModelNotFound, match=r"did you mean Qwen/Qwen3-8B\?"):
+        resolve("Qwen/Qwen3-8")

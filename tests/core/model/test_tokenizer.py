@@ -1,0 +1,56 @@
+"""The tokenizer comes from where the model comes from, and never with code."""
+
+from pathlib import Path
+
+import pytest
+from tokenizers import Regex, Tokenizer, models, pre_tokenizers
+from transformers import AutoTokenizer, PreTrainedTokenizerFast
+
+from dsd_core.backends.pytorch.model import resolve
+from dsd_core.backends.pytorch.tokenizer import load_tokenizer
+from dsd_core.errors import ModelNotFound
+from tests.core.backends.pytorch.conftest import MakeTiny, Tiny
+from tests.core.backends.pytorch.test_model import change_config
+
+
+@pytest.fixture
+def directory(llama: Tiny, tmp_path: Path) -> Path:
+    """A model's files without a tokenizer."""
+    for file in ("config.json", "model.safetensors"):
+        (tmp_path / file).symlink_to(llama.directory / file)
+    return tmp_path
+
+
+def test_a_tokenizer_of_a_directory(directory: Path) -> None:
+    words = Tokenizer(models.WordLevel({"so": 0, "it": 1, "goes": 2, "?": 3}, unk_token="?"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    theirs = PreTrainedTokenizerFast(tokenizer_object=words, unk_token="?", clean_up_tokenization_spaces=True)
+    theirs.save_pretrained(directory)
+    tokenizer = load_tokenizer(resolve(str(directory)))
+    assert tokenizer("so it goes").input_ids == [0, 1, 2]
+    assert (theirs.decode([1, 3]), tokenizer.decode([1, 3])) == ("it?", "it ?"), "no token changes another's text"
+
+
+def test_a_model_without_tokenizer(directory: Path) -> None:
+    with pytest.raises(ModelNotFound, match="has no usable tokenizer") as caught:
+        load_tokenizer(resolve(str(directory)))
+    assert "\n" not in str(caught.value)
+
+
+def test_a_damaged_tokenizer(directory: Path) -> None:
+    (directory / "tokenizer.json").write_text("{")
+    with pytest.raises(ModelNotFound, match="has no usable tokenizer"):
+        load_tokenizer(resolve(str(directory)))
+
+
+def test_mistrals_that_split_words_wrongly_are_set_right(make_tiny: MakeTiny) -> None:
+    """As they were published: with a vocabulary of more than 100,000 tokens, and by a release before 5 of transformers."""
+    directory = make_tiny("mistral").directory
+    change_config(directory, transformers_version="4.50.0")
+    tokens = [*sorted(pre_tokenizers.ByteLevel.alphabet()), "Se", *(f"<{number}>" for number in range(100_000))]
+    tokenizer = Tokenizer(models.BPE({token: number for number, token in enumerate(tokens)}, [("S", "e")]))
+    wrong = pre_tokenizers.Split(Regex(r"[A-Z]|[a-z]+|[^A-Za-z]+"), behavior="isolated")
+    tokenizer.pre_tokenizer = pre_tokenizers.Sequence([wrong, pre_tokenizers.ByteLevel(False, use_regex=False)])
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(directory)
+    assert AutoTokenizer.from_pretrained(directory).tokenize("Sea") == ["S", "e", "a"]
+    assert load_tokenizer(resolve(str(directory))).tokenize("Sea") == ["Se", "a"]

@@ -1,0 +1,74 @@
+"""When a channel is settled: how far a peer is must not include shaking hands with it. And what an idle one costs."""
+
+import asyncio
+import socket
+import time
+
+import grpc.aio
+import pytest
+
+from dsd_client.emulation.link import Link, Way
+from dsd_core.address import Address
+from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, SERVER_OPTIONS, settled
+from tests.ports import free_port
+
+
+async def seconds_to_settle(address: str, bound: float) -> tuple[float, grpc.ChannelConnectivity]:
+    async with grpc.aio.insecure_channel(address, options=CLIENT_OPTIONS) as channel:
+        began = time.monotonic()
+        await settled(channel, bound)
+        return time.monotonic() - began, channel.get_state()
+
+
+async def test_a_channel_to_somebody_is_connected() -> None:
+    server = grpc.aio.server()
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        _, state = await seconds_to_settle(f"127.0.0.1:{port}", 10)
+    finally:
+        await server.stop(None)
+    assert state is grpc.ChannelConnectivity.READY
+
+
+async def test_where_nobody_is_that_is_known_at_once() -> None:
+    seconds, state = await seconds_to_settle(f"127.0.0.1:{free_port()}", 10)
+    assert state is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+    assert seconds < 5
+
+
+@pytest.mark.parametrize("bound", [0.0, 0.1])
+async def test_a_peer_that_accepts_and_says_nothing_is_not_waited_for(bound: float) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # the system accepts, and nobody reads
+        seconds, state = await seconds_to_settle(f"127.0.0.1:{listener.getsockname()[1]}", bound)
+    assert state is not grpc.ChannelConnectivity.READY
+    assert seconds < 5
+
+
+class CountingLink(Link):
+    passed = 0
+
+    def on_the_way(self, data: bytes, way: Way) -> bytes:
+        self.passed += len(data)
+        return super().on_the_way(data, way)
+
+
+async def test_between_calls_stages_are_pinged_and_those_who_gossip_are_not() -> None:
+    server = grpc.aio.server(options=SERVER_OPTIONS)
+    there = Address("127.0.0.1", server.add_insecure_port("127.0.0.1:0"))
+    await server.start()
+
+    async def bytes_while_idle(options: list[tuple[str, int]]) -> int:
+        async with CountingLink(there) as link, grpc.aio.insecure_channel(str(link.address), options=options) as channel:
+            await settled(channel, 10)
+            await asyncio.sleep(0.5)
+            before = link.passed
+            await asyncio.sleep(2.5)
+            return link.passed - before
+
+    try:
+        watched, gossiping = await asyncio.gather(bytes_while_idle(CLIENT_OPTIONS), bytes_while_idle(GOSSIP_OPTIONS))
+    finally:
+        await server.stop(None)
+    assert watched > 0
+    assert gossiping == 0

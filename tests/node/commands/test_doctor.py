@@ -1,0 +1,208 @@
+"""What the doctor finds, with a peer that dials back, and that nobody else can be dialled through a peer."""
+
+import json
+import shutil
+import socket
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+import pytest_asyncio
+
+from dsd_core.address import Address
+from dsd_core.backends.llama_cpp.devices import GPU, Device
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.pytorch.kv_cache import SlotWriter
+from dsd_core.errors import OutOfCapacity, ProtocolError
+from dsd_core.hub.repository import Directory
+from dsd_core.network.identity import Identity
+from dsd_core.network.stubs import peer_stub
+from dsd_core.network.transport import Secure
+from dsd_core.wire.v1 import peer_pb2
+from dsd_node.commands.doctor import _device, doctor
+from dsd_node.membership.peer_service import DialBack, calling_host
+from dsd_node.node_config import NodeConfig
+from tests.conftest import TinyModel
+from tests.core.gguf.small_model import write_model
+from tests.core.membership.nodes import GossipNode
+from tests.ports import free_port
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def peer() -> AsyncIterator[GossipNode]:
+    node = await GossipNode.start()
+    yield node
+    await node.kill()
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def config(target: TinyModel, peer: GossipNode, tmp_path: Path) -> NodeConfig:
+    here = Address("127.0.0.1", free_port())
+    return NodeConfig(str(target), None, here, device="cpu", json=True, data_dir=tmp_path / "data", join=[peer.token])
+
+
+async def found(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str]]:
+    well = await doctor(config)
+    said: dict[str, Any] = json.loads(capsys.readouterr().out)
+    findings = {finding["subject"]: (finding["level"], finding["says"]) for finding in said["findings"]}
+    assert said["well"] is well is all(level != "wrong" for level, _ in findings.values())
+    return findings
+
+
+async def test_all_is_well(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
+    findings = await found(config, capsys)
+    assert list(findings) == [
+        "libraries", "model", "device", "memory", "model cache", "computing",
+        "identity", "port", "TLS", "round trip", "clock", "reachable",
+    ]  # fmt: skip
+    assert {level for level, _ in findings.values()} == {"ok"}
+    assert str(config.listen) in findings["reachable"][1]
+
+
+def test_other_devices_are_listed() -> None:
+    model: Any = None
+    runtime = GgufRuntime(Device("vulkan", "", GPU, 1, 0, 0), model, model, model, ["vulkan:1", "cpu"])
+    assert _device(runtime).says == "vulkan, float32; --device also accepts vulkan:1, cpu"
+
+
+async def test_a_port_that_others_do_not_reach(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
+    findings = await found(replace(config, announce=Address("127.0.0.1", free_port())), capsys)
+    assert findings["reachable"][0] == "wrong"
+    assert "does not reach us" in findings["reachable"][1]
+
+
+async def test_an_address_that_is_not_ours_to_announce(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
+    announced = Address("127.0.0.99", config.listen.port)
+    findings = await found(replace(config, announce=announced), capsys)
+    assert findings["reachable"] == (
+        "wrong", f"at {config.listen}, but others would dial {announced}; start the node with --announce {config.listen}"
+    )  # fmt: skip
+
+
+async def test_a_port_that_is_taken(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
+    with socket.create_server((config.listen.host, config.listen.port)):
+        findings = await found(config, capsys)
+    assert findings["port"][0] == "wrong"
+    assert "the port is in use" in findings["port"][1]
+
+
+async def test_a_peer_that_is_not_there(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
+    findings = await found(replace(config, join=[f"127.0.0.1:{free_port()}"]), capsys)
+    assert findings["peer"][0] == "wrong"
+    assert "nothing answers" in findings["peer"][1]
+
+
+async def test_nobody_to_ask_is_no_fault(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
+    findings = await found(replace(config, join=[]), capsys)
+    assert findings["reachable"][0] == "warning"
+
+
+async def test_a_machine_too_small_and_a_model_that_is_not_there(
+    config: NodeConfig, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert (await found(replace(config, memory=1000, join=[]), capsys))["memory"][0] == "wrong"
+    assert (await found(replace(config, model="/nowhere", join=[]), capsys))["model"][0] == "wrong"
+
+
+async def test_layers_that_are_named(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
+    config = replace(config, join=[])
+    level, says = (await found(replace(config, layers="0:1"), capsys))["memory"]
+    assert level == "ok"
+    assert "layers 0:1 " in says
+    assert (await found(replace(config, layers="0:1", memory=1000), capsys))["memory"][0] == "warning"
+    for wrong in ("0:99", "1:1", "first"):
+        assert (await found(replace(config, layers=wrong), capsys))["layers"][0] == "wrong"
+
+
+async def test_layers_that_cannot_be_served_alone(
+    config: NodeConfig, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    model = write_model(tmp_path / "model.gguf", {"llama.interleave_moe_layer_step": 2})
+    findings = await found(replace(config, model=str(model), layers="0:1", join=[]), capsys)
+    assert findings["layers"] == ("wrong", "layers 0:1 of a llama model cannot be served alone; cut it at 2")
+
+
+async def test_quantised_weights_of_this_machine_are_tried(
+    config: NodeConfig, target: TinyModel, capsys: pytest.CaptureFixture[str]
+) -> None:
+    findings = await found(replace(config, model=f"{target}:F32", join=[]), capsys)
+    assert findings["computing"][0] == "ok"
+
+
+async def test_libraries_that_compute_no_token(
+    config: NodeConfig, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As when transformers began to hand `update` an argument more."""
+    monkeypatch.setattr(SlotWriter, "update", lambda self, keys, values: (keys, values))
+    level, says = (await found(replace(config, join=[]), capsys))["computing"]
+    assert level == "wrong"
+    assert "TypeError" in says
+    assert says.endswith("pip install --constraint constraints.txt .")
+
+
+async def test_weights_that_are_damaged(
+    config: NodeConfig, target: TinyModel, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    directory = tmp_path / "model"
+    shutil.copytree(target.directory, directory)
+    (directory / "SHA256SUMS").write_text(f"{'0' * 64}  model.safetensors\n")
+    level, says = (await found(replace(config, model=str(directory), join=[]), capsys))["computing"]
+    assert level == "wrong"
+    assert "model.safetensors" in says
+
+
+async def test_a_model_that_is_not_in_the_cache_is_not_fetched(
+    config: NodeConfig, target: TinyModel, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    cached = replace(target.source, repository=Directory(tmp_path))
+    monkeypatch.setattr("dsd_core.backends.find.find_model", lambda name: cached)
+    level, says = (await found(replace(config, join=[]), capsys))["computing"]
+    assert level == "warning"
+    assert says.startswith("not tried")
+
+
+async def test_for_people(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
+    assert await doctor(replace(config, json=False))
+    shown = capsys.readouterr().out.splitlines()
+    assert len(shown) == 12
+    assert all(line.startswith("ok ") for line in shown)
+
+
+# -- dialling back -----------------------------------------------------------------------------------------------------
+
+
+async def test_it_must_be_the_callers_own_key_that_answers(peer: GossipNode) -> None:
+    assert await DialBack().reaches(peer.peer, peer.address) == ""
+    said = await DialBack().reaches(Identity.ephemeral().peer_id, peer.address)
+    assert said == f"another peer, {peer.peer}, answers at {peer.address}"
+
+
+async def test_a_host_is_dialled_only_now_and_then(peer: GossipNode) -> None:
+    dial_back = DialBack()
+    await dial_back.reaches(peer.peer, peer.address)
+    with pytest.raises(OutOfCapacity, match="rate limited") as refused:
+        await dial_back.reaches(Identity.ephemeral().peer_id, replace(peer.address, port=1))
+    assert refused.value.retry_after is not None
+
+
+async def test_a_port_that_is_none(peer: GossipNode) -> None:
+    async with Secure.from_data_dir(None).channel(peer.address, peer.peer) as channel:
+        with pytest.raises(grpc.aio.AioRpcError, match="not a valid port"):
+            await peer_stub(channel).DialBack(peer_pb2.DialBackRequest(port=70000), timeout=5)
+
+
+@pytest.mark.parametrize(
+    ("peer_text", "host"),
+    [("ipv4:127.0.0.1:4100", "127.0.0.1"), ("ipv6:%5B::1%5D:4100", "::1"), ("ipv6:%5B::ffff:10.0.0.1%5D:1", "10.0.0.1")],
+)
+def test_who_calls(peer_text: str, host: str) -> None:
+    assert calling_host(peer_text) == host
+
+
+@pytest.mark.parametrize("peer_text", ["unix:/tmp/socket", "", "ipv4:"])
+def test_a_caller_without_an_address(peer_text: str) -> None:
+    with pytest.raises(ProtocolError):
+        calling_host(peer_text)

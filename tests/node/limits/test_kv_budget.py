@@ -1,0 +1,345 @@
+"""Whoever was let in can end, whatever others do: sessions on chains of nodes that are short of memory, in virtual time.
+
+A session opens with a little at each stage of its chain, and grows by blocks, one stage after the other. Only its caller knows
+how long it will be. All chance comes from one seed.
+"""
+
+import heapq
+import itertools
+import random
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass, field
+
+import pytest
+
+from dsd_core.errors import OutOfCapacity
+from dsd_core.membership.ids import PeerId
+from dsd_node.limits.kv_budget import RESERVE, UNKNOWN_PEERS_SHARE, KvBudget
+from tests import scale
+
+BLOCK = 64
+"""Positions that a session grows by, and the unit of memory here is what a position takes."""
+FIRST = 320
+"""Positions that a session is opened with: room for a question and a short answer, so that few have to wait soon."""
+TOTAL = 16_000
+PATIENCE = 2_500.0
+"""Virtual seconds without a block written anywhere, after which nobody will ever write one: no pause is as long."""
+DAY = 86_400.0
+
+Steps = Iterator[float | None]
+"""What a session does. It yields the seconds until it goes on, or None until it is woken."""
+
+
+class Stuck(AssertionError):
+    """Sessions wait for each other."""
+
+
+@dataclass(slots=True)
+class Caller:
+    owner: PeerId
+    chain: tuple[int, ...]
+    """Its nodes, in order."""
+    length: int
+    """Positions that it writes in the end."""
+    most: int | None
+    """That it asks for; None: it reserves its length at once."""
+    begins_at: float = 0.0
+    clock_ahead: float = 0.0
+    pauses_at: int | None = None
+    """After so many positions it is between two questions."""
+    vanishes_at: int | None = None
+    refusals: int = 0
+    """In a row, at most."""
+    seconds: float | None = None
+    """From its beginning to its end."""
+
+
+@dataclass(slots=True)
+class Node:
+    shares: KvBudget = field(default_factory=lambda: KvBudget(TOTAL, 0.25))
+    taken: dict[bytes, int] = field(default_factory=dict)
+    """What each session has been told it may hold."""
+    is_wrong: bool = False
+    """It orders sessions the other way round."""
+
+    def name(self, session_id: bytes) -> bytes:
+        """Under which the node books a session; and the session of that name."""
+        return bytes(255 - byte for byte in session_id) if self.is_wrong else session_id
+
+
+class Swarm:
+    def __init__(self, seed: int, nodes: int = 1, known: frozenset[PeerId] = frozenset(), block_seconds: float = 0.1) -> None:
+        self.chance = random.Random(seed)
+        self.now = 1_000 * DAY
+        self.nodes = [Node() for _ in range(nodes)]
+        self.known = known
+        self.block_seconds = block_seconds
+        """What a node takes for a block, at most."""
+        self.waits = 0
+        self._due: list[tuple[float, int, Steps]] = []
+        self._numbers = itertools.count()
+        self._current: Steps
+        self._waiting: dict[bytes, tuple[Steps, int]] = {}
+        """Sessions that wait at a node, and what they wait to hold there."""
+        self._quiet: dict[bytes, Caller] = {}
+        """Between two questions, first those that have been for longest."""
+        self._progress_at = self.now
+
+    def start(self, caller: Caller) -> None:
+        self._later(caller.begins_at, self._life(caller))
+
+    def start_endless(self, make: Callable[[], Caller]) -> None:
+        """One caller after the other."""
+        self._later(0.0, itertools.chain.from_iterable(self._life(make()) for _ in itertools.count()))
+
+    def run(self, until: Callable[[], bool] = lambda: False) -> None:
+        """Raises Stuck."""
+        while self._due and not until():
+            self.now, _, self._current = heapq.heappop(self._due)
+            if self.now > self._progress_at + PATIENCE:
+                raise Stuck
+            seconds = next(self._current, None)
+            if seconds is not None:
+                self._later(seconds, self._current)
+            for node in self.nodes:
+                assert sum(node.taken.values()) <= TOTAL
+        if not self._due and self._waiting:
+            raise Stuck
+
+    @property
+    def running(self) -> int:
+        """Sessions that are in and need not wait."""
+        return len({session_id for node in self.nodes for session_id in node.taken} - set(self._waiting))
+
+    def _later(self, seconds: float, steps: Steps) -> None:
+        heapq.heappush(self._due, (self.now + seconds, next(self._numbers), steps))
+
+    def _life(self, caller: Caller) -> Steps:
+        began_at, has_paused = self.now, False
+        while caller.seconds is None:
+            session_id = yield from self._opened(caller)
+            for length in itertools.count(0, BLOCK):
+                if caller.vanishes_at is not None and length >= caller.vanishes_at:
+                    yield 60.0  # until the nodes find out
+                    self._close(caller, session_id)
+                    return
+                if caller.pauses_at is not None and length >= caller.pauses_at and not has_paused:
+                    has_paused = True
+                    self._quiet[session_id] = caller
+                    self._make_way()
+                    yield self.chance.uniform(10.0, 1800.0)
+                    if self._quiet.pop(session_id, None) is None:
+                        break  # A node has closed it, and the next question opens another.
+                yield from self._write(caller, session_id, min(length, caller.length))
+                if length >= caller.length:
+                    self._close(caller, session_id)
+                    caller.seconds = self.now - began_at
+                    break
+
+    def _opened(self, caller: Caller) -> Generator[float | None, None, bytes]:
+        """Come again until all nodes of the chain have let the session in."""
+        for refusals in itertools.count():
+            caller.refusals = max(caller.refusals, refusals)
+            session_id = self._session_id(caller)
+            for number in caller.chain:
+                yield self.chance.uniform(0.0, 0.1)
+                if not self._open(self.nodes[number], caller, session_id):
+                    break
+            else:
+                return session_id
+            self._close(caller, session_id)
+            yield self.chance.uniform(2.0, 4.0)
+        raise AssertionError
+
+    def _session_id(self, caller: Caller) -> bytes:
+        if caller.most is None:
+            return self.chance.randbytes(16)  # as the first release does
+        return int((self.now + caller.clock_ahead) * 1000).to_bytes(6, "big") + self.chance.randbytes(10)
+
+    def _open(self, node: Node, caller: Caller, session_id: bytes) -> bool:
+        first = caller.length if caller.most is None else min(FIRST, caller.most)
+        asked = node.shares.ask(caller.owner, first, caller.most, stranger=caller.owner not in self.known)
+        self._close_quiet(node, node.shares.to_preempt(self._quiet_at(node), node.name(session_id), asked))
+        if node.shares.open(node.name(session_id), asked) is not None:
+            return False
+        node.taken[session_id] = first
+        return True
+
+    def _write(self, caller: Caller, session_id: bytes, length: int) -> Steps:
+        """The session's next positions, computed by one node after the other."""
+        for number in caller.chain:
+            yield self.chance.uniform(0.0, self.block_seconds)
+            node = self.nodes[number]
+            if length <= node.taken[session_id]:
+                continue
+            if node.shares.grow(node.name(session_id), length):
+                node.taken[session_id] = length
+            else:
+                self.waits += 1
+                self._waiting[session_id] = self._current, length
+                self._make_way()
+                yield None
+        self._progress_at = self.now
+
+    def _make_way(self) -> None:
+        """Nodes close quiet sessions for those that wait."""
+        for node in self.nodes if self._quiet else ():
+            for waiting in node.shares.waiting:
+                self._close_quiet(node, node.shares.to_preempt(self._quiet_at(node), waiting))
+
+    def _quiet_at(self, node: Node) -> list[bytes]:
+        return [node.name(session_id) for session_id in self._quiet if session_id in node.taken]
+
+    def _close_quiet(self, node: Node, names: list[bytes]) -> None:
+        for session_id in map(node.name, names):
+            self._close(self._quiet.pop(session_id), session_id)
+
+    def _close(self, caller: Caller, session_id: bytes) -> None:
+        """At all nodes that have it. Those that waited for its room go on."""
+        for node in (self.nodes[number] for number in caller.chain):
+            if node.taken.pop(session_id, None) is None:
+                continue
+            for grown in map(node.name, node.shares.close(node.name(session_id))):
+                steps, node.taken[grown] = self._waiting.pop(grown)
+                self._later(0.0, steps)
+
+
+KNOWN = frozenset(PeerId(f"known {number}") for number in range(4))
+
+
+def a_crowd(seed: int, *, is_one_wrong: bool = False) -> tuple[Swarm, list[Caller]]:
+    """Callers of all kinds who come within two minutes, and want several times what four nodes have."""
+    swarm = Swarm(seed, nodes=4, known=KNOWN)
+    swarm.nodes[0].is_wrong = is_one_wrong
+    chance = swarm.chance
+    callers = [a_caller(chance) for _ in range(60)]
+    for caller in callers:
+        swarm.start(caller)
+    return swarm, callers
+
+
+def a_caller(chance: random.Random) -> Caller:
+    is_known = chance.random() < 0.4
+    owner = chance.choice(sorted(KNOWN)) if is_known else PeerId(f"stranger {chance.randrange(12)}")
+    chain = tuple(chance.sample(range(4), chance.randint(1, 4)))
+    begins_at = chance.uniform(0.0, 120.0)
+    if chance.random() < 0.15:
+        return Caller(owner, chain, length=chance.randint(1, 4000 if is_known else 2000), most=None, begins_at=begins_at)
+    most = chance.randint(1, int(TOTAL * (1 - RESERVE) * (1.0 if is_known else UNKNOWN_PEERS_SHARE)))
+    length = most if chance.random() < 0.3 else chance.randint(1, most)
+    return Caller(
+        owner,
+        chain,
+        length,
+        most,
+        begins_at,
+        clock_ahead=chance.choice([0.0] * 6 + [2.0, -2.0, DAY, -900 * DAY]),
+        pauses_at=chance.randint(0, length) if chance.random() < 0.2 else None,
+        vanishes_at=chance.randint(0, length) if chance.random() < 0.1 else None,
+    )
+
+
+@pytest.mark.parametrize("seed", range(scale.count(8, 300, 3000)))
+def test_all_write_all_that_they_asked_for(seed: int) -> None:
+    swarm, callers = a_crowd(seed)
+    swarm.run()
+    assert all(caller.seconds is not None for caller in callers if caller.vanishes_at is None)
+    assert all(node.shares.free == TOTAL for node in swarm.nodes)
+    assert swarm.waits > 0
+
+
+def test_a_node_that_orders_sessions_otherwise_is_found() -> None:
+    """What the test above is worth."""
+    with pytest.raises(Stuck):
+        a_crowd(0, is_one_wrong=True)[0].run()
+
+
+@pytest.mark.parametrize("seed", range(scale.count(2, 20)))
+def test_who_comes_to_a_node_that_is_always_full_is_let_in_and_ends(seed: int) -> None:
+    """It has a long prompt, and more callers want the node than it can ever serve at once."""
+    swarm = Swarm(seed)
+    for number in range(40):
+        owner = PeerId(f"stranger {number}")
+        swarm.start_endless(lambda owner=owner: Caller(owner, (0,), swarm.chance.randint(100, 4000), most=8000))
+    caller = Caller(PeerId("patient"), (0,), length=6000, most=8000, begins_at=30.0)
+    swarm.start(caller)
+    swarm.run(until=lambda: caller.seconds is not None or swarm.now > 1_000 * DAY + 3600.0)
+    assert caller.seconds is not None
+
+
+@pytest.mark.parametrize("peers", [1, 30])
+@pytest.mark.parametrize("known", [False, True])
+def test_what_is_asked_for_and_never_written_keeps_few_out(peers: int, known: bool) -> None:
+    owners = [PeerId(f"peer {number % peers}") for number in range(30)]
+    swarm = Swarm(0, known=frozenset(owners if known else ()), block_seconds=4.0)
+    callers = [Caller(owner, (0,), length=250, most=8_050) for owner in owners]
+    for caller in callers:
+        swarm.start(caller)
+    at_once: list[int] = []
+    swarm.run(until=lambda: at_once.append(swarm.running))
+    assert all(caller.seconds is not None for caller in callers)
+    assert max(at_once) >= 8
+
+
+ALICE, BOB, CAROL = (PeerId(name) for name in ("alice", "bob", "carol"))
+
+
+def shares_of(*sessions: tuple[bytes, PeerId, int, int | None], total: int = 8000) -> KvBudget:
+    """With sessions of known peers in it."""
+    shares = KvBudget(total, 0.25)
+    for session_id, owner, first, most in sessions:
+        assert shares.open(session_id, shares.ask(owner, first, most, stranger=False)) is None
+    return shares
+
+
+def test_a_promise_is_kept_free_for_the_eldest() -> None:
+    shares = shares_of((b"a", ALICE, 100, 6500), (b"b", BOB, 100, 6500))
+    assert shares.grow(b"b", 1500)
+    assert not shares.grow(b"b", 1501)
+    assert shares.grow(b"a", 6500)
+    assert shares.close(b"a") == [b"b"]
+    assert shares.free == 8000 - 1501
+
+
+def test_who_waits_goes_on_in_order() -> None:
+    shares = shares_of((b"a", ALICE, 100, 7000), (b"c", BOB, 500, 2000), (b"b", CAROL, 500, 2000))
+    assert not shares.grow(b"c", 1900)
+    assert not shares.grow(b"b", 1900)
+    assert shares.waiting == [b"b", b"c"]
+    assert shares.close(b"a") == [b"b", b"c"]
+
+
+def test_who_has_his_share_goes_on_in_room_that_nobody_wants() -> None:
+    shares = shares_of((b"a", ALICE, 100, 4000), (b"b", BOB, 100, 4000))
+    assert shares.grow(b"b", 3000), "an eighth of the node is left beside what both were promised"
+    assert not shares.grow(b"b", 3001)
+    assert shares.open(b"c", shares.ask(CAROL, 1000, 4000, stranger=False)) is None
+    assert shares.grow(b"a", 4000)
+
+
+def test_strangers_that_were_promised_much_leave_a_quarter_to_those_who_are_known() -> None:
+    shares = KvBudget(8000, 0.25)
+    for number in range(20):
+        shares.open(bytes([number]), shares.ask(PeerId(str(number)), 100, 5250, stranger=True))
+    assert shares.grow(bytes([0]), 5250)
+    assert shares.free >= 2000
+    assert shares.open(b"known", shares.ask(ALICE, 2000, 2000, stranger=False)) is None
+
+
+@pytest.mark.parametrize(("stranger", "most"), [(True, 5250), (False, 7000)])
+def test_nobody_is_promised_all(stranger: bool, most: int) -> None:
+    shares = KvBudget(8000, 0.25)
+    shares.ask(ALICE, 1, most, stranger=stranger)
+    with pytest.raises(OutOfCapacity, match=f"may hold {most} bytes") as caught:
+        shares.ask(ALICE, 1, most + 1, stranger=stranger)
+    assert caught.value.retry_after is None
+
+
+def test_only_those_quiet_sessions_are_closed_that_are_in_the_way() -> None:
+    shares = shares_of((b"a", ALICE, 100, 6000), (b"b", BOB, 900, 1000), (b"c", BOB, 50, 1000), (b"d", CAROL, 500, 2000))
+    quiet = [b"c", b"b"]
+    assert shares.to_preempt(quiet, b"d") == [], "it does not wait"
+    assert not shares.grow(b"d", 1500)
+    assert shares.to_preempt(quiet, b"d") == [b"b"]
+    assert shares.to_preempt([b"c"], b"d") == [], "that would not be enough"
+    assert shares.to_preempt(quiet, b"e", shares.ask(ALICE, 800, 900, stranger=False)) == [b"b"]

@@ -1,0 +1,38 @@
+"""Callers that are refused come again one after the other, about as fast as places become free."""
+
+import pytest
+
+from dsd_node.limits.retry_hints import MAX_HINT_SECONDS, MAX_SPACING_SECONDS, RETRIES_PER_SLOT, RetryHints
+
+
+def a_crowd(appointments: RetryHints, callers: int, now: float) -> list[float]:
+    return [appointments.make(now, soonest=2.0) for _ in range(callers)]
+
+
+def test_the_first_comes_as_soon_as_anybody_may() -> None:
+    assert RetryHints().make(now=7.0, soonest=2.0) == 2.0
+
+
+@pytest.mark.parametrize("every", [0.1, 0.4])
+def test_a_crowd_is_spread_by_how_often_places_become_free(every: float) -> None:
+    appointments = RetryHints()
+    for number in range(100):
+        appointments.freed(number * every)
+    waits = a_crowd(appointments, 11, now=100 * every)
+    assert waits[0] == 2.0
+    assert waits[-1] == pytest.approx(2.0 + 10 * every / RETRIES_PER_SLOT, rel=1e-3)
+
+
+def test_where_places_are_seldom_free_nobody_waits_for_ever() -> None:
+    appointments = RetryHints()
+    appointments.freed(0.0)
+    appointments.freed(10_000.0)
+    waits = a_crowd(appointments, 1000, now=10_000.0)
+    assert waits[1] - waits[0] == pytest.approx(MAX_SPACING_SECONDS)
+    assert max(waits) == MAX_HINT_SECONDS
+
+
+def test_a_crowd_of_yesterday_is_forgotten() -> None:
+    appointments = RetryHints()
+    a_crowd(appointments, 1000, now=0.0)
+    assert appointments.make(now=60.0, soonest=2.0) == 2.0

@@ -1,0 +1,31 @@
+"""Frames wait for sessions that are always back in a moment, and for nobody else."""
+
+from dsd_core.decoding.stage_tree import StageTree
+from dsd_node.stage.batch_window import BatchWindow
+
+LONGEST = 0.01
+
+
+def test_who_came_back_soon_is_waited_for_the_next_time() -> None:
+    absences, near = BatchWindow(), StageTree(8)
+    absences.on_result(near, 1.0)
+    assert absences.closes_at(1.001, LONGEST) == 1.001  # nothing is known of him yet
+    absences.on_frame(near)
+    absences.on_result(near, 2.0)
+    assert absences.closes_at(2.001, LONGEST) == 2.0 + LONGEST
+    absences.on_frame(near)
+    assert absences.closes_at(2.002, LONGEST) == 2.002
+
+
+def test_who_is_far_away_or_has_ended_is_given_up() -> None:
+    absences, far = BatchWindow(), StageTree(8)
+    for answered in (1.0, 2.0):
+        absences.on_result(far, answered)
+        assert absences.closes_at(answered + 0.05, LONGEST) == answered + 0.05
+        absences.on_frame(far)
+    absences.on_result(far, 3.0)
+    assert absences.closes_at(3.0, LONGEST) == 3.0
+    absences.on_frame(far)  # this once soon
+    absences.on_result(far, 4.0)
+    del far
+    assert absences.closes_at(4.0, LONGEST) == 4.0

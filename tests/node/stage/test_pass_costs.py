@@ -1,0 +1,115 @@
+"""Nodes measure and advertise their cost per pass, and clients learn which stages share a CPU."""
+
+import asyncio
+from dataclasses import replace
+from itertools import groupby
+from random import Random
+
+import pytest
+
+from dsd_client import Client
+from dsd_client.peers.pipeline_costs import pipeline_costs
+from dsd_core.decoding.stage_tree import StageTree
+from dsd_core.network import cpu_tag
+from dsd_core.wire.costs import costs_from_wire
+from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage import calibration
+from dsd_node.stage.calibration import BUDGET_SECONDS, calibrate
+from dsd_node.stage.pass_costs import RECENT_PASSES, ROW_COUNTS, PassCosts
+from dsd_node.stage.scheduler import Scheduler
+
+
+@pytest.fixture(autouse=True)
+def own_lock(monkeypatch, tmp_path):
+    (tmp_path / "lock").touch()
+    monkeypatch.setattr(calibration, "machine_secret_file", lambda: tmp_path / "lock")
+
+
+def probed(*points):
+    costs = PassCosts()
+    for point in points:
+        costs.add_probe(*point)
+    return costs
+
+
+class FakeEngine:
+    uses_cpu, frames_submitted = True, 0
+
+    def __init__(self, row_seconds, log):
+        self.row_seconds, self.log = row_seconds, log
+
+    async def probe(self, rows):
+        self.log.append((self, rows))
+        await asyncio.sleep(0)
+        return rows * self.row_seconds
+
+
+def test_disturbed_probes_and_passes_do_not_inflate_the_curve():
+    costs = probed((1, 0.5), (2, 0.9), (4, 0.04), (8, 3.0), (1, 0.02))
+    for seconds in (0.02, 0.3) * 8:
+        costs.add_pass(1, seconds)
+    assert dict(costs.curve().points) == pytest.approx({1: 0.02, 2: 0.04, 4: 0.04, 8: 0.2})
+
+
+def test_the_whole_curve_follows_a_slowdown_and_a_recovery():
+    costs = probed((1, 0.02), (4, 0.05))
+    for factor in (5, 1):
+        for _ in range(RECENT_PASSES):
+            costs.add_pass(1, 0.02 * factor)
+        assert dict(costs.curve().points) == pytest.approx({1: 0.02 * factor, 4: 0.05 * factor})
+
+
+@pytest.mark.parametrize("row_seconds", [0.001, 0.04, 2.0])
+async def test_calibration_keeps_to_its_budget(row_seconds):
+    await calibrate(FakeEngine(row_seconds, log := []))
+    sizes = [rows for _, rows in log]
+    assert sizes[:2] == [1, 2]
+    assert sum(sizes) * row_seconds <= max(BUDGET_SECONDS, 3 * row_seconds)
+
+
+async def test_nodes_of_one_machine_calibrate_in_turn():
+    log = []
+    await asyncio.gather(*(calibrate(FakeEngine(0.001, log)) for _ in range(3)))
+    assert len(list(groupby(engine for engine, _ in log))) == 3
+
+
+@pytest.mark.parametrize(("row_seconds", "alone", "beside_another"), [(0.0007, 128, 128), (0.02, 64, 16), (1.1, 4, 4)])
+async def test_prefill_parts_fit_the_speed_and_load_of_a_stage(one_stage, row_seconds, alone, beside_another):
+    engine, own, other = Scheduler(one_stage.nodes[0].engine.span), StageTree(1), StageTree(1)
+    engine.row_seconds = row_seconds
+    for tree, rows in ((own, alone), (other, beside_another)):
+        engine._submitted_at[tree] = asyncio.get_running_loop().time()
+        assert engine.chunk_tokens_for(own) == rows
+
+
+def test_any_advertised_curve_is_usable_or_ignored():
+    random, usable = Random(1), 0
+    for _ in range(2000):
+        rows, micros = (random.choices([0, 1, 1, 2, 9, 2**32 - 1], k=random.choice([0, 1, 2, 2, 40])) for _ in range(2))
+        if curve := costs_from_wire(stage_pb2.DescribeResponse(pass_rows=rows, pass_micros=micros)):
+            usable += 1
+            assert all(0 < curve.seconds(size) < 1e7 for size in (1, 5, 512))
+    assert usable > 10
+
+
+def test_cpu_tags_differ_between_salts_and_between_machines(monkeypatch):
+    tag = cpu_tag.cpu_tag(b"a" * 16)
+    assert tag == cpu_tag.cpu_tag(b"a" * 16) != cpu_tag.cpu_tag(b"b" * 16)
+    assert cpu_tag.cpu_tag(b"") == b""
+    monkeypatch.setattr(cpu_tag, "_machine_secret", lambda: b"another machine")
+    assert cpu_tag.cpu_tag(b"a" * 16) != tag
+
+
+@pytest.mark.parametrize(("device", "dtype"), [("cpu", "fp32"), ("cuda", "bf16")])
+async def test_a_client_learns_costs_and_shared_cores(new_swarm, target, device, dtype, monkeypatch):
+    monkeypatch.setattr(calibration, "BUDGET_SECONDS", 60.0)
+    for layers in (range(2), range(2, 4)):
+        node = await new_swarm.start(target, layers, dtype=dtype)
+        node.engine.uses_cpu = Scheduler(node.engine.span, device).uses_cpu
+        await calibrate(node.engine)
+    async with Client(new_swarm.addresses, str(target), "none") as client:
+        stages = await client._swarm.pipeline(client.target.shape)
+    costs = pipeline_costs([replace(stage, round_trip=0.1) for stage in stages], drafts_locally=True)
+    assert [tuple(dict(curve.points)) for curve in costs.stages] == [ROW_COUNTS] * 2
+    assert costs.stages_share_cores == costs.drafter_shares_cores == (device == "cpu")
+    assert costs.network_seconds == pytest.approx(0.15)

@@ -424,7 +424,7 @@ async def test_clients_of_earlier_releases_hear_the_length_that_they_take_for_tr
     [
         ({"nodes": [99], "choices": [5], "margins": [1.0]}, "never sent"),
         ({"nodes": [3], "choices": [320], "margins": [1.0]}, "not in the vocabulary"),
-        ({"nodes": [3], "choices": [5], "margins": [float("nan")]}, "never behind"),
+        ({"nodes": [3], "choices": [5], "margins": [float("nan")]}, "must be at least 0"),
         ({"nodes": [3, 3], "choices": [5], "margins": [1.0]}, "differ in length"),
     ],
 )

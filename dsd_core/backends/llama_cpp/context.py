@@ -109,7 +109,7 @@ class _Span:
         self._on_tensor = OnTensor(self._eval_callback())  # llama.cpp stores only the address, so keep a reference
         self._threads: int = fields["threads"]
         self._device = choose(devices_of(self._library), fields["device"])
-        self._deterministic: bool = fields["deterministic"]
+        self._deterministic: bool = fields.get("deterministic", False)
         self._turns = CpuTurns(queue_directory() if self._device.kind == CPU else None, usable_cores())
         self._model = self._load_model(Path(fields["path"]), self._device)
         if self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model):

@@ -1,4 +1,4 @@
-"""What a token takes in each mode as the stages move away: the plot of README.md.
+"""What a token takes in each mode as the stages move away: the plot of BENCHMARKS.md.
 
     python -m benchmarks latency [--out FILE.svg]
 

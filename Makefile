@@ -1,4 +1,4 @@
-# The words you would guess: demo, test, check, bench, faults, night, versions, proto, clean. Each does its own set-up.
+# Targets: demo, test, check, bench, faults, night, versions, proto, clean. Each installs what it needs.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -6,7 +6,7 @@ INSTALLED := .venv/.installed
 FETCHED := .venv/.model
 PROTOC := .venv-protoc/.installed
 
-# A machine may be told to keep no bytecode. Tests start some 150 processes: what they import is compiled once.
+# Always cache bytecode: the tests start about 150 processes.
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo test check types style proto proto-check bench faults night versions clean
@@ -14,7 +14,7 @@ export PYTHONDONTWRITEBYTECODE :=
 demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
 
-# Two at a time: the tests wait more than they compute. A file stays together, and shares its swarm.
+# Two workers, since the tests mostly wait. Tests of one file share a swarm, so they stay on one worker.
 test: $(INSTALLED) $(FETCHED) check
 	$(BIN)/python -m pytest --numprocesses 2 --dist loadfile
 
@@ -29,7 +29,7 @@ types: $(INSTALLED)
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
 
-# What make test shows in small, and what it has no time for. By night: the same, but longer.
+# The fault tests, and the tests that make test runs at a smaller size.
 PROMISES = tests/faults tests/fuzz tests/core/decoding/test_simulation.py tests/client/session/test_disordered_verdicts.py \
 	tests/core/gguf/test_families.py
 
@@ -39,7 +39,7 @@ faults: $(INSTALLED) $(FETCHED)
 night: $(INSTALLED) $(FETCHED)
 	DSD_TEST_SIZE=night $(BIN)/python -m pytest -o faulthandler_timeout=1800 $(PROMISES)
 
-# What constraints.txt pins, and what an installation without it gets today: all but torch, whose newest build brings CUDA.
+# Test the pinned dependencies, then the newest. torch stays pinned, because its newest build pulls in CUDA.
 END_TO_END = -m pytest --numprocesses 2 --dist loadfile tests/end_to_end
 NEWEST = .venv-newest/bin
 
@@ -49,7 +49,7 @@ versions: $(INSTALLED)
 	$(NEWEST)/$(PIP_INSTALL) --upgrade --upgrade-strategy eager torch==2.13.0 --editable '.[dev]'
 	$(NEWEST)/python $(END_TO_END)
 
-# To compile all of torch takes longer than to compile what is imported of it.
+# --no-compile: only a small part of torch is ever imported.
 PIP_INSTALL = pip install --quiet --disable-pip-version-check --no-compile
 
 $(INSTALLED): pyproject.toml constraints.txt
@@ -59,7 +59,7 @@ $(INSTALLED): pyproject.toml constraints.txt
 	$(BIN)/$(PIP_INSTALL) --constraint constraints.txt --editable '.[dev]'
 	@touch $@
 
-# 271 MB, once, into the model cache (HF_HOME). Without a network all else works, and the next call tries again.
+# Downloads 271 MB into HF_HOME once. A failure is not fatal, and the next run retries.
 $(FETCHED): $(INSTALLED)
 	@echo "Fetching SmolLM2-135M-Instruct, a small chat model ..."
 	@if $(BIN)/python -c 'from dsd_client.commands.demo import fetch_chat_model; fetch_chat_model()' 2>/dev/null; then touch $@; \

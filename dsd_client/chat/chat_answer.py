@@ -7,6 +7,7 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
+from dsd_client.capacity import reduced_capacity
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.messages import FunctionTool, Message
 from dsd_client.chat.output_parser import OutputPart, ReasoningDelta
@@ -14,7 +15,6 @@ from dsd_client.chat.request import ToolChoice, prepare_chat
 from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, SchemaClass
 from dsd_client.results import Result
-from dsd_client.session.capacity import reduced_capacity
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import OutOfCapacity, UsageError
 

@@ -6,10 +6,16 @@ from typing import Protocol, Unpack
 
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation_options import ConversationOptions
-from dsd_client.results import Chunk
-from dsd_client.session.output_stream import AnswerStream
+from dsd_client.results import Chunk, Result
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.target import Grammar
+
+
+class ResultSource(Protocol):
+    """Provides the result of a request once its chunks have been consumed."""
+
+    @property
+    def result(self) -> Result: ...
 
 
 class TextGenerator(Protocol):
@@ -31,4 +37,4 @@ class TextGenerator(Protocol):
         marks: Collection[int],
         structure: OutputStructure,
         **options: Unpack[ConversationOptions],
-    ) -> AbstractAsyncContextManager[tuple[AsyncGenerator[Chunk, None], AnswerStream]]: ...
+    ) -> AbstractAsyncContextManager[tuple[AsyncGenerator[Chunk, None], ResultSource]]: ...

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from rich.console import Console
 
+from dsd_client.capacity import reduced_capacity
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
@@ -16,7 +17,6 @@ from dsd_client.chat.saved_chats import SavedChat, SavedChats
 from dsd_client.commands.generate import summary
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.results import Chunk
-from dsd_client.session.capacity import reduced_capacity
 from dsd_client.sync_client import SyncAnswers, SyncClient
 from dsd_client.terminal.keyboard import EditorKeyboard, Keyboard, LineKeyboard
 from dsd_client.terminal.screen import PlainScreen, Screen, TerminalScreen

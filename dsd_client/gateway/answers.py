@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass
 
+from dsd_client.capacity import reduced_capacity
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import Client, ConversationOptions
 from dsd_client.gateway.admission import Admission
 from dsd_client.results import Chunk, Result
-from dsd_client.session.capacity import reduced_capacity
 from dsd_core.errors import DsdError, OutOfCapacity
 
 MAX_QUEUED_EVENTS = 64

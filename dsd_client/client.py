@@ -371,8 +371,8 @@ class Client:
             if drafter is not None:
                 await drafter.close()
             raise
-        chain = warm_start_key(given, link.stages, guide)
-        learnt = self._experiences.take(chain, given["caller"], partial(first_experience, given, link.stages, drafter))
+        pipeline = warm_start_key(given, link.stages, guide)
+        learnt = self._experiences.take(pipeline, given["caller"], partial(first_experience, given, link.stages, drafter))
         session = new_session(
             given, self.target, link.stages, drafter, learnt,
             positions=positions, capacity=source.capacity, round_seconds=self._timeout, acceptance=relaxation.rule, guide=guide,
@@ -387,7 +387,7 @@ class Client:
                     matcher, schema,
                 )  # fmt: skip
         finally:
-            self._experiences.give_back(chain, given["caller"], learnt)
+            self._experiences.give_back(pipeline, given["caller"], learnt)
 
     async def compile_constraint(
         self, *, schema: Mapping[str, Any] | SchemaClass | None = None, grammar: str | None = None

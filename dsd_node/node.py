@@ -76,7 +76,7 @@ class Loaded:
     """The plan, scheduler and services of a loaded span."""
 
     plan: ServingPlan
-    engine: Scheduler
+    scheduler: Scheduler
     service: StageService
     health: HealthService
 
@@ -185,16 +185,16 @@ class Node:
 
     async def _start_services(self, plan: ServingPlan, span: Span, cleanup: AsyncExitStack) -> Loaded:
         """Calibrate the loaded span, assign the remaining memory to the KV cache, and register the gRPC services."""
-        engine = Scheduler(span, plan.runtime.device)
-        cleanup.callback(engine.close)
-        await engine.canary()  # The first pass pages the weights in, so it says little about speed.
-        await calibrate(engine)
+        scheduler = Scheduler(span, plan.runtime.device)
+        cleanup.callback(scheduler.close)
+        await scheduler.canary()  # The first pass pages the weights in, so it says little about speed.
+        await calibrate(scheduler)
         free, limit = kv_budget_bytes(span, plan.source), self._config.memory
         self._quotas.grant(free if limit is None else max(0, min(free, limit - span.weight_bytes)))
-        given = plan.source, engine, self._transport, self._quotas, self._metrics
+        given = plan.source, scheduler, self._transport, self._quotas, self._metrics
         service = StageService(*given, keep_seconds=self._config.keep_seconds)
         cleanup.push_async_callback(service.close)
-        health = HealthService(engine)
+        health = HealthService(scheduler)
         cleanup.push_async_callback(health.drain)
         if self._config.role is Role.DRAFTER:
             drafts = await asyncio.to_thread(DraftService, *given)
@@ -204,7 +204,7 @@ class Node:
             stage_pb2_grpc.add_StageServiceServicer_to_server(service, self._late)  # type: ignore[arg-type]
         health_pb2_grpc.add_HealthServicer_to_server(health.servicer, self._late)
         gc.freeze()  # these objects are long-lived, so scanning them would only add GC pauses
-        return Loaded(plan, engine, service, health)
+        return Loaded(plan, scheduler, service, health)
 
     async def _serve(self, loaded: Loaded) -> StartSettings | None:
         """Serve until a stop signal or rebalancing, and then drain. Return the settings to restart with, or None to exit."""
@@ -212,7 +212,7 @@ class Node:
         try:
             token = self._announce_serving(loaded)
             peer = self._transport.peer_id
-            _print_ready(self._config, loaded.plan.source, loaded.engine.span, self._addresses[0], peer, token)
+            _print_ready(self._config, loaded.plan.source, loaded.scheduler.span, self._addresses[0], peer, token)
             async with asyncio.TaskGroup() as tasks:
                 jobs = [
                     loaded.service.close_idle(),
@@ -220,7 +220,7 @@ class Node:
                     self._admission.watch_bans(),
                     loaded.health.watch(),
                 ]
-                jobs.append(recalibrate_when_idle(loaded.engine))
+                jobs.append(recalibrate_when_idle(loaded.scheduler))
                 jobs += [_end_of(self._membership_task)] if self._membership_task else []
                 watching = [tasks.create_task(job) for job in jobs]
                 stop = stop_signal()
@@ -243,11 +243,11 @@ class Node:
         config, addresses, quotas = self._config, self._addresses, self._quotas
         if self._membership is None:
             return JoinToken(((addresses[0], self._transport.peer_id),))
-        source, engine, service = loaded.plan.source, loaded.engine, loaded.service
+        source, scheduler, service = loaded.plan.source, loaded.scheduler, loaded.service
         membership = self._membership
 
         def own_record() -> OwnRecord:
-            record = serving_record(config.role, addresses, service.state, source, engine, quotas)
+            record = serving_record(config.role, addresses, service.state, source, scheduler, quotas)
             return record.recommending(config.recommend_drafter, _records(membership))
 
         membership.gossiper.announce(own_record)
@@ -260,7 +260,7 @@ class Node:
             await stop.wait()
             return None
         needed = await first_of(
-            wait_for_rebalance(self._membership.layer_choice, loaded.plan, loaded.engine.span.layers), stop.wait()
+            wait_for_rebalance(self._membership.layer_choice, loaded.plan, loaded.scheduler.span.layers), stop.wait()
         )
         return needed if isinstance(needed, range) else None
 

@@ -12,7 +12,6 @@ from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format
 from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
 from dsd_client.chat.rendering import Ending, render_chat
 from dsd_client.chat.saved_chats import SavedChat
-from dsd_client.chat.template import ASSISTANT as ASSISTANT
 from dsd_client.chat.template import USER, template_source
 from dsd_client.detokenizer import Detokenizer
 from dsd_client.target_model import TargetModel
@@ -85,12 +84,12 @@ class ChatHistory:
         """Return the conversation in its saved form. `model` is the model's name as `--model` takes it."""
         return SavedChat(model, self.target.shape.manifest_hash, self.system, self.messages, self._tokens, self._text)
 
-    def restore(self, talk: SavedChat) -> None:
+    def restore(self, saved: SavedChat) -> None:
         """Replace the conversation with a saved one. The saved tokens are reused only if they belong to the same model."""
-        self.system, self.messages[:] = talk.system, [dict(message) for message in talk.messages]
+        self.system, self.messages[:] = saved.system, [dict(message) for message in saved.messages]
         shape = self.target.shape
-        is_same = talk.manifest == shape.manifest_hash and max(talk.tokens, default=0) < shape.vocab_size
-        self._tokens, self._text = (list(talk.tokens), talk.text) if is_same else ([], "")
+        is_same = saved.manifest == shape.manifest_hash and max(saved.tokens, default=0) < shape.vocab_size
+        self._tokens, self._text = (list(saved.tokens), saved.text) if is_same else ([], "")
 
     def forget(self) -> None:
         self.messages.clear()

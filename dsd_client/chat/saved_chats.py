@@ -92,12 +92,12 @@ class SavedChats:
         """Make the next write start a new file, which replaces `came_from` if a conversation is being resumed."""
         self._own, self._came_from = None, came_from
 
-    def write(self, talk: SavedChat) -> None:
+    def write(self, saved: SavedChat) -> None:
         """Save the conversation atomically, and delete the oldest ones over the limit. Raises StorageFull or UsageError."""
         if not self._writes:
             return
         own = self._own or self._folder / f"{time.strftime('%Y-%m-%d-%H%M%S')}-{secrets.token_hex(2)}.json"
-        private_file.replace(own, json.dumps({"version": VERSION, "checksum": _checksum(talk), **asdict(talk)}).encode())
+        private_file.replace(own, json.dumps({"version": VERSION, "checksum": _checksum(saved), **asdict(saved)}).encode())
         dropped = [self._came_from] if self._came_from else []
         self._own, self._came_from = own, None
         dropped += [path for path in self.files() if path not in (own, *dropped)][MAX_SAVED_CHATS - 1 :]
@@ -106,9 +106,9 @@ class SavedChats:
                 path.unlink()
 
 
-def _checksum(talk: SavedChat) -> int:
+def _checksum(saved: SavedChat) -> int:
     """Return a conversation's CRC-32. Without it, one corrupt digit in a token id would silently change the prompt."""
-    return zlib.crc32(json.dumps(asdict(talk)).encode())
+    return zlib.crc32(json.dumps(asdict(saved)).encode())
 
 
 def _parsed(content: bytes) -> SavedChat:
@@ -116,15 +116,15 @@ def _parsed(content: bytes) -> SavedChat:
     found = json.loads(content)
     if found["version"] != VERSION:
         raise ValueError("another format")
-    talk = SavedChat(**{name: found[name] for name in SavedChat.__dataclass_fields__})
-    for text in (talk.model, talk.manifest, talk.system or "", *(message["content"] for message in talk.messages)):
+    saved = SavedChat(**{name: found[name] for name in SavedChat.__dataclass_fields__})
+    for text in (saved.model, saved.manifest, saved.system or "", *(message["content"] for message in saved.messages)):
         require_text(text)
-    if not isinstance(talk.text, str) or not all(message["role"] in ROLES for message in talk.messages):
+    if not isinstance(saved.text, str) or not all(message["role"] in ROLES for message in saved.messages):
         raise ValueError("invalid text or role")
-    if not talk.model.isprintable():  # Error messages print the name.
+    if not saved.model.isprintable():  # Error messages print the name.
         raise ValueError("no model")
-    if not all(type(token) is int and token >= 0 for token in talk.tokens):
+    if not all(type(token) is int and token >= 0 for token in saved.tokens):
         raise ValueError("no tokens")
-    if "checksum" in found and found["checksum"] != _checksum(talk):  # earlier releases wrote none
+    if "checksum" in found and found["checksum"] != _checksum(saved):  # earlier releases wrote none
         raise ValueError("damaged")
-    return talk
+    return saved

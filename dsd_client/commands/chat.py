@@ -16,7 +16,7 @@ from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.saved_chats import SavedChat, SavedChats
 from dsd_client.commands.generate import summary
 from dsd_client.commands.options import GenerationOptions
-from dsd_client.results import Chunk
+from dsd_client.results import Chunk, Stats
 from dsd_client.sync_client import SyncAnswers, SyncClient
 from dsd_client.terminal.keyboard import EditorKeyboard, Keyboard, LineKeyboard
 from dsd_client.terminal.screen import PlainScreen, Screen, TerminalScreen
@@ -61,8 +61,8 @@ def chat(
     in the data directory. `resume` continues the latest saved one, and also switches to its model if `any_model` is set.
     """
     screen, keyboard = _terminal(options, keeps)
-    talks = SavedChats(options.client["data_dir"], writes=keeps)
-    resumed = _latest(talks, screen) if resume else None
+    chats = SavedChats(options.client["data_dir"], writes=keeps)
+    resumed = _latest(chats, screen) if resume else None
     if resumed and system is not None:
         resumed = replace(resumed, system=system)
     if resumed and any_model:
@@ -76,7 +76,7 @@ def chat(
                 if resumed:
                     history.restore(resumed)
                     resumed = None
-                repl = _Chat(client, options, history, screen, talks)
+                repl = _Chat(client, options, history, screen, chats)
                 if sys.stdin.isatty():
                     screen.note(client.target.name)
                     screen.note(f"{PRIVACY_NOTICE} /help for help.")
@@ -108,13 +108,13 @@ def _absolute_name(model: str) -> str:
     return str(Path(name).resolve()) if Path(name).exists() else name
 
 
-def _latest(talks: SavedChats, screen: Screen) -> SavedChat | None:
-    found = talks.latest(screen.note)
+def _latest(chats: SavedChats, screen: Screen) -> SavedChat | None:
+    found = chats.latest(screen.note)
     if found is None:
         screen.note("There is no saved conversation to resume; starting a new one.")
         return None
     path, saved = found
-    talks.begin(path)
+    chats.begin(path)
     _show_last_turn(saved, screen)
     return saved
 
@@ -141,15 +141,16 @@ class _Chat:
     """The state of a chat: its message history, and a session that stays open between turns."""
 
     def __init__(
-        self, client: SyncClient, options: GenerationOptions, history: ChatHistory, screen: Screen, talks: SavedChats
+        self, client: SyncClient, options: GenerationOptions, history: ChatHistory, screen: Screen, chats: SavedChats
     ) -> None:
         self._client = client
         self._options = options
         self.history = history
         self._screen = screen
-        self._saved_chats = talks
+        self._saved_chats = chats
         self.model = _absolute_name(client.target.name)
         self._session = ExitStack()
+        self._last_stats: Stats | None = None
         self._answers: SyncAnswers | None = None
         self._positions = 0
         """Context length of the open session, in tokens."""
@@ -183,7 +184,7 @@ class _Chat:
                 self.history.system = rest.strip() or None
                 self._note("Started a new conversation.")
             case "/stats":
-                self._note(summary(self._answers.result.stats) if self._answers else "There is no completion yet.")
+                self._note(summary(self._last_stats) if self._last_stats else "There is no completion yet.")
             case "/colors":
                 self._screen.colors = not self._screen.colors
                 self._note(f"Colours that show where tokens came from are {'on' if self._screen.colors else 'off'}.")
@@ -247,7 +248,8 @@ class _Chat:
                 show(Chunk((), peers), reader.flush())
         except KeyboardInterrupt:
             self._note("[stopped]")
-        self._screen.answered(answers.result.stats, len(peers))
+        self._last_stats = answers.result.stats
+        self._screen.answered(self._last_stats, len(peers))
         self.history.add_completion(answers.result.text, answers.result.token_ids)
         reply = self.history.messages[-1]
         if answers.result.finish_reason is FinishReason.LENGTH and "reasoning_content" in reply and not reply["content"]:

@@ -9,7 +9,6 @@ from typing import Any, Protocol
 from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
 from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.gateway.answers import ChunkEvent, Finished
-from dsd_client.gateway.log_probabilities import MIN_LOGPROB as MIN_LOGPROB
 from dsd_client.gateway.log_probabilities import LogProbabilities, finite, likeliest, text_of
 from dsd_client.gateway.responses import (
     AssistantMessage,

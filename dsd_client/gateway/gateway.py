@@ -16,8 +16,6 @@ from dsd_client.chat.request import PreparedChat, prepare_chat
 from dsd_client.client import MAX_NEW_TOKENS, Client, ConversationOptions
 from dsd_client.gateway.admission import Admission, AdmissionConfig
 from dsd_client.gateway.answers import CompletionGroup, Finished, GenerationRequest
-from dsd_client.gateway.chunks import DONE as DONE
-from dsd_client.gateway.chunks import KEEP_ALIVE as KEEP_ALIVE
 from dsd_client.gateway.chunks import ChoicesWriter, ResponseWriter
 from dsd_client.gateway.errors import failure, failure_of
 from dsd_client.gateway.forms import ChatFormatter, CompletionFormatter, Envelope

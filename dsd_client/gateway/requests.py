@@ -10,7 +10,6 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import Field, StrictBool, field_validator, model_validator
 
 from dsd_client.chat.messages import Body, FunctionTool, Message, Text, ToolName
-from dsd_client.chat.messages import TextPart as TextPart
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.unsupported import refusal, refuse_unsupported, refused

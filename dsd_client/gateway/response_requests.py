@@ -7,7 +7,6 @@ from pydantic import Field, StrictBool, TypeAdapter, model_validator
 
 from dsd_client.chat.messages import Body, InvalidRequest, Text, TextOnly, ToolName
 from dsd_client.gateway.requests import MAX_TOOLS, ChatRequest, GenerationFields, JsonSchema, TemplateFields, TokenLimit
-from dsd_client.gateway.requests import Reasoning as Reasoning
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import Schema
 

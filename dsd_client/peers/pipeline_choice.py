@@ -167,8 +167,8 @@ def cache_aware_pipeline(
     `known` maps pipelines to their number of cached prompt tokens, and `seconds` predicts a frame's latency through a pipeline.
     """
 
-    def expected_seconds(chain: tuple[Stage, ...]) -> float:
-        return ROUNDS * seconds(chain) - known.get(names_of(chain), 0) * max(stage.node_seconds for stage in chain)
+    def expected_seconds(pipeline: tuple[Stage, ...]) -> float:
+        return ROUNDS * seconds(pipeline) - known.get(names_of(pipeline), 0) * max(stage.node_seconds for stage in pipeline)
 
     others = [tuple(stages[name] for name in names) for names in known if stages.keys() >= set(names)]
     return min([soonest, *others], key=expected_seconds)

@@ -129,11 +129,6 @@ def are_near(stages: Sequence[Stage]) -> bool:
     return max(stage.round_trip for stage in stages) < NEAR_SECONDS
 
 
-def are_loopback(stages: Sequence[Stage]) -> bool:
-    """Test whether all stages have loopback addresses, regardless of any emulated link delay."""
-    return all(stage.address.is_loopback for stage in stages)
-
-
 def require_valid_description(said: stage_pb2.DescribeResponse, address: Address) -> None:
     """Validate a stage's description. Raises ProtocolError if it is inconsistent, or Refused for an incompatible protocol."""
     theirs = versions_from_wire(said.protocol_version, said.oldest_protocol_version)

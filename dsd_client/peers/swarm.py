@@ -9,13 +9,9 @@ from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
 from dsd_client.peers.drafter_peer import DrafterPeer
-from dsd_client.peers.informants import QUERY_FANOUT as QUERY_FANOUT
-from dsd_client.peers.informants import Found as Found
 from dsd_client.peers.informants import PeerDiscovery
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
-from dsd_client.peers.pipeline_finder import PROBE_WAIT_SECONDS as PROBE_WAIT_SECONDS
 from dsd_client.peers.pipeline_finder import PipelineFinder
-from dsd_client.peers.stage import CALL_SECONDS as CALL_SECONDS
 from dsd_client.peers.stage import Stage
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, UsageError

@@ -47,8 +47,8 @@ CHUNK = MAX_VERDICT_ROWS
 _RANDOM = random.SystemRandom()
 """The random source that selects blocks to audit. Peers must not be able to predict it."""
 
-Chain = Sequence[Stage]
-FindPipeline = Callable[[Chain, ChoiceRule], Awaitable[Chain]]
+Pipeline = Sequence[Stage]
+FindPipeline = Callable[[Pipeline, ChoiceRule], Awaitable[Pipeline]]
 """A function that finds a pipeline that supports a sampling rule, avoiding the given stages where possible."""
 
 
@@ -56,7 +56,7 @@ FindPipeline = Callable[[Chain, ChoiceRule], Awaitable[Chain]]
 class Claim:
     """A completion, with the target's token choices that one pipeline reported for it."""
 
-    chain: Chain
+    pipeline: Pipeline
     rule: ChoiceRule
     prompt: tuple[int, ...]
     tokens: tuple[int, ...]
@@ -71,7 +71,7 @@ class Claim:
 
     @property
     def peers(self) -> tuple[PeerId, ...]:
-        return tuple(stage.peer for stage in self.chain)
+        return tuple(stage.peer for stage in self.pipeline)
 
     def choice(self, offset: int) -> TokenId:
         return TokenId(self.choices[offset])
@@ -81,14 +81,14 @@ class Auditor:
     """Audits submitted claims while `run` is active, and records bans of dishonest peers in `banned`."""
 
     def __init__(
-        self, find_chain: FindPipeline, banned: BannedPeers, struck: StruckPeers, *, floor: float, arithmetic: str = ""
+        self, find_pipeline: FindPipeline, banned: BannedPeers, struck: StruckPeers, *, floor: float, arithmetic: str = ""
     ) -> None:
         """Create an auditor. `arithmetic` names the stages' numeric precision if their dtype does not determine it."""
         self.book: AuditBook[PeerId] = AuditBook(floor)
         self.blocks_heard = 0
         self.blocks_checked = 0
         self.blocks_passed = 0
-        self._find_chain = find_chain
+        self._find_pipeline = find_pipeline
         self._banned = banned
         self._struck = struck
         self._arithmetic = arithmetic
@@ -119,7 +119,7 @@ class Auditor:
                 async with asyncio.timeout(AUDIT_SECONDS):
                     await self._audit(claim)
             except (DsdError, TimeoutError) as error:
-                log.debug("an audit was abandoned: %s", error or "it took too long")
+                log.debug("an audit was abandoned: %s", str(error) or "it took too long")
             finally:
                 self._claims.task_done()
 
@@ -138,7 +138,7 @@ class Auditor:
         self.blocks_heard += blocks_of(len(claim.choices))
         said = list(claim.choices)
         offsets = [said[position] for position in positions_of(blocks, len(said))]
-        checker = await self._other_pipeline(claim.chain, claim.rule) if offsets else None
+        checker = await self._other_pipeline(claim.pipeline, claim.rule) if offsets else None
         if checker is None:
             return
         self.blocks_checked += len(blocks)
@@ -149,22 +149,22 @@ class Auditor:
         else:
             await self._settle(claim, offsets, checker)
 
-    async def _settle(self, claim: Claim, offsets: Sequence[int], checker: Chain) -> None:
+    async def _settle(self, claim: Claim, offsets: Sequence[int], checker: Pipeline) -> None:
         """Resolve a disagreement between two pipelines by consulting a third."""
         checkers = tuple(stage.peer for stage in checker)
-        judge = await self._other_pipeline([*claim.chain, *checker], claim.rule)
+        judge = await self._other_pipeline([*claim.pipeline, *checker], claim.rule)
         if judge is None:
             self.book.disputed(claim.peers, checkers)
-            log.warning("%s and %s disagree, and there is no third pipeline to decide", _named(claim.chain), _named(checker))
+            log.warning("%s and %s disagree, and there is no third pipeline to decide", _named(claim.pipeline), _named(checker))
             return
         judges = tuple(stage.peer for stage in judge)
         # Repeat the first check: all three share one tolerance, and the third may compute at a lower precision.
         tolerance = self._tolerance(claim, checker, judge)
-        found, second = [await self._compare(claim, offsets, chain, tolerance) for chain in (checker, judge)]
+        found, second = [await self._compare(claim, offsets, pipeline, tolerance) for pipeline in (checker, judge)]
         if found is Severity.TIE:
             return
         if second is Severity.TIE:
-            self._penalize(checkers, [claim.peers, judges], found, f"{_named(claim.chain)} and {_named(judge)}")
+            self._penalize(checkers, [claim.peers, judges], found, f"{_named(claim.pipeline)} and {_named(judge)}")
         else:
             found = min(found, second)
             self._penalize(claim.peers, [checkers, judges], found, f"{_named(checker)} and {_named(judge)}")
@@ -181,12 +181,12 @@ class Auditor:
             log.warning("%s sent false verdicts and is banned; %s both contradict it", peer, believed)
             self._banned.ban(peer, f"false answers ({found.name.lower()}); {believed} agree otherwise")
 
-    async def _other_pipeline(self, heard: Chain, rule: ChoiceRule) -> Chain | None:
+    async def _other_pipeline(self, heard: Pipeline, rule: ChoiceRule) -> Pipeline | None:
         """Return a pipeline with at least one peer that is not in `heard`, or None if there is none."""
-        chain = await self._find_chain(heard, rule)
-        return chain if {stage.peer for stage in chain} - {stage.peer for stage in heard} else None
+        pipeline = await self._find_pipeline(heard, rule)
+        return pipeline if {stage.peer for stage in pipeline} - {stage.peer for stage in heard} else None
 
-    async def _compare(self, claim: Claim, offsets: Sequence[int], checker: Chain, tolerance: float) -> Severity:
+    async def _compare(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, tolerance: float) -> Severity:
         """Recompute the completion at `offsets` on `checker`, and return the severity of the worst mismatch."""
         checks = await _verdicts(claim, offsets, checker, claim.rule.params)
         found = {offset: severity(claim.choice(offset), check, tolerance) for offset, check in checks.items()}
@@ -198,13 +198,13 @@ class Auditor:
                 found[offset] = severity_at_edge(claim.choice(offset), fewer[offset], more[offset], tolerance, self._arithmetic)
         return max(found.values())
 
-    def _tolerance(self, claim: Claim, *checkers: Chain) -> float:
-        rounding = [self._arithmetic or chain[0].dtype.value for chain in (claim.chain, *checkers)]
+    def _tolerance(self, claim: Claim, *checkers: Pipeline) -> float:
+        rounding = [self._arithmetic or pipeline[0].dtype.value for pipeline in (claim.pipeline, *checkers)]
         return tolerance_nats(rounding, claim.rule.params)
 
 
 async def _verdicts(
-    claim: Claim, offsets: Sequence[int], checker: Chain, params: SamplingParams
+    claim: Claim, offsets: Sequence[int], checker: Pipeline, params: SamplingParams
 ) -> dict[int, Verdict]:
     """Return the verdicts of `checker` at `offsets` of the completion, sampled with `params`.
 
@@ -244,5 +244,5 @@ async def _verdicts(
     return checks
 
 
-def _named(chain: Chain) -> str:
-    return " -> ".join(str(stage.address) for stage in chain)
+def _named(pipeline: Pipeline) -> str:
+    return " -> ".join(str(stage.address) for stage in pipeline)

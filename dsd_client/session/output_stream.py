@@ -185,9 +185,9 @@ class AnswerStream:
         if self._auditor is None:
             return
         ids = tuple(token.id for token in self._tokens)
-        for lane, chain in self._conversation.heard.items():
+        for lane, pipeline in self._conversation.heard.items():
             choices = {offset: choice for offset, (judge, choice) in enumerate(self._claims) if judge == lane}
-            self._auditor.submit_claim(Claim(chain, self._rule, tuple(prompt), ids, choices, self._kept))
+            self._auditor.submit_claim(Claim(pipeline, self._rule, tuple(prompt), ids, choices, self._kept))
 
     def _flush(self, text: Detokenizer) -> Chunk | None:
         """Append held-back text to the last token and return it as a chunk without tokens, or None if there is none."""

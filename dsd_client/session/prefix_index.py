@@ -32,14 +32,14 @@ MAX_INDEXED_PREFIXES = 256
 As on the stages, eviction removes the oldest prefix of the caller that has the most.
 """
 
-Chain = tuple[PeerName, ...]
+PipelinePeers = tuple[PeerName, ...]
 """The names of a pipeline's stages, in order."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _CachedPrefix:
     caller: str
-    chain: Chain
+    pipeline: PipelinePeers
     tokens: NDArray[np.uint32]
     until: float
 
@@ -73,34 +73,34 @@ class PrefixIndex:
         """Return the tag under which `peer` caches this caller's prefixes."""
         return hmac.digest(self._secret, b"dsd-context-v1:" + public_bytes_of(peer) + self._caller.encode(), hashlib.sha256)
 
-    def remember(self, chain: Chain, tokens: Sequence[TokenId]) -> None:
+    def remember(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
         """Record that a pipeline has cached `tokens`, replacing the entries that they extend."""
-        kept = _CachedPrefix(self._caller, chain, np.array(tokens, dtype=np.uint32), _now() + PREFIX_TTL_SECONDS)
-        self._drop([text for text in self._own(chain) if _common_length(text.tokens, kept.tokens) == len(text.tokens)])
+        kept = _CachedPrefix(self._caller, pipeline, np.array(tokens, dtype=np.uint32), _now() + PREFIX_TTL_SECONDS)
+        self._drop([text for text in self._own(pipeline) if _common_length(text.tokens, kept.tokens) == len(text.tokens)])
         self._texts.append(kept)
         if len(self._texts) > MAX_INDEXED_PREFIXES:
             most = Counter(text.caller for text in self._texts)
             self._drop([max(self._texts, key=lambda text: most[text.caller])])
 
-    def known(self, prompt: Sequence[TokenId]) -> dict[Chain, int]:
+    def known(self, prompt: Sequence[TokenId]) -> dict[PipelinePeers, int]:
         """Return the expected number of cached prompt tokens per pipeline.
 
         The last token is never counted, because it must be computed to get its verdict.
         """
         self._drop([text for text in self._texts if text.until < _now()])
-        tokens, found = np.array(prompt[:-1], dtype=np.uint32), dict[Chain, int]()
+        tokens, found = np.array(prompt[:-1], dtype=np.uint32), dict[PipelinePeers, int]()
         for text in self._own():
             if length := _common_length(text.tokens, tokens):
-                found[text.chain] = max(length, found.get(text.chain, 0))
+                found[text.pipeline] = max(length, found.get(text.pipeline, 0))
         return found
 
-    def forget(self, chain: Chain, tokens: Sequence[TokenId]) -> None:
+    def forget(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
         """Remove a pipeline's entries that start with `tokens`, after one of its stages evicted them or restarted."""
         gone = np.array(tokens, dtype=np.uint32)
-        self._drop([text for text in self._own(chain) if _common_length(text.tokens, gone) == len(gone)])
+        self._drop([text for text in self._own(pipeline) if _common_length(text.tokens, gone) == len(gone)])
 
-    def _own(self, chain: Chain | None = None) -> list[_CachedPrefix]:
-        return [text for text in self._texts if text.caller == self._caller and chain in (None, text.chain)]
+    def _own(self, pipeline: PipelinePeers | None = None) -> list[_CachedPrefix]:
+        return [text for text in self._texts if text.caller == self._caller and pipeline in (None, text.pipeline)]
 
     def _drop(self, texts: Sequence[_CachedPrefix]) -> None:
         for text in texts:

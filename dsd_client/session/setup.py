@@ -9,7 +9,7 @@ from dsd_client.drafters.local import DrafterSource, SessionDrafter
 from dsd_client.drafters.recall import RecallDrafter, RecallSource
 from dsd_client.peers.stage import Stage, are_near, names_of
 from dsd_client.session.relaxation import AcceptanceOptions
-from dsd_client.session.warm_start import Chain
+from dsd_client.session.warm_start import PipelineKey
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.acceptance import Acceptance
 from dsd_core.decoding.choice.target import ChoiceRule, Grammar
@@ -17,7 +17,7 @@ from dsd_core.decoding.drafting.guide import Guide
 from dsd_core.decoding.lookahead.best_tree import TreeAtATime
 from dsd_core.decoding.lookahead.contention import Contention
 from dsd_core.decoding.lookahead.estimates import Estimates
-from dsd_core.decoding.lookahead.guard import Guard
+from dsd_core.decoding.lookahead.guard import SlowdownGuard
 from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Lookahead, Plain
@@ -81,7 +81,7 @@ def branch_slack(given: ConversationOptions, drafts: DrafterSource | None) -> in
     return BRANCH_SLACK if drafts is not None and (branches or is_tree) else 0
 
 
-def warm_start_key(given: ConversationOptions, stages: Sequence[Stage], guide: Guide | None) -> Chain:
+def warm_start_key(given: ConversationOptions, stages: Sequence[Stage], guide: Guide | None) -> PipelineKey:
     """Return the key under which a caller's conversations share warm-start state."""
     return (*names_of(stages), given["speculation"], given["candidates"], guide is not None)
 
@@ -90,7 +90,7 @@ def first_experience(given: ConversationOptions, stages: Sequence[Stage], drafte
     """Return a cold client's experience. Nearby stages without cost curves start with one frame at a time: they may share
     cores, and there is little latency to hide."""
     is_unknown = are_near(stages) and all(stage.costs is None for stage in stages)
-    guard = Guard.in_doubt() if is_unknown and _lanes(given) == 1 else Guard()
+    guard = SlowdownGuard.in_doubt() if is_unknown and _lanes(given) == 1 else SlowdownGuard()
     drafting = Contention() if drafter is not None and drafter.is_local else None
     return Experience(Estimates(drafting=drafting), guard)
 

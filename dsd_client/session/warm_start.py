@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.streaming import Experience
 
-Chain = tuple[Hashable, ...]
+PipelineKey = tuple[Hashable, ...]
 """A cache key made of a pipeline's stages and the speculation settings."""
 
 MAX_PIPELINES = 16
@@ -19,28 +19,28 @@ class WarmStartCache:
     """An LRU cache of warm-start state. Acceptance rates reveal something about a caller's output, so they are never shared."""
 
     def __init__(self) -> None:
-        self._of_callers: OrderedDict[tuple[Chain, str], Experience] = OrderedDict()
-        self._of_stages: OrderedDict[Chain, Estimates] = OrderedDict()
+        self._of_callers: OrderedDict[tuple[PipelineKey, str], Experience] = OrderedDict()
+        self._of_stages: OrderedDict[PipelineKey, Estimates] = OrderedDict()
 
     def __len__(self) -> int:
         """Return the number of stored (pipeline, caller) entries."""
         return len(self._of_callers)
 
-    def take(self, chain: Chain, caller: str, begin: Callable[[], Experience]) -> Experience:
+    def take(self, pipeline: PipelineKey, caller: str, begin: Callable[[], Experience]) -> Experience:
         """Remove and return a caller's state, or create it with `begin`. One session owns it until `give_back`."""
-        experience = self._of_callers.pop((chain, caller), None)
+        experience = self._of_callers.pop((pipeline, caller), None)
         if experience is not None:
             return experience
-        experience, of_stages = begin(), self._of_stages.get(chain)
+        experience, of_stages = begin(), self._of_stages.get(pipeline)
         if of_stages is not None:
             experience.estimates = of_stages.without_drafts()
         return experience
 
-    def give_back(self, chain: Chain, caller: str, experience: Experience) -> None:
-        self._of_callers[chain, caller] = experience
+    def give_back(self, pipeline: PipelineKey, caller: str, experience: Experience) -> None:
+        self._of_callers[pipeline, caller] = experience
         if experience.estimates.known:
-            self._of_stages[chain] = experience.estimates
-            self._of_stages.move_to_end(chain)
+            self._of_stages[pipeline] = experience.estimates
+            self._of_stages.move_to_end(pipeline)
         if len(self._of_callers) > MAX_WARM_STARTS:
             self._of_callers.popitem(last=False)
         if len(self._of_stages) > MAX_PIPELINES:

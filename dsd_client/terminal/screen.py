@@ -17,7 +17,7 @@ from rich.text import Text
 
 from dsd_client.chat.output_parser import OutputPart, reasoning_in, text_in
 from dsd_client.results import Chunk, Stats
-from dsd_client.terminal import colors as painting
+from dsd_client.terminal import colors
 from dsd_client.terminal.prefill_line import PrefillLine, prefill_text
 from dsd_core.decoding.events import Origin
 
@@ -79,7 +79,7 @@ class PlainScreen:
         pass
 
     def note(self, text: str) -> None:
-        print(painting.strip_controls(text), file=sys.stderr, flush=True)
+        print(colors.strip_controls(text), file=sys.stderr, flush=True)
 
 
 class TerminalScreen:
@@ -107,7 +107,7 @@ class TerminalScreen:
             yield from _clearing(self._progress, lambda chunk, _: _paint(self._console, chunk))
         finally:
             self._console.print()
-            self._console.print(painting.legend(self._console), style="dim")
+            self._console.print(colors.legend(self._console), style="dim")
 
     def answered(self, stats: Stats, peers: int) -> None:
         judged = stats.accepted + stats.rejections
@@ -115,7 +115,7 @@ class TerminalScreen:
         self._console.print(_status(stats.new_tokens, stats.tokens_per_second, stats.accepted, judged, peers, known))
 
     def note(self, text: str) -> None:
-        self._console.print(Text(painting.strip_controls(text), "dim"))
+        self._console.print(Text(colors.strip_controls(text), "dim"))
 
 
 class _LiveMarkdown:
@@ -145,8 +145,8 @@ class _LiveMarkdown:
         self._live.update(Text(text, "dim"))
 
     def show(self, chunk: Chunk, parts: Sequence[OutputPart]) -> None:
-        self._thoughts += painting.strip_controls(reasoning_in(parts))
-        self._text += painting.strip_controls(text_in(parts))
+        self._thoughts += colors.strip_controls(reasoning_in(parts))
+        self._text += colors.strip_controls(text_in(parts))
         self._origins.update(token.origin for token in chunk.tokens)
         if self._text:
             self._print_reasoning()
@@ -207,11 +207,11 @@ class _PlainAnswer:
         text = text_in(parts)
         if thoughts := reasoning_in(parts):
             self._had_reasoning = True
-            print(painting.strip_controls(thoughts), end="", file=sys.stderr, flush=True)
+            print(colors.strip_controls(thoughts), end="", file=sys.stderr, flush=True)
         if text and self._had_reasoning:
             self._had_reasoning = False
             print("\n", file=sys.stderr, flush=True)
-        painting.write(text)
+        colors.write(text)
 
 
 def _clearing(progress: PrefillLine, show: Show) -> Iterator[Show]:
@@ -228,8 +228,8 @@ def _clearing(progress: PrefillLine, show: Show) -> Iterator[Show]:
 
 
 def _paint(console: Console, chunk: Chunk) -> None:
-    painting.show(console, chunk.tokens)
-    console.print(Text(painting.strip_controls(chunk.rest)), end="", soft_wrap=True)
+    colors.show(console, chunk.tokens)
+    console.print(Text(colors.strip_controls(chunk.rest)), end="", soft_wrap=True)
 
 
 def _status(

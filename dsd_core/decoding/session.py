@@ -21,7 +21,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dsd_core.decoding.choice.acceptance import Acceptance, Exact, RelaxedDraft
-from dsd_core.decoding.choice.evidence import LATE_REJECTION_PROBABILITY as LATE_REJECTION_PROBABILITY
 from dsd_core.decoding.choice.evidence import After, LateRule
 from dsd_core.decoding.choice.gain import Gain
 from dsd_core.decoding.counts import Counts

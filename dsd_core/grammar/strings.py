@@ -102,3 +102,16 @@ def _anchored(pieces: Sequence[str]) -> str:
     begins, ends = pieces[:1] == ["^"], pieces[-1:] == ["$"]
     within = "".join(pieces[begins : len(pieces) - ends])
     return f"{'' if begins else ANYTHING}({within}){'' if ends else ANYTHING}"
+
+
+def without_early_end(schema: Mapping[str, Any], end: str) -> str:
+    """Return a terminal that keeps the closing tag `end` out of a string until its `pattern` or `minLength` is satisfied.
+
+    It is "" if no guard is needed, as with a `format`, which cannot contain a tag. The guard bans the tag's first character,
+    because excluding the whole tag is too expensive for llguidance.
+    """
+    other = r"[^\n]" if end.startswith("\n") else f"[^{re.escape(end[0])}]"
+    if str(schema.get("format")) in TEXT_FORMATS:
+        return ""
+    least = limit_of(schema, "minLength")
+    return f"/{other}*/" if "pattern" in schema else f"/{other}{{{least}}}{ANYTHING}/" if least else ""

@@ -84,7 +84,7 @@ class Output:
 
 
 class Span(Protocol):
-    """A contiguous range of model layers, loaded for inference. Only `kv_bytes` and `room` are thread-safe."""
+    """A contiguous range of model layers, loaded for inference. Only `kv_bytes` and `free_bytes` are thread-safe."""
 
     @property
     def layers(self) -> range: ...
@@ -113,7 +113,7 @@ class Span(Protocol):
     def kv_bytes(self, nodes: int) -> int:
         """Return the size in bytes of a KV cache for `nodes` tree tokens."""
 
-    def room(self) -> int | None:
+    def free_bytes(self) -> int | None:
         """Return the bytes of memory available for KV caches, or None if unknown."""
 
     def reserve(self, nodes: int) -> SessionKvCache:

@@ -9,9 +9,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from dsd_core.errors import UsageError
-from dsd_core.membership.ids import PeerId as PeerId
-from dsd_core.membership.ids import parse_peer_id as parse_peer_id
-from dsd_core.membership.ids import peer_id_of, public_bytes_of
+from dsd_core.membership.ids import PeerId, peer_id_of, public_bytes_of
 from dsd_core.network import private_file
 
 KEY_FILE = "identity.key"

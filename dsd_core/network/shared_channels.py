@@ -86,8 +86,9 @@ class SharedChannels:
 
     async def hang_up(self, peer: PeerId) -> None:
         """Close all channels to a peer, including those in use."""
-        for key in [key for key in self._shared if key[1] == peer]:
-            await self._shared.pop(key).close()
+        # Remove them all before the first await, during which another task may change the pool.
+        removed = [self._shared.pop(key) for key in list(self._shared) if key[1] == peer]
+        await asyncio.gather(*(shared.close() for shared in removed))
 
     async def close(self) -> None:
         """Close all channels, including those in use."""

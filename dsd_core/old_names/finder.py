@@ -11,7 +11,9 @@ from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any, TypeVar, cast
 
-from dsd_core.old_names.tables import KEYWORDS, MEMBERS, MODULES, NAMES
+from dsd_core.old_names.members import KEYWORDS, MEMBERS
+from dsd_core.old_names.modules import MODULES
+from dsd_core.old_names.names import NAMES
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -59,8 +61,7 @@ class _AliasingModule(ModuleType):
         if name == "__all__":
             current = import_module(MODULES[self.__name__]) if self.__name__ in MODULES else None
             names = vars(self) if current is None else getattr(current, "__all__", vars(current))
-            old = [each.rpartition(".")[2] for each in NAMES if each.rpartition(".")[0] == self.__name__]
-            return [each for each in (*names, *old) if not each.startswith("_")]
+            return [each for each in (*names, *_old_names_in(self.__name__)) if not each.startswith("_")]
         if place := self._forwarded(name):
             return getattr(*place)
         raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
@@ -92,6 +93,8 @@ class _AliasingLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         module.__class__ = _AliasingModule
+        if "__all__" in vars(module):
+            vars(module)["__all__"] = [*module.__all__, *_old_names_in(module.__name__)]
         prefix = f"{module.__name__}:"
         for key, renamed in KEYWORDS.items():
             if key.startswith(prefix):
@@ -102,12 +105,31 @@ class _AliasingLoader(SourceFileLoader):
             if key.startswith(prefix):
                 owner = getattr(module, key.removeprefix(prefix))
                 for old, new in renamed.items():
-                    setattr(owner, old, vars(owner)[new] if hasattr(vars(owner).get(new), "__get__") else _alias(new))
+                    setattr(owner, old, _member(owner, new))
 
 
-def _alias(attribute: str) -> property:
-    """Return a property that reads and writes another attribute of the same object."""
-    return property(attrgetter(attribute), lambda owner, value: setattr(owner, attribute, value))
+def _old_names_in(module: str) -> list[str]:
+    return [each.rpartition(".")[2] for each in NAMES if each.rpartition(".")[0] == module]
+
+
+class _RetiredMember:
+    """A class constant or read-only property whose definition, at `module:name`, is imported on first use."""
+
+    def __init__(self, path: str) -> None:
+        self._module, _, self._name = path.partition(":")
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        found = getattr(import_module(self._module), self._name)
+        return property(found).__get__(instance, owner) if callable(found) else found
+
+
+def _member(owner: type, new: str) -> object:
+    """Return the descriptor that serves an old member name of `owner`."""
+    if ":" in new:
+        return _RetiredMember(new)
+    if hasattr(vars(owner).get(new), "__get__"):
+        return vars(owner)[new]
+    return property(attrgetter(new), lambda instance, value: setattr(instance, new, value))
 
 
 def old_keywords(**today: str) -> Callable[[Function], Function]:

@@ -183,11 +183,11 @@ def _smallest_local_span(plan: ServingPlan) -> range | None:
 
 
 async def _send_token(plan: ServingPlan, part: range) -> None:
-    engine = Scheduler(await asyncio.to_thread(plan.runtime.load, part))
+    scheduler = Scheduler(await asyncio.to_thread(plan.runtime.load, part))
     try:
-        await engine.canary()
+        await scheduler.canary()
     finally:
-        engine.close()
+        scheduler.close()
 
 
 # -- the network -------------------------------------------------------------------------------------------------------

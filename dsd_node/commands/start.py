@@ -9,16 +9,11 @@ from dsd_core.model.loading_bar import load_with_bar
 from dsd_core.network.transport import Secure, transport
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.directory_lock import DirectoryLock
-from dsd_node.listening import bind as bind
 from dsd_node.membership.serving_plan import ServingPlan
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.metrics import Metrics
-from dsd_node.node import GRACE_SECONDS as GRACE_SECONDS
-from dsd_node.node import LAN_ROUNDS as LAN_ROUNDS
-from dsd_node.node import SEED_ROUNDS as SEED_ROUNDS
 from dsd_node.node import Load, Node, StartSettings
-from dsd_node.node_config import NodeConfig as NodeConfig
-from dsd_node.node_config import parse_layers as parse_layers
+from dsd_node.node_config import NodeConfig
 
 
 async def serve(config: NodeConfig, load: Load | None = None) -> None:

@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from dsd_core.errors import OutOfCapacity, Refused, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_node.limits.kv_budget import UNKNOWN_PEERS_SHARE, KvBudget, share_of
-from dsd_node.limits.retry_hints import RETRY_SECONDS as RETRY_SECONDS
 from dsd_node.limits.retry_hints import Refusals
 
 MAX_SESSIONS = 128

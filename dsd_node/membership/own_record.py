@@ -33,12 +33,12 @@ class OwnRecord:
 
 
 def serving_record(
-    role: Role, addresses: tuple[Address, ...], state: State, source: Model, engine: Scheduler, quotas: Quotas
+    role: Role, addresses: tuple[Address, ...], state: State, source: Model, scheduler: Scheduler, quotas: Quotas
 ) -> OwnRecord:
     """Build the record of a node that has loaded its span. A drafter's span is a whole model."""
-    span = engine.span
+    span = scheduler.span
     holding = _holding(source, span.layers, span.states)
-    return OwnRecord(addresses, role, state, holding, _capacity(engine, quotas))
+    return OwnRecord(addresses, role, state, holding, _capacity(scheduler, quotas))
 
 
 def joining_record(role: Role, addresses: tuple[Address, ...], plan: ServingPlan, layers: range) -> OwnRecord:
@@ -63,10 +63,10 @@ def _holding(source: Model, layers: range, dtype: DType) -> Holding:
     )
 
 
-def _capacity(engine: Scheduler, quotas: Quotas) -> Capacity:
-    position_bytes = engine.span.kv_bytes(1)
+def _capacity(scheduler: Scheduler, quotas: Quotas) -> Capacity:
+    position_bytes = scheduler.span.kv_bytes(1)
     # Records carry only a linear cost model: the line through the costs of a single token and of a typical frame.
-    curve = engine.costs.curve()
+    curve = scheduler.costs.curve()
     single, typical = (curve.seconds(1), curve.seconds(TYPICAL_FRAME_TOKENS)) if curve else (0.0, 0.0)
     per_row = min(single, max(0.0, typical - single) / (TYPICAL_FRAME_TOKENS - 1))
     return Capacity(

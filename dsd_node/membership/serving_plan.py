@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from dsd_core.backends.find import MAX_TRIED_NAMES as MAX_TRIED_NAMES
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, is_same_model

@@ -44,13 +44,13 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
     def __init__(
         self,
         source: Model,
-        engine: Scheduler,
+        scheduler: Scheduler,
         transport: Transport,
         quotas: Quotas,
         metrics: Metrics | None = None,
     ) -> None:
         self._source = source
-        self._engine = engine
+        self._scheduler = scheduler
         self._transport = transport
         self._quotas = quotas
         self._metrics = metrics or Metrics()
@@ -84,7 +84,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         idle_seconds = min(first.open.idle_seconds or MAX_IDLE_SECONDS, MAX_IDLE_SECONDS)
         async with self._session(owner, first.open) as drafter:
             yield drafter_pb2.StreamDraftsResponse()
-            trunk = TrunkReceiver(first.open.capacity, self._engine.span.vocab_size)
+            trunk = TrunkReceiver(first.open.capacity, self._scheduler.span.vocab_size)
             while request := await _next(request_iterator, idle_seconds):
                 yield await self._draft(drafter, trunk, request.contexts)
                 self._quotas.mark_known(owner)
@@ -95,7 +95,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         contexts = trunk.from_wire(message)
         steps, candidates, least = message.steps, message.candidates, message.least
         asked_at = time.perf_counter()
-        proposals = await self._engine.run(
+        proposals = await self._scheduler.run(
             lambda: drafter.propose(contexts, steps=steps, candidates=candidates, least=least)
         )
         self._metrics.on_drafted(time.perf_counter() - asked_at)
@@ -109,14 +109,14 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         if not 0 < capacity <= most:
             raise Refused(f"the drafter supports 1 to {most} tokens, not {capacity}; ask for fewer")
         session_id = secrets.token_bytes(SESSION_ID_BYTES)
-        self._quotas.open_session(session_id, owner, self._engine.span.kv_bytes(capacity))
+        self._quotas.open_session(session_id, owner, self._scheduler.span.kv_bytes(capacity))
         try:
-            drafter = await self._engine.run(lambda: self._drafter(rule, capacity))
+            drafter = await self._scheduler.run(lambda: self._drafter(rule, capacity))
             log.info("drafting session %s opened: %d tokens", session_id.hex()[:8], capacity)
             try:
                 yield drafter
             finally:
-                await self._engine.release(drafter)
+                await self._scheduler.release(drafter)
         finally:
             self._quotas.close_session(session_id)
             log.info("drafting session %s closed", session_id.hex()[:8])
@@ -124,7 +124,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
     def _drafter(self, rule: ChoiceRule, capacity: int) -> Drafter:
         positions = self._source.shape.max_positions
         model = ModelDrafter(
-            self._engine.span, rule, capacity, positions=positions, sharpness=self._sharpness, vocab_size=self._unpadded_size
+            self._scheduler.span, rule, capacity, positions=positions, sharpness=self._sharpness, vocab_size=self._unpadded_size
         )
         return MultiStep(WithNgrams(model))
 

@@ -22,16 +22,16 @@ CANARY_RETRY_SECONDS = 1.0
 class HealthService:
     """Reports SERVING while canary passes succeed. An open socket alone does not prove that the compute thread works."""
 
-    def __init__(self, engine: Scheduler) -> None:
+    def __init__(self, scheduler: Scheduler) -> None:
         self.servicer = HealthServicer()
-        self._engine = engine
+        self._scheduler = scheduler
 
     async def watch(self, *, every: float = CANARY_SECONDS, limit: float = CANARY_TIMEOUT_SECONDS) -> None:
         """Run a canary pass every `every` seconds and update the health status, until cancelled."""
         await self._set_status(HealthCheckResponse.NOT_SERVING)  # gRPC's servicer defaults to SERVING
         while True:
             # A forward pass cannot be cancelled, so a late canary must finish before the next one starts.
-            canary = asyncio.create_task(self._engine.canary(unless_within=every))
+            canary = asyncio.create_task(self._scheduler.canary(unless_within=every))
             try:
                 await asyncio.wait([canary], timeout=limit)
                 await self._set_status(HealthCheckResponse.SERVING if _passed(canary) else HealthCheckResponse.NOT_SERVING)

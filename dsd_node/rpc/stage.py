@@ -62,7 +62,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     def __init__(
         self,
         source: Model,
-        engine: Scheduler,
+        scheduler: Scheduler,
         transport: Transport,
         quotas: Quotas,
         metrics: Metrics | None = None,
@@ -70,14 +70,14 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     ) -> None:
         """Create the service. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
         self._source = source
-        self._engine = engine
+        self._scheduler = scheduler
         self._transport = transport
         self._quotas = quotas
         self._metrics = metrics or Metrics()
         self._channels = SharedChannels(transport)
-        self._grammars = Grammars(source.tokenizer, engine.span.vocab_size)
+        self._grammars = Grammars(source.tokenizer, scheduler.span.vocab_size)
         self._sessions: dict[bytes, ServedSession] = {}
-        self._memories = KvAllocator(engine, quotas, keep_seconds)
+        self._memories = KvAllocator(scheduler, quotas, keep_seconds)
         self._closing: dict[bytes, tuple[ServedSession, asyncio.Task[int]]] = {}
         """The sessions that are closing, each with a task that returns the number of tokens cached."""
         self._early_streams = EarlyStreams()
@@ -88,8 +88,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     async def Describe(self, request: stage_pb2.DescribeRequest, context: Context) -> stage_pb2.DescribeResponse:
         theirs = versions_from_wire(request.protocol_version, request.oldest_protocol_version)
         VERSIONS.agree(theirs, peer="the caller")
-        span, shape = self._engine.span, self._source.shape
-        pass_rows, pass_micros = costs_to_wire(self._engine.costs.curve())
+        span, shape = self._scheduler.span, self._source.shape
+        pass_rows, pass_micros = costs_to_wire(self._scheduler.costs.curve())
         return stage_pb2.DescribeResponse(
             protocol_version=VERSIONS.newest,
             oldest_protocol_version=VERSIONS.oldest,
@@ -109,7 +109,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             most_capacity=self._quotas.max_reservation(self._transport.caller(context)) // span.kv_bytes(1),
             pass_rows=pass_rows,
             pass_micros=pass_micros,
-            cpu_tag=cpu_tag(request.cpu_salt) if self._engine.uses_cpu else b"",
+            cpu_tag=cpu_tag(request.cpu_salt) if self._scheduler.uses_cpu else b"",
             accepts_prunes=True,
             shares_prefixes=self._memories.kept.seconds > 0,
         )
@@ -125,7 +125,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._check_admissible(session_id, wanted.max_tokens or wanted.initial_tokens)
         claim, memory, downstream, matcher = await self._reserve(session_id, wanted, next_stage, rule)
         self._sessions[session_id] = ServedSession(
-            self._engine,
+            self._scheduler,
             memory,
             owner=owner,
             upstream=upstream,
@@ -221,7 +221,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             await asyncio.sleep(every)
             if self._needs_trim and not (self._sessions or self._closing):
                 self._needs_trim = False
-                await self._engine.run(trim_heap)
+                await self._scheduler.run(trim_heap)
 
     @property
     def state(self) -> State:
@@ -249,7 +249,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
 
     def _rule(self, request: stage_pb2.OpenSessionRequest) -> ChoiceRule | None:
         """Return the sampling rule on the last stage, or None on other stages, where the request must name the next peer."""
-        ends = self._engine.span.ends
+        ends = self._scheduler.span.ends
         if ends != request.HasField("sampling") or ends == bool(request.downstream and request.downstream_peer):
             raise ProtocolError("a session needs sampling parameters on the last stage, and a downstream stage on any other")
         return rule_from_wire(request.sampling) if ends else None
@@ -379,7 +379,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
 
 def kv_budget_bytes(span: Span, source: Model) -> int:
     """Return the KV cache budget in bytes for a node that has loaded `span`."""
-    most, available = span.kv_bytes(source.shape.max_positions) * MAX_SESSIONS, span.room()
+    most, available = span.kv_bytes(source.shape.max_positions) * MAX_SESSIONS, span.free_bytes()
     return most if available is None else min(most, int(available * KV_MEMORY_FRACTION))
 
 

@@ -23,32 +23,32 @@ IDLE_SECONDS = (20.0, 40.0)
 """The range of idle time before the second calibration. It is random so that nodes started together spread out."""
 
 
-async def calibrate(engine: Scheduler) -> None:
+async def calibrate(scheduler: Scheduler) -> None:
     """Time passes of increasing size until the budget is spent or a request arrives."""
-    frames_before, remaining = engine.frames_submitted, BUDGET_SECONDS
-    async with _machine_lock() if engine.uses_cpu else nullcontext():
+    frames_before, remaining = scheduler.frames_submitted, BUDGET_SECONDS
+    async with _machine_lock() if scheduler.uses_cpu else nullcontext():
         for sweep in range(MAX_SWEEPS):
-            row_seconds = engine.row_seconds
+            row_seconds = scheduler.row_seconds
             for rows in ROW_COUNTS:
                 is_required = sweep == 0 and rows <= 2
-                if engine.frames_submitted != frames_before or (rows * row_seconds > remaining and not is_required):
+                if scheduler.frames_submitted != frames_before or (rows * row_seconds > remaining and not is_required):
                     break
                 try:
-                    seconds = await engine.probe(rows)
+                    seconds = await scheduler.probe(rows)
                 except OutOfCapacity:
                     break
                 remaining -= seconds
                 row_seconds = seconds / rows
 
 
-async def recalibrate_when_idle(engine: Scheduler) -> None:
+async def recalibrate_when_idle(scheduler: Scheduler) -> None:
     """Calibrate once more, because other nodes may have been loading their weights the first time."""
     frames_before = None
-    while frames_before != engine.frames_submitted:
-        frames_before = engine.frames_submitted
+    while frames_before != scheduler.frames_submitted:
+        frames_before = scheduler.frames_submitted
         await asyncio.sleep(random.uniform(*IDLE_SECONDS))
     try:
-        await calibrate(engine)
+        await calibrate(scheduler)
     except DsdError as error:  # The health service reports a broken backend.
         log.debug("calibration failed: %s", error)
 

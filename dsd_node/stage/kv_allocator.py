@@ -74,9 +74,9 @@ class KvClaim:
 class KvAllocator:
     """Allocates, grows and frees the KV caches of a node's sessions, and owns its prefix cache."""
 
-    def __init__(self, engine: Scheduler, quotas: Quotas, keep_seconds: float) -> None:
+    def __init__(self, scheduler: Scheduler, quotas: Quotas, keep_seconds: float) -> None:
         """Create the allocator. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
-        self._engine = engine
+        self._scheduler = scheduler
         self._quotas = quotas
         self.kept = PrefixCache(keep_seconds)
         self._renumberings: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
@@ -114,10 +114,10 @@ class KvAllocator:
 
     async def open(self, claim: KvClaim) -> SessionKvCache:
         """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
-        span, context = self._engine.span, claim.context
+        span, context = self._scheduler.span, claim.context
         await self._evict_to_fit(claim.wanted.owner, spared=context)
         if context is None:
-            return await self._engine.reserve(claim.first)
+            return await self._scheduler.reserve(claim.first)
 
         def copy() -> SessionKvCache:
             if not context.memory.closed and self._renumberings.get(context.memory, 0) == claim.numbering:
@@ -130,14 +130,14 @@ class KvAllocator:
             return span.reserve(claim.first)
 
         if not claim.takes_context:  # the prefix may be evicted or changed before the copy runs
-            return await self._engine.allocate_with(copy)
+            return await self._scheduler.allocate_with(copy)
 
         def resume() -> SessionKvCache:
             span.resume(context.memory, claim.cached_tokens, claim.first)
             return context.memory
 
         try:
-            return await self._engine.allocate_with(resume)
+            return await self._scheduler.allocate_with(resume)
         except asyncio.CancelledError:
             claim.is_lost = True
             raise
@@ -152,17 +152,17 @@ class KvAllocator:
     async def grow(self, claim: KvClaim, memory: SessionKvCache, needed: int) -> None:
         """Grow a session's KV cache to `needed` tokens plus headroom, waiting for other sessions to finish if necessary."""
         assert claim.wanted.max_tokens is not None, "only sessions that grow ask for it"
-        nodes, span = min(claim.wanted.max_tokens, needed + GROWTH_TOKENS), self._engine.span
+        nodes, span = min(claim.wanted.max_tokens, needed + GROWTH_TOKENS), self._scheduler.span
         await self._quotas.grow(claim.session_id, span.kv_bytes(nodes))
         await self._evict_to_fit(claim.wanted.owner)
-        await self._engine.run(lambda: span.grow(memory, nodes))
+        await self._scheduler.run(lambda: span.grow(memory, nodes))
 
     async def end(self, session_id: bytes, session: ServedSession) -> int:
         """Move a closed session's KV cache into the prefix cache, or free it. Return the number of tokens cached."""
         self.kept.end(session.memory)
         kept = await self._cache_prefix(session)
         if not kept:
-            await self._engine.release(session.memory)
+            await self._scheduler.release(session.memory)
         self._quotas.close_session(session_id)
         await self._evict_to_fit(session.owner)
         return kept
@@ -185,10 +185,10 @@ class KvAllocator:
 
         def keep() -> None:
             self._renumberings[memory] = self._renumberings.get(memory, 0) + 1
-            self._engine.span.keep(memory, line)
+            self._scheduler.span.keep(memory, line)
 
         try:
-            await self._engine.run(keep)
+            await self._scheduler.run(keep)
         except DsdError as error:
             log.info("a session's prefix was not cached: %s", error)
             return 0
@@ -209,7 +209,7 @@ class KvAllocator:
 
     def _nbytes(self, first: int, most: int | None) -> tuple[int, int | None]:
         """Convert a session's initial and maximum KV capacity from tokens to bytes."""
-        kv_bytes = self._engine.span.kv_bytes
+        kv_bytes = self._scheduler.span.kv_bytes
         return kv_bytes(first), kv_bytes(most) if most else None
 
     async def _evict_to_fit(self, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> None:
@@ -217,7 +217,7 @@ class KvAllocator:
 
     async def _free(self, contexts: Sequence[CachedPrefix]) -> None:
         if contexts:  # one job for all: the entries are untracked now, so a cancellation in between would leak them
-            await self._engine.release(*(context.memory for context in contexts))
+            await self._scheduler.release(*(context.memory for context in contexts))
 
 
 def _prefix_evicted() -> PeerLost:

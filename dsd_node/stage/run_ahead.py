@@ -20,8 +20,8 @@ from dsd_node.stage.scheduler import Computed, Scheduler
 class RunAhead:
     """Computes at most one frame ahead for a session, and only if its previous frame was predicted correctly."""
 
-    def __init__(self, engine: Scheduler, memory: SessionKvCache, rule: ChoiceRule | None, matcher: Matcher | None) -> None:
-        self._engine = engine
+    def __init__(self, scheduler: Scheduler, memory: SessionKvCache, rule: ChoiceRule | None, matcher: Matcher | None) -> None:
+        self._scheduler = scheduler
         self._memory = memory
         self._rule = rule
         self._matcher = matcher
@@ -34,14 +34,14 @@ class RunAhead:
         """Predict the next frame from the verdicts of `frame`, and start computing it if the last prediction was right."""
         was_expected = frame.nodes == (self._expected,)
         self._expected = None
-        if not self._engine.span.starts or len(frame.nodes) != 1 or frame.keep != frame.nodes[0].id or not verdicts:
+        if not self._scheduler.span.starts or len(frame.nodes) != 1 or frame.keep != frame.nodes[0].id or not verdicts:
             return
         node = frame.nodes[0].id
         self._expected = FrameRow(TreeTokenId(node + 1), node, verdicts[0].choice)
         if was_expected and tree.held < self._memory.capacity and tree.register_predicted(self._expected):
             following = Frame((self._expected,), self._expected.id)
             self._computing = asyncio.create_task(
-                self._engine.compute(tree, self._memory, following, None, self._rule, self._matcher)
+                self._scheduler.compute(tree, self._memory, following, None, self._rule, self._matcher)
             )
             self._is_unconfirmed = True
 

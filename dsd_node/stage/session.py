@@ -54,7 +54,7 @@ class ServedSession:
 
     def __init__(
         self,
-        engine: Scheduler,
+        scheduler: Scheduler,
         memory: SessionKvCache,
         *,
         owner: PeerId,
@@ -94,7 +94,7 @@ class ServedSession:
         """Whether this stage has computed at least one of the session's frames."""
         self.goes_on = len(read) > 0
         """Whether the session started from a cached prefix, which is worth caching again even if nothing was added."""
-        self._engine = engine
+        self._scheduler = scheduler
         self.memory = memory
         self._downstream = downstream
         self._rule = rule
@@ -116,7 +116,7 @@ class ServedSession:
         self._served = asyncio.Event()
         """Set whenever no stream of frames is being served for this session."""
         self._served.set()
-        self._ahead = RunAhead(engine, memory, rule, matcher)
+        self._ahead = RunAhead(scheduler, memory, rule, matcher)
         self._inbox = Inbox()
         self._verdicts: asyncio.Queue[stage_pb2.StreamVerdictsResponse | DsdError] = asyncio.Queue(MAX_VERDICT_BATCHES)
         self._attached = False
@@ -165,7 +165,7 @@ class ServedSession:
     @property
     def is_advancing(self) -> bool:
         """Whether queued frames will be computed. Waits for memory and for the next stage have deadlines of their own."""
-        return not self._engine.has_stalled and not self._verdicts.full()
+        return not self._scheduler.has_stalled and not self._verdicts.full()
 
     def prompt(self) -> CachedPrefix | None:
         """Return what has been prefilled so far, for other sessions of the same caller to copy."""
@@ -233,7 +233,7 @@ class ServedSession:
 
     async def _accept(self, message: stage_pb2.Frame) -> None:
         """Check and register a frame at arrival. A full inbox makes the sender wait."""
-        span = self._engine.span
+        span = self._scheduler.span
         self.last_frame_at = asyncio.get_running_loop().time()
         self.frames_here += 1
         if message.waiting:
@@ -249,7 +249,7 @@ class ServedSession:
         await self._inbox.put(InboundFrame(frame, hidden, time_from_wire(message), message.draining, now))
 
     def _hidden(self, message: stage_pb2.Frame, rows: int) -> HiddenStates | None:
-        span = self._engine.span
+        span = self._scheduler.span
         if message.HasField("hidden") == span.starts:
             raise ProtocolError("the first stage takes no hidden states, and every other stage requires them")
         if span.starts:
@@ -270,7 +270,7 @@ class ServedSession:
                 for part in self._chunks(arrived):
                     await self._ensure_capacity(part)
                     given = part.frame, part.hidden, self._rule, self._matcher
-                    await self._on_computed(await self._engine.compute(self._tree, self.memory, *given), part)
+                    await self._on_computed(await self._scheduler.compute(self._tree, self.memory, *given), part)
             self.frames_here -= 1
             self.last_frame_at = asyncio.get_running_loop().time()
 
@@ -279,13 +279,15 @@ class ServedSession:
         if len(arrived.frame.nodes) <= SLOW_CHUNK_TOKENS:
             yield arrived
             return
-        for part in arrived.chunks(max(SOLO_CHUNK_TOKENS, self._engine.chunk_tokens_for(self._tree))):
-            yield from part.chunks(self._engine.chunk_tokens_for(self._tree))
+        for part in arrived.chunks(max(SOLO_CHUNK_TOKENS, self._scheduler.chunk_tokens_for(self._tree))):
+            yield from part.chunks(self._scheduler.chunk_tokens_for(self._tree))
 
     async def _announce_slow_start(self, arrived: InboundFrame) -> None:
         """Keep later stages from closing the session while its first frame is still on the way."""
         is_understood = self._grow is not None  # Sessions grow only where every peer knows the `waiting` field.
-        if is_understood and not self.has_computed and len(arrived.frame.nodes) * self._engine.row_seconds > KEEPALIVE_SECONDS:
+        if not is_understood or self.has_computed:
+            return
+        if len(arrived.frame.nodes) * self._scheduler.row_seconds > KEEPALIVE_SECONDS:
             await self._send_keepalive(arrived)
 
     async def _on_computed(self, computed: Computed | None, arrived: InboundFrame) -> None:

@@ -1,5 +1,6 @@
 """Programs written for a released version find what they import, and its documented commands run."""
 
+import inspect
 import subprocess
 import sys
 from importlib import import_module
@@ -9,8 +10,11 @@ from unittest import mock
 import pytest
 from dsd_node.quotas import Limits, Quotas
 
+from dsd_client import Client
 from dsd_core.errors import OutOfCapacity
 from dsd_core.old_names import MODULES, NAMES, OldNames
+from dsd_core.old_names.members import KEYWORDS, MEMBERS
+from tests.conftest import POSITIONS
 
 
 def test_every_old_module_path_imports() -> None:
@@ -81,3 +85,64 @@ def test_an_argument_is_taken_by_its_old_name_but_not_by_both() -> None:
         quotas.open_session(b"large", "bob", nbytes=9000)
     with pytest.raises(TypeError, match="first"):
         quotas.open_session(b"both", "bob", nbytes=1, first=1)
+
+
+def test_every_old_member_is_the_current_one() -> None:
+    for path, renamed in MEMBERS.items():
+        owner = resolve_name(path)
+        for old, new in renamed.items():
+            if ":" in new:
+                member = getattr(owner, old)
+                assert getattr(member, "fget", member) is resolve_name(new)
+            elif vars(owner)[old] is not vars(owner).get(new):
+                assert new in inspect.get_annotations(owner) or new in owner.__init__.__code__.co_names, (path, new)
+                instance = object.__new__(owner)
+                vars(instance)[new] = mock.sentinel.value
+                assert getattr(instance, old) is mock.sentinel.value
+
+
+def test_every_old_keyword_is_passed_on_as_a_current_one() -> None:
+    for path, renamed in KEYWORDS.items():
+        function = resolve_name(path)
+        for old, new in renamed.items():
+            assert {old, new} & inspect.signature(function).parameters.keys() == {new}, path
+            with pytest.raises(TypeError, match=f"multiple values for keyword argument '{new}'"):
+                function(**{old: 1, new: 1})
+
+
+async def test_a_client_method_works_by_its_old_name(one_stage, target) -> None:
+    async with Client([one_stage.nodes[0].address], str(target), "none") as client:
+        assert await client.answer_room(prompt_tokens=10) == POSITIONS - 10
+
+
+def test_current_code_loads_no_retired_code() -> None:
+    program = "import sys, dsd_client.client, dsd_client.gateway.requests; print([m for m in sys.modules if '.retired' in m])"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"
+
+
+def test_the_retired_schema_resolves_references() -> None:
+    from dsd_client.chat.argument_schema import ArgumentSchema
+
+    schema = ArgumentSchema({"properties": {"zip": {"$ref": "#/$defs/zip"}}, "$defs": {"zip": {"type": "string"}}})
+    assert (schema.value("zip").written("123"), schema.as_json("count", "123")) == ('"123"', "123")
+
+
+def test_the_retired_guard_engages_when_pipelining_is_slower() -> None:
+    from dsd_core.decoding.lookahead.guard import TOKENS, Guard
+
+    guard = Guard()
+    guard.on_tokens(0, now=0.0)
+    guard.on_tokens(TOKENS, now=2.0 * TOKENS)
+    assert guard.is_due
+    guard.decide(promised=1.0)
+    assert guard.engaged
+
+
+def test_retired_properties_follow_the_current_estimates() -> None:
+    from dsd_core.decoding.frames import ComputeTime
+    from dsd_core.decoding.lookahead.estimates import ROW_SHARE, Estimates
+
+    estimates = Estimates()
+    estimates.on_answered(1, 1.0, ComputeTime(1.0, 1.0), is_usual=False)
+    assert estimates.careful_node_seconds == pytest.approx(ROW_SHARE)
+    assert not estimates.frames_share

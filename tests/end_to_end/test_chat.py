@@ -212,8 +212,9 @@ def test_no_color_in_a_good_terminal(join: list[str]) -> None:
         terminal.close()
 
 
-def test_a_chat_in_a_pipe(commands: Commands, join: list[str]) -> None:
-    chat = commands.start("dsd-client", "chat", *join, "--max-new-tokens", "12", stdin=subprocess.PIPE)
+@pytest.mark.parametrize("options", [[], ["--frequency-penalty", "0.5"]], ids=["one session", "a session per turn"])
+def test_a_chat_in_a_pipe(commands: Commands, join: list[str], options: list[str]) -> None:
+    chat = commands.start("dsd-client", "chat", *join, "--max-new-tokens", "12", *options, stdin=subprocess.PIPE)
     out, err = chat.communicate("hello\n/stats\n", timeout=SECONDS)
     assert chat.returncode == 0
     assert out.endswith("\n")

@@ -23,7 +23,7 @@ QUESTION = "Question: Mia has 12 shells. She finds 7 more. How many shells does 
 @pytest.fixture(scope="module", params=RELEASES)
 def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with the source of one release."""
-    directory = tmp_path_factory.mktemp("released")
+    directory = tmp_path_factory.mktemp(request.param)
     archive = subprocess.run(["git", "archive", request.param], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip("the history of this checkout does not reach back to the release")
@@ -108,4 +108,5 @@ def test_an_old_path_works_as_the_first_import_of_a_process(old: str) -> None:
 
 def test_the_names_of_a_release_are_still_there(released: Path) -> None:
     removed = (Path(__file__).parent / "removed_internals.txt").read_text().splitlines()
-    assert [name for name in missing_names(released) if name not in removed] == []
+    expected = [name for release, name in map(str.split, removed) if released.name.startswith(release)]
+    assert list(missing_names(released)) == expected

@@ -85,7 +85,7 @@ class LlamaSpan:
     def kv_bytes(self, nodes: int) -> int:
         return nodes * self._file.position_bytes
 
-    def room(self) -> int | None:
+    def free_bytes(self) -> int | None:
         """Return the KV cache bytes that can still be reserved, or None if free memory is unknown.
 
         Sessions may use half of the sum of free memory and the current cache; the other half holds a copy of the cache while it

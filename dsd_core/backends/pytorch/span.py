@@ -124,7 +124,7 @@ class Span:
         """Return the size in bytes of a KV cache for `slots` tree tokens."""
         return self._kv_layout.nbytes(slots)
 
-    def room(self) -> int | None:
+    def free_bytes(self) -> int | None:
         """Return the bytes of memory available on the span's device, or None if unknown."""
         return available_bytes(self.device)
 

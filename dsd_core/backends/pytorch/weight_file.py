@@ -10,9 +10,7 @@ from pathlib import Path
 import torch
 
 from dsd_core.errors import UnsupportedModel
-from dsd_core.hub.safetensors_header import DTYPE_BYTES as DTYPE_BYTES
 from dsd_core.hub.safetensors_header import MAX_HEADER_BYTES, SAMPLE_BYTES, TensorShape, damaged, read_beginning, read_header
-from dsd_core.hub.safetensors_header import StoredTensor as StoredTensor
 
 __all__ = ["MAX_HEADER_BYTES", "SAMPLE_BYTES", "TensorShape", "WeightFile", "read_beginning", "read_header"]
 

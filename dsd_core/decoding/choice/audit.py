@@ -173,27 +173,27 @@ class AuditBook(Generic[Peer]):
     def banned(self) -> Set[Peer]:
         return {peer for peer, standing in self._standings.items() if standing.banned}
 
-    def sample(self, chain: Sequence[Peer], draws: Sequence[float]) -> list[int]:
+    def sample(self, pipeline: Sequence[Peer], draws: Sequence[float]) -> list[int]:
         """Return the blocks to audit, given one uniform draw in [0, 1) per block. The least trusted peer sets the rate."""
-        least = min(self.standing(peer).passed for peer in chain)
+        least = min(self.standing(peer).passed for peer in pipeline)
         chosen: list[int] = []
         for block, draw in enumerate(draws):
             if draw < _rate(least + len(chosen), self.floor):
                 chosen.append(block)
         return chosen
 
-    def passed(self, chain: Sequence[Peer], blocks: int) -> None:
-        for peer in chain:
+    def passed(self, pipeline: Sequence[Peer], blocks: int) -> None:
+        for peer in pipeline:
             self.standing(peer).passed += blocks
 
-    def disputed(self, *chains: Sequence[Peer]) -> None:
+    def disputed(self, *pipelines: Sequence[Peer]) -> None:
         """Put all peers back on probation, without strikes, after a mismatch that no third pipeline could settle."""
-        for peer in {peer for chain in chains for peer in chain}:
+        for peer in {peer for pipeline in pipelines for peer in pipeline}:
             self.standing(peer).passed = 0
 
     def settled(self, wrong: Sequence[Peer], right: Sequence[Sequence[Peer]], found: Severity) -> Set[Peer]:
         """Penalise the peers of pipeline `wrong` that are in none of the agreeing pipelines `right`. Return those banned."""
-        believed = {peer for chain in right for peer in chain}
+        believed = {peer for pipeline in right for peer in pipeline}
         culprits = [peer for peer in wrong if peer not in believed]
         for peer in culprits:
             self._sentence(self.standing(peer), found, alone=len(culprits) == 1)

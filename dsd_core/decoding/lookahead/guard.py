@@ -4,7 +4,7 @@ Raw speeds cannot be compared, since a text with fewer rejections is faster eith
 blocking speculation would have needed for the very same tokens, and keeps a running balance (a CUSUM test).
 """
 
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 MIN_FALLBACK_TOKENS, MAX_FALLBACK_TOKENS = 24, 3072
 """The shortest and the longest fallback, in tokens. Each fallback in a row is twice as long as the one before."""
@@ -13,11 +13,12 @@ MAX_DEFICIT, MAX_CREDIT = 3.0, 6.0
 
 
 @dataclass(slots=True)
-class Guard:
+class SlowdownGuard:
     """Detects that pipelining is slower than blocking speculation, and stays `engaged` during the fallback."""
 
     engaged: bool = False
     engagements: int = 0
+    _: KW_ONLY
     _backoff: int = MIN_FALLBACK_TOKENS
     _engaged_tokens: int = 0
     _rounds_ahead: float = 0.0
@@ -27,7 +28,7 @@ class Guard:
     _last: float | None = None
 
     @classmethod
-    def in_doubt(cls) -> "Guard":
+    def in_doubt(cls) -> "SlowdownGuard":
         """Return a guard that starts engaged."""
         return cls(engaged=True, engagements=1)
 

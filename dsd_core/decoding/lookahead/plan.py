@@ -17,7 +17,6 @@ MAX_DRAFT_LENGTH = 24
 """The largest k that is considered for blocking speculation."""
 DRIFT = 0.1
 """The relative change of a measurement that calls for a new plan."""
-MOST_NODES = MAX_ROWS  # The name in the first release.
 HOLD, HARM = 0.7, 4.0
 """On shared cores: the weights of waiting for a draft, and of the delay that a frame causes. Both optima are flat."""
 

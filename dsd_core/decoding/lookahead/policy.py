@@ -177,8 +177,8 @@ class Blocking(Lookahead):
             return (Verify(view.lanes[0].id), *proposal)
         if view.drafting or proposal:
             return proposal
-        room = view.free_slots if self._most is None else min(view.free_slots, self._most)
-        return (Verify(view.lanes[0].id, tuple(token.id for token in view.tree.drafts())[:room]),)
+        limit = view.free_slots if self._most is None else min(view.free_slots, self._most)
+        return (Verify(view.lanes[0].id, tuple(token.id for token in view.tree.drafts())[:limit]),)
 
     def proposal(self, view: View) -> tuple[Propose, ...]:
         end = view.last_forced_token()

@@ -18,7 +18,7 @@ from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue, Prospect
 from dsd_core.decoding.lookahead.estimates import Estimates
-from dsd_core.decoding.lookahead.guard import Guard
+from dsd_core.decoding.lookahead.guard import SlowdownGuard
 from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.plan import Measurements, Plan, best_blocking, plan
@@ -42,7 +42,7 @@ class Experience:
     """The estimates and guard state with which the next session starts warm. Only one session may use them at a time."""
 
     estimates: Estimates = field(default_factory=Estimates)
-    guard: Guard = field(default_factory=Guard)
+    guard: SlowdownGuard = field(default_factory=SlowdownGuard)
 
 
 class Streaming(OneAtATime):

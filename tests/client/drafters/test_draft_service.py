@@ -162,7 +162,7 @@ async def test_memory_is_shared_out_by_peer(start_drafter: Start, drafter: TinyM
 async def test_a_caller_who_vanishes_leaves_nothing_behind(start_drafter: Start, drafter: TinyModel) -> None:
     """At rest, while it is answered, and before it reads the answer."""
     node = await start_drafter(drafter)
-    span, stores = node.service._engine.span, []
+    span, stores = node.service._scheduler.span, []
     reserve = span.reserve
     span.reserve = lambda slots: stores.append(reserve(slots)) or stores[-1]
     for pause in (0.05, 0.0, 0.002):

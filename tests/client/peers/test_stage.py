@@ -1,6 +1,6 @@
 import pytest
 
-from dsd_client.peers.stage import Stage, are_loopback
+from dsd_client.peers.stage import Stage, are_here
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.wire.v1 import stage_pb2
@@ -20,4 +20,4 @@ def stage(host: str) -> Stage:
     ],
 )
 def test_stages_are_here_if_all_are_reached_over_loopback(hosts: list[str], here: bool) -> None:
-    assert are_loopback([stage(host) for host in hosts]) is here
+    assert are_here([stage(host) for host in hosts]) is here

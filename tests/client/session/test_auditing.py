@@ -302,3 +302,16 @@ def test_strikes_are_files_that_are_never_forgiven(tmp_path: Path) -> None:
     struck.strike(peer, "mild")
     struck.strike(peer, "mild")
     assert StruckPeers(tmp_path / "keys").count(peer) == 2
+
+
+async def test_an_audit_that_times_out_logs_the_reason(monkeypatch, caplog) -> None:
+    caplog.set_level("DEBUG", Auditor.__module__)
+    monkeypatch.setattr("dsd_client.session.auditing.AUDIT_SECONDS", 0)
+    auditor = Auditor(None, None, None, floor=1.0)
+    monkeypatch.setattr(auditor, "_audit", lambda claim: asyncio.Event().wait())
+    auditor.submit_claim(Claim((), None, (1,), (2,), {0: 2}))
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(auditor.run())
+        await auditor.finish()
+        running.cancel()
+    assert "an audit was abandoned: it took too long" in caplog.messages

@@ -1,5 +1,7 @@
 """Channels that are shared: what is used stays open, and there are never many."""
 
+import asyncio
+
 import grpc
 import pytest
 
@@ -50,3 +52,16 @@ async def test_what_is_used_is_never_closed_for_others(channels: SharedChannels)
         assert (used.get_state(), second.is_closed, third.is_closed) == (grpc.ChannelConnectivity.IDLE, True, False)
     assert not first.is_used
     await channels.close()
+
+
+async def test_concurrent_hang_ups_close_every_channel(channels, monkeypatch) -> None:
+    close = shared_channels.SharedChannel.close
+
+    async def close_slowly(channel):
+        await asyncio.sleep(0)
+        await close(channel)
+
+    monkeypatch.setattr(shared_channels.SharedChannel, "close", close_slowly)
+    opened = [await channels.to(address, PEER) for address in (HERE, THERE)]
+    await asyncio.gather(channels.hang_up(PEER), channels.hang_up(PEER))
+    assert all(channel.is_closed for channel in opened)

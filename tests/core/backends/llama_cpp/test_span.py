@@ -180,7 +180,7 @@ def test_many_sessions_have_sequences_of_their_own(whole: Chain) -> None:
 
 def test_what_there_is_no_room_for_is_refused(whole: Chain) -> None:
     span = whole.spans[0]
-    room = span.room()
+    room = span.free_bytes()
     assert room is not None
     with pytest.raises(OutOfCapacity, match="more than is left"):
         span.reserve(4 * room // span.kv_bytes(1))

@@ -2,7 +2,7 @@
 
 from itertools import groupby
 
-from dsd_core.decoding.lookahead.guard import MIN_FALLBACK_TOKENS, Guard
+from dsd_core.decoding.lookahead.guard import MIN_FALLBACK_TOKENS, SlowdownGuard
 
 
 def states(guard, token_seconds, *, right=False):
@@ -21,22 +21,22 @@ def states(guard, token_seconds, *, right=False):
 
 
 def test_pipelining_is_judged_against_blocking_on_the_same_tokens():
-    assert not any(states(Guard(), [0.9] * 200))
-    assert any(states(Guard(), [0.9] * 8, right=True)), "blocking would commit three of these per round"
+    assert not any(states(SlowdownGuard(), [0.9] * 200))
+    assert any(states(SlowdownGuard(), [0.9] * 8, right=True)), "blocking would commit three of these per round"
 
 
 def test_a_long_good_run_does_not_hide_a_slowdown():
-    assert 1000 < states(Guard(), [0.1] * 1000 + [3.0] * 10).index(True) <= 1005
+    assert 1000 < states(SlowdownGuard(), [0.1] * 1000 + [3.0] * 10).index(True) <= 1005
 
 
 def test_one_stall_does_not_engage_it():
-    assert not any(states(Guard(), [1.0, 1.0, 60.0, 0.9, 0.9]))
+    assert not any(states(SlowdownGuard(), [1.0, 1.0, 60.0, 0.9, 0.9]))
 
 
 def test_each_fallback_in_a_row_is_twice_as_long():
-    lengths = [len(list(run)) for engaged, run in groupby(states(Guard(), [2.0] * 300)) if engaged]
+    lengths = [len(list(run)) for engaged, run in groupby(states(SlowdownGuard(), [2.0] * 300)) if engaged]
     assert lengths[:3] == [MIN_FALLBACK_TOKENS, 2 * MIN_FALLBACK_TOKENS, 4 * MIN_FALLBACK_TOKENS]
 
 
 def test_in_doubt_it_starts_engaged():
-    assert states(Guard.in_doubt(), [0.5] * 100).index(False) == MIN_FALLBACK_TOKENS - 1
+    assert states(SlowdownGuard.in_doubt(), [0.5] * 100).index(False) == MIN_FALLBACK_TOKENS - 1

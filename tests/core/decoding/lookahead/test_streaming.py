@@ -10,7 +10,7 @@ from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
 from dsd_core.decoding.ids import LaneId
 from dsd_core.decoding.lookahead.contention import Contention
 from dsd_core.decoding.lookahead.estimates import DRAFTED, FIRST_FRAMES, Estimates
-from dsd_core.decoding.lookahead.guard import Guard
+from dsd_core.decoding.lookahead.guard import SlowdownGuard
 from dsd_core.decoding.lookahead.one_at_a_time import FIRST_DRAFTS
 from dsd_core.decoding.lookahead.plan import Plan
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
@@ -185,14 +185,14 @@ def test_what_streaming_had_asked_for_is_sent_as_far_as_there_is_room(capacity: 
 
 
 def test_in_doubt_a_session_begins_with_a_few_drafts_and_one_frame_at_a_time() -> None:
-    session = Session(Streaming(experience=Experience(guard=Guard.in_doubt())), SessionConfig(200, draft_slack=100))
+    session = Session(Streaming(experience=Experience(guard=SlowdownGuard.in_doubt())), SessionConfig(200, draft_slack=100))
     session.step(Ask((5, 6, 7), 20), 0.0)
     [draft] = [action for action in session.step(LaneOpened(0), 0.0) if isinstance(action, Draft)]
     assert (draft.candidates, draft.steps) == (1, FIRST_DRAFTS)
 
 
 def test_one_frame_at_a_time_does_not_wait_for_a_drafter_that_has_stalled() -> None:
-    learnt = Experience(guard=Guard(engaged=True))
+    learnt = Experience(guard=SlowdownGuard(engaged=True))
     learnt.estimates.on_drafted(1, 0.002)
     learnt.estimates.on_answered(1, 0.1, TIME, is_usual=False)
     session = Session(Streaming(experience=learnt), SessionConfig(200, draft_slack=100))
@@ -208,8 +208,8 @@ def test_one_frame_at_a_time_does_not_wait_for_a_drafter_that_has_stalled() -> N
     assert frames(session.step(Tick(), session.deadline))
 
 
-@pytest.mark.parametrize("guard", [Guard(), Guard(engaged=True)], ids=["streaming", "one frame at a time"])
-def test_no_frame_holds_more_than_it_may(guard: Guard) -> None:
+@pytest.mark.parametrize("guard", [SlowdownGuard(), SlowdownGuard(engaged=True)], ids=["streaming", "one frame at a time"])
+def test_no_frame_holds_more_than_it_may(guard: SlowdownGuard) -> None:
     sizes: list[int] = []
 
     class Counting(World):
@@ -258,7 +258,7 @@ def test_a_liar_costs_no_speed() -> None:
 @pytest.mark.parametrize("cell", [Cell(4, 0.2, 1.3, 2.5, 0.1), Cell(4, 2, 1.3, 2.5, 0.1), Cell(1, 0.2, 1.3, 6, 0.15)])
 def test_nor_does_it_in_a_first_short_answer_of_stages_nearby(cell: Cell) -> None:
     liar = Acceptance([0] * 100, [0.99] * 100, [0.99] * 100)
-    slowed = World(Streaming(experience=Experience(guard=Guard.in_doubt())), cell, liar).run(96)
+    slowed = World(Streaming(experience=Experience(guard=SlowdownGuard.in_doubt())), cell, liar).run(96)
     assert slowed.milliseconds <= 1.04 * plain(cell)
 
 

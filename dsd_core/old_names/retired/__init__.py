@@ -1,0 +1,1 @@
+"""Released code that DSD no longer uses. It is frozen, and loaded only through an old path or name."""

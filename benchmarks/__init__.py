@@ -1,1 +1,1 @@
-"""What the project claims, measured. Each module prints a table; `python -m benchmarks` runs them all."""
+"""The benchmarks behind BENCHMARKS.md, grouped by subject. `python -m benchmarks --help` lists them."""

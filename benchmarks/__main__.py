@@ -1,7 +1,7 @@
-"""Measure what the project claims.
+"""Run the benchmarks.
 
-    python -m benchmarks            all that need no files, one after the other: hours
-    python -m benchmarks NAME ...   one, with its options; NAME --help lists them
+    python -m benchmarks            run all that need no input files; takes hours
+    python -m benchmarks NAME ...   run one; NAME --help lists its options
 """
 
 import asyncio

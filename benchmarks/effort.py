@@ -1,4 +1,4 @@
-"""How long and how often a benchmark measures: options that several of them share."""
+"""Command-line options and reporting that several benchmarks share."""
 
 import argparse
 from collections.abc import Sequence
@@ -18,7 +18,10 @@ WIDTH = 120
 
 @dataclass(frozen=True, slots=True)
 class Effort:
-    """`prompts` of `tokens` each, `repeats` times. Blocking's lookahead is swept over half of the prompts unless given."""
+    """The size of a run: `prompts` prompts of `tokens` new tokens, `repeats` times.
+
+    Without `lookahead`, the draft length of blocking mode is tuned on half of the prompts.
+    """
 
     prompts: int
     tokens: int
@@ -40,7 +43,7 @@ class Effort:
 
     @classmethod
     def parsed(cls, given: argparse.Namespace) -> "Effort":
-        """Raises UsageError where `--out` asks for plots that cannot be drawn."""
+        """Build a workload from parsed options. Raises UsageError if `--out` is given without matplotlib."""
         if given.out is not None:
             require_plots()
         return cls(given.prompts, given.tokens, given.plain_tokens, given.repeats, given.lookahead, given.out)
@@ -49,7 +52,7 @@ class Effort:
         return Plan(prompts, modes, self.tokens, self.plain_tokens, self.repeats, self.lookahead)
 
     def note(self, report: ComparisonReport, cell: str, comparison: Comparison) -> None:
-        """A cell is done: say so, and write what there is, since a run takes long."""
+        """Add a finished cell to the report, print its TPOTs and save the partial report."""
         report.cells[cell] = comparison
         times = ", ".join(f"{figure.name} {figure.ms_per_token:.1f}" for figure in comparison.figures.values())
         Console(stderr=True, highlight=False).print(f"{cell}: {times}")
@@ -57,17 +60,17 @@ class Effort:
             report.write(self.out)
 
     def publish(self, report: ComparisonReport, *tables: Table) -> None:
-        """Print the report and further tables; write the report."""
+        """Print the report and any further tables, and save the report if `--out` was given."""
         Console(width=WIDTH).print(report.table(), *tables)
         if self.out is not None:
             report.write(self.out)
 
 
 def first_prompts(file: Path | None, count: int | None) -> list[str]:
-    """Of a file of JSON lines, or of the demo's examples."""
+    """Return the first `count` prompts of a JSON Lines file, or of the demo's examples."""
     return read_prompts(file, count) if file is not None else list(PROMPTS[:count])
 
 
 def numbers(text: str) -> list[float]:
-    """Numbers between commas."""
+    """Parse a comma-separated list of numbers."""
     return [float(number) for number in text.split(",")]

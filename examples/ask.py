@@ -1,4 +1,4 @@
-"""Ten lines to a first answer. Pass the addresses or join tokens of your nodes."""
+"""Generate one completion. Pass the addresses or join tokens of your nodes."""
 
 import asyncio
 import sys

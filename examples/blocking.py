@@ -1,4 +1,4 @@
-"""Without asyncio: one client, several questions, and what each of them took."""
+"""Send several requests without asyncio, and print the throughput of each."""
 
 import sys
 

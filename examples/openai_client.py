@@ -1,4 +1,4 @@
-"""OpenAI's own client, pointed at a gateway: `dsd-client serve`, then this with its URL."""
+"""Stream a chat completion with the OpenAI client. Start `dsd-client serve` and pass its URL."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""An answer as it commits, the drafts that were right in lower case and the target's own tokens in UPPER case."""
+"""Stream a completion, printing accepted drafts in lower case and the target's own tokens in UPPER case."""
 
 import asyncio
 import sys

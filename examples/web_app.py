@@ -1,4 +1,7 @@
-"""A FastAPI app with the swarm behind it: GET /ask?question=... streams the answer. For uvicorn; run as it is, it asks once."""
+"""A FastAPI app in which GET /ask?question=... streams a completion.
+
+Serve it with uvicorn, or run it as a script to send one request.
+"""
 
 import asyncio
 import os
@@ -17,7 +20,7 @@ JOIN = sys.argv[1:] or os.environ.get("DSD_JOIN", "").split()
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    """One client for all requests: its connections stay open."""
+    """Share one client between all requests, so that its connections stay open."""
     async with Client(join=JOIN) as client:
         app.state.client = client
         yield

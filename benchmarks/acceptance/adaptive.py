@@ -1,10 +1,10 @@
-"""What adaptive acceptance costs in answers: exact, adaptive, and one tolerance for all tokens, on the same problems.
+"""Compare the accuracy of exact, adaptive and fixed-tolerance acceptance on the same problems.
 
     python -m benchmarks.acceptance.adaptive [--problems N] [--gsm8k FILE] [--humaneval FILE] [--out DIR]
 
-The embedded pair, greedy, in batches and without a network: the rule is the core's own, pinned at latency factor 1. What linear
-streaming commits depends on the drafter's first choice after each committed prefix, and that is what is replayed here.
-Speed is by the law, p·τ + (1 − p)·L, with relaxed drafts among the accepted; `adaptive_speed` measures it over links.
+The embedded toy pair decodes greedily, in batches and without a network, with the core's acceptance rules at latency factor
+1. This reproduces linear streaming, whose output depends only on the drafter's top token after each committed prefix. Speed
+is predicted as p·τ + (1 − p)·L, counting relaxed drafts as accepted; `adaptive_speed` measures it over links.
 """
 
 import argparse
@@ -40,12 +40,12 @@ NUM_NEW = 112
 TOP = 8
 TOLERANCES = (0.5, 1.0, 1.5, 2.0, 3.0, 5.0)
 SLOWEST_MS, ROUND_TRIP_MS = 2.0, 56.0
-"""τ and L of four stages with 10 ms one way, for the law's speed."""
+"""The slowest stage's time τ and the round trip L of four stages 10 ms apart, used to predict speed."""
 
 
 @dataclass(frozen=True)
 class Rule:
-    """A row of the table. `wrong`: its drafter always errs."""
+    """A named acceptance rule. With `wrong`, the drafter's tokens are shifted by one in the vocabulary."""
 
     name: str
     acceptance: Acceptance
@@ -54,7 +54,7 @@ class Rule:
 
 @dataclass
 class Text:
-    """One answer, and what was forgiven on the way."""
+    """One completion with its counts of matching and relaxed drafts, and their total and largest drift in nats."""
 
     tokens: list[int] = field(default_factory=list)
     drafts_right: int = 0
@@ -69,7 +69,7 @@ class Text:
 
 @dataclass
 class _Pending:
-    """A forgiven draft that the late rule may yet take back."""
+    """A relaxed draft that the late rule may still roll back."""
 
     length: int
     choice: int
@@ -80,10 +80,10 @@ class _Pending:
 
 @dataclass
 class _Row:
-    """One answer under way."""
+    """A completion that is being generated."""
 
     prompt: int
-    """Tokens of the prompt."""
+    """The prompt length in tokens."""
     text: Text = field(default_factory=Text)
     pending: _Pending | None = None
 
@@ -93,7 +93,7 @@ class _Row:
 
 
 class Writer:
-    """Greedy answers of a batch under one rule. A column of the caches is a token fed; what is taken back is masked."""
+    """Decodes a batch greedily under one acceptance rule. Tokens that are rolled back stay in the KV cache, masked."""
 
     def __init__(self, target: Qwen3ForCausalLM, drafter: Qwen3ForCausalLM, rule: Rule) -> None:
         self._models = (target, drafter)
@@ -155,7 +155,7 @@ class Writer:
         return self._weigh(text, _Pending(len(text.tokens) - 1, choice, mask.numel(), drift), mask)
 
     def _weigh(self, text: Text, waiting: _Pending, mask: Tensor, *, missed: bool = False) -> _Pending | None:
-        """By the core's rule: it stands, it falls, or the next position will tell."""
+        """Confirm or roll back a relaxed draft. Return it if the decision needs another position."""
         after = After.NOTHING if missed else After.END if text.is_done else After.AWAITED
         standing = stands(waiting.matched, after, self._rule.acceptance.window)
         if standing is None:
@@ -186,7 +186,10 @@ class Writer:
 
 @dataclass(frozen=True)
 class Figures:
-    """One rule on one set of prompts. Accuracies and shares in per cent; the loss against exact, and its 95 % upper bound."""
+    """The results of one rule on one prompt set.
+
+    Rates are in per cent; `loss` is the accuracy lost against exact decoding and `loss_bound` its 95 % upper bound.
+    """
 
     rule: str
     acceptance: float
@@ -238,7 +241,7 @@ def rules(key: KeyTokens) -> list[Rule]:
 
 
 class Evaluation:
-    """The prompts and the pair; `run` gives a table's rows."""
+    """Evaluates each acceptance rule with the embedded toy pair."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
@@ -253,7 +256,7 @@ class Evaluation:
         return self._table(synthetic_problems(self._options.problems, self._options.seed))
 
     def of_file(self, path: Path) -> list[Figures]:
-        """Of HumanEval's functions `accuracy` is the share of completions that parse."""
+        """Evaluate the prompts of a file. For HumanEval, accuracy is the share of completions that parse."""
         return self._table(read_eval_set(path, self._options.prompts))
 
     def _table(self, questions: EvalSet) -> list[Figures]:
@@ -311,7 +314,7 @@ def _printed(title: str, rows: list[Figures]) -> Table:
 
 
 def _plot(tables: dict[str, list[Figures]], path: Path) -> None:
-    """Accuracy against speed: what lies higher at the same place earns its keep."""
+    """Plot accuracy against predicted speed, with one curve per kind of rule."""
     import matplotlib
 
     matplotlib.use("Agg")

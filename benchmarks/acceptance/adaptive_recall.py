@@ -1,9 +1,9 @@
-"""What adaptive acceptance gains where memory drafts: a real model answers, and only the clock of its swarm is modelled.
+"""Measure the speedup of adaptive acceptance with the draft cache as drafter, on a real model in virtual time.
 
     python -m benchmarks adaptive_recall --recordings CHAT.jsonl GSM8K.jsonl [--model smollm2] [--delays 10,50] [--prompts N]
 
-The prompts are those of recordings (`python -m benchmarks record`), which spare most of the exact answers' computing. Three
-stages, wide open tolerance (λ = 1), streaming.
+Prompts come from recordings (`python -m benchmarks record`), whose verdicts save most forward passes of the exact runs.
+Decoding is streaming over three stages, at full tolerance (λ = 1).
 """
 
 import argparse
@@ -34,7 +34,7 @@ STAGES, FRAME_MS, NODE_MS = 3, 5.0, 0.05
 
 @dataclass(frozen=True, slots=True)
 class _Asked:
-    """A model, and how it is asked."""
+    """Generates completions with a real model behind a simulated pipeline."""
 
     target: TargetModel
     thoughts: Thoughts
@@ -42,7 +42,7 @@ class _Asked:
     tokens: int
 
     def answers(self, prompts: Sequence[Thought], delay: float, rule: Acceptance, tolerance: float) -> list[Answer]:
-        """One after the other, by one client."""
+        """Complete the prompts in order, with one client's draft cache and estimates."""
         cell, memory, learnt = Cell(STAGES, delay, 0, FRAME_MS, NODE_MS), self.begin(), Experience()
         answers = []
         for asked in prompts:

@@ -1,10 +1,11 @@
-"""What adaptive acceptance gains over emulated links, and what it gives away: the embedded pair, or any other, greedy.
+"""Measure the speed and accuracy of adaptive acceptance over emulated links, with the embedded toy pair, greedy.
 
     python -m benchmarks adaptive_speed [--files GSM8K.jsonl HUMANEVAL.jsonl] [--stages 4] [--delays 10,0] [--out DIR]
 
-off, best blocking, linear streaming and streaming with branches, each exact and adaptive, on made-up problems and on the files.
-λ is what the latency says: 0 at a delay of 0, where adaptive texts are the exact ones. In the last cell the drafter is always
-wrong: the gain is gone, the quality is not. The second table is the paper's communication law (`communication` has more of it).
+Plain decoding is compared with blocking, linear and tree streaming, each exact and adaptive, on synthetic problems and on the
+files. λ follows the latency: without delay it is 0 and adaptive output equals exact output. The last cell uses an always
+wrong drafter, which should remove the speedup but not the accuracy. The second table checks the DSD paper's communication law
+(see `communication`).
 """
 
 import asyncio

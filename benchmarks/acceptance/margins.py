@@ -1,11 +1,12 @@
-"""How far apart honest machines are: what an audit finds where nobody lies, and the tolerance that follows from it.
+"""Calibrate the audit tolerance from the numerical differences between honest nodes.
 
     python -m benchmarks margins [--model NAME|DIR|FILE] [--blocks N] [--dtypes fp32 bf16] [--beside 0 2] [--text FILE]
                                  [--context N] [--out DIR]
 
-The claimant computes a text in frames of 1 to 16 tokens, alone and beside others' sessions; the checker in frames of 128, as an
-audit does. With a GPU each is on the processor and there in turn. A block is `BLOCK_TOKENS` choices. d is the 99.99th
-percentile of the margins; a near tie is a choice whose claimant preferred it by no more than those that the checker differs in.
+The claimant computes a text in frames of 1 to 16 tokens, alone or batched with other sessions. The checker recomputes it in
+frames of 128, as an audit does. With a GPU, each side also runs there. A block is `BLOCK_TOKENS` choices. The tolerance d is
+the 99.99th percentile of the score gaps. The near-tie threshold should cover the claimant's margin wherever the checker
+disagrees.
 """
 
 import argparse
@@ -37,7 +38,7 @@ from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 TEXT_TOKENS = 512
 LARGEST_FRAME, CHECKED_FRAME = 16, 128
 BEGUN_TOKENS = 64
-"""That others' sessions have read when the claimant's begins."""
+"""Tokens that each other session has prefilled before the claimant's session starts."""
 PERCENTILE = 99.99
 RULES = (
     SamplingParams(),
@@ -49,30 +50,36 @@ RULES = (
 
 @dataclass
 class Margins:
-    """Of one dtype, one pair of devices, and so many sessions beside the claimant's."""
+    """Audit statistics for one dtype, one pair of devices and `beside` other sessions in the claimant's batch."""
 
     dtype: str
     devices: str
     beside: int
     tolerance: float
-    """d as nodes use it now."""
+    """The audit tolerance d currently in use, in nats."""
     near_tie: float
-    """Likewise what clients count as one."""
+    """The margin in nats below which clients currently count a near tie."""
     behind: list[float] = field(default_factory=list)
-    """How far each choice is behind the checker's own; 0 where they are the same."""
+    """The score gap in nats between each claimed token and the checker's choice; 0 where they agree."""
     preferred: list[float] = field(default_factory=list)
-    """By how much the claimant preferred its choice to all others, where the checker's is another."""
+    """The claimant's margin in nats at each position where the checker disagrees."""
     near_ties: int = 0
-    """Choices that a client would have counted."""
+    """The number of choices that a client would count as near ties."""
     left_out: int = 0
-    """Choices that are not among the checker's best at all, as at the edge of what top-p leaves."""
+    """The number of claimed tokens missing from the checker's top tokens, for example at the top-p cutoff."""
     at_an_edge: int = 0
-    """Choices that are no tie until top-k or top-p are moved a little, as an audit does: no margins of numbers."""
+    """The number of choices that are ties only once the audit shifts the top-k or top-p cutoff.
+
+    They are excluded from `behind`.
+    """
     blocks: Counter[str] = field(default_factory=Counter)
-    """By the worst of what an audit of it finds."""
+    """The number of blocks at each worst audit severity."""
 
     def add(self, claimed: Sequence[Verdict], own: Sequence[Verdict], near: Sequence[Sequence[Verdict]]) -> None:
-        """A checker's verdicts on the claims, and with nearly the same cuts, fewer and more, where the rule cuts."""
+        """Compare claims with the checker's verdicts.
+
+        `near` holds those for a tighter and a looser top-k/top-p cutoff, if any.
+        """
         self.near_ties += sum(claim.margin < self.near_tie for claim in claimed)
         self.preferred += [claim.margin for claim, check in zip(claimed, own, strict=True) if claim.choice != check.choice]
         claims = [claim.choice for claim in claimed]
@@ -106,7 +113,7 @@ class Margins:
 
     @property
     def uncounted(self) -> int:
-        """Choices that differ though a client would not have counted them."""
+        """The number of disagreements that a client would not have counted as near ties."""
         return sum(margin >= self.near_tie for margin in self.preferred)
 
     def as_json(self) -> dict[str, object]:
@@ -134,7 +141,7 @@ def measure(
     text: str | None = None,
     context: int = TEXT_TOKENS,
 ) -> Margins:
-    """So many blocks of texts, claimed on one device and checked on another."""
+    """Audit about `blocks` blocks that are claimed on the first device and checked on the second."""
     claimant, checker = (model.runtime(device, dtype).load(range(model.shape.num_layers)) for device in devices)
     try:
         name = model.arithmetic or checker.states.value
@@ -156,7 +163,7 @@ def measure(
 
 
 def _texts(model: Model, text: str | None, length: int) -> Iterator[NDArray[np.int64]]:
-    """A text, or made-up problems with their solutions, one after the other, cut into pieces of equal length."""
+    """Yield consecutive chunks of `length` tokens from `text`, or from synthetic problems with their solutions."""
     tokenizer, tokens = model.tokenizer(), list[int]()
     for part in _problems() if text is None else text.split("\n\n"):
         tokens += tokenizer.encode(f"{part}\n\n")
@@ -173,7 +180,7 @@ def _problems() -> Iterator[str]:
 
 
 def _uneven(length: int, chance: Random) -> list[range]:
-    """Frames as speculation sends them, each of another size."""
+    """Split `length` positions into frames of random sizes, as speculation does."""
     frames = [range(0)]
     while frames[-1].stop < length:
         frames.append(range(frames[-1].stop, min(length, frames[-1].stop + chance.randint(1, LARGEST_FRAME))))
@@ -191,8 +198,10 @@ def _verdicts(
     frames: Sequence[range],
     others: Sequence[NDArray[np.int64]] = (),
 ) -> list[list[Verdict]]:
-    """By each rule, what the target chooses after each token of a text that is fed to it in such frames. Others read a token
-    of their texts at each frame."""
+    """Feed `text` in the given frames and return each rule's verdict after every token.
+
+    Each of `others` adds one token to every batch.
+    """
     beside = [_Reader(span, other) for other in others]
     for other in beside:
         _compute(span, [other.read(BEGUN_TOKENS)])
@@ -213,7 +222,7 @@ def _verdicts(
 
 
 class _Reader:
-    """A session that is fed one line of text."""
+    """A session that is fed a fixed token sequence."""
 
     def __init__(self, span: Span, text: NDArray[np.int64]) -> None:
         self.memory = span.reserve(len(text))
@@ -221,14 +230,14 @@ class _Reader:
         self._read = 0
 
     def read(self, count: int) -> TreeRows:
-        """The next tokens, each of which wants its scores."""
+        """Return the rows of the next `count` tokens, requesting logits for each."""
         places = np.arange(self._read, self._read + count, dtype=np.int64)
         self._read += count
         return TreeRows(self.memory, places + 1, places, places, (), self._text[places], None, range(count))
 
 
 def _compute(span: Span, batch: Sequence[TreeRows]) -> list[Output]:
-    """Of several sessions. Raises what is wrong with any."""
+    """Compute a batch of sessions, raising the first error of any."""
     outputs = []
     for result in (result for results in span.compute(batch) for result in results):
         if isinstance(result, Exception):
@@ -260,7 +269,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _pairs(model: Model) -> list[tuple[str, str]]:
-    """Of devices: the processor alone, or all that have the machine's GPU in them."""
+    """Return the (claimant, checker) device pairs: CPU only, or every pair that includes the GPU."""
     gpu = model.runtime().device
     return [("cpu", "cpu")] if gpu == "cpu" else [("cpu", gpu), (gpu, "cpu"), (gpu, gpu)]
 

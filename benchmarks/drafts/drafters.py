@@ -1,9 +1,9 @@
-"""What drafters give with a real model whose stages, client and links share this machine.
+"""Compare drafters on a real model whose stages, client and emulated links share this machine.
 
     python -m benchmarks drafters --file QUESTIONS.jsonl [--model NAME|DIR|FILE] [--drafters recall,ngram] [--delay MS]
 
-The clients of all drafters answer each question of a chat in turns. What counts comes after an answer's first tokens, until it
-begins to repeat itself.
+One client per drafter completes each chat prompt, interleaved. Timing runs from the first chunk until the completion starts
+to repeat itself.
 """
 
 import argparse
@@ -56,7 +56,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 async def _answer(client: Client, prompt: Tokens, most: int) -> tuple[float, int]:
-    """Seconds, and tokens that came in them."""
+    """Time one completion, excluding its first chunk and stopping where it repeats itself."""
     answer: list[TokenId] = []
     began = now = 0.0
     at_first = 0

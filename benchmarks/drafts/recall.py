@@ -1,9 +1,9 @@
-"""Drafts from memory on recorded answers: tokens a round trip, and milliseconds a token over stages in virtual time.
+"""Measure the draft cache on recorded completions: tokens per round trip, and TPOT in virtual time.
 
     python -m benchmarks recall --recorded FILE [--nodes 8,32] [--model smollm2] [--memory FILE|none]
 
-The recording is what `python -m benchmarks record` writes. One memory serves all answers, in their order. It begins with what
-comes with the project for the model that answered, with FILE, or with nothing.
+`python -m benchmarks record` writes the recording. One draft cache serves all completions in order. It starts from the
+model's bundled cache, from FILE, or empty.
 """
 
 import argparse
@@ -81,7 +81,7 @@ def beginning(model: str, memory: str | None = None) -> Callable[[], DraftCache]
 
 
 def _foreign(answer: Thought) -> Thought:
-    """The same text in other tokens: what the memory knows of them was said of others."""
+    """Renumber all tokens of a trace, so that the initial draft cache does not predict them."""
     verdicts = (
         replace(each, choice=_other(each.choice), top=tuple(replace(best, token=_other(best.token)) for best in each.top))
         for each in answer.verdicts

@@ -1,10 +1,10 @@
-"""Record what a model answers to questions of a chat, and its best eight tokens at each position.
+"""Record a model's completions of chat prompts, with its top eight tokens at each position.
 
     python -m benchmarks record --file QUESTIONS.jsonl --out ANSWERS.jsonl [--model smollm2] [--tokens N] [--drafts N]
 
-Answers are greedy unless there is a `--temperature`, and end where 12 tokens repeat: from there on anything drafts them.
-`recall`, `own_machines` and `adaptive_recall` replay them. For N of them `own_machines` can also be told what the model thinks
-of wrong drafts.
+Decoding is greedy unless `--temperature` is given. A completion ends once 12 tokens repeat, because loops are trivial to
+draft. `recall`, `own_machines` and `adaptive_recall` replay the recording. `--drafts N` also records the verdicts on rejected
+drafts of N completions, for `own_machines`.
 """
 
 import argparse
@@ -26,7 +26,7 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lookahead.streaming import Experience
 
 AT_ONCE = 16
-"""Answers that are written together."""
+"""The number of completions that are decoded in one batch."""
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
@@ -58,5 +58,5 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def chat_prompt(target: TargetModel, question: str) -> Tokens:
-    """A question as the target's chat template puts it."""
+    """Tokenize a user message with the target's chat template."""
     return tuple(map(TokenId, ChatHistory(target).prompt(question)))

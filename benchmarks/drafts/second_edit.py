@@ -1,9 +1,9 @@
-"""How many tokens a frame brings when a program is written again with one line changed, as agents do.
+"""Measure tokens per frame when a program is generated again with one line changed, as coding agents do.
 
     python -m benchmarks second_edit [--file PROGRAM] [--model smollm2] [--nodes N]
 
-One frame of drafts at a time, in virtual time. The target's answer is the file, so no model is asked. In a new chat the prompt
-does not have the program: only what the caller was answered before can draft it.
+One frame of drafts is in flight at a time, in virtual time. The file stands in for the completion, so no model runs. In a new
+chat the prompt lacks the program, so only the caller's earlier completions can draft it.
 """
 
 import argparse
@@ -49,14 +49,14 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def by_lookup(answer: Thought, nodes: int) -> float:
-    """Tokens a frame."""
+    """Return the tokens per frame that n-gram lookup achieves."""
     policy, drafter = Blocking(FixedLength(nodes)), MultiStep(NgramGuesser())
     world = ThinkingWorld(policy, CELL, dict(answer.after()).get, len(answer.tokens), None, drafter=drafter)
     return _tokens_a_frame(world, answer)
 
 
 def from_memory(first: Thought, answer: Thought, nodes: int) -> float:
-    """Tokens a frame, of a caller who was given the first answer before."""
+    """Return the tokens per frame that a draft cache achieves after it has seen `first`."""
     memory, figure = DraftCache(), 0.0
     for each in (first, answer):
         world = ThinkingWorld(TreeAtATime(nodes), CELL, dict(each.after()).get, len(each.tokens), memory)
@@ -70,7 +70,7 @@ def _tokens_a_frame(world: ThinkingWorld, answer: Thought) -> float:
 
 
 def _edited(program: str) -> str:
-    """One line in the middle is another."""
+    """Change one name in a line near the middle of the program."""
     lines = program.splitlines(keepends=True)
     middle = next(number for number in range(len(lines) // 2, len(lines)) if "self." in lines[number])
     lines[middle] = lines[middle].replace("self.", "this_one.", 1)
@@ -83,6 +83,6 @@ def _said(target: TargetModel, prompt: str, answer: str) -> Thought:
 
 
 def thought(prompt: Tokens, answer: Tokens) -> Thought:
-    """A target that is sure of what it says."""
+    """Build the trace of a target that is confident of every token."""
     sure = (Verdict(ROOT, token, 1.0, (Candidate(token, -0.1, -0.1),), 0.1) for token in answer)
     return Thought(prompt, answer, tuple(sure))

@@ -1,1 +1,1 @@
-"""Swarms that wait instead of computing, or live in virtual time, and the links between them."""
+"""Emulated links, stages that sleep instead of computing, and swarms simulated in virtual time."""

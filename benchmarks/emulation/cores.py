@@ -1,4 +1,4 @@
-"""Cores that are shared, in virtual time."""
+"""Simulate shared CPU cores in virtual time."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -7,7 +7,7 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Of a simulated world. Seconds."""
+    """The clock of a simulation, in seconds."""
 
     now: float
 
@@ -17,7 +17,7 @@ class Clock(Protocol):
 @dataclass
 class _Job:
     seconds: float
-    """Of a core, that are left."""
+    """The CPU seconds that the job still needs."""
     done: Callable[[], None]
     is_clients: bool
 
@@ -27,7 +27,7 @@ class Cores:
 
     def __init__(self, count: float, clock: Clock) -> None:
         self.busy = 0.0
-        """Seconds of a core that were used."""
+        """The CPU seconds used so far."""
         self._count = count
         self._clock = clock
         self._jobs: list[_Job] = []
@@ -40,7 +40,7 @@ class Cores:
         self._plan()
 
     def _rates(self) -> Iterator[tuple[_Job, float]]:
-        """What each job gets of a core."""
+        """Yield each job with its share of a core."""
         of_client = sum(job.is_clients for job in self._jobs)
         even = min(1.0, self._count / len(self._jobs))
         of_others = even
@@ -57,7 +57,7 @@ class Cores:
                 self.busy += passed * rate
 
     def _plan(self) -> None:
-        """Look again when the next job will be done, unless others have come by then."""
+        """Schedule a wake-up for the next job to finish, superseding earlier wake-ups."""
         self._plans += 1
         if self._jobs:
             soonest = min(max(0.0, job.seconds) / rate for job, rate in self._rates())

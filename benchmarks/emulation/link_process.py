@@ -1,4 +1,4 @@
-"""Links in a process of their own: what they do takes no time from the client's event loop.
+"""Run emulated links in a separate process, so that they take no time from the client's event loop.
 
 Each node listens on 127.0.0.2 at the port where its link listens on 127.0.0.1, so a node can be told both before it starts.
 """
@@ -16,23 +16,23 @@ ANSWER_SECONDS = 10.0
 
 
 class LinkProcess:
-    """`count` links. Use `async with`."""
+    """An async context manager for a process that runs `count` emulated links."""
 
     def __init__(self, count: int, *, delay: float = 0.0) -> None:
         self._count = count
         self._delay = delay
         self._process: asyncio.subprocess.Process
         self.addresses: list[Address] = []
-        """Where the links listen: what nodes announce."""
+        """The links' listening addresses, which the nodes announce."""
 
     @property
     def targets(self) -> list[Address]:
-        """Where the links lead: what nodes listen on."""
+        """The nodes' listening addresses, to which the links forward."""
         return [Address("127.0.0.2", address.port) for address in self.addresses]
 
     @property
     def node_options(self) -> list[list[str]]:
-        """For each node, what puts it behind its link."""
+        """The command-line options that place each node behind its link."""
         pairs = zip(self.targets, self.addresses, strict=True)
         return [["--listen", str(target), "--announce", str(address)] for target, address in pairs]
 
@@ -52,13 +52,13 @@ class LinkProcess:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """The process ends when its stdin does, so it does not outlive us however we end."""
+        """Stop the process by closing its stdin, which also happens if this process is killed."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         await self._process.wait()
 
     async def set_delay(self, seconds: float) -> None:
-        """Of one way, from now on."""
+        """Set the one-way delay of all links."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(seconds).encode() + b"\n")
         assert await self._answer() == seconds
@@ -70,7 +70,7 @@ class LinkProcess:
 
 
 async def serve(count: int) -> None:
-    """Say the ports, then take a delay a line from stdin until it ends."""
+    """Print the links' ports, then apply one delay per line of stdin until it closes."""
     links = [Link() for _ in range(count)]
     for link in links:
         await link.open()

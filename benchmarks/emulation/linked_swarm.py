@@ -19,7 +19,7 @@ TEXT_SEED = 1
 
 @dataclass(frozen=True, slots=True)
 class LinkedSwarm:
-    """`swarm.joins` to join it, `links.set_delay` to move it farther away."""
+    """A local swarm and the emulated links in front of its nodes."""
 
     swarm: LocalSwarm
     links: LinkProcess
@@ -35,7 +35,7 @@ async def linked_swarm(
     program: str = "dsd_node",
     threads: int | None = 1,
 ) -> AsyncIterator[LinkedSwarm]:
-    """`lanes` chains of `stages` nodes each, each behind a link of its own, with so many `threads` (None: default)."""
+    """Start `lanes` pipelines of `stages` nodes, each behind its own link. `threads=None` uses the nodes' default."""
     layers = spans(find_model(model).shape.num_layers, stages) * lanes
     async with LinkProcess(len(layers)) as links:
         behind_links = [[*place, *options] for place in links.node_options]
@@ -55,8 +55,10 @@ async def waiting_swarm(
     model: str = str(embedded.TARGET),
     more: Sequence[str] = (),
 ) -> AsyncIterator[LinkedSwarm]:
-    """The same, of nodes that wait instead of computing; they choose as `texts` go on (RecordedModel). `more` are further
-    options of benchmarks/emulation/waiting_node.py."""
+    """Start a linked swarm of nodes that sleep instead of computing.
+
+    They follow `texts` if given (see RecordedModel). `more` holds further options for benchmarks/emulation/waiting_node.py.
+    """
     options = ["--frame-ms", f"{time.frame * 1e3}", "--node-ms", f"{time.node * 1e3}", "--text-seed", f"{TEXT_SEED}", *more]
     if texts is not None:
         options += ["--texts", str(texts)]
@@ -66,10 +68,10 @@ async def waiting_swarm(
 
 
 def waiting_drafts(agreement: Agreement, step_seconds: float) -> WaitingDrafts:
-    """A drafter for it."""
+    """Return a drafter source that matches the target of `waiting_swarm`."""
     return WaitingDrafts(WaitingModel(TEXT_SEED, resolve(str(embedded.TARGET)).vocab_size), agreement, step_seconds)
 
 
 def waiting_prompts(count: int) -> list[list[int]]:
-    """Prompts of a few tokens, each with a text of its own."""
+    """Return short prompts that each lead to a different completion."""
     return [[100 + number, 200, 300] for number in range(count)]

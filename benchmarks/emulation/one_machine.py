@@ -1,6 +1,6 @@
-"""A swarm whose client, drafter and stages share the cores of one machine, in virtual time, on recorded answers.
+"""Simulate a swarm whose client, drafter and stages share one machine's cores, on recorded completions.
 
-The session, its policy and the drafter are the real ones. Links are modelled, and computing takes what it was measured to take.
+The session, policy and drafter are real. Links are modelled, and compute times are measured constants.
 """
 
 from collections.abc import Callable
@@ -19,25 +19,25 @@ from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.policy import Lookahead
 
 DRAFTER_SLACK = 2048
-"""Slots of the drafter for drafts."""
+"""Extra KV cache slots that the drafter has for draft tokens."""
 GREEDY = ChoiceRule(SamplingParams())
 NOTHING_RIGHT = TokenId(-1)
-"""What the target chooses where a draft was wrong before: nobody has drafted it."""
+"""The target's choice after a wrong draft. It matches no draft token."""
 
 
 @dataclass(frozen=True)
 class Costs:
-    """Milliseconds of a core, as measured with the embedded pair, four stages and a client on two cores."""
+    """CPU milliseconds per operation, measured with the embedded pair, four stages and a client on two cores."""
 
     draft: float = 1.0
     branch: float = 0.33
-    """What a branch more adds to a draft step."""
+    """The cost of each additional branch in a draft step."""
     step: float = 0.25
-    """The session's, for what was drafted."""
+    """The session's cost of handling a draft result."""
     frame: float = 2.5
-    """In the client, for a frame and its verdicts."""
+    """The client's cost of sending a frame and handling its verdicts."""
     hop: float = 0.7
-    """In a stage's loop, on the way in and on the way out."""
+    """The cost of receiving a frame, and again of forwarding it, in a stage's event loop."""
     launch: float = 3.1
     node: float = 0.05
 
@@ -55,7 +55,7 @@ class OneMachine(World):
         self._text = text.tokens
         self._drafter = drafters.make(GREEDY, self._capacity + DRAFTER_SLACK)
         self._places: dict[TreeTokenId, int] = {}
-        """How many tokens lead to a node, for those that are right; by the lane's numbers."""
+        """The sequence length at each tree token that matches the recorded text."""
 
     def call_in(self, seconds: float, happen: Callable[[], None]) -> None:
         self._later(1000 * seconds, happen)

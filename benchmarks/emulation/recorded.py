@@ -1,8 +1,9 @@
-"""What targets answered, recorded: for replays, and for stages that only wait.
+"""Read and write recorded completions, for replays and for sleeping stages.
 
-A recording is a file of JSON lines, an answer each: `prompt` and `answer`, token ids, and for each token of the answer `top`,
-the target's best tokens there, with their `log_probs`, and its `entropy`. `drafts` are wrong ones: how much of the answer came
-before, the tokens, and what the target thought then. `python -m benchmarks record` writes one.
+A recording is a JSON Lines file with one completion per line. `prompt` and `answer` are token ids. For each completion token,
+`top` and `log_probs` hold the target's top tokens and `entropy` its entropy. Each entry of `drafts` is a rejected draft: its
+offset in the completion, its tokens, and the top tokens and log probabilities after it. `python -m benchmarks record` writes
+this format.
 """
 
 import json
@@ -21,7 +22,7 @@ Item = TypeVar("Item")
 
 @dataclass(frozen=True)
 class Text:
-    """A prompt, and what the target answers."""
+    """A prompt and the target's completion, as token ids."""
 
     prompt: tuple[TokenId, ...]
     answer: tuple[TokenId, ...]
@@ -33,7 +34,7 @@ class Text:
 
 @dataclass(frozen=True)
 class WrongDraft:
-    """Drafts that leave an answer after so many of its tokens, and what the target thought could follow them."""
+    """Draft tokens that diverge from a completion after `offset` tokens, and the target's verdict after them."""
 
     said: int
     tokens: tuple[TokenId, ...]
@@ -42,7 +43,7 @@ class WrongDraft:
 
 @dataclass(frozen=True)
 class Thought(Text):
-    """The same, with what the target thought at each of the answer's positions."""
+    """A recorded completion with the target's verdict at each position."""
 
     verdicts: tuple[Verdict, ...]
     drafts: tuple[WrongDraft, ...] = ()
@@ -59,7 +60,7 @@ class Thought(Text):
         return cls(tuple(said["prompt"]), tuple(said["answer"]), tuple(_verdict(*each) for each in known), tuple(drafts))
 
     def line(self) -> str:
-        """For `parse`."""
+        """Serialize the trace as one line of a recording."""
         best = list(map(_best, self.verdicts))
         said = {
             "prompt": self.prompt,
@@ -72,14 +73,14 @@ class Thought(Text):
         return json.dumps(said, separators=(",", ":"))
 
     def ended_by(self, token: TokenId) -> "Thought":
-        """The same, with a token that ends it: a recording may stop before the target does."""
+        """Return the trace ending in `token`, which is appended if the recording stopped before the target did."""
         if self.answer[-1] == token:
             return self
         sure = _verdict(token, [token], [-1e-3], 0.0)
         return replace(self, answer=(*self.answer, token), verdicts=(*self.verdicts, sure))
 
     def after(self) -> Iterator[tuple[tuple[TokenId, ...], Verdict]]:
-        """What was thought after each text, from the prompt on."""
+        """Yield each prefix, starting with the prompt, and the target's verdict after it."""
         for length, verdict in enumerate(self.verdicts, len(self.prompt)):
             yield self.tokens[:length], verdict
 
@@ -95,23 +96,23 @@ def _verdict(choice: TokenId, top: Sequence[TokenId], log_probs: Sequence[float]
 
 
 def read_recording(file: Path) -> list[Thought]:
-    """Those answers of it that have a round trip: one token comes with the prompt."""
+    """Read a recording, skipping one-token completions, which have no decode step."""
     answers = map(Thought.parse, file.read_text().splitlines())
     return [answer for answer in answers if len(answer.answer) > 1]
 
 
 def spread(items: Sequence[Item], count: int) -> list[Item]:
-    """So many from all over a recording or a file, in its order."""
+    """Return up to `count` evenly spaced items, in order."""
     return list(items[:: max(1, len(items) // count)][:count])
 
 
 def write_recording(answers: Iterable[Thought], file: Path) -> None:
-    """For `read_recording`."""
+    """Write traces to a JSON Lines file."""
     file.write_text("".join(f"{answer.line()}\n" for answer in answers))
 
 
 def recorded(prompts: Sequence[str], tokens: int) -> list[Text]:
-    """What the embedded target answers, greedy, with so many tokens at most."""
+    """Return the embedded target's greedy completions of at most `tokens` tokens."""
     from dsd_training.continuations import continuations  # torch's models, which nodes that only wait do without
     from dsd_training.shapes import load_model
 

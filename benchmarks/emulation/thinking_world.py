@@ -1,7 +1,7 @@
-"""A target that says what it thinks, recorded or for real, behind stages and links that take their time in virtual time.
+"""Simulate stages and links in virtual time around a real target's verdicts, recorded or computed on demand.
 
-What is drafted, forgiven and learnt is what a client of such a swarm would see. Only the clock is modelled, so a busy machine
-changes no figure.
+Drafting, acceptance and draft cache updates are those of a real client. Only time is modelled, so machine load does not
+affect the results.
 """
 
 from collections.abc import Callable, Sequence, Set
@@ -22,26 +22,26 @@ from dsd_core.decoding.lookahead.policy import Lookahead
 from dsd_core.decoding.session import Session, SessionConfig
 
 SOMETHING_ELSE = TokenId(0)
-"""What the target is made to say where no answer leads."""
+"""The placeholder choice after a prefix that has no verdict."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a prompt was answered with."""
+    """The tokens and cost of one simulated completion."""
 
     tokens: Sequence[CommittedToken]
     milliseconds: float
-    """From the first token to the last."""
+    """The virtual time from the first token to the last."""
     frames: int
-    """After the prompt's."""
+    """The number of frames sent after prefill."""
 
 
 class ThinkingWorld(World):
-    """One answer of a target that thinks `after` each text. The session drafts from `memory`, or asks a `drafter` that
-    takes no time.
+    """Simulates one completion by a target whose verdict on a prefix is `after(prefix)`.
 
-    Only texts that may come to stand are thought about: those that the target chooses, or that lie within `tolerance` nats of
-    it. The memory learns nothing from others.
+    Drafts come from the draft cache `memory` or from a `drafter` that takes no time. Only prefixes that could be accepted are
+    evaluated: the target's choices and tokens within `tolerance` nats of them. The draft cache learns nothing from other
+    prefixes.
     """
 
     def __init__(
@@ -64,13 +64,13 @@ class ThinkingWorld(World):
         self._drafter = drafter
         self._tolerance = tolerance
         self._texts: dict[TreeTokenId, Tokens | None] = {ROOT: ()}
-        """What leads to a node; None where that cannot come to stand."""
+        """The prefix ending at each tree token, or None if it cannot be accepted."""
         self._thoughts: dict[TreeTokenId, Verdict] = {}
 
     def answer(
         self, prompt: Tokens, tokens: int, end_tokens: Set[TokenId] = frozenset(), *, until_it_repeats: bool = True
     ) -> Answer:
-        """With so many tokens at most."""
+        """Generate a completion of at most `tokens` tokens."""
         self._step(Ask(prompt, tokens, frozenset(end_tokens)))
         while not self._finished:
             self._advance()
@@ -86,7 +86,7 @@ class ThinkingWorld(World):
         self._later(0.0, partial(self._step, draft.answered(proposals)))
 
     def _verdicts(self, lane: LaneId, frame: Frame) -> tuple[Verdict, ...]:
-        """Parents first: what is thought after them decides which of their children may come to stand."""
+        """Evaluate a frame parents first, because a parent's verdict decides which children can be accepted."""
         verdicts = []
         for node in frame.nodes:
             self._texts[node.id] = self._text_to(node)

@@ -1,4 +1,4 @@
-"""What a whole model thinks after a text: for answers to record, and for worlds in which only the clock is modelled."""
+"""Compute a whole model's verdicts in this process, for recordings and virtual-time simulations."""
 
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, field
@@ -18,19 +18,19 @@ from dsd_core.model.interface import Output, Span, TreeRows, compute_alone
 
 
 def rule_at(temperature: float) -> ChoiceRule:
-    """How a recorded answer's tokens are chosen, and those of its replay."""
+    """Return the sampling rule that recording and replay share."""
     return ChoiceRule(SamplingParams(temperature=temperature, seed=0), top_count=WIDTH)
 
 
 GREEDY = rule_at(0.0)
 REPEATED = 12
-"""An answer ends where so many tokens are those that came before: from there on it repeats itself, and anything drafts it."""
+"""A completion ends once this many consecutive tokens repeat, because loops are trivial to draft."""
 
 Tokens = tuple[TokenId, ...]
 
 
 class Line:
-    """One text on a span. Of the next one only what differs is read."""
+    """A single sequence in a span's KV cache. Each call reuses the prefix that it shares with the previous call."""
 
     def __init__(self, span: Span, positions: int) -> None:
         self._span = span
@@ -38,11 +38,11 @@ class Line:
         self._tree = StageTree(positions)
         self._tokens: list[TokenId] = []
         self._nodes = [ROOT]
-        """The root, and a node for each token."""
+        """The tree ids of the root and of each cached token."""
         self._latest = 0
 
     def rows(self, text: Tokens) -> TreeRows:
-        """What has to be computed to hear what follows the text."""
+        """Return the uncached rows that are needed for the logits after `text`."""
         shared = min(common_prefix(self._tokens, text), len(text) - 1)
         del self._tokens[shared:], self._nodes[shared + 1 :]
         new = []
@@ -63,10 +63,10 @@ class Line:
 
 
 class Thoughts:
-    """Asked one text at a time, and about each computed once."""
+    """Computes a model's greedy verdict after a prefix, once per prefix."""
 
     def __init__(self, span: Span, positions: int, known: Sequence[Thought] = ()) -> None:
-        """Texts have at most so many. What was recorded is known."""
+        """Reserve a KV cache of `positions` tokens and preload the verdicts of the `known` traces."""
         self._span = span
         self._line = Line(span, positions)
         self._known = {text: thought for answer in known for text, thought in answer.after()}
@@ -79,7 +79,7 @@ class Thoughts:
 
 @dataclass(slots=True)
 class _Answer:
-    """One under way."""
+    """A completion that is being generated."""
 
     prompt: Tokens
     line: Line
@@ -93,7 +93,7 @@ class _Answer:
 def answers(
     span: Span, prompts: Sequence[Tokens], tokens: int, end_tokens: Set[TokenId], at_once: int, rule: ChoiceRule = GREEDY
 ) -> Iterator[Thought]:
-    """Ones of at most so many tokens, in order of their ends. `at_once` are written together."""
+    """Yield completions of at most `tokens` tokens as they finish, decoding `at_once` of them per batch."""
     waiting, live = list(reversed(prompts)), list[_Answer]()
     while waiting or live:
         while waiting and len(live) < at_once:
@@ -109,14 +109,14 @@ def answers(
 
 
 def repeats(tokens: Sequence[TokenId]) -> bool:
-    """Whether the latest tokens are there before."""
+    """Return whether the last `REPEATED` tokens also occur earlier."""
     end = tuple(tokens[-REPEATED:])
     earlier = range(len(tokens) - REPEATED)
     return len(end) == REPEATED and any(tuple(tokens[start : start + REPEATED]) == end for start in earlier)
 
 
 def _thoughts(span: Span, batch: Sequence[TreeRows], rule: ChoiceRule = GREEDY) -> list[Verdict]:
-    """Of the last row of each session. Raises what is wrong with any."""
+    """Return the verdict on each session's last row, raising the first error of any."""
     outputs = [output for done in span.compute(batch) for output in done]
     return [_thought(output, rows, rule) for output, rows in zip(outputs, batch, strict=True)]
 

@@ -1,9 +1,9 @@
-"""A whole swarm in virtual time: the real session, policy and stage trees, over modelled links, stages and drafter.
+"""Simulate a swarm in virtual time: the real session, policy and stage trees, with modelled links, stages and drafter.
 
     Session --frames, d--> stage 0 --d--> ... stage N-1 --verdicts, d--> Session        stages: FIFO, tau0 + tau1 n
 
-The text is a row of token 0. What a drafter proposes is right where the acceptance model says so, and the model says with
-which rank. Nothing but time is at stake, so the figures are exact and a run is a matter of a second.
+The target always chooses token 0. An acceptance model decides at which rank, if any, the drafter proposes it. Results are
+deterministic, and a run takes about a second.
 """
 
 import heapq
@@ -45,15 +45,18 @@ from dsd_core.decoding.stage_tree import StageTree
 RIGHT = TokenId(0)
 OFF_THE_PATH = TokenId(99)
 MISSES = (0.46, 0.18, 0.10)
-"""Shares of the misses that the second, third and fourth candidate would have been."""
+"""The shares of first-candidate misses in which the second, third and fourth candidate is correct."""
 BRANCH_SHARE = 0.1
-"""What a branch more adds to a draft step."""
+"""The relative cost of each additional branch in a draft step."""
 SLACK = 512
 
 
 @dataclass(frozen=True)
 class Cell:
-    """Stages in a row, one-way delay of a hop, a draft step, a frame at a stage and what a node adds. Milliseconds."""
+    """A simulated pipeline.
+
+    Times are in ms: `delay` per hop, `draft` per draft step, and at each stage `launch` per frame plus `node` per row.
+    """
 
     stages: int
     delay: float
@@ -67,8 +70,9 @@ class Cell:
 
 @dataclass(frozen=True)
 class Weather:
-    """How links and stages stray from a cell: every hop takes up to `jitter` of itself more, and a share `stragglers` of the
-    frames takes ten times as long at a stage."""
+    """Timing noise: each hop takes up to a fraction `jitter` longer, and a fraction `stragglers` of forward passes takes ten
+    times as long.
+    """
 
     jitter: float = 0.0
     stragglers: float = 0.0
@@ -79,8 +83,9 @@ CALM = Weather()
 
 @dataclass(frozen=True)
 class Acceptance:
-    """For each position, the rank of the right candidate (1 is the first, 0 none), and what the drafter believes of its first,
-    on the path and off it."""
+    """The rank of the correct candidate at each position (1 is first, 0 is none), and the drafter's confidence in its first
+    candidate after correct and wrong prefixes.
+    """
 
     ranks: Sequence[int]
     beliefs: Sequence[float]
@@ -93,8 +98,10 @@ class Acceptance:
 
 @cache
 def acceptance(mean: float, *, tokens: int = 2000, seed: int = 1) -> Acceptance:
-    """Chances of the first candidate that are Beta(1.5 m, 1.5 (1 - m)), mostly near 0 and 1, with a correlation of 0.3 between
-    neighbours; the drafter knows them with noise, and is calibrated."""
+    """Draw acceptance probabilities from Beta(1.5 mean, 1.5 (1 - mean)), with correlation 0.3 between neighbours.
+
+    The drafter's confidence is a noisy but calibrated estimate of them.
+    """
     chance = np.random.default_rng(seed)
     quantiles = np.sort(chance.beta(1.5 * mean, 1.5 * (1 - mean), 100_001))
     chances, hints = _chances(quantiles, tokens, chance)
@@ -108,7 +115,7 @@ def acceptance(mean: float, *, tokens: int = 2000, seed: int = 1) -> Acceptance:
 def _chances(
     quantiles: NDArray[np.float64], count: int, chance: np.random.Generator
 ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Chances of acceptance, and what the drafter sees of them, in logits."""
+    """Draw acceptance probabilities and the drafter's noisy logits of them."""
     steps = chance.standard_normal(count)
     walk = np.empty(count)
     walk[0] = steps[0]
@@ -135,12 +142,12 @@ class _Stage:
     queue: deque[tuple[Frame, ComputeTime]] = field(default_factory=deque)
     busy: bool = False
     last_arrival: float = 0.0
-    """A link keeps order."""
+    """The arrival time of the latest frame, which later frames may not overtake."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """What came of it. `waste` are target nodes computed for nothing, for each committed token."""
+    """A simulation's result: TPOT in `milliseconds`, and in `waste` the discarded target rows per committed token."""
 
     milliseconds: float
     waste: float
@@ -148,7 +155,7 @@ class Run:
 
 
 class World:
-    """A session of `policy` on one lane. Milliseconds are its seconds' thousandths."""
+    """A discrete-event simulation of one session with `policy`. Its clock `now` is in seconds."""
 
     def __init__(
         self,
@@ -181,7 +188,7 @@ class World:
         self._off_the_path = itertools.cycle(acceptance.beliefs_off_the_path)
 
     def run(self, tokens: int, prompt: tuple[TokenId, ...] = (RIGHT,)) -> Run:
-        """Answer a prompt with so many."""
+        """Generate `tokens` tokens and return the timing."""
         self._step(Ask(prompt, tokens))
         while not self._finished:
             self._advance()
@@ -278,7 +285,7 @@ class World:
             self._compute(lane, number)
 
     def _compute(self, lane: LaneId, number: int) -> None:
-        """The next frame in which something is alive."""
+        """Start the stage's next queued frame that still has unpruned rows."""
         stage = self._lanes[lane][number]
         stage.busy = False
         while stage.queue:
@@ -315,12 +322,12 @@ class World:
 
 
 def plain(cell: Cell) -> float:
-    """Milliseconds a token without drafts."""
+    """Return the TPOT of plain decoding in ms."""
     return cell.round_trip(1)
 
 
 def best_blocking(cell: Cell, acceptance: Acceptance, *, longest: int = 24) -> tuple[float, int]:
-    """Milliseconds a token of blocking speculation with its best fixed length, and that length."""
+    """Return the TPOT in ms of blocking speculation at its best fixed draft length, and that length."""
     return min((_blocking(cell, acceptance, k), k) for k in range(longest + 1))
 
 

@@ -1,4 +1,4 @@
-"""A drafter that takes its time and agrees with the waiting target as often as it is told to."""
+"""A drafter that sleeps instead of computing and matches the sleeping target at a configured rate."""
 
 import time
 from collections.abc import Sequence
@@ -16,12 +16,12 @@ from dsd_core.decoding.prefix import common_prefix
 from dsd_core.model.compute_thread import ComputeThread
 
 BRANCH_SHARE = 0.1
-"""What a context more adds to a step."""
+"""The relative cost of each additional context in a draft step."""
 
 
 @dataclass(frozen=True, slots=True)
 class WaitingDrafts:
-    """Drafts at `step_seconds` a step (t_d), and a tenth more for every further context of its batch."""
+    """A drafter source whose steps take `step_seconds` (t_d), plus a tenth for each additional context in the batch."""
 
     model: WaitingModel
     agreement: Agreement
@@ -32,7 +32,7 @@ class WaitingDrafts:
 
 
 class WaitingDrafter(LocalDrafter):
-    """One session's, in a thread of its own."""
+    """One session's sleeping drafter, with its own thread."""
 
     def __init__(self, guesser: "WaitingGuesser", thread: ComputeThread) -> None:
         super().__init__("waiting", lambda: MultiStep(guesser), thread)
@@ -44,7 +44,7 @@ class WaitingDrafter(LocalDrafter):
 
 
 class WaitingGuesser:
-    """Knows which of its candidates are right."""
+    """Proposes candidates that include the target's choice at the rank given by the `Agreement`."""
 
     def __init__(self, drafts: WaitingDrafts) -> None:
         self._drafts = drafts
@@ -67,7 +67,7 @@ class WaitingGuesser:
         return tuple(DraftedToken(TokenId(token), confidence) for token, confidence in candidates)
 
     def _follow(self, trunk: Sequence[TokenId]) -> Path:
-        """Hashing no token twice, as no model reads one twice."""
+        """Return the path hash of `trunk`, reusing the prefix shared with the previous call as a KV cache would."""
         shared = common_prefix(self._trunk, trunk)
         del self._trunk[shared:], self._paths[shared:]
         for token in trunk[shared:]:

@@ -1,8 +1,7 @@
-"""A target and a drafter that wait instead of computing, and agree as often as they are told to.
+"""Hash-based stand-ins for a target and a drafter, with a configurable acceptance rate.
 
-Their text is a function of (seed, path): the target's choice after a path of tokens is a hash of it, and so is the rank that
-this choice has among the drafter's candidates. Every schedule therefore meets the same rejections at the same places, and a
-stage that mixed up paths, slots or sessions would change the text.
+The target's choice, and its rank among the drafter's candidates, are hashes of the seed and the token path. Every schedule
+therefore meets the same rejections, and a stage that mixed up paths, slots or sessions would change the output.
 """
 
 import json
@@ -22,33 +21,36 @@ from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TokenId
 
 Path = int
-"""64 bits that stand for all tokens from the root to a node."""
+"""A 64-bit hash of all tokens from the root to a tree token."""
 
 _MASK: Final = 2**64 - 1
 MARGIN: Final = 10.0
-"""Of a choice, over tokens of which nothing is known."""
+"""The chosen token's lead over all others, in nats."""
 _FIRST_TOKEN: Final = 16
-"""Those below are special ones of the tokenizer, the end of the text among them."""
+"""Lower token ids are special tokens, including EOS, and are never chosen."""
 
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """How a drafter's candidates compare with the target's choice.
+    """Describes how often a drafter's candidates match the target's choice.
 
-    The first is right with chance `rate`; of its misses the 2nd, 3rd and 4th are right in the `shares` given, in none of
-    the rest. Positions are independent of each other.
+    The first candidate is correct with probability `rate`. `shares` are the fractions of its misses in which the 2nd, 3rd and
+    4th are correct. Positions are independent.
     """
 
     rate: float
     shares: tuple[float, ...] = (0.46, 0.18, 0.10)
     spread: bool = True
-    """The chance differs from position to position, Beta(1.5 rate, 1.5 (1 - rate)), and the drafter has a noisy, calibrated
-    idea of it. Otherwise it is the same everywhere, and the drafter knows no more."""
+    """If true, the probability varies by position as Beta(1.5 rate, 1.5 (1 - rate)) and the drafter has a noisy, calibrated
+    estimate of it.
+
+    Otherwise both equal `rate`.
+    """
     claimed: float | None = None
-    """What the drafter says of its confidence whatever it is: a drafter that is wrong and does not know it."""
+    """A fixed confidence to report instead, which models a miscalibrated drafter."""
 
     def at(self, path: Path) -> tuple[int | None, float]:
-        """After a path: the rank of the target's choice, None beyond the shares, and the belief in the first candidate."""
+        """Return the rank of the target's choice after `path` (None if not proposed) and the first candidate's confidence."""
         noise = np.random.default_rng(path)
         chance, belief = self._chance(noise) if self._is_spread else (self.rate, self.rate)
         belief = belief if self.claimed is None else self.claimed
@@ -58,7 +60,7 @@ class Agreement:
         return (rank if rank <= len(self.shares) else None), belief
 
     def confidences(self, belief: float) -> list[float]:
-        """The belief in each candidate, given that in the first."""
+        """Return each candidate's confidence, given that of the first."""
         return [belief, *((1 - belief) * share for share in self.shares)]
 
     @property
@@ -72,14 +74,14 @@ class Agreement:
 
 
 def _seen(chances: NDArray[np.float64], noise: np.random.Generator) -> NDArray[np.float64]:
-    """What the drafter sees of a chance: its logit, blurred. First candidates are told from wrong ones with AUROC 0.8."""
+    """Return noisy logits of `chances`, which separate correct from wrong first candidates with AUROC 0.8."""
     clipped = np.clip(chances, 1e-3, 1 - 1e-3)
     return np.asarray(np.log(clipped / (1 - clipped)) + 1.5 * noise.standard_normal(chances.shape))
 
 
 @cache
 def _calibration(rate: float, bins: int = 60) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """What a seen logit is worth: the mean chance behind those in its bin."""
+    """Return bin edges of the noisy logits and the mean acceptance probability in each bin."""
     noise = np.random.default_rng(99)
     chances = noise.beta(1.5 * rate, 1.5 * (1 - rate), 100_000)
     seen = _seen(chances, noise)
@@ -90,17 +92,17 @@ def _calibration(rate: float, bins: int = 60) -> tuple[NDArray[np.float64], NDAr
 
 @dataclass(frozen=True, slots=True)
 class WaitingModel:
-    """The text that target and drafter know."""
+    """A deterministic pseudo-random language model that target and drafter share."""
 
     seed: int
     vocab_size: int
 
     def extend(self, path: Path, token: int) -> Path:
-        """The path one token longer."""
+        """Return the hash of `path` followed by `token`."""
         return _mix(path ^ _mix(token + 1))
 
     def paths(self, tokens: Sequence[int]) -> list[Path]:
-        """That to each of `tokens`, one after the other from the root."""
+        """Return the path hash of each prefix of `tokens`."""
         path, paths = self.root, []
         for token in tokens:
             path = self.extend(path, token)
@@ -112,15 +114,15 @@ class WaitingModel:
         return _mix(self.seed)
 
     def choice(self, path: Path) -> int:
-        """The target's token after a path."""
+        """Return the target's token after `path`."""
         return _FIRST_TOKEN + _mix(path ^ _mask("choice")) % (self.vocab_size - _FIRST_TOKEN)
 
     def best(self, path: Path) -> Mapping[int, float]:
-        """The target's best tokens after a path, and their lead over all others, in nats."""
+        """Return the target's top tokens after `path`, each with its lead over all other tokens in nats."""
         return {self.choice(path): MARGIN}
 
     def candidates(self, path: Path, agreement: Agreement, count: int) -> list[tuple[int, float]]:
-        """The drafter's tokens after a path, best first, and its belief in each. Without the right one where it is missed."""
+        """Return the drafter's (token, confidence) pairs after `path`, best first."""
         rank, belief = agreement.at(path)
         right = self.choice(path) - _FIRST_TOKEN
         usable = self.vocab_size - _FIRST_TOKEN
@@ -135,14 +137,14 @@ class WaitingModel:
 
 @dataclass(frozen=True)
 class RecordedModel(WaitingModel):
-    """Chooses as recorded texts go on, and where none of them leads anything, as any waiting model."""
+    """A model that follows recorded texts, and chooses pseudo-random tokens elsewhere."""
 
     further: Mapping[Path, int]
-    """The token after each path in a text."""
+    """The next token after each recorded prefix."""
 
     @staticmethod
     def write(texts: Iterable[Sequence[int]], file: pathlib.Path) -> None:
-        """Tokens, for `read`."""
+        """Write token sequences as JSON, for `read`."""
         file.write_text(json.dumps(list(texts)))
 
     @classmethod
@@ -159,14 +161,17 @@ class RecordedModel(WaitingModel):
 
 @dataclass(frozen=True)
 class ThinkingModel(WaitingModel):
-    """Thinks as was recorded. Off the recorded texts it thinks as after the same two tokens in answers to other questions, else
-    after the same one, and where those have neither, as a client remembers from the beginning: what nobody asks for must
-    teach it neither what it will be told nor nonsense."""
+    """A model that replays recorded top tokens.
+
+    Off the recorded paths it predicts from the last two tokens, or the last one, using other completions and the initial
+    draft cache. Verdicts on rejected drafts thus neither leak the completion to the client's draft cache nor fill it with
+    noise.
+    """
 
     thoughts: dict[Path, Mapping[int, float]]
-    """The best tokens after each path in an answer, and their lead."""
+    """The top tokens and their leads in nats after each recorded prefix."""
     habits: dict[int, Mapping[int, float]]
-    """The same after one token or two, elsewhere."""
+    """The top tokens and their leads after one or two tokens, used off the recorded paths."""
 
     @classmethod
     def of(
@@ -177,7 +182,7 @@ class ThinkingModel(WaitingModel):
         vocab_size: int,
         remembered: Iterable[tuple[TokenId | None, TokenId, Sequence[Successor]]] = (),
     ) -> "ThinkingModel":
-        """Of recorded answers, of what was recorded of others, and of a memory (drafting/successors.py)."""
+        """Build a model that replays `answers`, with fallbacks from `others` and from the draft cache entries `remembered`."""
         model = cls(seed, vocab_size, {}, {})
         for answer in answers:
             paths = model.paths(answer.tokens)[len(answer.prompt) - 1 :]
@@ -193,7 +198,7 @@ class ThinkingModel(WaitingModel):
         return model
 
     def extend(self, path: Path, token: int) -> Path:
-        """The lower half of a path tells its last two tokens."""
+        """Extend the path hash, keeping the last two tokens in its lower 32 bits."""
         return super().extend(path, token) >> 32 << 32 | _pair(path & 0xFFFF, token)
 
     def choice(self, path: Path) -> int:
@@ -204,7 +209,7 @@ class ThinkingModel(WaitingModel):
         return known or {super().choice(path): MARGIN}
 
     def _leads(self, best: Sequence[Successor]) -> Mapping[int, float]:
-        """All other tokens share what the best ones leave."""
+        """Convert log probabilities to leads over the other tokens, which share the remaining probability equally."""
         left = max(1e-6, 1 - sum(exp(log_prob) for _, log_prob in best))
         other = log(left / self.vocab_size)
         return {token: log_prob - other for token, log_prob in best}
@@ -215,7 +220,7 @@ def _best(verdict: Verdict) -> Sequence[Successor]:
 
 
 def _pair(before: int, last: int) -> int:
-    """32 bits. No token follows token 0, so a pair is no single token."""
+    """Pack two tokens into 32 bits. Nothing follows token 0, so a pair never collides with a single token."""
     return (before & 0xFFFF) << 16 | last & 0xFFFF
 
 
@@ -225,7 +230,7 @@ def _mask(purpose: str) -> int:
 
 
 def _mix(value: int) -> int:
-    """One step of splitmix64: neighbouring values come out unrelated."""
+    """Hash a 64-bit value with one step of splitmix64."""
     value = (value + 0x9E3779B97F4A7C15) & _MASK
     value = ((value ^ (value >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
     value = ((value ^ (value >> 27)) * 0x94D049BB133111EB) & _MASK

@@ -1,4 +1,4 @@
-"""`dsd-node start`, but that its layers wait instead of computing: same service, sockets, codec and sessions.
+"""Run a node whose layers sleep instead of computing. Its service, sockets, codec and sessions are real.
 
     python -m benchmarks.emulation.waiting_node start --layers 0:2 --frame-ms 5 --node-ms 0.25
 """
@@ -10,7 +10,7 @@ import click
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def cli() -> None:
-    """Nodes for benchmarks."""
+    """Run emulated nodes for benchmarks."""
 
 
 @cli.command()
@@ -42,7 +42,7 @@ def start(
     recording: Path | None,
     asked: int,
 ) -> None:
-    """Serve a span that takes FRAME_MS + NODE_MS n for n nodes."""
+    """Serve a span that takes FRAME_MS + NODE_MS * n milliseconds for a frame of n rows."""
     from benchmarks.emulation.recorded import read_recording
     from benchmarks.emulation.waiting_model import RecordedModel, ThinkingModel, WaitingModel
     from benchmarks.emulation.waiting_span import StageTime, WaitingSpan

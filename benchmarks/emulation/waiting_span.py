@@ -1,7 +1,7 @@
-"""A span that takes its time and computes nothing: tau0 + tau1 n seconds for n nodes.
+"""A span that sleeps tau0 + tau1 * n seconds for n rows instead of computing.
 
-It is a span all the same. The first stage keeps each node's path in the node's slot, finds the parent's by the mask, as
-attention would, and passes the path on as hidden states; the last one makes scores of it.
+The first stage stores each token's path hash in its KV slot, finds the parent through the attention mask, and forwards the
+hash as hidden states. The last stage turns it into logits.
 """
 
 import time
@@ -17,14 +17,14 @@ from dsd_core.backends.pytorch.span import Span, SpanInput
 from dsd_core.model.interface import Model
 
 HIDDEN_SIZE = 4
-"""Numbers of 16 bits, which float32 holds exactly."""
+"""A path hash travels as four 16-bit integers, which float32 represents exactly."""
 SPIN_SECONDS = 1e-4
-"""Sleeping ends up to so much late, so the last bit is waited out awake."""
+"""Sleeping can overshoot by this much, so the end of a wait is a busy loop."""
 
 
 @dataclass(frozen=True, slots=True)
 class StageTime:
-    """What a stage needs for a frame, in seconds: `frame` and, for each of its nodes, `node`. (tau0 and tau1.)"""
+    """A stage's compute time in seconds: `frame` per frame (tau0) plus `node` per row (tau1)."""
 
     frame: float
     node: float
@@ -34,7 +34,7 @@ class StageTime:
 
 
 class WaitingSpan(Span):
-    """See above. Its layers are those of `source`, whose weights are never read."""
+    """A span with the layer count and vocabulary of `source` that sleeps instead of computing. It loads no weights."""
 
     def __init__(self, source: Model, layers: range, model: WaitingModel, stage_time: StageTime) -> None:
         self.layers = layers
@@ -81,7 +81,7 @@ class WaitingSpan(Span):
 
 
 class PathStore(KvStore):
-    """The path to the node in each slot."""
+    """A KV cache that also stores the path hash of the token in each slot."""
 
     def __init__(self, layout: KvLayout, slots: int, device: torch.device) -> None:
         super().__init__(layout, slots, device)
@@ -98,7 +98,7 @@ class PathStore(KvStore):
 
 
 def wait_until(due: float) -> None:
-    """Let the processor go until `time.perf_counter()` is nearly `due`, then stay."""
+    """Sleep until `time.perf_counter()` is nearly `due`, then spin for the rest."""
     time.sleep(max(0.0, due - time.perf_counter() - SPIN_SECONDS))
     while time.perf_counter() < due:
         pass

@@ -1,4 +1,4 @@
-"""A drafter that takes its time, is as sure of itself as another, and always proposes something else."""
+"""Wrap a drafter so that it keeps its cost and confidence but proposes wrong tokens."""
 
 from dataclasses import dataclass, replace
 
@@ -11,7 +11,7 @@ from dsd_core.decoding.ids import TokenId
 
 @dataclass(frozen=True, slots=True)
 class WrongDrafts:
-    """Each of `right`'s tokens, one further in the vocabulary."""
+    """A drafter source that shifts each token of `right` by one in the vocabulary."""
 
     right: DrafterSource
     vocab_size: int
@@ -22,7 +22,7 @@ class WrongDrafts:
 
 @dataclass(frozen=True, slots=True)
 class WrongDrafter:
-    """One session's."""
+    """One session's drafter with shifted tokens."""
 
     right: SessionDrafter
     vocab_size: int

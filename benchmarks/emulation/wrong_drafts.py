@@ -1,4 +1,4 @@
-"""What a target thinks of the drafts that come to nothing: a client learns from those verdicts, too."""
+"""Record the target's verdicts on rejected drafts, from which a client's draft cache also learns."""
 
 from dataclasses import replace
 
@@ -13,18 +13,18 @@ from dsd_core.decoding.lookahead.streaming import Experience, Streaming
 from dsd_core.decoding.prefix import common_prefix
 
 FAR = Cell(3, 50, 0, 3, 0.05)
-"""Where most drafts are sent."""
+"""A high-latency pipeline, in which streaming sends the most drafts."""
 
 
 class _Curious(ThinkingWorld):
-    """Thinks about every text, wherever it leads."""
+    """Evaluates every prefix, including those that cannot be accepted."""
 
     def _may_stand(self, token: TokenId, thought: Verdict) -> bool:
         return True
 
 
 def with_drafts(answer: Thought, target: Thoughts, memory: DraftCache, experience: Experience) -> Thought:
-    """The answer with what the target thinks of those that streaming sends for it in virtual time."""
+    """Return the trace with verdicts on the rejected drafts that streaming sends for it in virtual time."""
     known, asked = dict(answer.after()), dict[Tokens, Verdict]()
 
     def after(text: Tokens) -> Verdict:

@@ -1,9 +1,9 @@
-"""Time to the first token: the swarm's against transformers' own, on one machine, from the call to the token in hand.
+"""Compare a local swarm's TTFT with that of transformers.
 
     python -m benchmarks first_token [--model DIR] [--nodes N ...] [--words N ...] [--repeats N]
 
-Each swarm is alone with transformers, on one thread each, and they are asked in turns: a noisy machine is noisy for both. The
-swarm's time includes finding the chain and opening a session.
+One swarm runs at a time, with one thread per process. Its requests alternate with those to transformers, so that noise
+affects both. The swarm's TTFT includes routing and opening a session.
 """
 
 import argparse
@@ -28,7 +28,7 @@ from dsd_core.backends.pytorch.model import resolve
 STORY = "Question: A farmer has 12 cows and buys 7 more. Each cow gives 3 litres of milk a day. How much milk is that? "
 
 Pair = tuple[float, float]
-"""Seconds to the first token, the median: transformers', and the swarm's."""
+"""The median TTFT in seconds of transformers and of the swarm."""
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
@@ -45,7 +45,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 async def _beside(reference: Reference, model: str, nodes: int, words: Sequence[int], repeats: int) -> dict[int, Pair]:
-    """By words of the prompt: what transformers and a swarm of so many nodes took, seconds."""
+    """Return the TTFTs of transformers and of a swarm of `nodes` nodes, by prompt length in words."""
     layers = spans(resolve(model).num_layers, nodes)
     async with LocalSwarm(model, layers, threads=1) as swarm, Client(swarm.joins, model) as client:
         return {count: await _in_turns(reference, client, count, repeats) for count in words}

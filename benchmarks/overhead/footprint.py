@@ -1,4 +1,4 @@
-"""What a node takes: memory beyond its weights and reservations, and how long the commands need to say what they can do.
+"""Measure a node's memory beyond its weights and KV cache, and the start-up time of the commands.
 
     python -m benchmarks.overhead.footprint [--model DIR] [--positions N]
 
@@ -34,7 +34,7 @@ from dsd_core.network.transport import Secure
 MIB = 1 << 20
 SESSIONS = 4
 TIDY_SECONDS = 2.0
-"""By then a node has tidied up after its last session."""
+"""The time that a node needs to release memory after its last session closes."""
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
@@ -49,7 +49,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 async def _memory(model: str, positions: int) -> Table:
-    """One node with the whole model, before, with, and after sessions that use every position they reserved."""
+    """Measure the resident memory of a whole-model node before, during and after sessions that fill their KV caches."""
     source = resolve(model)
     span = Span.load(source, range(source.num_layers))
     weights, reservation = span.weight_bytes, span.kv_bytes(positions)
@@ -124,7 +124,7 @@ def _seconds(module: str) -> float:
 
 
 async def _chat() -> Table:
-    """From the command to its answer to /model, which it gives once it can be asked."""
+    """Measure the time from starting `dsd-client chat` until it responds to /model."""
     table = Table("", "seconds", title="dsd-client chat, the embedded pair, median of 5 (at most 5)")
     async with LocalSwarm(str(embedded.TARGET), spans(8, 2), threads=1) as swarm:
         joins = [word for join in swarm.joins for word in ("--join", join)]
@@ -137,7 +137,7 @@ async def _chat() -> Table:
 
 
 def _until_answered(command: Sequence[str]) -> tuple[float, float]:
-    """Seconds by the clock, and of the processor."""
+    """Return the wall-clock and CPU seconds until a chat command responds to /model."""
     pipe = subprocess.PIPE
     started = time.perf_counter()
     with subprocess.Popen(command, stdin=pipe, stderr=pipe, stdout=subprocess.DEVNULL, text=True) as chat:

@@ -1,10 +1,10 @@
-"""What the gateway adds to the SDK: time to the first token, and tokens/s, of the same prompts on the same nodes.
+"""Measure the gateway's overhead over the SDK in TTFT and tokens/s, with the same prompts and nodes.
 
     python -m benchmarks gateway [--tokens N] [--repeats N] [--speculation MODE]
 
-All are asked in turns, each of them first in its turn: over loopback the gateway, a process of its own, by a plain HTTP client
-and by OpenAI's, whose own time is no fault of the gateway. A second table is of a gateway whose answers are there already: its
-processor time, which a busy machine blurs less. Linux only: processor time is read from /proc.
+The SDK, a raw HTTP client and the OpenAI client (which has overhead of its own) take turns in rotating order. The gateway is
+a separate process on loopback. A second table gives the CPU time of a gateway with a stub client, which is less sensitive to
+load. Linux only: CPU time is read from /proc.
 """
 
 import argparse
@@ -36,14 +36,14 @@ SDK, HTTP, OPENAI = "SDK", "gateway, HTTP", "gateway, OpenAI's client"
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """How one answer came, by the clock of whoever asked."""
+    """The TTFT and throughput of one request, as seen by the caller."""
 
     first_seconds: float
     tokens_per_second: float
 
 
 Asker = Callable[[str, int], Awaitable[Answer]]
-"""Asks a prompt for so many tokens."""
+"""A function that times one request, given its prompt and token limit."""
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
@@ -80,7 +80,7 @@ async def _in_turns(askers: dict[str, Asker], tokens: int, repeats: int) -> dict
 
 @asynccontextmanager
 async def gateway(joins: Sequence[str], *options: str) -> AsyncIterator[str]:
-    """The URL of a gateway with these options of the command line."""
+    """Start a gateway process with these command-line options and yield its URL."""
     options = (*(word for join in joins for word in ("--join", join)), *options, "--port", "0", "--json")
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "dsd_client", "serve", *options, stdout=asyncio.subprocess.PIPE
@@ -172,7 +172,7 @@ async def _alone(tokens: int, repeats: int) -> None:
 
 
 async def _cost(pid: int, ask: Asker, tokens: int, repeats: int) -> tuple[float, float]:
-    """Of an answer: processor seconds, and seconds to the first token at the median."""
+    """Return the gateway's CPU seconds per request and the median TTFT in seconds."""
     before = processor_seconds(pid)
     answers = [await ask(PROMPT.format(repeat), tokens) for repeat in range(repeats)]
     spent = (processor_seconds(pid) - before) / repeats

@@ -1,4 +1,4 @@
-"""How exact the delays of emulated links are.
+"""Measure the accuracy of the emulated links' delays.
 
     python -m benchmarks links
 """
@@ -40,7 +40,7 @@ async def _echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 async def _over(address: Address, rounds: int, delay: float) -> list[float]:
-    """What one way takes beyond the delay, ms, in each round."""
+    """Return each round's one-way time in excess of `delay`, in ms."""
     reader, writer = await asyncio.open_connection(address.host, address.port)
     over = []
     for _ in range(rounds):

@@ -1,9 +1,8 @@
-"""What the swarm itself costs: nodes on loopback against transformers' own generate, on one model, in one run.
+"""Compare plain decoding by nodes on loopback with transformers' `generate` on the same model.
 
     python -m benchmarks.overhead.loopback [--model DIR] [--tokens N] [--repeats N]
 
-Every row is measured in turns with the others, `--repeats` times, and given as the median: a noisy machine is noisy for all.
-All of them compute on one thread.
+Each row is the median of `--repeats` interleaved runs, so that noise affects all rows. Every process computes on one thread.
 """
 
 import argparse
@@ -40,7 +39,7 @@ NODE_COUNTS = (1, 4)
 
 @dataclass(frozen=True, slots=True)
 class Transport:
-    """Per hop, over many rounds of one node: what is left of a round without the stages' own time, over N + 1 hops."""
+    """The transport cost of one-row frames. Time per hop is the round trip minus compute time, divided by N + 1 hops."""
 
     p50_ms: float
     p90_ms: float
@@ -73,7 +72,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 async def _off(swarm: LocalSwarm, model: str, tokens: int) -> float:
-    """Plain decoding, `tokens` tokens whatever the model says: its end token is only a token here."""
+    """Return the tokens/s of plain decoding for exactly `tokens` tokens, ignoring EOS."""
     async with Client(swarm.joins, model, "none") as client:
         prompt = client.target.tokens(PROMPT)
         async with client.conversation(positions=len(prompt) + tokens, sampling=SamplingParams(), speculation="off") as answers:

@@ -1,4 +1,4 @@
-"""What a process has used of the processor. Linux only: /proc says it."""
+"""Read a process's CPU time from /proc. Linux only."""
 
 import os
 from pathlib import Path
@@ -7,6 +7,6 @@ TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def processor_seconds(pid: int) -> float:
-    """Since it began, in all of its threads."""
+    """Return the CPU seconds that all threads of a process have used since it started."""
     user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
     return (int(user) + int(system)) / TICKS

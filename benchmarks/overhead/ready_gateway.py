@@ -1,4 +1,4 @@
-"""A gateway whose every answer is there already: what it takes, the gateway takes and not the swarm.
+"""Run a gateway on a stub client that responds instantly, to measure the gateway's own cost.
 
     python -m benchmarks.overhead.ready_gateway
 """
@@ -24,7 +24,7 @@ ROUTE = ("127.0.0.1:4100", "127.0.0.1:4101")
 
 
 class ReadyAnswer:
-    """As many tokens as are asked for, a chunk each."""
+    """A stub completion that yields the requested number of tokens, one per chunk."""
 
     def __init__(self, target: TargetModel) -> None:
         self._target = target
@@ -46,13 +46,13 @@ def _stats(tokens: int) -> Stats:
 
 
 class ReadyClient:
-    """What a gateway uses of a client."""
+    """A stub for the part of `Client` that the gateway uses."""
 
     def __init__(self) -> None:
         self.target = TargetModel.load(str(embedded.TARGET))
 
     async def compile_constraint(self, **_: object) -> None:
-        """Nothing is asked for that could not be."""
+        """Accept any constraint without compiling it."""
 
     @asynccontextmanager
     async def question(

@@ -1,8 +1,8 @@
-"""What TLS costs: the same answers from nodes with it and from nodes without, in turns, in one run.
+"""Measure the cost of TLS by alternating the same request between nodes with and without it.
 
     python -m benchmarks.overhead.tls [--model DIR] [--tokens N] [--repeats N] [--stages N]
 
-Plain decoding, a frame a token: nothing else makes so many messages of so little. Goal: TLS costs at most 10 % of tokens/s.
+Plain decoding sends one frame per token, which is the worst case for per-message overhead.
 """
 
 import argparse
@@ -49,7 +49,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 async def _tokens_per_second(client: Client, tokens: int) -> float:
-    """From the first token on: neither connecting nor the prompt is in it."""
+    """Return the decode throughput of one request, excluding connection setup and prefill."""
     result = await client.generate(PROMPT, max_new_tokens=tokens, sampling=SamplingParams(), speculation="off")
     return (result.stats.new_tokens - 1) / (result.stats.seconds - result.stats.seconds_to_first_token)
 

@@ -1,11 +1,11 @@
-"""What blocks save in communication, against the DSD paper's law, on stages that wait instead of computing.
+"""Compare the communication that block verification saves with the DSD paper's law, on sleeping stages.
 
     python -m benchmarks communication [--stages 3,5,8] [--ratios 1,3,10,20] [--rate 0.8] [--out DIR]
 
-The law (arXiv 2511.11733): of N nodes with t1 one way between two of them, a block of which k tokens commit makes one traversal
-instead of k, so that each token saves (N - 1) t1 (k - 1) / k. Neither the way to the first node nor that back from the last is
-in it; with both a traversal has N + 1 hops. Ratios are t1 / t0, t0 being what all stages together compute for a traversal; the
-paper has 3 to 10. Measured are the round trips of frames without what the stages computed in them, and k: tokens a traversal.
+The law (arXiv 2511.11733): with N nodes and one-way delay t1, a block that commits k tokens needs one traversal instead of k,
+saving (N - 1) t1 (k - 1) / k per token. It omits the hops to and from the client; with them a traversal has N + 1 hops.
+Ratios are t1 / t0, where t0 is the compute time of a traversal; the paper uses 3 to 10. The benchmark measures k and the
+frames' round trips minus compute time.
 """
 
 import asyncio
@@ -29,12 +29,12 @@ PAPERS_LOOKAHEAD = 8
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """Of `off` and of blocks on the same swarm, in milliseconds a token where it is time."""
+    """The traversals and network time (ms) per token of plain and blocking decoding on the same swarm."""
 
     stages: int
     hop_ms: float
     plain_traversals: float
-    """For each token; in blocks they are 1 / k."""
+    """Traversals per token without speculation. With blocks they fall to 1 / k."""
     block_traversals: float
     plain_network_ms: float
     block_network_ms: float
@@ -50,7 +50,7 @@ class Traffic:
         return self.plain_network_ms - self.block_network_ms
 
     def law_ms(self, hops: int) -> float:
-        """(N - 1) t1 (k - 1) / k, with so many hops for N - 1."""
+        """Return the predicted saving per token in ms: hops * t1 * (k - 1) / k."""
         return hops * self.hop_ms * (1 - self.block_traversals)
 
 
@@ -78,7 +78,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def traffic_table(traffic: Mapping[str, Traffic]) -> Table:
-    """Traversals and communication a token, and what the law says is saved of the latter."""
+    """Tabulate traversals and network time per token beside the predicted saving."""
     measured = ("traversals/token: off", "blocks", "ms in the network: off", "blocks", "saved")
     table = Table("", *measured, "law, N - 1", "law, N + 1", title="Communication a token, and the law at the measured k")
     for cell, found in traffic.items():

@@ -1,9 +1,9 @@
-"""Does streaming take the time that the law and the simulation say? Measured on waiting stages over emulated links.
+"""Compare streaming's TPOT on sleeping stages and emulated links with the latency law and with the simulation.
 
     python -m benchmarks law [--kinds gpu,cpu] [--stages 1,4,8] [--delays 0,2,10,50] [--out DIR]
 
-    law          p max(t_d, tau) + (1 - p) L     for one candidate; L is a token with speculation off, p is counted
-    simulated    the real session and policy in virtual time, with the same rejections at the same places and the same L
+    law          p max(t_d, tau) + (1 - p) L for one candidate; L is plain TPOT, p the measured acceptance rate
+    simulated    the real session and policy in virtual time, with the same rejections and the same L
 
 Gaps over 15 % are marked.
 """
@@ -27,25 +27,25 @@ from dsd_core.decoding.lookahead.streaming import CANDIDATES, Streaming
 FRAME_MS = 5.0
 STEP_MS = 2.0
 KINDS = {"gpu": 1 / 20, "cpu": 1 / 2}
-"""What a node of a frame takes, in parts of what the frame takes."""
+"""The cost of one row as a fraction of the fixed cost of a frame."""
 CANDIDATES_OF = {LINEAR.name: 1, STREAMING.name: CANDIDATES}
 GAP = 0.15
 
 
 @dataclass(frozen=True, slots=True)
 class Prediction:
-    """Of one mode in one cell, ms a token."""
+    """The measured and predicted TPOT of one mode in one cell, in ms."""
 
     cell: str
     mode: str
     measured: float
     law: float | None
-    """None with branches: what they save the law does not say."""
+    """The law's prediction, or None for tree drafts, which it does not cover."""
     simulated: float
 
     @property
     def law_gap(self) -> float | None:
-        """How far the measured time is above the law, as a share of it."""
+        """The relative excess of the measured TPOT over the law's prediction."""
         return None if self.law is None else self.measured / self.law - 1
 
     @property
@@ -100,7 +100,8 @@ def _predictions(
 
 
 def law_ms(acceptance: float, draft: float, stage: float, traversal: float) -> float:
-    """Design, section 1: what is accepted comes as fast as it is drafted or verified, what is not takes a round trip."""
+    """Predict TPOT in ms: an accepted token costs a draft step or a stage, whichever is slower, and a rejection a round trip.
+    """
     return acceptance * max(draft, stage) + (1 - acceptance) * traversal
 
 
@@ -109,7 +110,7 @@ def simulated_ms(cell: Cell, text: Acceptance, candidates: int) -> float:
 
 
 def texts(agreement: Agreement, effort: Effort) -> Iterator[Acceptance]:
-    """What the drafter gets right in the texts that were measured, with one place more for the simulation's prompt."""
+    """Yield the acceptance pattern of each measured completion, with one extra position for the simulation's prompt."""
     model = WaitingModel(TEXT_SEED, waiting_drafts(agreement, 0.0).model.vocab_size)
     for prompt in waiting_prompts(effort.prompts):
         path, ranks, beliefs, beliefs_elsewhere = model.paths(prompt)[-1], [], [], []

@@ -1,12 +1,13 @@
-"""Table 1 of the DSI paper (arXiv 2405.14105), all ten rows, with node processes and sockets where the paper simulates.
+"""Reproduce Table 1 of the DSI paper (arXiv 2405.14105) with node processes and sockets where the paper simulates.
 
     python -m benchmarks table1 [--rows 1,3] [--lanes 7] [--out DIR]
 
-Targets and drafters wait the row's latencies, the first candidate is right at the row's rate, each position alike. DSI is
-linear streaming over `--lanes` copies of the target, one node each, on loopback without delay.
+Targets and drafters sleep for the row's latencies, and every position has the row's acceptance rate. DSI is linear streaming
+over `--lanes` single-node replicas of the target, on loopback without delay.
 
-SI is charged twice. Clean: its bonus and correction tokens, its best k. As the authors' simulator charges it (read in their
-code): one more target forward for each rejection, and only accepted drafts count as tokens, for DSI as well.
+Speculative inference (SI) is accounted in two ways. "Clean" counts bonus and correction tokens, at the best k. "As charged"
+follows the authors' simulator code: each rejection costs another target forward pass, and only accepted drafts count as
+tokens, also for DSI.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ LANES = 7
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What the paper gives, and what a simulation of seven lanes makes of it."""
+    """A row of the paper's table, with the speedup of a seven-lane simulation."""
 
     models: str
     data: str
@@ -36,9 +37,9 @@ class Row:
     drafter_ms: float
     rate: float
     published: float
-    """SI / DSI."""
+    """The published speedup of DSI over SI."""
     simulated: float
-    """The same against a clean SI, with greedy lookahead."""
+    """The simulated speedup of DSI over clean SI, with greedy lookahead."""
 
     @property
     def name(self) -> str:
@@ -46,7 +47,7 @@ class Row:
 
     @property
     def bound_ms(self) -> float:
-        """Proposition 1, a token."""
+        """The TPOT bound of the paper's Proposition 1, in ms."""
         return self.rate * self.drafter_ms + (1 - self.rate) * self.target_ms
 
 
@@ -66,15 +67,15 @@ ROWS = (
 
 @dataclass(frozen=True, slots=True)
 class Speedup:
-    """How many times the time of DSI the others take."""
+    """The measured speedups of DSI over the other modes."""
 
     plain: float
     clean: float
-    """SI with its bonus, its correction and its best k."""
+    """The speedup over SI with bonus and correction tokens, at its best k."""
     charged: float
-    """SI as the authors' simulator charges it."""
+    """The speedup over SI with the accounting of the authors' simulator."""
     over_bound: float
-    """DSI's own time over Proposition 1."""
+    """DSI's TPOT divided by the bound of Proposition 1."""
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
@@ -92,7 +93,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def modes(lanes: int) -> tuple[Mode, ...]:
-    """DSI is the linear one; with branches it goes past the paper."""
+    """Return the modes to compare. DSI is linear streaming; tree streaming goes beyond the paper."""
     dsi = Mode("DSI", {"speculation": "streaming", "candidates": 1, "lanes": lanes})
     return OFF, BLOCKING, dsi, Mode(STREAMING.name, {**STREAMING.options, "lanes": lanes})
 
@@ -107,7 +108,7 @@ async def _compared(row: Row, lanes: int, effort: Effort) -> Comparison:
 
 
 def speedup(row: Row, compared: Comparison) -> Speedup:
-    """From what was measured. The forward that the authors' SI makes for each rejection takes as long as a token in `off`."""
+    """Compute DSI's speedups. The extra forward pass per rejection in the authors' SI costs one plain decode step."""
     plain, si, dsi = (compared.figures[name] for name in (OFF.name, BLOCKING.name, "DSI"))
     charged_si = (si.ms_per_token + si.rejections_per_token * plain.ms_per_token) / si.accepted_per_token
     charged_dsi = dsi.ms_per_token / dsi.accepted_per_token

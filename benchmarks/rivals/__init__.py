@@ -1,1 +1,1 @@
-"""What the project is held against: other programs, and its own first release."""
+"""Baselines for comparison: transformers, llama.cpp and DSD's first release."""

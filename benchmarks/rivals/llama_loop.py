@@ -1,7 +1,7 @@
-"""llama.cpp's own loop over a whole GGUF model, in a process of its own: what a swarm of it is held against.
+"""Run llama.cpp's own decode loop over a whole GGUF model in a separate process, as a baseline.
 
-It decodes greedily, one pass a token, as llama.cpp's programs do, with the library that nodes use. Asked by lines on its
-standard input, so that it takes turns with whatever it is compared with: it computes only while it is asked.
+It decodes greedily, one forward pass per token, with the library that nodes use. It computes only on request from stdin, so
+its runs can alternate with the swarm's.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ _silence = OnLog(lambda level, text, data: None)
 
 
 class LlamaLoop:
-    """The process, as the benchmark sees it. Use `async with`."""
+    """An async context manager for the llama.cpp baseline process."""
 
     def __init__(self, model: str, threads: int) -> None:
         self._model = model
@@ -45,11 +45,11 @@ class LlamaLoop:
         await self._process.wait()
 
     async def seconds_a_token(self, prompt: Sequence[int], new_tokens: int, *, sequences: int = 1) -> float:
-        """Of each of so many answers that are decoded together, the prompt left out."""
+        """Return the seconds per decode step for a batch of `sequences` sequences, excluding prefill."""
         return await self._ask("decode", list(prompt), new_tokens, sequences)
 
     async def prefill_seconds(self, prompt: Sequence[int]) -> float:
-        """From an empty KV cache to the logits of the prompt's last token."""
+        """Return the seconds from an empty KV cache to the logits of the prompt's last token."""
         return await self._ask("prefill", list(prompt))
 
     async def _ask(self, *request: object) -> float:
@@ -92,7 +92,7 @@ class _Model:
         return (time.perf_counter() - started) / new_tokens
 
     def _decode(self, tokens: Sequence[int], positions: Sequence[int], sequences: Sequence[int], outputs: int) -> Any:
-        """Logits [outputs, vocabulary] of the last rows."""
+        """Run one forward pass and return the logits [outputs, vocab] of its last rows."""
         rows = len(tokens)
         columns = [np.array(column, dtype=np.int32) for column in (tokens, positions, [1] * rows, sequences)]
         named = (C.c_void_p * rows)(*(columns[3].ctypes.data + 4 * row for row in range(rows)))

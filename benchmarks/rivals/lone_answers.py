@@ -1,8 +1,9 @@
-"""A swarm and its client in one program, of the release that Python finds: a line on stdin asks, and its time comes back.
+"""Time single requests on a swarm and client of whichever release is on PYTHONPATH.
 
     PYTHONPATH=CHECKOUT python -P benchmarks/rivals/lone_answers.py MODEL NODES THREADS
 
-A line is a number of tokens, a way to speculate, and a prompt. It has to run with the first release, so it uses what that had.
+Each line of stdin holds a token limit, a speculation mode and a prompt; the reply is seconds per token. The script must run
+on the first release, so it uses only that release's API.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What everything is compared with: transformers' own generate, greedy, in fp32 on one thread of this process."""
+"""The transformers baseline: greedy `generate` in fp32, on one thread of this process."""
 
 import time
 
@@ -9,7 +9,7 @@ from dsd_core.backends.pytorch.model import ModelSource
 
 
 class Reference:
-    """A whole model. Call it in a thread: it computes."""
+    """A whole model in transformers. Its calls block, so run them in a thread."""
 
     def __init__(self, source: ModelSource) -> None:
         directory = source.repository.directory
@@ -19,7 +19,7 @@ class Reference:
 
     @torch.inference_mode()
     def seconds(self, prompt: str, tokens: int) -> float:
-        """From the prompt's text to `tokens` tokens, whatever the model thinks of ending sooner."""
+        """Return the seconds to tokenize `prompt` and generate exactly `tokens` tokens, ignoring EOS."""
         started = time.perf_counter()
         options = {"max_new_tokens": tokens, "min_new_tokens": tokens, "do_sample": False}
         self._model.generate(**self._tokenizer(prompt, return_tensors="pt"), **options)

@@ -1,4 +1,4 @@
-"""A GGUF model as one file on this machine, wherever its weights are: for programs that know nothing of spans."""
+"""Provide a GGUF model as a single local file, for programs that cannot load spans."""
 
 from pathlib import Path
 
@@ -7,12 +7,12 @@ from dsd_core.gguf.format import lay_out
 
 
 def file_of(model: GgufModel, folder: Path) -> Path:
-    """The model's own file where it is a local one, else a file in `folder`."""
+    """Return the model's local file, writing one to `folder` if it has none."""
     return model.weights.local_path or write_whole(model, folder / "model.gguf")
 
 
 def write_whole(model: GgufModel, path: Path) -> Path:
-    """With its metadata, tokenizer included. The parts of a split file are put together."""
+    """Write the model with its metadata and tokenizer to `path`, joining the parts of a split file."""
     weights = model.weights
     places = {key: place for key, place in weights.header.places.items() if not key.startswith(WEIGHT_LAYOUT_KEYS)}
     beginning = weights.file.beginning(max(place.stop for place in places.values()))

@@ -1,13 +1,13 @@
-"""Long talks: what is not read again, who writes at a time where memory is short, and an answer beside the first release's.
+"""Measure prefix caching in long conversations, concurrency with little KV capacity, and single-request speed.
 
     python -m benchmarks talks [--parts PART ...] [--models NAME ...] [--repeats N] [--lengths N ...] [--clients N] [--tokens N]
 
-    turns   the first token of a turn in a new session, against the same tokens in one that was never closed
-    http    the first token of a talk's sixth turn over HTTP, against its second; each request brings the whole talk
-    crowd   clients who may write 8,000 tokens and write 200, on a node with room for 16,000 positions; then behind one gateway
-    alone   one answer, against a checkout of the first release on nodes of its own
+    turns   TTFT of a turn in a new session, against a session that stayed open
+    http    TTFT of the sixth turn over HTTP, against the second; each request carries the whole conversation
+    crowd   clients that request 8,000 tokens and stop at 200, on a node with 16,000 KV tokens; then through a gateway
+    alone   time per token of one request, against a checkout of the first release
 
-What is compared is asked in turns within one run. A figure is the ratio of the medians.
+Compared requests alternate within one run. Ratios are ratios of medians.
 """
 
 import argparse
@@ -37,27 +37,27 @@ from dsd_core.decoding.choice.sampling import SamplingParams
 ROOT = Path(__file__).parents[2]
 RELEASED = "4dd0394"
 MODELS = ["smollm2", "HuggingFaceTB/SmolLM2-135M-Instruct"]
-"""One model on both engines: llama.cpp's, in 8 bits, then torch's."""
+"""The same model on both backends: llama.cpp (Q8_0), then PyTorch."""
 PARTS = ("turns", "http", "crowd", "alone")
 NODES = 2
 KEEP = ("--keep", "30")
 STORY = "The fisherman rowed out before dawn, past the {} buoy, and let the nets down where the water was dark. "
 QUESTION = " Then tell me, in one short sentence, what he saw on day {} when he looked back at the harbour and the hills."
 TURN_TOKENS = 16
-"""Of the answers between two turns that are timed."""
+"""The number of tokens generated in each timed turn."""
 COPIED_BEFORE = 80
-"""Tokens before its end a text is copied, and not taken."""
+"""A prefix that ends this many tokens before the cached one is copied from the prefix cache rather than moved."""
 HTTP_TURNS, HTTP_TOKENS = 6, 100
 MOST_TOKENS, CROWD_POSITIONS = 8000, 16_000
 PATIENCE_SECONDS = 900
-"""That each of the crowd waits for his turn."""
+"""The time that each concurrent client may wait for admission."""
 WITHOUT_DRAFTS = ("--audit", "off", "--speculation", "off")
 GREEDY = SamplingParams()
 
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """What the command line says."""
+    """The command-line options that all parts share."""
 
     repeats: int
     lengths: Sequence[int]
@@ -87,7 +87,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Rows:
-    """The table's, of one model."""
+    """Adds one model's rows to the result table."""
 
     table: Table
     model: str
@@ -97,13 +97,13 @@ class _Rows:
         print(f"{self.model}: {what}: {measured}, {against} ({ratio}; goal {goal})", file=sys.stderr, flush=True)
 
     def compare(self, what: str, ours: Sequence[float], theirs: Sequence[float], against: str, goal: str) -> None:
-        """Two lists of seconds."""
+        """Add a row that compares the medians of two lists of seconds."""
         here, there = statistics.median(ours), statistics.median(theirs)
         self.add(what, f"{1e3 * here:.0f} ms", f"{against} {1e3 * there:.0f} ms", f"{here / there:.2f}", goal)
 
 
 def _swarm(model: str, given: Given) -> LocalSwarm:
-    """One client may have all of its nodes, and they keep what they read."""
+    """Return a swarm with prefix caching in which one client may use all KV capacity."""
     layers = spans(find_model(model).shape.num_layers, NODES)
     return LocalSwarm(model, layers, threads=given.threads, options=[["--peer-share", "1", *KEEP]] * NODES)
 
@@ -119,8 +119,10 @@ async def _turns(model: str, given: Given, rows: _Rows) -> None:
 
 
 async def _turns_after(client: Client, length: int, repeats: int) -> tuple[list[float], list[float]]:
-    """Seconds to the first tokens of the turns of one talk: in sessions of their own, and in one that stays open. To read the
-    talk takes minutes, so the one that stays open begins with a copy."""
+    """Return the TTFTs in seconds of a conversation's turns, in new sessions and in one that stays open.
+
+    Prefill takes minutes, so the open session starts from a copy of the cached prefix.
+    """
     talk = client.target.tokens("".join(STORY.format(number) for number in range(length)))[:length]
     new, same = list[float](), list[float]()
     positions, caller = min(client.target.shape.max_positions, 2 * length + 1000), str(length)
@@ -165,7 +167,7 @@ async def _http(model: str, given: Given, rows: _Rows) -> None:
 
 
 async def _talk_over_http(openai: AsyncOpenAI, talk: int) -> list[float]:
-    """Seconds to the first text of each turn."""
+    """Return the TTFT in seconds of each turn of a conversation over HTTP."""
     name, messages, taken = (await openai.models.list()).data[0].id, list[dict[str, str]](), list[float]()
     for turn in range(HTTP_TURNS):
         messages.append({"role": "user", "content": f"{talk}. {STORY.format(turn)}Tell me more about the sea that day."})
@@ -207,7 +209,7 @@ async def _crowd(model: str, given: Given, rows: _Rows) -> None:
 
 
 Written = tuple[float, float] | Exception
-"""When the first token came, and the last."""
+"""The arrival times of a request's first and last token, or its error."""
 
 
 async def _write(client: Client, index: int, tokens: int) -> Written:
@@ -225,7 +227,7 @@ async def _write(client: Client, index: int, tokens: int) -> Written:
 
 
 async def _write_over_http(openai: AsyncOpenAI, name: str, index: int, tokens: int) -> Written:
-    """The caller leaves once he has read enough."""
+    """Stream a completion over HTTP and disconnect after `tokens` tokens."""
     first, count = 0.0, 0
     try:
         async with await openai.completions.create(
@@ -259,7 +261,7 @@ def _tell_of(rows: _Rows, who: str, written: Sequence[Written]) -> None:
 
 
 async def _alone(model: str, given: Given, rows: _Rows) -> None:
-    """On torch's engine: the first release has no other."""
+    """Compare one request with the first release. GGUF models are skipped, because that release has only PyTorch."""
     if isinstance(find_model(model), GgufModel):
         return
     with tempfile.TemporaryDirectory() as directory:
@@ -283,7 +285,7 @@ def _check_out(commit: str, directory: str) -> None:
 
 @asynccontextmanager
 async def _answers_of(source: Path, model: str, given: Given) -> AsyncIterator[asyncio.subprocess.Process]:
-    """A swarm and its client, of the release in `source`."""
+    """Start a process that runs a swarm and client of the release in `source`."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-P", str(ROOT / "benchmarks" / "rivals" / "lone_answers.py"), model, str(NODES), str(given.threads),
         cwd=source, env=os.environ | {"PYTHONPATH": str(source)},
@@ -301,7 +303,7 @@ async def _answers_of(source: Path, model: str, given: Given) -> AsyncIterator[a
 
 
 async def _ask(process: asyncio.subprocess.Process, line: str) -> float:
-    """Seconds a token."""
+    """Send one request to a release's process and return its seconds per token."""
     assert process.stdin is not None
     assert process.stdout is not None
     process.stdin.write(line.encode())

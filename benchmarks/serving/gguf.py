@@ -1,10 +1,10 @@
-"""GGUF models: a swarm on llama.cpp's engine against the library's own loop over the whole model, and against our torch engine.
+"""Compare a swarm on the llama.cpp backend with llama.cpp's own decode loop and with the PyTorch backend.
 
     python -m benchmarks gguf [--model NAME|FILE] [--tokens N] [--repeats N] [--threads N] [--delays MS ...]
-                              [--one-node] [--prefill N] [--prefill-repeats N]
+                              [--one-node] [--prefill N] [--prefill-repeats N] [--checkpoint NAME|DIR]
 
-The loop and the swarm take turns, each with as many threads, so that both meet the same weather. A figure is the ratio of the
-medians. Decode speeds are of tokens after the first.
+Runs alternate and use the same number of threads, so that noise affects both sides. Ratios are ratios of medians. Decode
+speeds exclude the first token.
 """
 
 import argparse
@@ -68,7 +68,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 class _Bench:
-    """One model, and the table that each comparison adds its rows to."""
+    """Runs the comparisons for one model and adds their rows to a table."""
 
     def __init__(self, model: str, tokens: int, repeats: int, threads: int, loop: LlamaLoop, table: Table) -> None:
         self._model = model
@@ -85,7 +85,7 @@ class _Bench:
         print(f"{what}: {measured}, {against} ({ratio:.2f})", file=sys.stderr)
 
     async def ready(self) -> None:
-        """How soon a third of the model serves, and what its processes hold beside weights, keys and values."""
+        """Measure the start-up time of a node with a third of the layers, and its memory beyond weights and KV cache."""
         taken, third = [], spans(self._layers, NODES)[1]
         for _ in range(self._repeats):
             started = time.perf_counter()
@@ -98,7 +98,7 @@ class _Bench:
         self._row("over span and cache", f"{more / 1e6:.0f} MB", f"{held / 1e6:.0f} MB in all", more / 150e6, "1 (150 MB)")
 
     async def beside_the_loop(self, nodes: int, goal: str) -> float:
-        """Plain decoding by so many nodes of this machine. Returns seconds a token."""
+        """Compare plain decoding on `nodes` local nodes with llama.cpp's loop. Return the swarm's TPOT in seconds."""
         async with (
             LocalSwarm(self._model, spans(self._layers, nodes), threads=self._threads) as swarm,
             Client(swarm.joins, self._model, audit=None) as client,
@@ -114,7 +114,7 @@ class _Bench:
         return here
 
     async def prefill(self, tokens: int, repeats: int) -> None:
-        """One node's TTFT for a long prompt, against the loop's. The nodes of a local swarm keep no prefix cache."""
+        """Compare one node's prefill throughput with llama.cpp's. A local swarm has no prefix cache by default."""
         async with (
             LocalSwarm(self._model, spans(self._layers, 1), threads=self._threads) as swarm,
             Client(swarm.joins, self._model, "none", audit=None) as client,
@@ -129,7 +129,7 @@ class _Bench:
         self._row(f"1 node, prefill of {tokens}", f"{here:.1f} tokens/s", f"loop {there:.1f}", here / there, "0.85")
 
     async def beside_torch(self, file: Path) -> None:
-        """The same weights, read from the whole model's file."""
+        """Compare plain decoding with the PyTorch backend, which loads the original checkpoint."""
         with tempfile.TemporaryDirectory() as folder:
             write_safetensors(file, Path(folder))
             async with (
@@ -147,7 +147,7 @@ class _Bench:
         self._row("1 node, off", f"{1 / here:.1f} tokens/s", f"torch, fp32 {1 / there:.1f}", there / here, "3")
 
     async def crowd(self) -> None:
-        """Answers that are written at once, by one node, against as many in the library's own batch."""
+        """Compare one node's continuous batching with a llama.cpp batch of the same size."""
         options = [["--peer-share", "1"]]
         async with (
             LocalSwarm(self._model, spans(self._layers, 1), threads=self._threads, options=options) as swarm,
@@ -163,7 +163,7 @@ class _Bench:
         self._row(f"{CROWD} clients", f"{here:.0f} tokens/s", f"loop's batch {there:.0f}", here / there, "0.8")
 
     async def _times(self, client: Client, prompt: Sequence[int]) -> list[float]:
-        """When each token of an answer came."""
+        """Return the arrival time of each token of one completion."""
         self._asked += 1
         times = []
         async for chunk in client.stream(prompt, max_new_tokens=self._tokens, speculation="off", caller=str(self._asked)):
@@ -171,7 +171,7 @@ class _Bench:
         return times
 
     async def over_links(self, delay: float, stages: float) -> None:
-        """Nodes `delay` seconds apart, which take `stages` seconds a token without any."""
+        """Measure nodes `delay` seconds apart. `stages` is their TPOT in seconds without delay."""
         async with (
             LinkProcess(NODES, delay=delay) as links,
             LocalSwarm(self._model, spans(self._layers, NODES), threads=self._threads, options=links.node_options) as swarm,
@@ -195,19 +195,19 @@ class _Bench:
 
 
 def _pace(answer: Result) -> float:
-    """Seconds a token after the first."""
+    """Return a completion's TPOT in seconds."""
     stats = answer.stats
     return (stats.seconds - stats.seconds_to_first_token) / max(1, stats.new_tokens - 1)
 
 
 def _rate_together(written: Sequence[Sequence[float]]) -> float:
-    """Tokens a second while all write: no prompt is read any more, and nobody has ended."""
+    """Return the total tokens/s during the interval in which all requests are decoding."""
     began, ended = max(times[0] for times in written), min(times[-1] for times in written)
     return sum(began < at <= ended for times in written for at in times) / (ended - began)
 
 
 def resident_bytes(pid: int) -> int:
-    """Of a process and those that it started, pages that they share counted once."""
+    """Return the memory (PSS) of a process and its descendants, counting shared pages once."""
     # Each thread has the children that it started itself.
     children = [child for thread in Path(f"/proc/{pid}/task").iterdir() for child in (thread / "children").read_text().split()]
     shares = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()

@@ -1,4 +1,4 @@
-"""Forward passes of the llama.cpp engine, without a network.
+"""Time forward passes of the llama.cpp backend, without a network.
 
     python -m benchmarks passes [--model NAME|FILE] [--only kernels branches cores] [--layers N] [--context N] [--repeats N]
 
@@ -36,7 +36,7 @@ ROWS = (1, 2, 4, 8, 32, 128)
 BRANCHES = 8
 WORKERS = 3
 PAUSE_SECONDS = 0.02
-"""Between two stages of a chain, as on a link."""
+"""The pause between two pipeline stages, which stands in for a link."""
 
 
 class _Session:
@@ -50,7 +50,7 @@ class _Session:
         self._tip = self._last = self._length = 0
 
     def extend(self, rows: int = 1, *, siblings: bool = False) -> float:
-        """Compute a line of tokens, or siblings of which the first is accepted. Returns milliseconds."""
+        """Compute a sequence of tokens, or siblings of which the first is accepted. Return the time in ms."""
         nodes = np.arange(rows) + self._last + 1
         parents = np.array([self._tip] * rows if siblings else [self._tip, *nodes[:-1]])
         positions = self._length + np.arange(rows) * (not siblings)

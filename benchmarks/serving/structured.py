@@ -1,10 +1,9 @@
-"""Answers in JSON of a schema against free ones, on the same swarm: what a schema forces is drafted, and always right.
+"""Compare schema-constrained with unconstrained decoding. Tokens that a schema forces are drafts that always match.
 
     python -m benchmarks structured [--model NAME] [--stages N] [--delay MS] [--repeats N] [--schemas NAME ...]
 
-Each schema is asked for in turns with a free answer to the same question, of as many tokens. Both end where the free one begins
-to repeat itself: from there on anything drafts it. Each pair has a client of its own, which has heard nothing. A figure is a
-median.
+Constrained and unconstrained requests alternate, with the same prompt and length. Both stop where the unconstrained one
+starts to repeat itself, because loops are trivial to draft. Each pair uses a fresh client. Results are medians.
 """
 
 import argparse
@@ -75,7 +74,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 async def _tokens_until_it_repeats(linked: LinkedSwarm, model: str, question: str) -> int:
-    """Of the free answer."""
+    """Return the length at which the unconstrained completion starts to repeat itself."""
     async with Client(linked.swarm.joins, model) as client:
         answer = await client.generate(chat_prompt(client.target, question), max_new_tokens=MOST_TOKENS)
     tokens = [TokenId(token.id) for token in answer.tokens]
@@ -83,7 +82,7 @@ async def _tokens_until_it_repeats(linked: LinkedSwarm, model: str, question: st
 
 
 async def _in_turns(linked: LinkedSwarm, model: str, question: str, schema: Any, tokens: int) -> tuple[Stats, Stats]:
-    """Of a structured answer of at most so many tokens, and of a free one."""
+    """Return the statistics of a constrained completion of at most `tokens` tokens and of an unconstrained one."""
     async with Client(linked.swarm.joins, model, memory_of_answers=False) as client:
         await client.generate("A", schema={"const": 1})  # The first schema takes as long as it takes to read the vocabulary.
         prompt = chat_prompt(client.target, question)

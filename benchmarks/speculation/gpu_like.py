@@ -1,9 +1,9 @@
-"""Every mode on stages whose time hardly grows with a frame, as on GPUs: tau1 = tau0 / 20, over emulated links.
+"""Compare all modes over emulated links, on sleeping stages with GPU-like costs (tau1 = tau0 / 20).
 
     python -m benchmarks gpu_like [--stages 1,4,8] [--delays 0,2,10,50] [--rate 0.7] [--out DIR]
 
-Real node processes, sockets, codec and sessions; only the layers wait instead of computing. Two drafters that are no good,
-one that knows it and one that does not, are compared too, at the second of the delays.
+Node processes, sockets, codec and sessions are real. At the second delay, two useless drafters are also measured: one
+calibrated and one overconfident.
 """
 
 import asyncio

@@ -1,9 +1,9 @@
-"""What a token takes in each mode as the stages move away: the plot of BENCHMARKS.md.
+"""Simulate and plot each mode's TPOT as the link delay grows.
 
     python -m benchmarks latency [--out FILE.svg]
 
-The real session and policy in virtual time, through four stages that take 5 + 0.25 n ms for a frame of n nodes, with a drafter
-of 2 ms a step whose first candidate is right seven times of ten. No machine is measured: everyone gets the same plot.
+The real session and policy run in virtual time. Four stages each take 5 + 0.25 n ms for n rows; the drafter takes 2 ms per
+step and has an acceptance rate of 0.7. Results do not depend on the machine.
 """
 
 import argparse
@@ -18,12 +18,12 @@ from dsd_client.bench.report import require_plots
 from dsd_core.decoding.lookahead.streaming import Streaming
 
 DELAYS = (0.2, 2.0, 5.0, 10.0, 20.0, 35.0, 50.0)
-"""Of one way, in milliseconds."""
+"""The one-way link delays, in ms."""
 ACCEPTANCE = 0.7
 TOKENS = 1500
 COLOURS = ("#9a9a9a", "#e08a1e", "#6aa5d8", "#1f5fa8")
 ROOM = 8.0
-"""For the names at the ends of the lines."""
+"""The gap between the end of a curve and its label, in points."""
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
@@ -44,7 +44,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def milliseconds(cell: Cell, tokens: int) -> Mapping[str, float]:
-    """A token, by mode."""
+    """Return each mode's simulated TPOT in ms."""
     return {
         "plain decoding": plain(cell),
         "blocking, best length": best_blocking(cell, acceptance(ACCEPTANCE))[0],
@@ -58,7 +58,7 @@ def _streamed(cell: Cell, candidates: int, tokens: int) -> float:
 
 
 def draw(by_delay: Sequence[Mapping[str, float]], path: Path) -> None:
-    """A line for each mode, with its name at its end."""
+    """Plot one labelled curve per mode."""
     from matplotlib import rc_context
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure as Drawing

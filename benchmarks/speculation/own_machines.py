@@ -1,13 +1,12 @@
-"""Every mode with the embedded drafter, on stages that wait instead of computing and choose what the embedded target chose.
+"""Compare all modes with the embedded drafter, on sleeping stages that replay the embedded target's completions.
 
     python -m benchmarks own_machines --file GSM8K.jsonl [--stages 1,4] [--delays 10,50] [--out DIR]
     python -m benchmarks own_machines --recording ANSWERS.jsonl [--model smollm2] [--drafters recall,ngram] --stages 3
 
-With a recording (`python -m benchmarks record`) they think what its model thought, and `off` is compared with streaming for
-each of the drafters.
+With a recording (`python -m benchmarks record`) the stages replay its verdicts instead, and plain decoding is compared with
+streaming for each drafter.
 
-What a client gets whose stages have machines of their own: it and its drafter share this one with no more of the stages than
-sockets, codec and sessions.
+This approximates stages on separate machines: only their sockets, codec and sessions compete with the client for the CPU.
 """
 
 import argparse
@@ -59,7 +58,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 async def _replay(given: argparse.Namespace, effort: Effort) -> None:
-    """Answers from all over the recording are asked for. The others tell what the model thinks elsewhere."""
+    """Replay evenly spaced completions of a recording. The remaining ones supply verdicts off the recorded paths."""
     end = min(TargetModel.load(given.model).end_tokens)
     recording = [answer.ended_by(end) for answer in read_recording(given.recording)]
     answers = spread(recording, effort.prompts)

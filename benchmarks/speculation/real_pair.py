@@ -1,8 +1,8 @@
-"""Every mode with real models over emulated links: the embedded pair, or any other, greedy.
+"""Compare all modes with computing nodes over emulated links, greedy. The default is the embedded toy pair.
 
     python -m benchmarks real_pair --file GSM8K.jsonl [--stages 1,2,4] [--delays 0,2,10,50] [--out DIR]
 
-All processes share this machine, so the stages and the drafter of many nodes wait for each other's cores.
+All processes share this machine, so the stages and the drafter compete for its cores.
 """
 
 import argparse

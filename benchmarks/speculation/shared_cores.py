@@ -1,10 +1,10 @@
-"""What a swarm takes where all of it shares the cores of one machine, in virtual time: what more cores would bring.
+"""Simulate how TPOT depends on the core count when a whole swarm shares one machine.
 
     python -m benchmarks shared_cores [--file PROMPTS.jsonl] [--cores 2,4,16] [--stages N] [--delay MS]
 
-The real session, policy and drafter, on the embedded target's own answers. Links are modelled, and computing takes what it was
-measured to take on two cores. Whatever computes at the same time divides the cores evenly, and the client gets one at most,
-since its loop and its drafter share an interpreter.
+The real session, policy and drafter run in virtual time on the embedded target's completions. Links are modelled, and compute
+times were measured on two cores. Concurrent jobs share the cores equally. The client gets at most one, because its event loop
+and drafter share an interpreter.
 """
 
 import argparse
@@ -32,16 +32,16 @@ from dsd_core.decoding.lookahead.streaming import CANDIDATES, Experience, Stream
 from dsd_core.model.compute_thread import ComputeThread
 
 LENGTHS = (8, 12, 16, 24)
-"""Of blocking's drafts; the best is shown."""
+"""The draft lengths tried for blocking mode, of which the best is reported."""
 
 
 @dataclass(frozen=True)
 class Figures:
-    """Of all answers of a mode, a committed token."""
+    """One mode's mean costs per committed token."""
 
     milliseconds: float
     processor: float
-    """Milliseconds of a core, of all processes together."""
+    """The CPU milliseconds of all processes together."""
     frames: float
 
 
@@ -52,8 +52,7 @@ def replay(
     texts: Sequence[Text],
     drafters: DraftModelSource,
 ) -> Figures:
-    """Answer all texts one after the other, by one client; the first once more before, since one that has just come has all to
-    learn."""
+    """Replay all texts in order with one client, after an untimed run of the first to warm up its estimates."""
     learnt = Experience(Estimates(Contention(), Contention()))
     milliseconds = processor = frames = 0.0
     for number, text in enumerate((texts[0], *texts)):
@@ -76,7 +75,7 @@ def _blocking(k: int, _: Experience) -> Blocking:
 
 
 def _drafters() -> DraftModelSource:
-    """Called in this thread, not in its own."""
+    """Load the embedded drafter. The simulation calls it directly rather than on its compute thread."""
     source = resolve(str(embedded.DRAFTER))
     return DraftModelSource(source, Span.load(source, range(source.num_layers)), ComputeThread("drafter"))
 

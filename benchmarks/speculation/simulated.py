@@ -1,7 +1,6 @@
-"""Every mode in virtual time, over a grid of swarms: the real session and policy, modelled stages, links and drafter.
+"""Simulate all modes on a grid of pipelines, with the real session and policy in virtual time.
 
-Milliseconds a committed token; after the slash, target nodes computed for nothing for each. No machine is measured, so the
-figures are the same everywhere.
+Cells show TPOT in ms and, after the slash, discarded target rows per committed token. Results do not depend on the machine.
 """
 
 import argparse
@@ -19,7 +18,7 @@ CELLS = {
     for stages, delay in ((1, 10), (4, 0.2), (4, 10), (4, 50), (8, 10))
     for kind, node in (("gpu", 0.25), ("cpu", 2.5))
 }
-"""Named by stages, one-way delay, and whether a node more costs a twentieth or a half of a launch."""
+"""The simulated pipelines, named by stage count, one-way delay and row cost (gpu: 1/20 of a frame's fixed cost; cpu: 1/2)."""
 
 
 async def main(arguments: Sequence[str]) -> None:

@@ -38,6 +38,6 @@ async def main() -> None:
 
 if __name__ == "__main__":
     try:
-        asyncio.run(cancelled_by_sigterm(main()))  # or the nodes that it has started would live on
+        asyncio.run(cancelled_by_sigterm(main()))  # so that SIGTERM also stops the node processes
     except asyncio.CancelledError:
         sys.exit(TERMINATED)

@@ -14,5 +14,5 @@ try:
         for question in QUESTIONS:
             result = client.generate(f"Question: {question}\nAnswer:", max_new_tokens=32, stop=["\nQuestion:"])
             print(f"{question}\n{result.text.strip()} ({result.stats.tokens_per_second:.0f} tokens/s)")
-except DsdError as error:  # it says whose fault it was, and what to do
+except DsdError as error:  # the message names the cause and what to do
     sys.exit(str(error))

@@ -1,6 +1,6 @@
 """Compare the accuracy of exact, adaptive and fixed-tolerance acceptance on the same problems.
 
-    python -m benchmarks.acceptance.adaptive [--problems N] [--gsm8k FILE] [--humaneval FILE] [--out DIR]
+    python -m benchmarks adaptive [--problems N] [--gsm8k FILE] [--humaneval FILE] [--out DIR]
 
 The embedded toy pair decodes greedily, in batches and without a network, with the core's acceptance rules at latency factor
 1. This reproduces linear streaming, whose output depends only on the drafter's top token after each committed prefix. Speed
@@ -92,7 +92,7 @@ class _Row:
         return self.text.is_done and self.pending is None
 
 
-class Writer:
+class BatchDecoder:
     """Decodes a batch greedily under one acceptance rule. Tokens that are rolled back stay in the KV cache, masked."""
 
     def __init__(self, target: Qwen3ForCausalLM, drafter: Qwen3ForCausalLM, rule: Rule) -> None:
@@ -117,7 +117,7 @@ class Writer:
             )
             self._decide(target, drafter, live, mask)
             going = [at for at, row in enumerate(live) if not row.is_done]
-            if 2 * len(going) <= len(live):  # Half of the work would be for nothing.
+            if 2 * len(going) <= len(live):  # Drop finished rows once they are half of the batch.
                 live, mask = [live[at] for at in going], mask[going]
                 for cache in caches:
                     cache.batch_select_indices(torch.tensor(going, dtype=torch.long))
@@ -144,17 +144,17 @@ class Writer:
             if waiting is None:
                 return None
             waiting.matched += 1
-            return self._weigh(text, waiting, mask)
+            return self._resolve(text, waiting, mask)
         if waiting is not None:
-            return self._weigh(text, waiting, mask, missed=True)
-        drift = self._forgiven(choice, draft, target, drafter, text.drift)
+            return self._resolve(text, waiting, mask, missed=True)
+        drift = self._relaxed_drift(choice, draft, target, drafter, text.drift)
         if drift is None:
             text.tokens.append(choice)
             return None
         text.tokens.append(draft)
-        return self._weigh(text, _Pending(len(text.tokens) - 1, choice, mask.numel(), drift), mask)
+        return self._resolve(text, _Pending(len(text.tokens) - 1, choice, mask.numel(), drift), mask)
 
-    def _weigh(self, text: Text, waiting: _Pending, mask: Tensor, *, missed: bool = False) -> _Pending | None:
+    def _resolve(self, text: Text, waiting: _Pending, mask: Tensor, *, missed: bool = False) -> _Pending | None:
         """Confirm or roll back a relaxed draft. Return it if the decision needs another position."""
         after = After.NOTHING if missed else After.END if text.is_done else After.AWAITED
         standing = stands(waiting.matched, after, self._rule.acceptance.window)
@@ -164,14 +164,14 @@ class Writer:
             text.relaxed += 1
             text.drift += waiting.drift
             text.largest = max(text.largest, waiting.drift)
-        else:  # Back to where it was, and the target's choice.
+        else:  # Roll back, and commit the target's choice instead.
             mask[waiting.column :] = 0
             text.drafts_right -= waiting.matched
             del text.tokens[waiting.length :]
             text.tokens.append(waiting.choice)
         return None
 
-    def _forgiven(self, choice: int, draft: int, target: Tensor, drafter: Tensor, drifted: float) -> float | None:
+    def _relaxed_drift(self, choice: int, draft: int, target: Tensor, drafter: Tensor, drifted: float) -> float | None:
         log_probs = target.log_softmax(-1)
         best = log_probs.topk(TOP)
         rows = zip(best.indices.tolist(), best.values.tolist(), strict=True)
@@ -180,8 +180,8 @@ class Writer:
         verdict = Verdict(TreeTokenId(1), TokenId(choice), top[0].score - top[1].score, top, entropy)
         confidence = float(drafter.softmax(-1)[draft])
         node = TreeToken(TreeTokenId(2), TreeTokenId(1), TokenId(draft), 0, confidence=confidence)
-        forgiven = self._rule.acceptance.forgive(verdict, [node], drifted)
-        return forgiven.drift if forgiven else None
+        relaxed = self._rule.acceptance.forgive(verdict, [node], drifted)
+        return relaxed.drift if relaxed else None
 
 
 @dataclass(frozen=True)
@@ -266,7 +266,7 @@ class Evaluation:
             texts = self._write(questions.prompts, rule)
             right = questions.right(questions.prompts, [str(self._tokenizer.decode(text.tokens)) for text in texts])
             if right is None:
-                raise UsageError(f"which answers to {questions.name} are right nobody can say; name GSM8K or HumanEval")
+                raise UsageError(f"{questions.name} cannot be scored; use a GSM8K or HumanEval file")
             if rule.name.startswith("exact"):
                 exact = texts, right
             assert exact is not None, "the exact rule comes first"
@@ -276,7 +276,7 @@ class Evaluation:
     def _write(self, prompts: Sequence[str], rule: Rule) -> list[Text]:
         encoded = [self._tokenizer.encode(text) for text in prompts]
         order = sorted(range(len(encoded)), key=lambda index: len(encoded[index]))
-        writer = Writer(self._target, self._drafter, rule)
+        writer = BatchDecoder(self._target, self._drafter, rule)
         written: dict[int, Text] = {}
         for start in range(0, len(order), BATCH):
             part = order[start : start + BATCH]
@@ -303,7 +303,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _printed(title: str, rows: list[Figures]) -> Table:
-    shares = ("right %", "relaxed %", "nats/token", "most nats", "speed by law")
+    shares = ("accepted %", "relaxed %", "nats/token", "max nats", "predicted speedup")
     table = Table("rule", *shares, "accuracy %", "lost", "95 % bound", "unchanged %", title=title)
     for row in rows:
         table.add_row(
@@ -326,7 +326,7 @@ def _plot(tables: dict[str, list[Figures]], path: Path) -> None:
             found = [row for row in rows if row.rule.startswith(kind) and "wrong" not in row.rule]
             axis.plot([row.speed for row in found], [row.accuracy for row in found], marker=marker, label=kind)
         axis.axhline(rows[0].accuracy, linewidth=0.8, linestyle=":", color="gray")
-        axis.set(title=title, xlabel="speed by the law, of exact", ylabel="accuracy %")
+        axis.set(title=title, xlabel="predicted speedup over exact", ylabel="accuracy %")
         axis.legend()
     figure.tight_layout()
     figure.savefig(path, dpi=120)
@@ -335,12 +335,12 @@ def _plot(tables: dict[str, list[Figures]], path: Path) -> None:
 
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--problems", type=int, default=2000, help="made-up word problems")
+    parser.add_argument("--problems", type=int, default=2000, help="number of synthetic word problems")
     parser.add_argument("--gsm8k", type=Path, help="JSON lines of questions and answers")
     parser.add_argument("--humaneval", type=Path, help="JSON lines of prompts")
-    parser.add_argument("--prompts", type=int, default=300, help="of each file at most")
-    parser.add_argument("--rules", nargs="*", help="of the table's rows, these alone")
-    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--prompts", type=int, default=300, help="maximum prompts per file")
+    parser.add_argument("--rules", nargs="*", help="rules to evaluate, by row name [default: all]")
+    parser.add_argument("--seed", type=int, default=1, help="seed of the synthetic problems")
     parser.add_argument("--out", type=Path, help="a directory for adaptive.json and adaptive.png")
     return parser.parse_args(arguments)
 

@@ -14,10 +14,10 @@ from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 
-from benchmarks.effort import Effort, numbers
 from benchmarks.emulation.linked_swarm import LinkedSwarm, linked_swarm
 from benchmarks.emulation.wrong_drafter import WrongDrafts
 from benchmarks.papers.communication import Traffic, traffic_table
+from benchmarks.workload import Workload, numbers
 from dsd_client.bench.acceptance_report import AcceptanceReport
 from dsd_client.bench.comparison import BLOCKING, LINEAR, OFF, STREAMING, Mode, compare
 from dsd_client.bench.questions import EvalSet, read_eval_set, synthetic_problems
@@ -30,33 +30,33 @@ from dsd_core.model.compute_thread import ComputeThread
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
-    parser = Effort.parser(__doc__)
+    parser = Workload.parser(__doc__)
     parser.add_argument("--files", type=Path, nargs="*", default=[], help="JSON lines of prompts")
-    parser.add_argument("--stages", type=int, default=4, metavar="N")
-    parser.add_argument("--delays", type=numbers, default=[10, 0], metavar="MS,...", help="of one way")
-    parser.add_argument("--tolerances", type=numbers, default=[TOLERANCE_NATS], metavar="NATS,...")
-    parser.add_argument("--latency-factor", type=float, metavar="F", help="[default: as the latency says]")
-    parser.add_argument("--rivals", nargs="*", default=[], choices=("late", "fixed"), help="on linear streaming")
+    parser.add_argument("--stages", type=int, default=4, metavar="N", help="pipeline stages")
+    parser.add_argument("--delays", type=numbers, default=[10, 0], metavar="MS,...", help="one-way link delay")
+    parser.add_argument("--tolerances", type=numbers, default=[TOLERANCE_NATS], metavar="NATS,...", help="tolerances to test")
+    parser.add_argument("--latency-factor", type=float, metavar="F", help="fixed λ [default: derived from latency]")
+    parser.add_argument("--rivals", nargs="*", default=[], choices=("late", "fixed"), help="other acceptance rules to compare")
     given = parser.parse_args(arguments)
-    effort = Effort.parsed(given)
-    sets = [synthetic_problems(effort.prompts), *(read_eval_set(path, effort.prompts) for path in given.files)]
+    workload = Workload.parsed(given)
+    sets = [synthetic_problems(workload.prompts), *(read_eval_set(path, workload.prompts) for path in given.files)]
     modes = _modes(given.tolerances, given.latency_factor, given.rivals)
-    report = AcceptanceReport("adaptive_speed", f"The embedded pair, N = {given.stages}, {effort.prompts} prompts, greedy")
+    report = AcceptanceReport("adaptive_speed", f"The embedded pair, N = {given.stages}, {workload.prompts} prompts, greedy")
     traffic: dict[str, Traffic] = {}
     async with linked_swarm(given.stages) as linked:
         for delay in given.delays:
             await linked.links.set_delay(delay / 1e3)
             for questions in sets:
                 cell = f"{delay:g} ms, {questions.name}"
-                await _note(cell, report, effort, linked, questions, modes)
+                await _note(cell, report, workload, linked, questions, modes)
                 if delay:
                     traffic[cell] = Traffic.of(report.cells[cell], given.stages, delay)
         await linked.links.set_delay(given.delays[0] / 1e3)
         with closing(ComputeThread("drafter")) as thread:
             wrong = f"{given.delays[0]:g} ms, wrong drafter"
-            await _note(wrong, report, effort, linked, sets[0], modes, _wrong_drafter(thread))
+            await _note(wrong, report, workload, linked, sets[0], modes, _wrong_drafter(thread))
     report.details["traffic"] = {cell: asdict(found) for cell, found in traffic.items()}
-    effort.publish(report, traffic_table(traffic))
+    workload.publish(report, traffic_table(traffic))
 
 
 def _modes(tolerances: Sequence[float], factor: float | None, rivals: Sequence[str]) -> list[Mode]:
@@ -68,16 +68,16 @@ def _modes(tolerances: Sequence[float], factor: float | None, rivals: Sequence[s
 async def _note(
     cell: str,
     report: AcceptanceReport,
-    effort: Effort,
+    workload: Workload,
     linked: LinkedSwarm,
     questions: EvalSet,
     modes: Sequence[Mode],
     drafter: DrafterSource | None = None,
 ) -> None:
     async with Client(linked.swarm.joins, drafter=drafter) as client:
-        compared = await compare(client, effort.plan(questions.prompts, modes))
+        compared = await compare(client, workload.plan(questions.prompts, modes))
     report.questions[cell] = questions
-    effort.note(report, cell, compared)
+    workload.note(report, cell, compared)
 
 
 def _wrong_drafter(thread: ComputeThread) -> WrongDrafts:

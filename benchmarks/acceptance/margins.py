@@ -36,8 +36,8 @@ from dsd_core.model.interface import Model, Output, Span, TreeRows
 from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 
 TEXT_TOKENS = 512
-LARGEST_FRAME, CHECKED_FRAME = 16, 128
-BEGUN_TOKENS = 64
+MAX_FRAME, CHECKED_FRAME = 16, 128
+PREFILLED_TOKENS = 64
 """Tokens that each other session has prefilled before the claimant's session starts."""
 PERCENTILE = 99.99
 RULES = (
@@ -183,7 +183,7 @@ def _uneven(length: int, chance: Random) -> list[range]:
     """Split `length` positions into frames of random sizes, as speculation does."""
     frames = [range(0)]
     while frames[-1].stop < length:
-        frames.append(range(frames[-1].stop, min(length, frames[-1].stop + chance.randint(1, LARGEST_FRAME))))
+        frames.append(range(frames[-1].stop, min(length, frames[-1].stop + chance.randint(1, MAX_FRAME))))
     return frames[1:]
 
 
@@ -204,7 +204,7 @@ def _verdicts(
     """
     beside = [_Reader(span, other) for other in others]
     for other in beside:
-        _compute(span, [other.read(BEGUN_TOKENS)])
+        _compute(span, [other.read(PREFILLED_TOKENS)])
     reader, found = _Reader(span, text), [list[Verdict]() for _ in rules]
     try:
         for frame in frames:
@@ -248,12 +248,12 @@ def _compute(span: Span, batch: Sequence[TreeRows]) -> list[Output]:
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", default=str(embedded.TARGET))
-    parser.add_argument("--blocks", type=int, default=30_000, help="Of each column.")
-    parser.add_argument("--dtypes", nargs="+", help="fp32 and bf16, unless the model's file decides.")
-    parser.add_argument("--beside", type=int, nargs="+", default=[0], help="Sessions of others that the claimant computes for.")
-    parser.add_argument("--text", type=Path, help="A file to read instead of made-up problems.")
-    parser.add_argument("--context", type=int, default=TEXT_TOKENS, help="Tokens of each text.")
+    parser.add_argument("--model", default=str(embedded.TARGET), help="target model")
+    parser.add_argument("--blocks", type=int, default=30_000, help="Audit blocks per configuration.")
+    parser.add_argument("--dtypes", nargs="+", help="Dtypes to test [default: fp32 and bf16, or that of a GGUF file].")
+    parser.add_argument("--beside", type=int, nargs="+", default=[0], help="Other sessions in the claimant's batch.")
+    parser.add_argument("--text", type=Path, help="A text file to use instead of synthetic problems.")
+    parser.add_argument("--context", type=int, default=TEXT_TOKENS, help="Context length in tokens.")
     parser.add_argument("--out", type=Path, help="A directory for margins.json.")
     given = parser.parse_args(arguments)
     model = find_model(given.model)
@@ -276,21 +276,21 @@ def _pairs(model: Model) -> list[tuple[str, str]]:
 
 def _table(found: Sequence[Margins]) -> Table:
     columns = (f"{margins.dtype}\n{margins.devices}\nbeside {margins.beside}" for margins in found)
-    table = Table("", *columns, title="Honest against honest, nats")
+    table = Table("", *columns, title="Audits of honest nodes, nats")
     rows = {
         "blocks": [str(sum(margins.blocks.values())) for margins in found],
         **{level.name.lower(): [str(margins.blocks[level.name]) for margins in found] for level in Severity},
         "choices": [str(margins.choices) for margins in found],
-        "that differ": [str(margins.differing) for margins in found],
-        "at an edge of top-k or top-p": [str(margins.at_an_edge) for margins in found],
-        "left out": [str(margins.left_out) for margins in found],
-        f"behind, {PERCENTILE} %": [f"{margins.calibrated:.2g}" for margins in found],
-        "behind, at most": [f"{max(margins.behind):.2g}" for margins in found],
+        "disagreements": [str(margins.differing) for margins in found],
+        "at a top-k or top-p cutoff": [str(margins.at_an_edge) for margins in found],
+        "outside the top tokens": [str(margins.left_out) for margins in found],
+        f"score gap, {PERCENTILE} %": [f"{margins.calibrated:.2g}" for margins in found],
+        "score gap, max": [f"{max(margins.behind):.2g}" for margins in found],
         "d in use": [f"{margins.tolerance:g}" for margins in found],
-        "preferred, at most": [f"{max(margins.preferred, default=0):.2g}" for margins in found],
+        "claimant's margin, max": [f"{max(margins.preferred, default=0):.2g}" for margins in found],
         "near ties": [str(margins.near_ties) for margins in found],
-        "that differ and are none": [str(margins.uncounted) for margins in found],
-        "a near tie, in use": [f"{margins.near_tie:g}" for margins in found],
+        "disagreements outside near ties": [str(margins.uncounted) for margins in found],
+        "near-tie threshold in use": [f"{margins.near_tie:g}" for margins in found],
     }
     for name, cells in rows.items():
         table.add_row(name, *cells)

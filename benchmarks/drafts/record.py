@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
-from benchmarks.drafts.recall import beginning
+from benchmarks.drafts.replay import cache_factory
 from benchmarks.emulation.recorded import spread, write_recording
-from benchmarks.emulation.thoughts import Thoughts, Tokens, answers, rule_at
+from benchmarks.emulation.rejected_drafts import with_drafts
+from benchmarks.emulation.verdicts import Tokens, VerdictCache, generate, rule_at
 from benchmarks.emulation.virtual_time import SLACK
-from benchmarks.emulation.wrong_drafts import with_drafts
 from dsd_client.bench.questions import read_prompts
 from dsd_client.chat.history import ChatHistory
 from dsd_client.target_model import TargetModel
@@ -25,34 +25,34 @@ from dsd_core.backends.find import find_model
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lookahead.streaming import Experience
 
-AT_ONCE = 16
+BATCH_SIZE = 16
 """The number of completions that are decoded in one batch."""
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--file", type=Path, required=True, help="JSON lines of questions")
-    parser.add_argument("--out", type=Path, required=True, metavar="FILE")
-    parser.add_argument("--model", default="smollm2")
-    parser.add_argument("--prompts", type=int, default=40, metavar="N")
-    parser.add_argument("--tokens", type=int, default=160, metavar="N", help="of each answer, at most")
-    parser.add_argument("--temperature", type=float, default=0.0, metavar="T")
-    parser.add_argument("--drafts", type=int, default=0, metavar="N", help="think about those for N answers, a minute each")
+    parser.add_argument("--out", type=Path, required=True, metavar="FILE", help="recording to write")
+    parser.add_argument("--model", default="smollm2", help="target model")
+    parser.add_argument("--prompts", type=int, default=40, metavar="N", help="number of prompts")
+    parser.add_argument("--tokens", type=int, default=160, metavar="N", help="maximum new tokens per request")
+    parser.add_argument("--temperature", type=float, default=0.0, metavar="T", help="sampling temperature")
+    parser.add_argument("--drafts", type=int, default=0, metavar="N", help="record rejected drafts of N completions (slow)")
     given = parser.parse_args(arguments)
     target = TargetModel.load(given.model)
     prompts = [chat_prompt(target, question) for question in read_prompts(given.file, given.prompts)]
     span = find_model(given.model).runtime().load(range(target.shape.num_layers))
     recorded = []
     with closing(span):
-        for answer in answers(span, prompts, given.tokens, target.end_tokens, AT_ONCE, rule_at(given.temperature)):
+        for answer in generate(span, prompts, given.tokens, target.end_tokens, BATCH_SIZE, rule_at(given.temperature)):
             recorded.append(answer)
             write_recording(recorded, given.out)
-            await asyncio.sleep(0)  # Who ends the program is heard between two answers, and keeps what there is.
+            await asyncio.sleep(0)  # Allow cancellation between completions; the file is complete so far.
         if given.drafts:
-            thinker = Thoughts(span, max(len(answer.tokens) for answer in recorded) + SLACK)
-            memory, experience = beginning(given.model)(), Experience()
+            verdicts = VerdictCache(span, max(len(answer.tokens) for answer in recorded) + SLACK)
+            cache, experience = cache_factory(given.model)(), Experience()
             for answer in spread(recorded, given.drafts):
-                recorded[recorded.index(answer)] = with_drafts(answer, thinker, memory, experience)
+                recorded[recorded.index(answer)] = with_drafts(answer, verdicts, cache, experience)
                 write_recording(recorded, given.out)
                 await asyncio.sleep(0)
 

@@ -8,15 +8,15 @@ chat the prompt lacks the program, so only the caller's earlier completions can 
 
 import argparse
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.emulation.recorded import Thought
-from benchmarks.emulation.thinking_world import ThinkingWorld
-from benchmarks.emulation.thoughts import Tokens
-from benchmarks.emulation.virtual_time import Cell
+from benchmarks.drafts.replay import gpu_pipeline, replay
+from benchmarks.emulation.recorded import Trace
+from benchmarks.emulation.verdicts import Tokens
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding import stage_tree
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser
@@ -26,47 +26,39 @@ from dsd_core.decoding.ids import ROOT, TokenId
 from dsd_core.decoding.lookahead.best_tree import TreeAtATime
 from dsd_core.decoding.lookahead.policy import Blocking, FixedLength
 
-CELL = Cell(stages=3, delay=10, draft=0, launch=5, node=0.05)
-OURS = Path(stage_tree.__file__)
-ASKED, ASKED_AGAIN = "Write the program.", "Write it again, with one name changed."
+CELL = gpu_pipeline(10)
+DEFAULT_PROGRAM = Path(stage_tree.__file__)
+FIRST_PROMPT, SECOND_PROMPT = "Write the program.", "Write it again, with one name changed."
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--file", type=Path, default=OURS, help="[default: one of ours]")
-    parser.add_argument("--model", default="smollm2", help="whose tokens it is written in")
-    parser.add_argument("--nodes", type=int, default=32, metavar="N", help="drafts a frame")
+    parser.add_argument("--file", type=Path, default=DEFAULT_PROGRAM, help="Python file to generate [default: a DSD module]")
+    parser.add_argument("--model", default="smollm2", help="model whose tokenizer is used")
+    parser.add_argument("--nodes", type=int, default=32, metavar="N", help="draft tokens per frame")
     given = parser.parse_args(arguments)
     target, program = TargetModel.load(given.model), given.file.read_text()
-    first = _said(target, ASKED, program)
-    again = _said(target, ASKED_AGAIN, _edited(program))
-    in_the_same_chat = thought((*first.tokens, *again.prompt), again.answer)
-    table = Table("the second time", "lookup alone", "memory", "memory of lookup")
+    first = _tokenized(target, FIRST_PROMPT, program)
+    again = _tokenized(target, SECOND_PROMPT, _edited(program))
+    in_the_same_chat = confident_trace((*first.tokens, *again.prompt), again.answer)
+    table = Table("second request", "n-gram lookup", "draft cache", "ratio", title="Tokens per frame")
     for name, answer in {"in the same chat": in_the_same_chat, "in a new chat": again}.items():
-        looked_up, remembered = by_lookup(answer, given.nodes), from_memory(first, answer, given.nodes)
-        table.add_row(name, f"{looked_up:.1f}", f"{remembered:.1f}", f"{remembered / looked_up:.1f}")
+        looked_up, cached = by_lookup(answer, given.nodes), by_draft_cache(first, answer, given.nodes)
+        table.add_row(name, f"{looked_up:.1f}", f"{cached:.1f}", f"{cached / looked_up:.1f}")
     Console().print(table)
 
 
-def by_lookup(answer: Thought, nodes: int) -> float:
+def by_lookup(answer: Trace, nodes: int) -> float:
     """Return the tokens per frame that n-gram lookup achieves."""
-    policy, drafter = Blocking(FixedLength(nodes)), MultiStep(NgramGuesser())
-    world = ThinkingWorld(policy, CELL, dict(answer.after()).get, len(answer.tokens), None, drafter=drafter)
-    return _tokens_a_frame(world, answer)
+    policy, drafter = partial(Blocking, FixedLength(nodes)), MultiStep(NgramGuesser())
+    return replay(policy, CELL, [answer], None, drafter=drafter, until_it_repeats=False).tokens_per_frame
 
 
-def from_memory(first: Thought, answer: Thought, nodes: int) -> float:
+def by_draft_cache(first: Trace, answer: Trace, nodes: int) -> float:
     """Return the tokens per frame that a draft cache achieves after it has seen `first`."""
-    memory, figure = DraftCache(), 0.0
-    for each in (first, answer):
-        world = ThinkingWorld(TreeAtATime(nodes), CELL, dict(each.after()).get, len(each.tokens), memory)
-        figure = _tokens_a_frame(world, each)
-    return figure
-
-
-def _tokens_a_frame(world: ThinkingWorld, answer: Thought) -> float:
-    said = world.answer(answer.prompt, len(answer.answer), until_it_repeats=False)
-    return (len(said.tokens) - 1) / said.frames
+    policy, cache = partial(TreeAtATime, nodes), DraftCache()
+    replay(policy, CELL, [first], cache, until_it_repeats=False)
+    return replay(policy, CELL, [answer], cache, until_it_repeats=False).tokens_per_frame
 
 
 def _edited(program: str) -> str:
@@ -77,12 +69,12 @@ def _edited(program: str) -> str:
     return "".join(lines)
 
 
-def _said(target: TargetModel, prompt: str, answer: str) -> Thought:
-    asked, said = (tuple(map(TokenId, target.encode(text))) for text in (prompt, answer))
-    return thought(asked, said)
+def _tokenized(target: TargetModel, prompt: str, answer: str) -> Trace:
+    prompt_ids, answer_ids = (tuple(map(TokenId, target.encode(text))) for text in (prompt, answer))
+    return confident_trace(prompt_ids, answer_ids)
 
 
-def thought(prompt: Tokens, answer: Tokens) -> Thought:
+def confident_trace(prompt: Tokens, answer: Tokens) -> Trace:
     """Build the trace of a target that is confident of every token."""
     sure = (Verdict(ROOT, token, 1.0, (Candidate(token, -0.1, -0.1),), 0.1) for token in answer)
-    return Thought(prompt, answer, tuple(sure))
+    return Trace(prompt, answer, tuple(sure))

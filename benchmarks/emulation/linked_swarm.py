@@ -6,9 +6,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.emulation.link_process import LinkProcess
-from benchmarks.emulation.waiting_drafter import WaitingDrafts
-from benchmarks.emulation.waiting_model import Agreement, WaitingModel
-from benchmarks.emulation.waiting_span import StageTime
+from benchmarks.emulation.sleeping_drafter import SleepingDrafts
+from benchmarks.emulation.sleeping_model import Agreement, SleepingModel
+from benchmarks.emulation.sleeping_span import StageTime
+from benchmarks.workload import Workload
+from dsd_client.bench.comparison import MODES, Comparison, Mode, compare
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core import embedded
 from dsd_core.backends.find import find_model
@@ -46,7 +49,7 @@ async def linked_swarm(
 
 
 @asynccontextmanager
-async def waiting_swarm(
+async def sleeping_swarm(
     stages: int,
     time: StageTime,
     *,
@@ -57,21 +60,30 @@ async def waiting_swarm(
 ) -> AsyncIterator[LinkedSwarm]:
     """Start a linked swarm of nodes that sleep instead of computing.
 
-    They follow `texts` if given (see RecordedModel). `more` holds further options for benchmarks/emulation/waiting_node.py.
+    They follow `texts` if given (see RecordedModel). `more` holds further options for benchmarks/emulation/sleeping_node.py.
     """
     options = ["--frame-ms", f"{time.frame * 1e3}", "--node-ms", f"{time.node * 1e3}", "--text-seed", f"{TEXT_SEED}", *more]
     if texts is not None:
         options += ["--texts", str(texts)]
-    program = "benchmarks.emulation.waiting_node"
+    program = "benchmarks.emulation.sleeping_node"
     async with linked_swarm(stages, lanes=lanes, model=model, options=options, program=program) as linked:
         yield linked
 
 
-def waiting_drafts(agreement: Agreement, step_seconds: float) -> WaitingDrafts:
-    """Return a drafter source that matches the target of `waiting_swarm`."""
-    return WaitingDrafts(WaitingModel(TEXT_SEED, resolve(str(embedded.TARGET)).vocab_size), agreement, step_seconds)
+def sleeping_drafts(agreement: Agreement, step_seconds: float) -> SleepingDrafts:
+    """Return a drafter source that matches the target of `sleeping_swarm`."""
+    return SleepingDrafts(SleepingModel(TEXT_SEED, resolve(str(embedded.TARGET)).vocab_size), agreement, step_seconds)
 
 
-def waiting_prompts(count: int) -> list[list[int]]:
+def sleeping_prompts(count: int) -> list[list[int]]:
     """Return short prompts that each lead to a different completion."""
     return [[100 + number, 200, 300] for number in range(count)]
+
+
+async def compare_at(
+    linked: LinkedSwarm, delay_ms: float, drafts: SleepingDrafts, workload: Workload, modes: Sequence[Mode] = MODES
+) -> Comparison:
+    """Set the one-way delay of a sleeping swarm and compare decoding modes with a fresh client."""
+    await linked.links.set_delay(delay_ms / 1e3)
+    async with Client(linked.swarm.joins, drafter=drafts) as client:
+        return await compare(client, workload.plan(sleeping_prompts(workload.prompts), modes))

@@ -33,46 +33,46 @@ class Text:
 
 
 @dataclass(frozen=True)
-class WrongDraft:
+class RejectedDraft:
     """Draft tokens that diverge from a completion after `offset` tokens, and the target's verdict after them."""
 
-    said: int
+    offset: int
     tokens: tuple[TokenId, ...]
     verdict: Verdict
 
 
 @dataclass(frozen=True)
-class Thought(Text):
+class Trace(Text):
     """A recorded completion with the target's verdict at each position."""
 
     verdicts: tuple[Verdict, ...]
-    drafts: tuple[WrongDraft, ...] = ()
+    drafts: tuple[RejectedDraft, ...] = ()
 
     @classmethod
-    def parse(cls, line: str) -> "Thought":
-        said = json.loads(line)
-        entropies = said.get("entropy") or [0.0] * len(said["answer"])
-        known = zip(said["answer"], said["top"], said["log_probs"], entropies, strict=True)
+    def parse(cls, line: str) -> "Trace":
+        fields = json.loads(line)
+        entropies = fields.get("entropy") or [0.0] * len(fields["answer"])
+        known = zip(fields["answer"], fields["top"], fields["log_probs"], entropies, strict=True)
         drafts = [
-            WrongDraft(count, tuple(tokens), _verdict(top[0], top, log_probs, 0.0))
-            for count, tokens, top, log_probs in said.get("drafts", ())
+            RejectedDraft(count, tuple(tokens), _verdict(top[0], top, log_probs, 0.0))
+            for count, tokens, top, log_probs in fields.get("drafts", ())
         ]
-        return cls(tuple(said["prompt"]), tuple(said["answer"]), tuple(_verdict(*each) for each in known), tuple(drafts))
+        return cls(tuple(fields["prompt"]), tuple(fields["answer"]), tuple(_verdict(*each) for each in known), tuple(drafts))
 
     def line(self) -> str:
         """Serialize the trace as one line of a recording."""
         best = list(map(_best, self.verdicts))
-        said = {
+        fields = {
             "prompt": self.prompt,
             "answer": self.answer,
             "top": [tokens for tokens, _ in best],
             "log_probs": [log_probs for _, log_probs in best],
             "entropy": [round(verdict.entropy or 0.0, 3) for verdict in self.verdicts],
-            "drafts": [[draft.said, draft.tokens, *_best(draft.verdict)] for draft in self.drafts],
+            "drafts": [[draft.offset, draft.tokens, *_best(draft.verdict)] for draft in self.drafts],
         }
-        return json.dumps(said, separators=(",", ":"))
+        return json.dumps(fields, separators=(",", ":"))
 
-    def ended_by(self, token: TokenId) -> "Thought":
+    def ended_by(self, token: TokenId) -> "Trace":
         """Return the trace ending in `token`, which is appended if the recording stopped before the target did."""
         if self.answer[-1] == token:
             return self
@@ -95,9 +95,9 @@ def _verdict(choice: TokenId, top: Sequence[TokenId], log_probs: Sequence[float]
     return Verdict(ROOT, choice, margin, best, entropy)
 
 
-def read_recording(file: Path) -> list[Thought]:
+def read_recording(file: Path) -> list[Trace]:
     """Read a recording, skipping one-token completions, which have no decode step."""
-    answers = map(Thought.parse, file.read_text().splitlines())
+    answers = map(Trace.parse, file.read_text().splitlines())
     return [answer for answer in answers if len(answer.answer) > 1]
 
 
@@ -106,14 +106,14 @@ def spread(items: Sequence[Item], count: int) -> list[Item]:
     return list(items[:: max(1, len(items) // count)][:count])
 
 
-def write_recording(answers: Iterable[Thought], file: Path) -> None:
+def write_recording(answers: Iterable[Trace], file: Path) -> None:
     """Write traces to a JSON Lines file."""
     file.write_text("".join(f"{answer.line()}\n" for answer in answers))
 
 
 def recorded(prompts: Sequence[str], tokens: int) -> list[Text]:
     """Return the embedded target's greedy completions of at most `tokens` tokens."""
-    from dsd_training.continuations import continuations  # torch's models, which nodes that only wait do without
+    from dsd_training.continuations import continuations  # a slow import that sleeping nodes do not need
     from dsd_training.shapes import load_model
 
     target = TargetModel.load(str(embedded.TARGET))

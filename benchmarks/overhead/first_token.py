@@ -19,7 +19,7 @@ from rich.table import Table
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-from benchmarks.rivals.reference import Reference
+from benchmarks.baselines.reference import Reference
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core import embedded
@@ -32,11 +32,11 @@ Pair = tuple[float, float]
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--model", default=str(embedded.TARGET))
-    parser.add_argument("--nodes", type=int, nargs="+", default=[1, 2, 4])
-    parser.add_argument("--words", type=int, nargs="+", default=[24, 240], help="of the prompts")
-    parser.add_argument("--repeats", type=int, default=20)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", default=str(embedded.TARGET), help="target model")
+    parser.add_argument("--nodes", type=int, nargs="+", default=[1, 2, 4], help="node counts")
+    parser.add_argument("--words", type=int, nargs="+", default=[24, 240], help="prompt lengths in words")
+    parser.add_argument("--repeats", type=int, default=20, help="runs per measurement")
     given = parser.parse_args(arguments)
     reference = Reference(resolve(given.model))
     taken = {count: await _beside(reference, given.model, count, given.words, given.repeats) for count in given.nodes}
@@ -48,10 +48,10 @@ async def _beside(reference: Reference, model: str, nodes: int, words: Sequence[
     """Return the TTFTs of transformers and of a swarm of `nodes` nodes, by prompt length in words."""
     layers = spans(resolve(model).num_layers, nodes)
     async with LocalSwarm(model, layers, threads=1) as swarm, Client(swarm.joins, model) as client:
-        return {count: await _in_turns(reference, client, count, repeats) for count in words}
+        return {count: await _interleaved(reference, client, count, repeats) for count in words}
 
 
-async def _in_turns(reference: Reference, client: Client, words: int, repeats: int) -> Pair:
+async def _interleaved(reference: Reference, client: Client, words: int, repeats: int) -> Pair:
     taken: list[tuple[float, float]] = []
     for repeat in range(-1, repeats):
         prompt = _prompt(words, repeat)
@@ -72,8 +72,8 @@ def _prompt(words: int, repeat: int) -> str:
 
 
 def _print(words: int, taken: Mapping[int, Pair]) -> None:
-    columns = ("nodes", "transformers p50, ms", "first token p50, ms", "of transformers (goal 1.2)")
-    table = Table(*columns, title=f"a prompt of {words} words")
+    columns = ("nodes", "transformers p50, ms", "DSD p50, ms", "ratio")
+    table = Table(*columns, title=f"TTFT, {words}-word prompt")
     for nodes, (alone, swarm) in taken.items():
         table.add_row(str(nodes), f"{1e3 * alone:.1f}", f"{1e3 * swarm:.1f}", f"{swarm / alone:.2f}")
     Console().print(table)

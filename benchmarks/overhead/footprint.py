@@ -1,6 +1,6 @@
 """Measure a node's memory beyond its weights and KV cache, and the start-up time of the commands.
 
-    python -m benchmarks.overhead.footprint [--model DIR] [--positions N]
+    python -m benchmarks footprint [--model DIR] [--positions N]
 
 Linux only: resident memory is read from /proc.
 """
@@ -17,7 +17,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.overhead.processor_time import processor_seconds
+from benchmarks.overhead.cpu_time import cpu_seconds
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.lane_link import LaneLink
@@ -38,9 +38,9 @@ TIDY_SECONDS = 2.0
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--model", default=str(embedded.TARGET))
-    parser.add_argument("--positions", type=int, default=4096)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", default=str(embedded.TARGET), help="target model")
+    parser.add_argument("--positions", type=int, default=4096, help="context length per session, in tokens")
     given = parser.parse_args(arguments)
     console = Console()
     console.print(await _memory(given.model, given.positions))
@@ -57,7 +57,7 @@ async def _memory(model: str, positions: int) -> Table:
     async with LocalSwarm(model, [f"0:{source.num_layers}"], threads=1) as swarm:
         pid = swarm.nodes[0].pid
         peers = Swarm(Seeds.parse(swarm.joins), Secure.from_data_dir(None))
-        # Once before, so that what torch allocates for itself when it first computes is not counted as a session's.
+        # Warm up, so that PyTorch's one-time allocations are not attributed to a session.
         await (await _full_session(peers, source, positions)).close()
         await asyncio.sleep(TIDY_SECONDS)
         ready = _resident(pid)
@@ -71,11 +71,11 @@ async def _memory(model: str, positions: int) -> Table:
     table = Table("", "MiB", title=f"Resident memory of a node, {source.num_layers} layers, fp32")
     rows = {
         "an empty torch process": empty,
-        "a node that has served": ready,
+        "an idle node after warm-up": ready,
         "its weights": weights,
-        "over both (at most 200)": ready - empty - weights,
-        f"a session of {positions} positions reserves": reservation,
-        f"{SESSIONS} full sessions took, each": (busy - ready) // SESSIONS,
+        "overhead beyond both": ready - empty - weights,
+        f"KV cache for {positions} tokens": reservation,
+        f"per session, with {SESSIONS} full sessions": (busy - ready) // SESSIONS,
         "left after closing them": after - ready,
     }
     for name, size in rows.items():
@@ -111,7 +111,7 @@ def _resident(pid: int) -> int:
 
 
 def _help() -> Table:
-    table = Table("command", "seconds", title="--help, median of 7 (at most 0.3)")
+    table = Table("command", "seconds", title="--help, median of 7")
     for command in ("dsd_client", "dsd_node"):
         table.add_row(command.replace("_", "-"), f"{statistics.median(_seconds(command) for _ in range(7)):.2f}")
     return table
@@ -125,14 +125,14 @@ def _seconds(module: str) -> float:
 
 async def _chat() -> Table:
     """Measure the time from starting `dsd-client chat` until it responds to /model."""
-    table = Table("", "seconds", title="dsd-client chat, the embedded pair, median of 5 (at most 5)")
+    table = Table("", "seconds", title="dsd-client chat, the embedded pair, median of 5")
     async with LocalSwarm(str(embedded.TARGET), spans(8, 2), threads=1) as swarm:
         joins = [word for join in swarm.joins for word in ("--join", join)]
         command = [sys.executable, "-m", "dsd_client", "chat", *joins]
         taken = [await asyncio.to_thread(_until_answered, command) for _ in range(5)]
     wall, processor = (statistics.median(each) for each in zip(*taken, strict=True))
     table.add_row("ready", f"{wall:.2f}")
-    table.add_row("processor time until then", f"{processor:.2f}")
+    table.add_row("CPU time until then", f"{processor:.2f}")
     return table
 
 
@@ -147,7 +147,7 @@ def _until_answered(command: Sequence[str]) -> tuple[float, float]:
         chat.stdin.flush()
         while "embedded" not in (line := chat.stderr.readline()):
             assert line, "the chat has ended"
-        taken = time.perf_counter() - started, processor_seconds(chat.pid)
+        taken = time.perf_counter() - started, cpu_seconds(chat.pid)
         chat.stdin.close()
     return taken
 

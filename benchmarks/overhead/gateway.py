@@ -24,7 +24,7 @@ from rich.table import Table
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-from benchmarks.overhead.processor_time import processor_seconds
+from benchmarks.overhead.cpu_time import cpu_seconds
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core import embedded
@@ -35,22 +35,22 @@ SDK, HTTP, OPENAI = "SDK", "gateway, HTTP", "gateway, OpenAI's client"
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Timing:
     """The TTFT and throughput of one request, as seen by the caller."""
 
     first_seconds: float
     tokens_per_second: float
 
 
-Asker = Callable[[str, int], Awaitable[Answer]]
+Requester = Callable[[str, int], Awaitable[Timing]]
 """A function that times one request, given its prompt and token limit."""
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tokens", type=int, default=64)
-    parser.add_argument("--repeats", type=int, default=30)
-    parser.add_argument("--speculation", default="streaming")
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--tokens", type=int, default=64, help="new tokens per request")
+    parser.add_argument("--repeats", type=int, default=30, help="runs per measurement")
+    parser.add_argument("--speculation", default="streaming", help="speculation mode")
     given = parser.parse_args(arguments)
     async with (
         LocalSwarm(str(embedded.TARGET), spans(LAYERS, NODES), threads=1) as swarm,
@@ -58,24 +58,24 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         gateway(swarm.joins, "--speculation", given.speculation) as url,
         _openai(url) as of_openai,
     ):
-        askers = {SDK: _of_sdk(client, given.speculation), HTTP: _of_http(url), OPENAI: of_openai}
-        _print(await _in_turns(askers, given.tokens, given.repeats))
+        requesters = {SDK: _of_sdk(client, given.speculation), HTTP: _of_http(url), OPENAI: of_openai}
+        _print(await _interleaved(requesters, given.tokens, given.repeats))
     await _alone(given.tokens, 10 * given.repeats)
 
 
-async def _in_turns(askers: dict[str, Asker], tokens: int, repeats: int) -> dict[str, list[Answer]]:
-    answers: dict[str, list[Answer]] = {name: [] for name in askers}
-    names = list(askers)
+async def _interleaved(requesters: dict[str, Requester], tokens: int, repeats: int) -> dict[str, list[Timing]]:
+    timings: dict[str, list[Timing]] = {name: [] for name in requesters}
+    names = list(requesters)
     for repeat in range(-1, repeats):
         names = [*names[1:], names[0]]
         for name in names:
-            answer = await askers[name](PROMPT.format(12 + repeat), tokens)
+            timing = await requesters[name](PROMPT.format(12 + repeat), tokens)
             if repeat >= 0:  # the first warms all of them up
-                answers[name].append(answer)
-    return answers
+                timings[name].append(timing)
+    return timings
 
 
-# -- whom to ask ---------------------------------------------------------------------------------------------------------
+# -- clients --- ---------------------------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
@@ -93,21 +93,21 @@ async def gateway(joins: Sequence[str], *options: str) -> AsyncIterator[str]:
         await process.wait()
 
 
-def _of_sdk(client: Client, speculation: str) -> Asker:
-    async def ask(prompt: str, tokens: int) -> Answer:
+def _of_sdk(client: Client, speculation: str) -> Requester:
+    async def ask(prompt: str, tokens: int) -> Timing:
         started, first, count = time.perf_counter(), 0.0, 0
         async for chunk in client.stream(prompt, max_new_tokens=tokens, speculation=speculation):
             first = first or time.perf_counter()
             count += len(chunk.tokens)
-        return _answer(started, first, count)
+        return _timing(started, first, count)
 
     return ask
 
 
-def _of_http(url: str) -> Asker:
+def _of_http(url: str) -> Requester:
     host, _, port = url.removeprefix("http://").partition(":")
 
-    async def ask(prompt: str, tokens: int) -> Answer:
+    async def ask(prompt: str, tokens: int) -> Timing:
         started, first, count = time.perf_counter(), 0.0, 0
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(_request(prompt, tokens))
@@ -117,8 +117,8 @@ def _of_http(url: str) -> Asker:
                 count = (json.loads(line[6:]).get("usage") or {}).get("completion_tokens", count)
         writer.close()
         if not count:
-            raise RuntimeError("the gateway has answered with an error; it says above which")
-        return _answer(started, first, count)
+            raise RuntimeError("the gateway returned an error; see its log above")
+        return _timing(started, first, count)
 
     return ask
 
@@ -131,10 +131,10 @@ def _request(prompt: str, tokens: int) -> bytes:
 
 
 @asynccontextmanager
-async def _openai(url: str) -> AsyncIterator[Asker]:
+async def _openai(url: str) -> AsyncIterator[Requester]:
     async with AsyncOpenAI(base_url=f"{url}/v1", api_key="none") as openai:
 
-        async def ask(prompt: str, tokens: int) -> Answer:
+        async def ask(prompt: str, tokens: int) -> Timing:
             started, first, count = time.perf_counter(), 0.0, 0
             stream = await openai.completions.create(
                 model="dsd-embedded", prompt=prompt, max_tokens=tokens, stream=True, stream_options={"include_usage": True}
@@ -142,13 +142,13 @@ async def _openai(url: str) -> AsyncIterator[Asker]:
             async for chunk in stream:
                 first = first or time.perf_counter()
                 count = chunk.usage.completion_tokens if chunk.usage else count
-            return _answer(started, first, count)
+            return _timing(started, first, count)
 
         yield ask
 
 
-def _answer(started: float, first: float, tokens: int) -> Answer:
-    return Answer(first - started, tokens / (time.perf_counter() - started))
+def _timing(started: float, first: float, tokens: int) -> Timing:
+    return Timing(first - started, tokens / (time.perf_counter() - started))
 
 
 # -- the gateway alone -----------------------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ def _answer(started: float, first: float, tokens: int) -> Answer:
 
 async def _alone(tokens: int, repeats: int) -> None:
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "benchmarks.overhead.ready_gateway", stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
+        sys.executable, "-m", "benchmarks.overhead.stub_gateway", stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
     )
     assert process.stdin is not None
     assert process.stdout is not None
@@ -171,32 +171,32 @@ async def _alone(tokens: int, repeats: int) -> None:
     _print_alone(few, (many - few) / max(1, tokens - 1), first)
 
 
-async def _cost(pid: int, ask: Asker, tokens: int, repeats: int) -> tuple[float, float]:
+async def _cost(pid: int, ask: Requester, tokens: int, repeats: int) -> tuple[float, float]:
     """Return the gateway's CPU seconds per request and the median TTFT in seconds."""
-    before = processor_seconds(pid)
-    answers = [await ask(PROMPT.format(repeat), tokens) for repeat in range(repeats)]
-    spent = (processor_seconds(pid) - before) / repeats
-    return spent, statistics.median(answer.first_seconds for answer in answers)
+    before = cpu_seconds(pid)
+    timings = [await ask(PROMPT.format(repeat), tokens) for repeat in range(repeats)]
+    spent = (cpu_seconds(pid) - before) / repeats
+    return spent, statistics.median(timing.first_seconds for timing in timings)
 
 
 # -- tables ----------------------------------------------------------------------------------------------------------------
 
 
-def _print(answers: dict[str, list[Answer]]) -> None:
-    table = Table("", "first token p50, ms", "added (goal 5)", "tokens/s p50", "(goal -3%)", title="On the same nodes")
-    firsts = {name: 1000 * statistics.median(answer.first_seconds for answer in of) for name, of in answers.items()}
-    rates = {name: statistics.median(answer.tokens_per_second for answer in of) for name, of in answers.items()}
-    for name in answers:
+def _print(timings: dict[str, list[Timing]]) -> None:
+    table = Table("", "TTFT p50, ms", "added, ms", "tokens/s p50", "change", title="On the same nodes")
+    firsts = {name: 1000 * statistics.median(timing.first_seconds for timing in of) for name, of in timings.items()}
+    rates = {name: statistics.median(timing.tokens_per_second for timing in of) for name, of in timings.items()}
+    for name in timings:
         added, change = firsts[name] - firsts[SDK], rates[name] / rates[SDK] - 1
         table.add_row(name, f"{firsts[name]:.1f}", f"{added:+.1f}", f"{rates[name]:.1f}", f"{change:+.1%}")
     Console().print(table)
 
 
 def _print_alone(request: float, chunk: float, first: float) -> None:
-    table = Table("", "", title="A gateway whose answers are there")
-    table.add_row("processor time a request of one token, ms", f"{1e3 * request:.2f}")
-    table.add_row("processor time for each further chunk, µs", f"{1e6 * chunk:.0f}")
-    table.add_row("first token p50, ms", f"{1e3 * first:.2f}")
+    table = Table("", "", title="Gateway with a stub client")
+    table.add_row("CPU time per one-token request, ms", f"{1e3 * request:.2f}")
+    table.add_row("CPU time for each further chunk, µs", f"{1e6 * chunk:.0f}")
+    table.add_row("TTFT p50, ms", f"{1e3 * first:.2f}")
     Console().print(table)
 
 

@@ -19,9 +19,9 @@ from dsd_core.address import Address
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=200)
+    parser.add_argument("--rounds", type=int, default=200, help="round trips per delay")
     given = parser.parse_args(arguments)
-    table = Table("delay ms", "p50 ms over it", "p95", title=f"One way over a link, {given.rounds} rounds of 512 bytes")
+    table = Table("delay ms", "excess p50, ms", "p95", title=f"One way over a link, {given.rounds} rounds of 512 bytes")
     async with LinkProcess(1) as links:
         target = links.targets[0]
         async with await asyncio.start_server(_echo, target.host, target.port):
@@ -33,7 +33,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 async def _echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with suppress(ConnectionResetError):  # whoever measures has what he wants
+    with suppress(ConnectionResetError):  # the client disconnects when it is done
         while data := await reader.read(1 << 16):
             writer.write(data)
     writer.close()

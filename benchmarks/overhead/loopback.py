@@ -1,6 +1,6 @@
 """Compare plain decoding by nodes on loopback with transformers' `generate` on the same model.
 
-    python -m benchmarks.overhead.loopback [--model DIR] [--tokens N] [--repeats N]
+    python -m benchmarks loopback [--model DIR] [--tokens N] [--repeats N]
 
 Each row is the median of `--repeats` interleaved runs, so that noise affects all rows. Every process computes on one thread.
 """
@@ -18,7 +18,7 @@ from rich.table import Table
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-from benchmarks.rivals.reference import Reference
+from benchmarks.baselines.reference import Reference
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.peers.swarm import Swarm
@@ -48,10 +48,10 @@ class Transport:
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--model", default=str(embedded.TARGET))
-    parser.add_argument("--tokens", type=int, default=128)
-    parser.add_argument("--repeats", type=int, default=5)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", default=str(embedded.TARGET), help="target model")
+    parser.add_argument("--tokens", type=int, default=128, help="new tokens per request")
+    parser.add_argument("--repeats", type=int, default=5, help="runs per measurement")
     given = parser.parse_args(arguments)
     source = resolve(given.model)
     reference = Reference(source)
@@ -104,10 +104,10 @@ async def _transport(swarm: LocalSwarm, source: ModelSource, rounds: int = 300) 
 
 def _print(rates: dict[str, list[float]], transports: dict[int, Transport]) -> None:
     reference = statistics.median(rates["transformers generate"])
-    speed = Table("fp32, one thread", "tokens/s", "of generate", title="Plain decoding on loopback")
+    speed = Table("fp32, one thread", "tokens/s", "ratio", title="Plain decoding on loopback")
     for name, values in rates.items():
         speed.add_row(name, f"{statistics.median(values):.1f}", f"{statistics.median(values) / reference:.2f}")
-    hops = Table("nodes", "p50 ms", "p90 ms", "bytes a node sent", "bytes a verdict", title="Transport a hop")
+    hops = Table("nodes", "p50 ms", "p90 ms", "bytes/frame", "bytes/verdict", title="Transport per hop")
     for count, hop in transports.items():
         row = (f"{hop.p50_ms:.2f}", f"{hop.p90_ms:.2f}", f"{hop.sent_bytes:.0f}", f"{hop.received_bytes:.0f}")
         hops.add_row(str(count), *row)

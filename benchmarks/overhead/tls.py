@@ -1,6 +1,6 @@
 """Measure the cost of TLS by alternating the same request between nodes with and without it.
 
-    python -m benchmarks.overhead.tls [--model DIR] [--tokens N] [--repeats N] [--stages N]
+    python -m benchmarks tls [--model DIR] [--tokens N] [--repeats N] [--stages N]
 
 Plain decoding sends one frame per token, which is the worst case for per-message overhead.
 """
@@ -26,10 +26,10 @@ SECURE, PLAIN = "mutual TLS", "--insecure-loopback"
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", default=str(embedded.TARGET))
-    parser.add_argument("--tokens", type=int, default=128)
-    parser.add_argument("--repeats", type=int, default=9)
-    parser.add_argument("--stages", type=int, default=4)
+    parser.add_argument("--model", default=str(embedded.TARGET), help="target model")
+    parser.add_argument("--tokens", type=int, default=128, help="new tokens per request")
+    parser.add_argument("--repeats", type=int, default=9, help="runs per measurement")
+    parser.add_argument("--stages", type=int, default=4, help="pipeline stages")
     given = parser.parse_args(arguments)
     rates: dict[str, list[float]] = {SECURE: [], PLAIN: []}
     layers = spans(resolve(given.model).num_layers, given.stages)

@@ -14,13 +14,12 @@ from dataclasses import asdict, dataclass
 
 from rich.table import Table
 
-from benchmarks.effort import Effort, numbers
-from benchmarks.emulation.linked_swarm import waiting_drafts, waiting_prompts, waiting_swarm
-from benchmarks.emulation.waiting_model import Agreement
-from benchmarks.emulation.waiting_span import StageTime
-from dsd_client.bench.comparison import BLOCKING, OFF, Comparison, compare
+from benchmarks.emulation.linked_swarm import compare_at, sleeping_drafts, sleeping_swarm
+from benchmarks.emulation.sleeping_model import Agreement
+from benchmarks.emulation.sleeping_span import StageTime
+from benchmarks.workload import Workload, numbers
+from dsd_client.bench.comparison import BLOCKING, OFF, Comparison
 from dsd_client.bench.report import ComparisonReport
-from dsd_client.client import Client
 
 TRAVERSAL_MS = 2.0
 STEP_MS = 0.5
@@ -55,32 +54,30 @@ class Traffic:
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
-    parser = Effort.parser(__doc__)
-    parser.add_argument("--stages", type=numbers, default=[3, 5, 8], metavar="N,...")
-    parser.add_argument("--ratios", type=numbers, default=[1, 3, 10, 20], metavar="R,...", help="t1 / t0")
-    parser.add_argument("--rate", type=float, default=0.8, metavar="P", help="share of first candidates that are right")
+    parser = Workload.parser(__doc__)
+    parser.add_argument("--stages", type=numbers, default=[3, 5, 8], metavar="N,...", help="pipeline stages")
+    parser.add_argument("--ratios", type=numbers, default=[1, 3, 10, 20], metavar="R,...", help="link delay over compute time")
+    parser.add_argument("--rate", type=float, default=0.8, metavar="P", help="acceptance rate of the first candidate")
     parser.set_defaults(lookahead=PAPERS_LOOKAHEAD)
     given = parser.parse_args(arguments)
-    effort, drafts = Effort.parsed(given), waiting_drafts(Agreement(given.rate), STEP_MS / 1e3)
-    report = ComparisonReport("communication", f"Blocks of {effort.lookahead}, t0 = {TRAVERSAL_MS:g} ms")
+    workload, drafts = Workload.parsed(given), sleeping_drafts(Agreement(given.rate), STEP_MS / 1e3)
+    report = ComparisonReport("communication", f"Blocks of {workload.lookahead}, t0 = {TRAVERSAL_MS:g} ms")
     traffic: dict[str, Traffic] = {}
     for stages in map(int, given.stages):
-        async with waiting_swarm(stages, StageTime(TRAVERSAL_MS / stages / 1e3, 0.0)) as linked:
+        async with sleeping_swarm(stages, StageTime(TRAVERSAL_MS / stages / 1e3, 0.0)) as linked:
             for ratio in given.ratios:
                 cell, delay = f"N={stages}, t1 = {ratio:g} t0", ratio * TRAVERSAL_MS
-                await linked.links.set_delay(delay / 1e3)
-                async with Client(linked.swarm.joins, drafter=drafts) as client:
-                    compared = await compare(client, effort.plan(waiting_prompts(effort.prompts), (OFF, BLOCKING)))
+                compared = await compare_at(linked, delay, drafts, workload, (OFF, BLOCKING))
                 traffic[cell] = Traffic.of(compared, stages, delay)
                 report.details["traffic"] = {name: asdict(found) for name, found in traffic.items()}
-                effort.note(report, cell, compared)
-    effort.publish(report, traffic_table(traffic))
+                workload.note(report, cell, compared)
+    workload.publish(report, traffic_table(traffic))
 
 
 def traffic_table(traffic: Mapping[str, Traffic]) -> Table:
     """Tabulate traversals and network time per token beside the predicted saving."""
     measured = ("traversals/token: off", "blocks", "ms in the network: off", "blocks", "saved")
-    table = Table("", *measured, "law, N - 1", "law, N + 1", title="Communication a token, and the law at the measured k")
+    table = Table("", *measured, "law, N - 1", "law, N + 1", title="Communication per token, and the law at the measured k")
     for cell, found in traffic.items():
         laws = found.law_ms(found.stages - 1), found.law_ms(found.stages + 1)
         times = (found.plain_network_ms, found.block_network_ms, found.saved_ms, *laws)

@@ -14,14 +14,19 @@ from dataclasses import asdict, dataclass
 
 from rich.table import Table
 
-from benchmarks.effort import Effort, numbers
-from benchmarks.emulation.linked_swarm import TEXT_SEED, LinkedSwarm, waiting_drafts, waiting_prompts, waiting_swarm
+from benchmarks.emulation.linked_swarm import (
+    TEXT_SEED,
+    compare_at,
+    sleeping_drafts,
+    sleeping_prompts,
+    sleeping_swarm,
+)
+from benchmarks.emulation.sleeping_model import Agreement, SleepingModel
+from benchmarks.emulation.sleeping_span import StageTime
 from benchmarks.emulation.virtual_time import Acceptance, Cell, World
-from benchmarks.emulation.waiting_model import Agreement, WaitingModel
-from benchmarks.emulation.waiting_span import StageTime
-from dsd_client.bench.comparison import LINEAR, OFF, STREAMING, Comparison, compare
+from benchmarks.workload import Workload, numbers
+from dsd_client.bench.comparison import LINEAR, OFF, STREAMING, Comparison
 from dsd_client.bench.report import ComparisonReport
-from dsd_client.client import Client
 from dsd_core.decoding.lookahead.streaming import CANDIDATES, Streaming
 
 FRAME_MS = 5.0
@@ -58,44 +63,39 @@ class Prediction:
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
-    parser = Effort.parser(__doc__)
-    parser.add_argument("--kinds", type=lambda text: text.split(","), default=list(KINDS), metavar="gpu,cpu")
-    parser.add_argument("--stages", type=numbers, default=[1, 4, 8], metavar="N,...")
-    parser.add_argument("--delays", type=numbers, default=[0, 2, 10, 50], metavar="MS,...", help="of one way")
-    parser.add_argument("--rate", type=float, default=0.7, metavar="P", help="share of first candidates that are right")
+    parser = Workload.parser(__doc__)
+    parser.add_argument("--kinds", type=lambda text: text.split(","), default=list(KINDS), metavar="gpu,cpu", help="row costs")
+    parser.add_argument("--stages", type=numbers, default=[1, 4, 8], metavar="N,...", help="pipeline stages")
+    parser.add_argument("--delays", type=numbers, default=[0, 2, 10, 50], metavar="MS,...", help="one-way link delay")
+    parser.add_argument("--rate", type=float, default=0.7, metavar="P", help="acceptance rate of the first candidate")
     given = parser.parse_args(arguments)
-    effort, agreement = Effort.parsed(given), Agreement(given.rate)
-    report = ComparisonReport("law", "Streaming on waiting stages")
+    workload, agreement = Workload.parsed(given), Agreement(given.rate)
+    drafts = sleeping_drafts(agreement, STEP_MS / 1e3)
+    report = ComparisonReport("law", "Streaming on sleeping stages")
     predictions: list[Prediction] = []
     for kind in given.kinds:
         for stages in map(int, given.stages):
-            async with waiting_swarm(stages, StageTime(FRAME_MS / 1e3, FRAME_MS * KINDS[kind] / 1e3)) as linked:
+            async with sleeping_swarm(stages, StageTime(FRAME_MS / 1e3, FRAME_MS * KINDS[kind] / 1e3)) as linked:
                 for delay in given.delays:
                     name = f"{kind} N={stages} {delay:g} ms"
-                    effort.note(report, name, await _measured(linked, delay, agreement, effort))
+                    workload.note(report, name, await compare_at(linked, delay, drafts, workload, (OFF, LINEAR, STREAMING)))
                     cell = Cell(stages, delay, STEP_MS, FRAME_MS, FRAME_MS * KINDS[kind])
-                    predictions += _predictions(name, cell, report.cells[name], agreement, effort)
+                    predictions += _predictions(name, cell, report.cells[name], agreement, workload)
     report.details["predictions"] = [asdict(prediction) for prediction in predictions]
-    effort.publish(report, _table(predictions))
-
-
-async def _measured(linked: LinkedSwarm, delay_ms: float, agreement: Agreement, effort: Effort) -> Comparison:
-    await linked.links.set_delay(delay_ms / 1e3)
-    async with Client(linked.swarm.joins, drafter=waiting_drafts(agreement, STEP_MS / 1e3)) as client:
-        return await compare(client, effort.plan(waiting_prompts(effort.prompts), (OFF, LINEAR, STREAMING)))
+    workload.publish(report, _table(predictions))
 
 
 def _predictions(
-    name: str, cell: Cell, measured: Comparison, agreement: Agreement, effort: Effort
+    name: str, cell: Cell, measured: Comparison, agreement: Agreement, workload: Workload
 ) -> Iterator[Prediction]:
     traversal = measured.figures[OFF.name].ms_per_token
-    # A hop of the swarm takes more than its link does: what the real L has beyond the stages' own time, shared among the hops.
+    # A real hop costs more than its link's delay, so derive it from the measured L minus the stages' compute time.
     hop = max(0.0, traversal - cell.stages * (cell.launch + cell.node)) / (cell.stages + 1)
     as_measured = Cell(cell.stages, hop, cell.draft, cell.launch, cell.node)
     for mode, candidates in CANDIDATES_OF.items():
         figure = measured.figures[mode]
         law = law_ms(figure.acceptance, cell.draft, cell.launch + cell.node, traversal) if candidates == 1 else None
-        runs = [simulated_ms(as_measured, text, candidates) for text in texts(agreement, effort)]
+        runs = [simulated_ms(as_measured, text, candidates) for text in texts(agreement, workload)]
         yield Prediction(name, mode, figure.ms_per_token, law, sum(runs) / len(runs))
 
 
@@ -109,12 +109,12 @@ def simulated_ms(cell: Cell, text: Acceptance, candidates: int) -> float:
     return World(Streaming(candidates), cell, text).run(len(text.ranks) - 1).milliseconds
 
 
-def texts(agreement: Agreement, effort: Effort) -> Iterator[Acceptance]:
+def texts(agreement: Agreement, workload: Workload) -> Iterator[Acceptance]:
     """Yield the acceptance pattern of each measured completion, with one extra position for the simulation's prompt."""
-    model = WaitingModel(TEXT_SEED, waiting_drafts(agreement, 0.0).model.vocab_size)
-    for prompt in waiting_prompts(effort.prompts):
+    model = SleepingModel(TEXT_SEED, sleeping_drafts(agreement, 0.0).model.vocab_size)
+    for prompt in sleeping_prompts(workload.prompts):
         path, ranks, beliefs, beliefs_elsewhere = model.paths(prompt)[-1], [], [], []
-        for _ in range(effort.tokens + 1):
+        for _ in range(workload.tokens + 1):
             rank, belief = agreement.at(path)
             ranks.append(0 if rank is None else rank + 1)
             beliefs.append(belief)
@@ -124,7 +124,7 @@ def texts(agreement: Agreement, effort: Effort) -> Iterator[Acceptance]:
 
 
 def _table(predictions: Sequence[Prediction]) -> Table:
-    table = Table("", "mode", "measured", "law", "gap", "simulated", "gap", "", title=f"ms a token; * more than {GAP:.0%} off")
+    table = Table("", "mode", "measured", "law", "gap", "simulated", "gap", "", title=f"TPOT, ms; * more than {GAP:.0%} off")
     for found in predictions:
         law = ("-", "-") if found.law is None else (f"{found.law:.1f}", f"{found.law_gap:+.0%}")
         simulation = (f"{found.simulated:.1f}", f"{found.simulation_gap:+.0%}", "*" if found.is_off else "")

@@ -16,10 +16,10 @@ from dataclasses import asdict, dataclass
 
 from rich.table import Table
 
-from benchmarks.effort import Effort, numbers
-from benchmarks.emulation.linked_swarm import waiting_drafts, waiting_prompts, waiting_swarm
-from benchmarks.emulation.waiting_model import Agreement
-from benchmarks.emulation.waiting_span import StageTime
+from benchmarks.emulation.linked_swarm import sleeping_drafts, sleeping_prompts, sleeping_swarm
+from benchmarks.emulation.sleeping_model import Agreement
+from benchmarks.emulation.sleeping_span import StageTime
+from benchmarks.workload import Workload, numbers
 from dsd_client.bench.comparison import BLOCKING, OFF, STREAMING, Comparison, Mode, compare
 from dsd_client.bench.report import ComparisonReport
 from dsd_client.client import Client
@@ -79,17 +79,17 @@ class Speedup:
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
-    parser = Effort.parser(__doc__)
-    parser.add_argument("--rows", type=numbers, default=range(1, len(ROWS) + 1), metavar="N,...", help="from 1")
-    parser.add_argument("--lanes", type=int, default=LANES)
+    parser = Workload.parser(__doc__)
+    parser.add_argument("--rows", type=numbers, default=range(1, len(ROWS) + 1), metavar="N,...", help="table rows, from 1")
+    parser.add_argument("--lanes", type=int, default=LANES, help="replicas of the target")
     given = parser.parse_args(arguments)
-    effort, rows = Effort.parsed(given), [ROWS[int(number) - 1] for number in given.rows]
+    workload, rows = Workload.parsed(given), [ROWS[int(number) - 1] for number in given.rows]
     report = ComparisonReport("table1", f"Table 1 of the DSI paper, {given.lanes} lanes")
     for row in rows:
-        effort.note(report, row.name, await _compared(row, given.lanes, effort))
+        workload.note(report, row.name, await _compared(row, given.lanes, workload))
     speedups = {row.name: speedup(row, report.cells[row.name]) for row in rows}
     report.details["rows"] = {row.name: {**asdict(row), "measured": asdict(speedups[row.name])} for row in rows}
-    effort.publish(report, _table(rows, speedups))
+    workload.publish(report, _table(rows, speedups))
 
 
 def modes(lanes: int) -> tuple[Mode, ...]:
@@ -98,13 +98,13 @@ def modes(lanes: int) -> tuple[Mode, ...]:
     return OFF, BLOCKING, dsi, Mode(STREAMING.name, {**STREAMING.options, "lanes": lanes})
 
 
-async def _compared(row: Row, lanes: int, effort: Effort) -> Comparison:
-    drafts = waiting_drafts(Agreement(row.rate, spread=False), row.drafter_ms / 1e3)
+async def _compared(row: Row, lanes: int, workload: Workload) -> Comparison:
+    drafts = sleeping_drafts(Agreement(row.rate, spread=False), row.drafter_ms / 1e3)
     async with (
-        waiting_swarm(1, StageTime(row.target_ms / 1e3, 0.0), lanes=lanes) as linked,
+        sleeping_swarm(1, StageTime(row.target_ms / 1e3, 0.0), lanes=lanes) as linked,
         Client(linked.swarm.joins, drafter=drafts) as client,
     ):
-        return await compare(client, effort.plan(waiting_prompts(effort.prompts), modes(lanes)))
+        return await compare(client, workload.plan(sleeping_prompts(workload.prompts), modes(lanes)))
 
 
 def speedup(row: Row, compared: Comparison) -> Speedup:
@@ -122,7 +122,7 @@ def speedup(row: Row, compared: Comparison) -> Speedup:
 
 def _table(rows: Sequence[Row], speedups: dict[str, Speedup]) -> Table:
     names = ("off / DSI", "clean SI / DSI", "simulated", "as charged", "published", "DSI / Prop. 1")
-    table = Table("", *names, title="Times DSI's time")
+    table = Table("", *names, title="TPOT relative to DSI")
     for row in rows:
         found = speedups[row.name]
         figures = (found.plain, found.clean, row.simulated, found.charged, row.published, found.over_bound)

@@ -9,7 +9,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-from benchmarks.emulation.thoughts import Tokens
+from benchmarks.emulation.verdicts import Tokens
 from dsd_client.chat.history import ChatHistory
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.sampling import SamplingParams

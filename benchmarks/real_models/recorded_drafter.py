@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 
-from benchmarks.emulation.thoughts import Tokens
+from benchmarks.emulation.verdicts import Tokens
 from benchmarks.real_models.costs import SpanCost
 from benchmarks.real_models.recording import DraftScores, RecordedRequest
 from dsd_core.decoding.drafting.belief import Sharpness

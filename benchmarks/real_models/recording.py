@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.emulation.thoughts import Line, Tokens
+from benchmarks.emulation.verdicts import Line, Tokens
 from benchmarks.real_models.prompts import Prompt
 from dsd_core.decoding.choice.coupling import Scores, scores
 from dsd_core.decoding.choice.sampling import SamplingParams

@@ -68,7 +68,7 @@ class _Session:
 
 
 def kernels(runtime: GgufRuntime, layers: int, repeats: int) -> Table:
-    table = Table("rows", "default", "same bits", "deterministic", "same bits", "ratio", title=f"{layers} layers, ms a pass")
+    table = Table("rows", "default", "same bits", "deterministic", "same bits", "ratio", title=f"{layers} layers, ms per pass")
     with closing(runtime.load(range(layers))) as default, closing(runtime.deterministic().load(range(layers))) as invariant:
         expected = {span: _row_by_row(span) for span in (default, invariant)}
         for rows in ROWS:
@@ -101,27 +101,27 @@ class _NeverParking(SequenceAllocator):
 
 
 def branches(runtime: GgufRuntime, context: int, repeats: int) -> Table:
-    table = Table("reused", "copied anew", "ratio", "goal", title=f"{BRANCHES} branches at {context} tokens, ms")
+    table = Table("reused", "copied anew", "ratio", title=f"{BRANCHES} branches at {context} tokens, ms")
     with ExitStack() as stack:
         file, lease = runtime.span_file(range(1))
         if lease is not None:
             stack.callback(lease.close)
         sessions = []
         for planner in (SequenceAllocator, _NeverParking):
-            with patch("dsd_core.backends.llama_cpp.span.Sequences", planner):
+            with patch("dsd_core.backends.llama_cpp.span.SequenceAllocator", planner):
                 span = stack.enter_context(closing(LlamaSpan(replace(file, exit="attn_norm-0"), runtime.device)))
             sessions.append(_Session(span, context + repeats + BRANCHES))
             for start in range(0, context, 512):
                 sessions[-1].extend(min(512, context - start))
         times = [[session.extend(BRANCHES, siblings=True) for session in sessions] for _ in range(repeats)]
     reused, copied = np.median(times, axis=0)
-    table.add_row(f"{reused:.1f}", f"{copied:.1f}", f"{reused / copied:.2f}", "0.2")
+    table.add_row(f"{reused:.1f}", f"{copied:.1f}", f"{reused / copied:.2f}")
     return table
 
 
 def cores(runtime: GgufRuntime, layers: int, repeats: int) -> Table:
-    title = f"{WORKERS} workers of {layers} layers, ms a pass"
-    table = Table("threads spin as", "turns", "one alone", "in a chain", "with pauses", "all at once", title=title)
+    title = f"{WORKERS} workers of {layers} layers, ms per pass"
+    table = Table("threads spin as", "turns", "one alone", "in a pipeline", "with pauses", "all at once", title=title)
     for (where, spin), turns in product((("on loopback", SPIN_SHARED), ("on a network", SPIN_ALONE)), (False, True)):
         with ExitStack() as stack, patch.dict(os.environ, {SPIN_VARIABLE: spin, cpu_turns.VARIABLE: str(int(turns))}):
             spans = [stack.enter_context(closing(runtime.load(range(layers)))) for _ in range(WORKERS)]
@@ -142,11 +142,11 @@ def cores(runtime: GgufRuntime, layers: int, repeats: int) -> Table:
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", default="smollm2")
-    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
-    parser.add_argument("--layers", type=int, default=4, help="of a span; fewer than the model has")
+    parser.add_argument("--model", default="smollm2", help="target model")
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="parts to run")
+    parser.add_argument("--layers", type=int, default=4, help="layers per span; must be fewer than the model has")
     parser.add_argument("--context", type=int, default=32_768, help="tokens before the branches")
-    parser.add_argument("--repeats", type=int, default=9)
+    parser.add_argument("--repeats", type=int, default=9, help="runs per measurement")
     given = parser.parse_args(arguments)
     runtime = find_model(given.model).runtime("cpu")
     if not isinstance(runtime, GgufRuntime):

@@ -16,12 +16,12 @@ from rich.table import Table
 
 from benchmarks.drafts.record import chat_prompt
 from benchmarks.emulation.linked_swarm import LinkedSwarm, linked_swarm
-from benchmarks.emulation.thoughts import repeats
+from benchmarks.emulation.verdicts import repeats
 from dsd_client.client import Client
 from dsd_client.results import Stats
 from dsd_core.decoding.ids import TokenId
 
-MOST_TOKENS = 200
+MAX_TOKENS = 200
 
 
 def _record(**fields: Any) -> dict[str, Any]:
@@ -56,19 +56,19 @@ SCHEMAS: Mapping[str, tuple[str, Any]] = {
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", default="smollm2")
-    parser.add_argument("--stages", type=int, default=2, metavar="N")
-    parser.add_argument("--delay", type=float, default=10.0, metavar="MS", help="between machines, one way; it is emulated")
-    parser.add_argument("--repeats", type=int, default=5, metavar="N")
-    parser.add_argument("--schemas", nargs="+", choices=SCHEMAS, default=list(SCHEMAS), metavar="NAME")
+    parser.add_argument("--model", default="smollm2", help="target model")
+    parser.add_argument("--stages", type=int, default=2, metavar="N", help="pipeline stages")
+    parser.add_argument("--delay", type=float, default=10.0, metavar="MS", help="emulated one-way link delay")
+    parser.add_argument("--repeats", type=int, default=5, metavar="N", help="runs per measurement")
+    parser.add_argument("--schemas", nargs="+", choices=SCHEMAS, default=list(SCHEMAS), metavar="NAME", help="schemas to test")
     given = parser.parse_args(arguments)
     title = f"{given.model}, {given.stages} stages, {given.delay:g} ms apart"
-    table = Table("schema", "tokens", "tokens/s", "free", "ratio", "frames a token", "free", "ratio", title=title)
+    table = Table("schema", "tokens", "tokens/s", "no schema", "ratio", "frames/token", "no schema", "ratio", title=title)
     async with linked_swarm(given.stages, model=given.model) as linked:
         await linked.links.set_delay(given.delay / 1e3)
         for name in given.schemas:
             tokens = await _tokens_until_it_repeats(linked, given.model, SCHEMAS[name][0])
-            taken = [await _in_turns(linked, given.model, *SCHEMAS[name], tokens) for _ in range(given.repeats)]
+            taken = [await _interleaved(linked, given.model, *SCHEMAS[name], tokens) for _ in range(given.repeats)]
             table.add_row(name, *_row(taken))
     Console(width=120).print(table)
 
@@ -76,15 +76,15 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 async def _tokens_until_it_repeats(linked: LinkedSwarm, model: str, question: str) -> int:
     """Return the length at which the unconstrained completion starts to repeat itself."""
     async with Client(linked.swarm.joins, model) as client:
-        answer = await client.generate(chat_prompt(client.target, question), max_new_tokens=MOST_TOKENS)
+        answer = await client.generate(chat_prompt(client.target, question), max_new_tokens=MAX_TOKENS)
     tokens = [TokenId(token.id) for token in answer.tokens]
-    return next((count for count in range(len(tokens)) if repeats(tokens[:count])), MOST_TOKENS)
+    return next((count for count in range(len(tokens)) if repeats(tokens[:count])), MAX_TOKENS)
 
 
-async def _in_turns(linked: LinkedSwarm, model: str, question: str, schema: Any, tokens: int) -> tuple[Stats, Stats]:
+async def _interleaved(linked: LinkedSwarm, model: str, question: str, schema: Any, tokens: int) -> tuple[Stats, Stats]:
     """Return the statistics of a constrained completion of at most `tokens` tokens and of an unconstrained one."""
     async with Client(linked.swarm.joins, model, memory_of_answers=False) as client:
-        await client.generate("A", schema={"const": 1})  # The first schema takes as long as it takes to read the vocabulary.
+        await client.generate("A", schema={"const": 1})  # Warm up: the first schema also indexes the vocabulary.
         prompt = chat_prompt(client.target, question)
         structured = (await client.generate(prompt, max_new_tokens=tokens, schema=schema)).stats
         return structured, (await client.generate(prompt, max_new_tokens=structured.new_tokens)).stats

@@ -22,20 +22,20 @@ DELAYS = (0.2, 2.0, 5.0, 10.0, 20.0, 35.0, 50.0)
 ACCEPTANCE = 0.7
 TOKENS = 1500
 COLOURS = ("#9a9a9a", "#e08a1e", "#6aa5d8", "#1f5fa8")
-ROOM = 8.0
+LABEL_GAP = 8.0
 """The gap between the end of a curve and its label, in points."""
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, metavar="FILE", help="also draw it: FILE.svg or FILE.png")
-    parser.add_argument("--tokens", type=int, default=TOKENS, metavar="N", help="of each answer")
+    parser.add_argument("--tokens", type=int, default=TOKENS, metavar="N", help="new tokens per request")
     given = parser.parse_args(arguments)
     if given.out is not None:
         require_plots()
     cells = [Cell(4, delay, 2, 5, 0.25) for delay in DELAYS]
     by_delay = [milliseconds(cell, given.tokens) for cell in cells]
-    table = Table("one way, ms", *by_delay[0], title="ms a token")
+    table = Table("one way, ms", *by_delay[0], title="TPOT, ms")
     for delay, modes in zip(DELAYS, by_delay, strict=True):
         table.add_row(f"{delay:g}", *(f"{taken:.1f}" for taken in modes.values()))
     Console().print(table)
@@ -70,8 +70,8 @@ def draw(by_delay: Sequence[Mapping[str, float]], path: Path) -> None:
         for mode, colour in zip(by_delay[0], COLOURS, strict=True):
             taken = [modes[mode] for modes in by_delay]
             axes.plot(DELAYS, taken, color=colour, linewidth=2.5)
-            axes.annotate(mode, (DELAYS[-1], taken[-1]), (ROOM, 0), textcoords="offset points", color=colour, va="center")
-        axes.set(xlim=(0, DELAYS[-1]), ylim=(0, None), xlabel="one-way delay of a hop, ms", ylabel="ms a token")
+            axes.annotate(mode, (DELAYS[-1], taken[-1]), (LABEL_GAP, 0), textcoords="offset points", color=colour, va="center")
+        axes.set(xlim=(0, DELAYS[-1]), ylim=(0, None), xlabel="one-way delay of a hop, ms", ylabel="TPOT, ms")
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(axis="y", color="#e6e6e6")
         drawing.savefig(path, metadata={"Date": None} if path.suffix == ".svg" else None)

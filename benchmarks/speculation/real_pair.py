@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.effort import Effort, first_prompts, numbers
 from benchmarks.emulation.linked_swarm import linked_swarm
+from benchmarks.workload import Workload, first_prompts, numbers
 from dsd_client.bench.comparison import compare
 from dsd_client.bench.report import ComparisonReport
 from dsd_client.client import Client
@@ -20,27 +20,27 @@ from dsd_core import embedded
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     given = _parser().parse_args(arguments)
-    effort = Effort.parsed(given)
-    prompts = first_prompts(given.file, effort.prompts)
+    workload = Workload.parsed(given)
+    prompts = first_prompts(given.file, workload.prompts)
     name = given.file.stem if given.file else "examples"
     report = ComparisonReport(f"real_pair_{name}", f"{Path(given.model).name} on {name}, {len(prompts)} prompts, greedy")
     for stages in map(int, given.stages):
         async with linked_swarm(stages, model=given.model) as linked:
             for delay in given.delays:
                 await linked.links.set_delay(delay / 1e3)
-                # A client of its own, which sees from the first how far the stages are.
+                # A fresh client has no latency estimates from the previous delay.
                 async with Client(linked.swarm.joins, given.model, given.drafter) as client:
-                    effort.note(report, f"N={stages} {delay:g} ms", await compare(client, effort.plan(prompts)))
-    effort.publish(report)
+                    workload.note(report, f"N={stages} {delay:g} ms", await compare(client, workload.plan(prompts)))
+    workload.publish(report)
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = Effort.parser(__doc__)
+    parser = Workload.parser(__doc__)
     parser.add_argument("--file", type=Path, help="JSON lines of prompts [default: three examples]")
-    parser.add_argument("--stages", type=numbers, default=[1, 2, 4], metavar="N,...")
-    parser.add_argument("--delays", type=numbers, default=[0, 2, 10, 50], metavar="MS,...", help="of one way")
-    parser.add_argument("--model", default=str(embedded.TARGET))
-    parser.add_argument("--drafter", help="[default: that of the embedded pair]")
+    parser.add_argument("--stages", type=numbers, default=[1, 2, 4], metavar="N,...", help="pipeline stages")
+    parser.add_argument("--delays", type=numbers, default=[0, 2, 10, 50], metavar="MS,...", help="one-way link delay")
+    parser.add_argument("--model", default=str(embedded.TARGET), help="target model")
+    parser.add_argument("--drafter", help="draft model [default: the embedded drafter]")
     return parser
 
 

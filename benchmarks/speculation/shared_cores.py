@@ -17,10 +17,10 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.effort import WIDTH, first_prompts, numbers
 from benchmarks.emulation.one_machine import COSTS, OneMachine
 from benchmarks.emulation.recorded import Text, recorded
 from benchmarks.emulation.virtual_time import Cell
+from benchmarks.workload import WIDTH, first_prompts, numbers
 from dsd_client.drafters.local import DraftModelSource
 from dsd_core import embedded
 from dsd_core.backends.pytorch.model import resolve
@@ -100,16 +100,16 @@ def _row(cores: float, cell: Cell, texts: Sequence[Text], drafters: DraftModelSo
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--file", type=Path, help="JSON lines of prompts [default: three examples]")
-    parser.add_argument("--prompts", type=int, default=12, metavar="N")
-    parser.add_argument("--tokens", type=int, default=96, metavar="N", help="of each answer, at most")
-    parser.add_argument("--cores", type=numbers, default=[2, 4, 16], metavar="N,...")
-    parser.add_argument("--stages", type=int, default=4, metavar="N")
-    parser.add_argument("--delay", type=float, default=10.0, metavar="MS", help="of one way")
+    parser.add_argument("--prompts", type=int, default=12, metavar="N", help="number of prompts")
+    parser.add_argument("--tokens", type=int, default=96, metavar="N", help="maximum new tokens per request")
+    parser.add_argument("--cores", type=numbers, default=[2, 4, 16], metavar="N,...", help="core counts")
+    parser.add_argument("--stages", type=int, default=4, metavar="N", help="pipeline stages")
+    parser.add_argument("--delay", type=float, default=10.0, metavar="MS", help="one-way link delay")
     given = parser.parse_args(arguments)
     prompts = first_prompts(given.file, given.prompts)
     texts, drafters = recorded(prompts, given.tokens), _drafters()
     cell = Cell(given.stages, given.delay, COSTS.draft, COSTS.launch, COSTS.node)
-    table = Table("cores", "blocking (k)", "linear", "streaming", "blocking / streaming", "frames", "processor, ms")
+    table = Table("cores", "blocking (k)", "linear", "streaming", "blocking / streaming", "frames", "CPU, ms")
     for cores in given.cores:
         table.add_row(*_row(cores, cell, texts, drafters))
     Console(width=WIDTH).print(table)

@@ -23,9 +23,9 @@ CELLS = {
 
 async def main(arguments: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--acceptance", type=float, nargs="+", default=[0.5, 0.7, 0.85], metavar="P")
-    parser.add_argument("--tokens", type=int, default=600, metavar="N")
-    parser.add_argument("--lanes", type=int, default=1, metavar="N", help="of streaming")
+    parser.add_argument("--acceptance", type=float, nargs="+", default=[0.5, 0.7, 0.85], metavar="P", help="acceptance rates")
+    parser.add_argument("--tokens", type=int, default=600, metavar="N", help="new tokens per request")
+    parser.add_argument("--lanes", type=int, default=1, metavar="N", help="lanes that streaming may use")
     given = parser.parse_args(arguments)
     table = Table("cell", "p", "off", "blocking (k)", "linear", "streaming")
     for name, cell in CELLS.items():

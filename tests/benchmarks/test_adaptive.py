@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from benchmarks.acceptance.adaptive import Rule, Text, Writer
+from benchmarks.acceptance.adaptive import BatchDecoder, Rule, Text
 from dsd_core.decoding.choice.acceptance import Adaptive, Exact
 from dsd_core.embedded import DRAFTER, TARGET
 from dsd_core.embedded.word_problems import Split, draw
@@ -29,7 +29,7 @@ def plain(prompts: list[list[int]]) -> list[list[int]]:
 
 
 def write(prompts: list[list[int]], rule: Rule) -> list[Text]:
-    return Writer(TARGET_MODEL, DRAFTER_MODEL, rule).write(prompts)
+    return BatchDecoder(TARGET_MODEL, DRAFTER_MODEL, rule).write(prompts)
 
 
 def test_the_exact_rule_writes_what_the_target_writes(prompts: list[list[int]], plain: list[list[int]]) -> None:

@@ -4,6 +4,7 @@ import json
 import re
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,7 +13,7 @@ from benchmarks.drafts import drafters, record
 from benchmarks.emulation.recorded import read_recording
 from benchmarks.overhead import first_token, gateway, tls
 from benchmarks.papers import communication, law, table1
-from benchmarks.serving import conversations, structured
+from benchmarks.serving import conversations, gguf, structured
 from benchmarks.speculation import gpu_like, own_machines, real_pair
 from dsd_client.bench.comparison import MODES
 from dsd_core import embedded
@@ -24,6 +25,12 @@ def cells(path: Path) -> dict[str, dict[str, dict[str, object]]]:
     assert path.with_suffix(".png").stat().st_size > 1000
     found = json.loads(path.read_text())["cells"]
     return {cell: comparison["figures"] for cell, comparison in found.items()}
+
+
+def table_rows(printed: str) -> dict[str, list[float]]:
+    """Parse the numbers of a printed table, by the label in the first column."""
+    rows = [line.split("│")[1:-1] for line in printed.splitlines() if line.startswith("│")]
+    return {label.strip(): [float(cell.strip(" %")) for cell in row] for label, *row in rows}
 
 
 async def test_gpu_like(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -75,8 +82,15 @@ async def test_adaptive_recall(tmp_path: Path, capsys: pytest.CaptureFixture[str
     questions.write_text('{"prompt": "What is 2 + 3?"}\n')
     await record.main(["--file", str(questions), "--out", str(answers), "--model", model, "--tokens", "24"])
     given = ["--recordings", str(answers), "--model", model, "--delays", "10", "--tokens", "24"]
-    await adaptive_recall.main(given)
-    assert "answers, 10 ms" in capsys.readouterr().out
+    await adaptive_recall.main([*given, "--tolerance", "1e-9"])
+    exact, *without_tolerance = table_rows(capsys.readouterr().out)["answers, 10 ms"]
+    assert without_tolerance == [exact, 1, 0, 0]
+    await adaptive_recall.main([*given, "--tolerance", "20"])
+    again, adaptive, speedup, relaxed_percent, nats = table_rows(capsys.readouterr().out)["answers, 10 ms"]
+    assert again == exact, "virtual time is deterministic"
+    assert speedup == pytest.approx(exact / adaptive, abs=0.02)
+    assert adaptive != exact
+    assert 0 < nats <= 20 * relaxed_percent / 100
 
 
 async def test_law(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -125,9 +139,20 @@ async def test_communication(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     assert "N=2, t1 = 5 t0" in capsys.readouterr().out
 
 
-async def test_tls(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_tls(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls, "Client", clients := Mock(wraps=tls.Client))
     await tls.main(["--tokens", "4", "--repeats", "1", "--stages", "1"])
-    assert "TLS costs" in capsys.readouterr().out
+    assert [call.kwargs["insecure_loopback"] for call in clients.call_args_list] == [False, True]
+    printed = capsys.readouterr().out
+    secure, plain = (table_rows(printed)[name][0] for name in (tls.SECURE, tls.PLAIN))
+    [percent] = re.findall(r"TLS costs (-?[\d.]+)%", printed)
+    rounding = 0.06 / secure + 0.06 / plain + 0.0006 * plain / secure
+    assert 1 - float(percent) / 100 == pytest.approx(secure / plain, rel=rounding)
+
+
+def test_gguf_is_compared_with_the_checkpoint_it_was_converted_from() -> None:
+    assert gguf.original_checkpoint(f"{embedded.TARGET}:Q8_0") == str(embedded.TARGET)
+    assert gguf.original_checkpoint("model.gguf") is None
 
 
 async def test_structured(capsys: pytest.CaptureFixture[str]) -> None:
@@ -164,5 +189,5 @@ async def test_talks(capsys: pytest.CaptureFixture[str]) -> None:
     given = ["--models", "dsd-embedded", "--parts", "turns", "crowd", "--repeats", "1", "--lengths", "100"]
     await conversations.main([*given, "--clients", "2", "--tokens", "4"])
     told = capsys.readouterr().err
-    assert re.search(r"a turn after 100 tokens: \d+ ms, never closed \d+ ms", told)
-    assert len(re.findall(r": 2 ended in", told)) == 2, "two peers, and two callers of a gateway"
+    assert re.search(r"TTFT after 100 tokens: \d+ ms, open session \d+ ms", told)
+    assert len(re.findall(r": 2 completed in", told)) == 2, "two peers, and two callers of a gateway"

@@ -16,7 +16,7 @@ async def test_margins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> No
     assert sum(found["blocks"].values()) >= 100
     assert found["tolerance"] == AUDIT_TOLERANCE_NATS["bfloat16"]
     assert found["most"] == max([0.0, *found["behind"]])
-    assert "that differ" in capsys.readouterr().out
+    assert "disagreements" in capsys.readouterr().out
 
 
 def test_frames_cover_a_text_once() -> None:

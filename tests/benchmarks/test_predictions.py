@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.effort import Effort
+from benchmarks.emulation.sleeping_model import Agreement
 from benchmarks.emulation.virtual_time import Cell, plain
-from benchmarks.emulation.waiting_model import Agreement
 from benchmarks.papers.law import GAP, Prediction, law_ms, simulated_ms, texts
 from benchmarks.papers.table1 import ROWS, speedup
 from benchmarks.speculation import latency
+from benchmarks.workload import Workload
 from dsd_client.bench.comparison import Comparison, Figure
 
-EFFORT = Effort(prompts=1, tokens=200, plain_tokens=8, repeats=1, lookahead=None, out=None)
+EFFORT = Workload(prompts=1, tokens=200, plain_tokens=8, repeats=1, lookahead=None, out=None)
 CELL = Cell(stages=4, delay=10.0, draft=2.0, launch=5.0, node=0.25)
 FIGURE = Figure(
     mode="",
@@ -71,5 +71,5 @@ def test_the_rows_are_those_of_the_paper() -> None:
 async def test_the_plot_has_a_name_for_each_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     await latency.main(["--tokens", "40", "--out", str(tmp_path / "latency.svg")])
     drawn = (tmp_path / "latency.svg").read_text()
-    assert all(f"<!-- {name} -->" in drawn for name in ("plain decoding", "streaming", "ms a token"))
+    assert all(f"<!-- {name} -->" in drawn for name in ("plain decoding", "streaming", "TPOT, ms"))
     assert "271.0" in capsys.readouterr().out, "five hops of 50 ms and four stages of 5.25"

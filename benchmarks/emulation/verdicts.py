@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from benchmarks.emulation.recorded import Thought
+from benchmarks.emulation.recorded import Trace
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.drafting.successors import WIDTH
@@ -62,50 +62,50 @@ class Line:
         return scores.reshape(-1)
 
 
-class Thoughts:
+class VerdictCache:
     """Computes a model's greedy verdict after a prefix, once per prefix."""
 
-    def __init__(self, span: Span, positions: int, known: Sequence[Thought] = ()) -> None:
+    def __init__(self, span: Span, positions: int, known: Sequence[Trace] = ()) -> None:
         """Reserve a KV cache of `positions` tokens and preload the verdicts of the `known` traces."""
         self._span = span
         self._line = Line(span, positions)
-        self._known = {text: thought for answer in known for text, thought in answer.after()}
+        self._known = {text: result for answer in known for text, result in answer.after()}
 
     def after(self, text: Tokens) -> Verdict:
         if text not in self._known:
-            [self._known[text]] = _thoughts(self._span, [self._line.rows(text)])
+            [self._known[text]] = _verdicts(self._span, [self._line.rows(text)])
         return self._known[text]
 
 
 @dataclass(slots=True)
-class _Answer:
+class _Request:
     """A completion that is being generated."""
 
     prompt: Tokens
     line: Line
-    thoughts: list[Verdict] = field(default_factory=list)
+    verdicts: list[Verdict] = field(default_factory=list)
 
     @property
     def tokens(self) -> Tokens:
-        return tuple(thought.choice for thought in self.thoughts)
+        return tuple(result.choice for result in self.verdicts)
 
 
-def answers(
-    span: Span, prompts: Sequence[Tokens], tokens: int, end_tokens: Set[TokenId], at_once: int, rule: ChoiceRule = GREEDY
-) -> Iterator[Thought]:
-    """Yield completions of at most `tokens` tokens as they finish, decoding `at_once` of them per batch."""
-    waiting, live = list(reversed(prompts)), list[_Answer]()
+def generate(
+    span: Span, prompts: Sequence[Tokens], tokens: int, end_tokens: Set[TokenId], batch_size: int, rule: ChoiceRule = GREEDY
+) -> Iterator[Trace]:
+    """Yield completions of at most `tokens` tokens as they finish, decoding `batch_size` of them per batch."""
+    waiting, live = list(reversed(prompts)), list[_Request]()
     while waiting or live:
-        while waiting and len(live) < at_once:
+        while waiting and len(live) < batch_size:
             prompt = waiting.pop()
-            live.append(_Answer(prompt, Line(span, len(prompt) + tokens)))
-        thoughts = _thoughts(span, [answer.line.rows(answer.prompt + answer.tokens) for answer in live], rule)
-        for answer, thought in zip(tuple(live), thoughts, strict=True):
-            answer.thoughts.append(thought)
-            if len(answer.tokens) == tokens or thought.choice in end_tokens or repeats(answer.tokens):
+            live.append(_Request(prompt, Line(span, len(prompt) + tokens)))
+        verdicts = _verdicts(span, [answer.line.rows(answer.prompt + answer.tokens) for answer in live], rule)
+        for answer, result in zip(tuple(live), verdicts, strict=True):
+            answer.verdicts.append(result)
+            if len(answer.tokens) == tokens or result.choice in end_tokens or repeats(answer.tokens):
                 answer.line.memory.close()
                 live.remove(answer)
-                yield Thought(answer.prompt, answer.tokens, tuple(answer.thoughts))
+                yield Trace(answer.prompt, answer.tokens, tuple(answer.verdicts))
 
 
 def repeats(tokens: Sequence[TokenId]) -> bool:
@@ -115,13 +115,13 @@ def repeats(tokens: Sequence[TokenId]) -> bool:
     return len(end) == REPEATED and any(tuple(tokens[start : start + REPEATED]) == end for start in earlier)
 
 
-def _thoughts(span: Span, batch: Sequence[TreeRows], rule: ChoiceRule = GREEDY) -> list[Verdict]:
+def _verdicts(span: Span, batch: Sequence[TreeRows], rule: ChoiceRule = GREEDY) -> list[Verdict]:
     """Return the verdict on each session's last row, raising the first error of any."""
     outputs = [output for done in span.compute(batch) for output in done]
-    return [_thought(output, rows, rule) for output, rows in zip(outputs, batch, strict=True)]
+    return [_verdict(output, rows, rule) for output, rows in zip(outputs, batch, strict=True)]
 
 
-def _thought(output: Output | Exception, rows: TreeRows, rule: ChoiceRule) -> Verdict:
+def _verdict(output: Output | Exception, rows: TreeRows, rule: ChoiceRule) -> Verdict:
     if isinstance(output, Exception):
         raise output
     assert output.scores is not None, "the span ends the model"

@@ -1,6 +1,6 @@
 """Run a gateway on a stub client that responds instantly, to measure the gateway's own cost.
 
-    python -m benchmarks.overhead.ready_gateway
+    python -m benchmarks.overhead.stub_gateway
 """
 
 import asyncio
@@ -23,7 +23,7 @@ FIRST_TOKEN = 300
 ROUTE = ("127.0.0.1:4100", "127.0.0.1:4101")
 
 
-class ReadyAnswer:
+class StubCompletion:
     """A stub completion that yields the requested number of tokens, one per chunk."""
 
     def __init__(self, target: TargetModel) -> None:
@@ -32,7 +32,7 @@ class ReadyAnswer:
     async def ask(self, max_new_tokens: int) -> AsyncIterator[Chunk]:
         tokens = [self._token(FIRST_TOKEN + index) for index in range(max_new_tokens)]
         for token in tokens:
-            await asyncio.sleep(0)  # the others' turn, as when a verdict is waited for
+            await asyncio.sleep(0)  # yield to the event loop, as waiting for a verdict would
             yield Chunk((token,), ROUTE)
         self.result = Result(tuple(tokens), "".join(token.text for token in tokens), FinishReason.LENGTH, _stats(len(tokens)))
 
@@ -45,7 +45,7 @@ def _stats(tokens: int) -> Stats:
     return Stats(**{**zeros, "new_tokens": tokens, "accepted": tokens, "acceptance_mode": "exact", "policy": {}, "drafts": {}})
 
 
-class ReadyClient:
+class StubClient:
     """A stub for the part of `Client` that the gateway uses."""
 
     def __init__(self) -> None:
@@ -57,14 +57,14 @@ class ReadyClient:
     @asynccontextmanager
     async def question(
         self, prompt: Sequence[int], *, max_new_tokens: int, **_: object
-    ) -> AsyncIterator[tuple[AsyncIterator[Chunk], ReadyAnswer]]:
-        answer = ReadyAnswer(self.target)
+    ) -> AsyncIterator[tuple[AsyncIterator[Chunk], StubCompletion]]:
+        answer = StubCompletion(self.target)
         yield answer.ask(max_new_tokens), answer
 
 
 async def main() -> None:
     """Print the port, and serve until stdin ends."""
-    gateway = Gateway(cast(Client, ReadyClient()), GatewayConfig())
+    gateway = Gateway(cast(Client, StubClient()), GatewayConfig())
     with listen("127.0.0.1", 0) as listener:
         serving = asyncio.create_task(serve(gateway, listener))
         print(listener.getsockname()[1], flush=True)

@@ -1,6 +1,6 @@
 """Time single requests on a swarm and client of whichever release is on PYTHONPATH.
 
-    PYTHONPATH=CHECKOUT python -P benchmarks/rivals/lone_answers.py MODEL NODES THREADS
+    PYTHONPATH=CHECKOUT python -P benchmarks/baselines/single_request.py MODEL NODES THREADS
 
 Each line of stdin holds a token limit, a speculation mode and a prompt; the reply is seconds per token. The script must run
 on the first release, so it uses only that release's API.

@@ -4,8 +4,8 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from benchmarks.emulation.waiting_model import Agreement, Path, WaitingModel
-from benchmarks.emulation.waiting_span import wait_until
+from benchmarks.emulation.sleeping_model import Agreement, Path, SleepingModel
+from benchmarks.emulation.sleeping_span import wait_until
 from dsd_client.drafters.local import LocalDrafter
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Candidates, Contexts
@@ -20,21 +20,21 @@ BRANCH_SHARE = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class WaitingDrafts:
+class SleepingDrafts:
     """A drafter source whose steps take `step_seconds` (t_d), plus a tenth for each additional context in the batch."""
 
-    model: WaitingModel
+    model: SleepingModel
     agreement: Agreement
     step_seconds: float
 
-    async def open(self, rule: ChoiceRule, capacity: int) -> "WaitingDrafter":
-        return WaitingDrafter(WaitingGuesser(self), ComputeThread("drafter"))
+    async def open(self, rule: ChoiceRule, capacity: int) -> "SleepingDrafter":
+        return SleepingDrafter(SleepingGuesser(self), ComputeThread("drafter"))
 
 
-class WaitingDrafter(LocalDrafter):
+class SleepingDrafter(LocalDrafter):
     """One session's sleeping drafter, with its own thread."""
 
-    def __init__(self, guesser: "WaitingGuesser", thread: ComputeThread) -> None:
+    def __init__(self, guesser: "SleepingGuesser", thread: ComputeThread) -> None:
         super().__init__("waiting", lambda: MultiStep(guesser), thread)
         self._own_thread = thread
 
@@ -43,10 +43,10 @@ class WaitingDrafter(LocalDrafter):
         self._own_thread.close()
 
 
-class WaitingGuesser:
+class SleepingGuesser:
     """Proposes candidates that include the target's choice at the rank given by the `Agreement`."""
 
-    def __init__(self, drafts: WaitingDrafts) -> None:
+    def __init__(self, drafts: SleepingDrafts) -> None:
         self._drafts = drafts
         self._trunk: list[TokenId] = []
         self._paths: list[Path] = []

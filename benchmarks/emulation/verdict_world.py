@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import partial
 
-from benchmarks.emulation.thoughts import GREEDY, Tokens, repeats
+from benchmarks.emulation.verdicts import GREEDY, Tokens, repeats
 from benchmarks.emulation.virtual_time import SLACK, Cell, World
 from benchmarks.emulation.virtual_time import Acceptance as NobodyDrafts
 from dsd_core.decoding.choice.acceptance import Acceptance
@@ -21,12 +21,12 @@ from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.policy import Lookahead
 from dsd_core.decoding.session import Session, SessionConfig
 
-SOMETHING_ELSE = TokenId(0)
+PLACEHOLDER = TokenId(0)
 """The placeholder choice after a prefix that has no verdict."""
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Completion:
     """The tokens and cost of one simulated completion."""
 
     tokens: Sequence[CommittedToken]
@@ -36,10 +36,10 @@ class Answer:
     """The number of frames sent after prefill."""
 
 
-class ThinkingWorld(World):
+class VerdictWorld(World):
     """Simulates one completion by a target whose verdict on a prefix is `after(prefix)`.
 
-    Drafts come from the draft cache `memory` or from a `drafter` that takes no time. Only prefixes that could be accepted are
+    Drafts come from the draft cache `cache` or from a `drafter` that takes no time. Only prefixes that could be accepted are
     evaluated: the target's choices and tokens within `tolerance` nats of them. The draft cache learns nothing from other
     prefixes.
     """
@@ -50,7 +50,7 @@ class ThinkingWorld(World):
         cell: Cell,
         after: Callable[[Tokens], Verdict | None],
         positions: int,
-        memory: DraftCache | None,
+        cache: DraftCache | None,
         rule: Acceptance | None = None,
         tolerance: float = 0.0,
         drafter: Drafter | None = None,
@@ -58,18 +58,18 @@ class ThinkingWorld(World):
     ) -> None:
         super().__init__(policy, cell, NobodyDrafts(range(positions), (), (0.0,)))
         config = SessionConfig(positions + SLACK, draft_slack=SLACK, round_seconds=1e6, asks_drafter=drafter is not None)
-        recall = Recall(memory, choice, config.capacity) if memory is not None else None
+        recall = Recall(cache, choice, config.capacity) if cache is not None else None
         self.session = Session(policy, config, rule, recall)
         self._after = after
         self._drafter = drafter
         self._tolerance = tolerance
         self._texts: dict[TreeTokenId, Tokens | None] = {ROOT: ()}
         """The prefix ending at each tree token, or None if it cannot be accepted."""
-        self._thoughts: dict[TreeTokenId, Verdict] = {}
+        self._known: dict[TreeTokenId, Verdict] = {}
 
-    def answer(
+    def generate(
         self, prompt: Tokens, tokens: int, end_tokens: Set[TokenId] = frozenset(), *, until_it_repeats: bool = True
-    ) -> Answer:
+    ) -> Completion:
         """Generate a completion of at most `tokens` tokens."""
         self._step(Ask(prompt, tokens, frozenset(end_tokens)))
         while not self._finished:
@@ -77,10 +77,10 @@ class ThinkingWorld(World):
             if until_it_repeats and repeats([each.token for each in self.committed]):
                 self._step(Stop(FinishReason.CANCELLED))
         milliseconds = 1000 * (self.committed_at[-1] - self.committed_at[0])
-        return Answer(self.committed, milliseconds, self.session.counts.frames)
+        return Completion(self.committed, milliseconds, self.session.counts.frames)
 
     def _draft(self, draft: Draft) -> None:
-        assert self._drafter is not None, "only who has one is told to ask it"
+        assert self._drafter is not None, "the session requests drafts only if there is a drafter"
         contexts = self.session.tree.contexts(draft.parents)
         proposals = self._drafter.propose(contexts, steps=draft.steps, candidates=draft.candidates, least=draft.least)
         self._later(0.0, partial(self._step, draft.answered(proposals)))
@@ -95,19 +95,19 @@ class ThinkingWorld(World):
         return tuple(verdicts)
 
     def _text_to(self, node: FrameRow) -> Tokens | None:
-        above, thought = self._texts[node.parent], self._thoughts.get(node.parent)
-        if above is None or (thought is not None and not self._may_stand(node.token, thought)):
+        above, verdict = self._texts[node.parent], self._known.get(node.parent)
+        if above is None or (verdict is not None and not self._can_be_accepted(node.token, verdict)):
             return None
         return (*above, node.token)
 
-    def _may_stand(self, token: TokenId, thought: Verdict) -> bool:
-        near = (best.token for best in thought.top if best.score >= thought.top[0].score - self._tolerance)
-        return token == thought.choice or (self._tolerance > 0 and token in near)
+    def _can_be_accepted(self, token: TokenId, verdict: Verdict) -> bool:
+        near = (best.token for best in verdict.top if best.score >= verdict.top[0].score - self._tolerance)
+        return token == verdict.choice or (self._tolerance > 0 and token in near)
 
     def _verdict(self, node: TreeTokenId) -> Verdict:
         text = self._texts[node]
-        thought = self._after(text) if text is not None else None
-        if thought is None:
-            return Verdict(node, SOMETHING_ELSE, margin=1.0)
-        self._thoughts[node] = thought
-        return replace(thought, node=node)
+        verdict = self._after(text) if text is not None else None
+        if verdict is None:
+            return Verdict(node, PLACEHOLDER, margin=1.0)
+        self._known[node] = verdict
+        return replace(verdict, node=node)

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from benchmarks.emulation.recorded import Thought, WrongDraft
-from benchmarks.emulation.thinking_world import ThinkingWorld
-from benchmarks.emulation.thoughts import Thoughts, Tokens
+from benchmarks.emulation.recorded import RejectedDraft, Trace
+from benchmarks.emulation.verdict_world import VerdictWorld
+from benchmarks.emulation.verdicts import Tokens, VerdictCache
 from benchmarks.emulation.virtual_time import Cell
 from dsd_core.decoding.drafting.recall import DraftCache
 from dsd_core.decoding.frames import Verdict
@@ -16,14 +16,14 @@ FAR = Cell(3, 50, 0, 3, 0.05)
 """A high-latency pipeline, in which streaming sends the most drafts."""
 
 
-class _Curious(ThinkingWorld):
+class _ExhaustiveWorld(VerdictWorld):
     """Evaluates every prefix, including those that cannot be accepted."""
 
-    def _may_stand(self, token: TokenId, thought: Verdict) -> bool:
+    def _can_be_accepted(self, token: TokenId, verdict: Verdict) -> bool:
         return True
 
 
-def with_drafts(answer: Thought, target: Thoughts, memory: DraftCache, experience: Experience) -> Thought:
+def with_drafts(answer: Trace, target: VerdictCache, cache: DraftCache, experience: Experience) -> Trace:
     """Return the trace with verdicts on the rejected drafts that streaming sends for it in virtual time."""
     known, asked = dict(answer.after()), dict[Tokens, Verdict]()
 
@@ -32,10 +32,10 @@ def with_drafts(answer: Thought, target: Thoughts, memory: DraftCache, experienc
             asked[text] = target.after(text)
         return known.get(text) or asked[text]
 
-    world = _Curious(Streaming(experience=experience), FAR, after, len(answer.tokens), memory)
-    world.answer(answer.prompt, len(answer.answer))
+    world = _ExhaustiveWorld(Streaming(experience=experience), FAR, after, len(answer.tokens), cache)
+    world.generate(answer.prompt, len(answer.answer))
     drafts = []
     for text, verdict in asked.items():
         shared = common_prefix(answer.tokens, text)
-        drafts.append(WrongDraft(shared - len(answer.prompt), text[shared:], verdict))
+        drafts.append(RejectedDraft(shared - len(answer.prompt), text[shared:], verdict))
     return replace(answer, drafts=tuple(drafts))

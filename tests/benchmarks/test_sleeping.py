@@ -7,10 +7,10 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from benchmarks.emulation.recorded import Thought
-from benchmarks.emulation.waiting_drafter import WaitingDrafts, WaitingGuesser
-from benchmarks.emulation.waiting_model import Agreement, ThinkingModel, WaitingModel
-from benchmarks.emulation.waiting_span import StageTime, WaitingSpan
+from benchmarks.emulation.recorded import Trace
+from benchmarks.emulation.sleeping_drafter import SleepingDrafts, SleepingGuesser
+from benchmarks.emulation.sleeping_model import Agreement, SleepingModel, TraceModel
+from benchmarks.emulation.sleeping_span import SleepingSpan, StageTime
 from dsd_core import embedded
 from dsd_core.backends.pytorch.model import resolve
 from dsd_core.decoding.drafting.contexts import Contexts
@@ -19,7 +19,7 @@ from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.interface import Output, TreeRows, compute_alone
 
-MODEL = WaitingModel(seed=3, vocab_size=4096)
+MODEL = SleepingModel(seed=3, vocab_size=4096)
 PATHS = MODEL.paths(range(6000))
 AT_ONCE = StageTime(0.0, 0.0)
 
@@ -59,7 +59,7 @@ def test_candidates_are_distinct_and_hold_the_choice_at_its_rank() -> None:
 
 
 def test_a_drafter_continues_the_contexts_it_is_shown_whatever_it_was_shown_before() -> None:
-    guesser = WaitingGuesser(WaitingDrafts(MODEL, Agreement(1.0), step_seconds=0.0))
+    guesser = SleepingGuesser(SleepingDrafts(MODEL, Agreement(1.0), step_seconds=0.0))
     for trunk, tails in (([5, 6], [[7], [9]]), ([5, 6, 9], [[], [10, 11]]), ([5, 6], [[]]), ([8], [[1]])):
         found = guesser.guess(Contexts(_tokens(trunk), tuple(map(_tokens, tails))), 2)
         paths = [MODEL.paths([*trunk, *tail])[-1] for tail in tails]
@@ -75,8 +75,8 @@ def _tokens(ids: Sequence[int]) -> tuple[TokenId, ...]:
 def test_stages_follow_every_branch_and_choose_by_its_path(cuts: tuple[int, ...]) -> None:
     """A tree in two frames, a branch of it freed between them, so that slots are taken again."""
     source = resolve(str(embedded.TARGET))
-    model = WaitingModel(3, source.vocab_size)
-    spans = [WaitingSpan(source, range(*cut), model, AT_ONCE) for cut in pairwise(cuts)]
+    model = SleepingModel(3, source.vocab_size)
+    spans = [SleepingSpan(source, range(*cut), model, AT_ONCE) for cut in pairwise(cuts)]
     tree = StageTree(8)
     memories = [span.reserve(8) for span in spans]
 
@@ -95,15 +95,15 @@ def test_stages_follow_every_branch_and_choose_by_its_path(cuts: tuple[int, ...]
 
 
 def test_a_recorded_target_thinks_as_recorded_and_elsewhere_as_in_other_answers() -> None:
-    def recorded(prompt: list[int], answer: list[int], seconds: list[int]) -> Thought:
+    def recorded(prompt: list[int], answer: list[int], seconds: list[int]) -> Trace:
         best = [((choice, -0.2), (second, -2.0)) for choice, second in zip(answer, seconds, strict=True)]
         tops = [tuple(Candidate(TokenId(token), log_prob, log_prob) for token, log_prob in pair) for pair in best]
         verdicts = tuple(Verdict(ROOT, top[0].token, 1.8, top) for top in tops)
-        return Thought(_tokens(prompt), _tokens(answer), verdicts)
+        return Trace(_tokens(prompt), _tokens(answer), verdicts)
 
     asked, other = recorded([20, 21], [30, 31, 32], [40, 41, 42]), recorded([20], [50, 51, 52], [60, 61, 62])
     remembered = [(None, TokenId(51), [(TokenId(70), -0.1)]), (TokenId(7), TokenId(8), [(TokenId(71), -0.1)])]
-    model = ThinkingModel.of([asked], [other], 3, 4096, remembered)
+    model = TraceModel.of([asked], [other], 3, 4096, remembered)
     on_the_way = [list(model.best(model.paths(text)[-1])) for text in ([20, 21], [20, 21, 30], [20, 21, 30, 31])]
     assert on_the_way == [[30, 40], [31, 41], [32, 42]]
     assert list(model.best(model.paths([9, 50, 51])[-1])) == [52, 62], "as after the same two tokens"

@@ -1,6 +1,6 @@
 """Run a node whose layers sleep instead of computing. Its service, sockets, codec and sessions are real.
 
-    python -m benchmarks.emulation.waiting_node start --layers 0:2 --frame-ms 5 --node-ms 0.25
+    python -m benchmarks.emulation.sleeping_node start --layers 0:2 --frame-ms 5 --node-ms 0.25
 """
 
 from pathlib import Path
@@ -14,19 +14,19 @@ def cli() -> None:
 
 
 @cli.command()
-@click.option("--model", metavar="DIR", help="Whose tokenizer and number of layers are used. [default: the embedded target]")
+@click.option("--model", metavar="DIR", help="Model that sets the tokenizer and layer count. [default: the embedded target]")
 @click.option("--layers", metavar="A:B")
 @click.option("--listen", metavar="HOST:PORT", default="127.0.0.1:0", show_default=True)
 @click.option("--announce", metavar="HOST:PORT")
 @click.option("--data-dir", type=click.Path(path_type=Path))
 @click.option("--dtype", default="auto", hidden=True)
 @click.option("--json", "as_json", is_flag=True)
-@click.option("--frame-ms", type=float, default=5.0, show_default=True, help="tau0, of every frame.")
-@click.option("--node-ms", type=float, default=0.25, show_default=True, help="tau1, of each node in it.")
-@click.option("--text-seed", type=int, default=1, show_default=True, help="Of the text that is chosen.")
-@click.option("--texts", type=click.Path(path_type=Path), metavar="FILE", help="Recorded texts, to be chosen where they lead.")
-@click.option("--recording", type=click.Path(path_type=Path), metavar="FILE", help="Of a target's answers and thoughts.")
-@click.option("--asked", type=int, default=1, show_default=True, help="So many answers of the recording are asked for.")
+@click.option("--frame-ms", type=float, default=5.0, show_default=True, help="Fixed time per frame (tau0).")
+@click.option("--node-ms", type=float, default=0.25, show_default=True, help="Additional time per row (tau1).")
+@click.option("--text-seed", type=int, default=1, show_default=True, help="Seed of the generated text.")
+@click.option("--texts", type=click.Path(path_type=Path), metavar="FILE", help="Recorded token sequences to follow.")
+@click.option("--recording", type=click.Path(path_type=Path), metavar="FILE", help="Recording whose verdicts are replayed.")
+@click.option("--asked", type=int, default=1, show_default=True, help="Number of recorded completions to replay.")
 def start(
     model: str | None,
     layers: str | None,
@@ -44,8 +44,8 @@ def start(
 ) -> None:
     """Serve a span that takes FRAME_MS + NODE_MS * n milliseconds for a frame of n rows."""
     from benchmarks.emulation.recorded import read_recording
-    from benchmarks.emulation.waiting_model import RecordedModel, ThinkingModel, WaitingModel
-    from benchmarks.emulation.waiting_span import StageTime, WaitingSpan
+    from benchmarks.emulation.sleeping_model import RecordedModel, SleepingModel, TraceModel
+    from benchmarks.emulation.sleeping_span import SleepingSpan, StageTime
     from dsd_client.drafters.recall import load_initial_cache
     from dsd_client.target_model import TargetModel
     from dsd_core import embedded
@@ -55,15 +55,15 @@ def start(
     from dsd_node.membership.serving_plan import ServingPlan
     from dsd_node.node_config import NodeConfig
 
-    def load(plan: ServingPlan, layers: range) -> WaitingSpan:
-        return WaitingSpan(plan.source, layers, text(plan.source.shape.vocab_size), StageTime(frame_ms / 1e3, node_ms / 1e3))
+    def load(plan: ServingPlan, layers: range) -> SleepingSpan:
+        return SleepingSpan(plan.source, layers, text(plan.source.shape.vocab_size), StageTime(frame_ms / 1e3, node_ms / 1e3))
 
-    def text(vocab_size: int) -> WaitingModel:
+    def text(vocab_size: int) -> SleepingModel:
         if recording:
             answers = read_recording(recording)
             remembered = load_initial_cache(TargetModel.load(model or str(embedded.TARGET)))
-            return ThinkingModel.of(answers[:asked], answers[asked:], text_seed, vocab_size, remembered or ())
-        return RecordedModel.read(texts, text_seed, vocab_size) if texts else WaitingModel(text_seed, vocab_size)
+            return TraceModel.of(answers[:asked], answers[asked:], text_seed, vocab_size, remembered or ())
+        return RecordedModel.read(texts, text_seed, vocab_size) if texts else SleepingModel(text_seed, vocab_size)
 
     logs.configure()
     config = NodeConfig(
@@ -81,4 +81,4 @@ def start(
 if __name__ == "__main__":
     from dsd_core.cli import command
 
-    command.main(cli, "waiting_node", terminated=0)
+    command.main(cli, "sleeping_node", terminated=0)

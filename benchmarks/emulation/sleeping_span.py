@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from benchmarks.emulation.waiting_model import Path, WaitingModel
+from benchmarks.emulation.sleeping_model import Path, SleepingModel
 from dsd_core.backends.pytorch.kv_cache import KvLayout, KvStore
 from dsd_core.backends.pytorch.span import Span, SpanInput
 from dsd_core.model.interface import Model
@@ -33,10 +33,10 @@ class StageTime:
         return self.frame + self.node * nodes
 
 
-class WaitingSpan(Span):
+class SleepingSpan(Span):
     """A span with the layer count and vocabulary of `source` that sleeps instead of computing. It loads no weights."""
 
-    def __init__(self, source: Model, layers: range, model: WaitingModel, stage_time: StageTime) -> None:
+    def __init__(self, source: Model, layers: range, model: SleepingModel, stage_time: StageTime) -> None:
         self.layers = layers
         self.starts = layers.start == 0
         self.ends = layers.stop == source.shape.num_layers

@@ -15,7 +15,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from benchmarks.emulation.recorded import Thought
+from benchmarks.emulation.recorded import Trace
 from dsd_core.decoding.drafting.successors import Successor
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TokenId
@@ -52,16 +52,16 @@ class Agreement:
     def at(self, path: Path) -> tuple[int | None, float]:
         """Return the rank of the target's choice after `path` (None if not proposed) and the first candidate's confidence."""
         noise = np.random.default_rng(path)
-        chance, belief = self._chance(noise) if self._is_spread else (self.rate, self.rate)
-        belief = belief if self.claimed is None else self.claimed
+        chance, confidence = self._chance(noise) if self._is_spread else (self.rate, self.rate)
+        confidence = confidence if self.claimed is None else self.claimed
         if noise.random() < chance:
-            return 0, belief
+            return 0, confidence
         rank = 1 + int(np.searchsorted(np.cumsum(self.shares), noise.random(), side="right"))
-        return (rank if rank <= len(self.shares) else None), belief
+        return (rank if rank <= len(self.shares) else None), confidence
 
-    def confidences(self, belief: float) -> list[float]:
+    def confidences(self, confidence: float) -> list[float]:
         """Return each candidate's confidence, given that of the first."""
-        return [belief, *((1 - belief) * share for share in self.shares)]
+        return [confidence, *((1 - confidence) * share for share in self.shares)]
 
     @property
     def _is_spread(self) -> bool:
@@ -69,8 +69,8 @@ class Agreement:
 
     def _chance(self, noise: np.random.Generator) -> tuple[float, float]:
         chance = noise.beta(1.5 * self.rate, 1.5 * (1 - self.rate))
-        edges, beliefs = _calibration(self.rate)
-        return chance, float(beliefs[np.searchsorted(edges, _seen(np.array(chance), noise))])
+        edges, confidences = _calibration(self.rate)
+        return chance, float(confidences[np.searchsorted(edges, _seen(np.array(chance), noise))])
 
 
 def _seen(chances: NDArray[np.float64], noise: np.random.Generator) -> NDArray[np.float64]:
@@ -91,7 +91,7 @@ def _calibration(rate: float, bins: int = 60) -> tuple[NDArray[np.float64], NDAr
 
 
 @dataclass(frozen=True, slots=True)
-class WaitingModel:
+class SleepingModel:
     """A deterministic pseudo-random language model that target and drafter share."""
 
     seed: int
@@ -123,7 +123,7 @@ class WaitingModel:
 
     def candidates(self, path: Path, agreement: Agreement, count: int) -> list[tuple[int, float]]:
         """Return the drafter's (token, confidence) pairs after `path`, best first."""
-        rank, belief = agreement.at(path)
+        rank, confidence = agreement.at(path)
         right = self.choice(path) - _FIRST_TOKEN
         usable = self.vocab_size - _FIRST_TOKEN
         tokens = [(right + wrong) % usable for wrong in range(1, len(agreement.shares) + 2)]
@@ -131,15 +131,15 @@ class WaitingModel:
             tokens[rank] = right
         return [
             (token + _FIRST_TOKEN, confidence)
-            for token, confidence in zip(tokens[:count], agreement.confidences(belief), strict=False)
+            for token, confidence in zip(tokens[:count], agreement.confidences(confidence), strict=False)
         ]
 
 
 @dataclass(frozen=True)
-class RecordedModel(WaitingModel):
+class RecordedModel(SleepingModel):
     """A model that follows recorded texts, and chooses pseudo-random tokens elsewhere."""
 
-    further: Mapping[Path, int]
+    next_tokens: Mapping[Path, int]
     """The next token after each recorded prefix."""
 
     @staticmethod
@@ -149,18 +149,18 @@ class RecordedModel(WaitingModel):
 
     @classmethod
     def read(cls, file: pathlib.Path, seed: int, vocab_size: int) -> "RecordedModel":
-        paths_of, further = WaitingModel(seed, vocab_size).paths, dict[Path, int]()
+        paths_of, next_tokens = SleepingModel(seed, vocab_size).paths, dict[Path, int]()
         for tokens in json.loads(file.read_text()):
-            further.update(zip(paths_of(tokens), tokens[1:], strict=False))
-        return cls(seed, vocab_size, further)
+            next_tokens.update(zip(paths_of(tokens), tokens[1:], strict=False))
+        return cls(seed, vocab_size, next_tokens)
 
     def choice(self, path: Path) -> int:
-        known = self.further.get(path)
+        known = self.next_tokens.get(path)
         return super().choice(path) if known is None else known
 
 
 @dataclass(frozen=True)
-class ThinkingModel(WaitingModel):
+class TraceModel(SleepingModel):
     """A model that replays recorded top tokens.
 
     Off the recorded paths it predicts from the last two tokens, or the last one, using other completions and the initial
@@ -168,33 +168,33 @@ class ThinkingModel(WaitingModel):
     noise.
     """
 
-    thoughts: dict[Path, Mapping[int, float]]
+    top_tokens: dict[Path, Mapping[int, float]]
     """The top tokens and their leads in nats after each recorded prefix."""
-    habits: dict[int, Mapping[int, float]]
+    fallbacks: dict[int, Mapping[int, float]]
     """The top tokens and their leads after one or two tokens, used off the recorded paths."""
 
     @classmethod
     def of(
         cls,
-        answers: Sequence[Thought],
-        others: Sequence[Thought],
+        answers: Sequence[Trace],
+        others: Sequence[Trace],
         seed: int,
         vocab_size: int,
         remembered: Iterable[tuple[TokenId | None, TokenId, Sequence[Successor]]] = (),
-    ) -> "ThinkingModel":
+    ) -> "TraceModel":
         """Build a model that replays `answers`, with fallbacks from `others` and from the draft cache entries `remembered`."""
         model = cls(seed, vocab_size, {}, {})
         for answer in answers:
             paths = model.paths(answer.tokens)[len(answer.prompt) - 1 :]
-            model.thoughts.update(zip(paths, map(model._leads, map(_best, answer.verdicts)), strict=False))
+            model.top_tokens.update(zip(paths, map(model._leads, map(_best, answer.verdicts)), strict=False))
             for draft in answer.drafts:
-                path = reduce(model.extend, draft.tokens, paths[draft.said])
-                model.thoughts[path] = model._leads(_best(draft.verdict))
+                path = reduce(model.extend, draft.tokens, paths[draft.offset])
+                model.top_tokens[path] = model._leads(_best(draft.verdict))
         for before, last, best in remembered:
-            model.habits[last if before is None else _pair(before, last)] = model._leads(best)
+            model.fallbacks[last if before is None else _pair(before, last)] = model._leads(best)
         for text, verdict in (each for other in others for each in other.after()):
             before, last = (TokenId(0), *text)[-2:]
-            model.habits[last] = model.habits[_pair(before, last)] = model._leads(_best(verdict))
+            model.fallbacks[last] = model.fallbacks[_pair(before, last)] = model._leads(_best(verdict))
         return model
 
     def extend(self, path: Path, token: int) -> Path:
@@ -205,7 +205,7 @@ class ThinkingModel(WaitingModel):
         return next(iter(self.best(path)))
 
     def best(self, path: Path) -> Mapping[int, float]:
-        known = self.thoughts.get(path) or self.habits.get(path & 0xFFFFFFFF) or self.habits.get(path & 0xFFFF)
+        known = self.top_tokens.get(path) or self.fallbacks.get(path & 0xFFFFFFFF) or self.fallbacks.get(path & 0xFFFF)
         return known or {super().choice(path): MARGIN}
 
     def _leads(self, best: Sequence[Successor]) -> Mapping[int, float]:

@@ -32,7 +32,7 @@ class LlamaLoop:
 
     async def __aenter__(self) -> "LlamaLoop":
         self._process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "benchmarks.rivals.llama_loop", self._model, str(self._threads),
+            sys.executable, "-m", "benchmarks.baselines.llama_loop", self._model, str(self._threads),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             env=os.environ | {"OMP_NUM_THREADS": str(self._threads)},
@@ -44,7 +44,7 @@ class LlamaLoop:
         self._process.stdin.close()
         await self._process.wait()
 
-    async def seconds_a_token(self, prompt: Sequence[int], new_tokens: int, *, sequences: int = 1) -> float:
+    async def tpot_seconds(self, prompt: Sequence[int], new_tokens: int, *, sequences: int = 1) -> float:
         """Return the seconds per decode step for a batch of `sequences` sequences, excluding prefill."""
         return await self._ask("decode", list(prompt), new_tokens, sequences)
 
@@ -82,7 +82,7 @@ class _Model:
             self._decode(prompt, range(len(prompt)), [sequence] * len(prompt), outputs=1)
         return time.perf_counter() - started
 
-    def seconds_a_token(self, prompt: list[int], new_tokens: int, sequences: int) -> float:
+    def tpot_seconds(self, prompt: list[int], new_tokens: int, sequences: int) -> float:
         self.prefill_seconds(prompt, sequences)
         tokens, every = [prompt[-1]] * sequences, range(sequences)
         started = time.perf_counter()
@@ -108,7 +108,7 @@ def main() -> None:
     model = _Model(sys.argv[1], int(sys.argv[2]))
     for line in sys.stdin:
         kind, *arguments = json.loads(line)
-        print(model.prefill_seconds(*arguments) if kind == "prefill" else model.seconds_a_token(*arguments), flush=True)
+        print(model.prefill_seconds(*arguments) if kind == "prefill" else model.tpot_seconds(*arguments), flush=True)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ WIDTH = 120
 
 
 @dataclass(frozen=True, slots=True)
-class Effort:
+class Workload:
     """The size of a run: `prompts` prompts of `tokens` new tokens, `repeats` times.
 
     Without `lookahead`, the draft length of blocking mode is tuned on half of the prompts.
@@ -33,16 +33,18 @@ class Effort:
     @classmethod
     def parser(cls, description: str | None) -> argparse.ArgumentParser:
         parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-        parser.add_argument("--prompts", type=int, default=8, metavar="N")
-        parser.add_argument("--tokens", type=int, default=128, metavar="N", help="of each answer")
-        parser.add_argument("--plain-tokens", type=int, default=24, metavar="N", help="of each answer with speculation off")
-        parser.add_argument("--repeats", type=int, default=3, metavar="N")
-        parser.add_argument("--lookahead", type=int, metavar="K", help="blocking's, instead of the best of a sweep")
+        parser.add_argument("--prompts", type=int, default=8, metavar="N", help="number of prompts")
+        parser.add_argument("--tokens", type=int, default=128, metavar="N", help="new tokens per request")
+        parser.add_argument(
+            "--plain-tokens", type=int, default=24, metavar="N", help="new tokens per request without speculation"
+        )
+        parser.add_argument("--repeats", type=int, default=3, metavar="N", help="runs per measurement")
+        parser.add_argument("--lookahead", type=int, metavar="K", help="draft length of blocking mode [default: tuned]")
         parser.add_argument("--out", type=Path, metavar="DIR", help="also write NAME.json and NAME.png there")
         return parser
 
     @classmethod
-    def parsed(cls, given: argparse.Namespace) -> "Effort":
+    def parsed(cls, given: argparse.Namespace) -> "Workload":
         """Build a workload from parsed options. Raises UsageError if `--out` is given without matplotlib."""
         if given.out is not None:
             require_plots()

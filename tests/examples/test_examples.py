@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -14,7 +15,10 @@ from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core import embedded
 
 ROOT = Path(__file__).parents[2]
-ASK_A_GATEWAY = {"openai_client.py", "chain.py"}
+EXAMPLES = sorted(path.name for path in (ROOT / "examples").glob("*.py") if path.name != "chain.py")
+"""chain.py needs LangChain, so tests/faults/clients installs that and runs it."""
+RESULTS = {"ask.py": [42], "blocking.py": [42, 30], "openai_client.py": [42], "stream.py": [11], "web_app.py": [42]}
+"""The correct results of each example's word problems."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -25,7 +29,7 @@ async def nodes() -> AsyncIterator[LocalSwarm]:
 
 @pytest.fixture(scope="module")
 def gateway(nodes: LocalSwarm) -> Iterator[str]:
-    """Its URL."""
+    """Start a gateway and yield its URL."""
     joins = [word for join in nodes.joins for word in ("--join", join)]
     command = [sys.executable, "-m", "dsd_client", "serve", *joins, "--port", "0", "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -36,9 +40,9 @@ def gateway(nodes: LocalSwarm) -> Iterator[str]:
             process.terminate()
 
 
-@pytest.mark.parametrize("name", sorted(path.name for path in (ROOT / "examples").glob("*.py")))
+@pytest.mark.parametrize("name", EXAMPLES)
 def test_example(nodes: LocalSwarm, gateway: str, name: str) -> None:
-    arguments = [gateway] if name in ASK_A_GATEWAY else nodes.joins
+    arguments = [gateway] if name == "openai_client.py" else nodes.joins
     done = subprocess.run(
         [sys.executable, str(ROOT / "examples" / name), *arguments],
         env=os.environ | {"PYTHONPATH": str(ROOT)},
@@ -47,4 +51,4 @@ def test_example(nodes: LocalSwarm, gateway: str, name: str) -> None:
         timeout=120,
     )
     assert done.returncode == 0, done.stderr
-    assert any(character.isdigit() for character in done.stdout)
+    assert [int(result) for result in re.findall(r"#### (\d+)", done.stdout)] == RESULTS[name], done.stdout

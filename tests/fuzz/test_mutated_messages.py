@@ -33,7 +33,7 @@ from dsd_core.wire.codec import (
     verdicts_to_wire,
 )
 from dsd_core.wire.hidden import DType, HiddenStates, hidden_from_wire, hidden_to_wire
-from dsd_core.wire.records import handles_from_wire, record_from_wire, signed_from_wire
+from dsd_core.wire.records import handles_from_wire, record_from_wire, record_to_wire, signed_from_wire
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, dial
 from tests.fuzz.mutation import mutate
@@ -47,7 +47,7 @@ FRAME = Frame(
     tuple(FrameRow(TreeTokenId(node), TreeTokenId(node - 1), TokenId(7), node == 9) for node in range(1, 10)), TreeTokenId(3)
 )
 HIDDEN = HiddenStates(DType.FLOAT32, 9, 8, bytes(range(256)) + bytes(32))
-VERDICT = Verdict(TreeTokenId(4), TokenId(7), 0.5, (Candidate(TokenId(7), -0.2, 1.5), Candidate(TokenId(9), -2.0, 1.0)), 0.75)
+VERDICT = Verdict(TreeTokenId(4), TokenId(7), 0.5, (Candidate(TokenId(7), -0.25, 1.5), Candidate(TokenId(9), -2.0, 1.0)), 0.75)
 RULE = ChoiceRule(SamplingParams(0.7, 0.9, 50, 1.1, seed=3), choice_index=1, top_count=8)
 PEER = public_bytes_of(Identity.ephemeral().peer_id)
 RECORD = peer_pb2.PeerRecord(
@@ -75,19 +75,20 @@ RECORD = peer_pb2.PeerRecord(
 )
 
 
-def read_frame(message: stage_pb2.Frame) -> None:
+def read_frame(message: stage_pb2.Frame) -> tuple[Frame, HiddenStates | None]:
     """As a stage does: check, register, place."""
     frame = frame_from_wire(message, vocab_size=VOCAB)
+    hidden = None
     if message.HasField("hidden"):
-        hidden_from_wire(message.hidden, rows=len(frame.nodes), width=8, dtype=DType.FLOAT32)
+        hidden = hidden_from_wire(message.hidden, rows=len(frame.nodes), width=8, dtype=DType.FLOAT32)
     tree = StageTree(64)
     tree.register(frame)
     tree.place(frame)
+    return frame, hidden
 
 
-def read_terms(message: stage_pb2.OpenSessionRequest) -> None:
-    session_id_from_wire(message.session_id)
-    rule_from_wire(message.sampling)
+def read_terms(message: stage_pb2.OpenSessionRequest) -> tuple[bytes, ChoiceRule]:
+    return session_id_from_wire(message.session_id), rule_from_wire(message.sampling)
 
 
 READERS: list[tuple[Message, Callable[[Any], object]]] = [
@@ -109,8 +110,16 @@ def resident_bytes() -> int:
 
 
 def test_every_message_is_read_as_it_was_made() -> None:
-    for message, read in READERS[:-1]:
-        read(type(message).FromString(message.SerializeToString()))
+    frame, with_hidden, terms, verdicts, record, signed, handles = (
+        read(type(message).FromString(message.SerializeToString())) for message, read in READERS
+    )
+    assert frame == (FRAME, None)
+    assert with_hidden == (FRAME, HIDDEN)
+    assert terms == (bytes(16), RULE)
+    assert verdicts == (VERDICT, VERDICT)
+    assert record_to_wire(record) == RECORD
+    assert (signed.record, signed.content, signed.signature) == (record, RECORD.SerializeToString(), bytes(64))
+    assert handles == tuple(bytes(range(start, start + 10)) for start in (0, 10, 20, 30))
 
 
 MESSAGES = count(20_000, 20_000, 1_000_000)

@@ -347,9 +347,9 @@ async def test_a_node_that_leaves_keeps_nothing(target: TinyModel, prompt: list[
 async def test_it_is_forgotten_in_time(target: TinyModel, prompt: list[int]) -> None:
     async with swarm_of(target, 1, keep_seconds=0.05) as swarm, Client(swarm.addresses, str(target), "none") as client:
         await ask(client, prompt)
-        service = swarm.nodes[0].service
-        tidying = asyncio.create_task(service.close_idle(every=0.01))
-        await eventually(lambda: not service._memories.kept)
+        assert kept(swarm) == [1], "nothing expires until the periodic task runs"
+        tidying = asyncio.create_task(swarm.nodes[0].service.close_idle(every=0.01))
+        await eventually(lambda: kept(swarm) == [0])
         tidying.cancel()
         await swarm.is_free()
 

@@ -90,18 +90,29 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-async def run(*command: str | Path, home: Path) -> None:
+async def run(*command: str | Path, home: Path) -> str:
     environment = {"PATH": os.environ["PATH"], "HOME": str(home), **QUIET}
     asking = await asyncio.create_subprocess_exec(
         *command, env=environment, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
     said, _ = await asking.communicate()
     assert asking.returncode == 0, said.decode()
+    return said.decode()
 
 
 @pytest.mark.parametrize("library", PYTHON)
 async def test_a_python_library(python: Path, gateway: ServedGateway, library: str, tmp_path: Path) -> None:
     await run(python, PROGRAMS / f"ask_with_{library}.py", f"{gateway.url}/v1", gateway.model, home=tmp_path)
+
+
+async def test_the_langchain_example(python: Path, tmp_path: Path) -> None:
+    async with (
+        LocalSwarm("dsd-embedded", ["0:8"], threads=1) as swarm,
+        Client(swarm.joins, "dsd-embedded") as client,
+        served(client) as toy,
+    ):
+        printed = await run(python, Path(__file__).parents[3] / "examples" / "chain.py", toy.url, home=tmp_path)
+    assert printed.split()[-1] == "42", printed
 
 
 async def test_vercel_s_library(node: Path, gateway: ServedGateway, tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ from dsd_core.errors import DsdError
 from dsd_core.hub.names import expand_short_name
 
 QUESTION = "Tell me a long story about a fisherman and the sea."
-CONCURRENT_REQUESTS = 16
+BATCH_SIZE = 16
 NODES = 3
 
 
@@ -170,11 +170,11 @@ class _Bench:
             prompt = ChatHistory(client.target).prompt(QUESTION)
             ours, theirs = [], []
             for _ in range(3):
-                arrivals = await asyncio.gather(*(self._times(client, prompt) for _ in range(CONCURRENT_REQUESTS)))
+                arrivals = await asyncio.gather(*(self._times(client, prompt) for _ in range(BATCH_SIZE)))
                 ours.append(_batch_throughput(arrivals))
-                theirs.append(CONCURRENT_REQUESTS / await self._loop.tpot_seconds(prompt, self._tokens, sequences=CONCURRENT_REQUESTS))
+                theirs.append(BATCH_SIZE / await self._loop.tpot_seconds(prompt, self._tokens, sequences=BATCH_SIZE))
         here, there = statistics.median(ours), statistics.median(theirs)
-        self._row(f"{CONCURRENT_REQUESTS} clients", f"{here:.0f} tokens/s", f"llama.cpp batch {there:.0f}", here / there)
+        self._row(f"{BATCH_SIZE} clients", f"{here:.0f} tokens/s", f"llama.cpp batch {there:.0f}", here / there)
 
     async def _times(self, client: Client, prompt: Sequence[int]) -> list[float]:
         """Return the arrival time of each token of one completion."""

@@ -167,7 +167,7 @@ def test_a_drafter_of_another_vocabulary(generate: Generate, drafter: TinyModel,
     other = tmp_path / "other"
     shutil.copytree(drafter.directory, other)
     tokenizer = build_tokenizer()
-    tokenizer.add_tokens(["<|more|>"])
+    tokenizer.add_tokens([f"<|more{n}|>" for n in range(len(tokenizer) // 10)])  # siblings may differ in 1 % of tokens
     tokenizer.save_pretrained(other)
     assert "drafter" in generate("--drafter", str(other), "x").assert_failed(11)
 

@@ -127,7 +127,7 @@ def test_what_only_helps_is_no_device() -> None:
     found = devices_of(opened)
     assert [device.name for device in found] == ["vulkan", "cpu"]
     span = _Span(opened)
-    span._device = found[1]
+    span._device, span._deterministic = found[1], True
     assert span._max_rows() < 32, "from there on BLAS would multiply"
     for device, free in zip(found, (7, None), strict=True):
         span._device = device

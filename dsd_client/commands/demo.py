@@ -102,9 +102,10 @@ async def _show(console: Console, part: _Part, delay_ms: float) -> None:
     """Start a local swarm for one model, stream a completion, and print the comparison of speculation modes."""
     console.print(f"Starting {NODES} nodes, {delay_ms:g} ms apart (emulated), each with a third of {part.name} ...")
     layers = (await asyncio.to_thread(find_model, part.model)).shape.num_layers
+    same_text = ("--device", "cpu", "--deterministic") if part.is_chat else ()  # the table compares the texts of the modes
     async with (
         _links(NODES, delay_ms / 1e3) as options,
-        LocalSwarm(part.model, spans(layers, NODES), options=options) as swarm,
+        LocalSwarm(part.model, spans(layers, NODES), options=[[*each, *same_text] for each in options]) as swarm,
         Client(swarm.joins, part.model) as client,
     ):
         for node in swarm.nodes:

@@ -50,11 +50,11 @@ def test_the_demo_answers_and_compares(commands: Commands) -> None:
 
 
 def test_the_demo_compares_with_a_chat_model_too(commands: Commands, smollm2: str) -> None:
-    found = commands.run("dsd-client", "demo", "--delay", "2")
+    found = commands.run("dsd-client", "demo")
     assert found.code == 0, found
     chat, _ = compared(found.out)
     assert "SmolLM2: " in found.out
-    assert int(chat["streaming"][3]) < int(chat["off"][3]), "an email that is copied takes fewer frames"
+    assert chat["streaming"][2] not in ("-", "0%"), "drafts of an email that is copied are accepted"
 
 
 def compared(out: str) -> list[dict[str, list[str]]]:

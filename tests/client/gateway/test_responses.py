@@ -147,8 +147,8 @@ def test_only_so_much_is_remembered_for_so_long(monkeypatch: pytest.MonkeyPatch)
         kept.put(caller, {"id": name}, said)
 
     def held(caller: str) -> list[str]:
-        kept._forget_the_past()
-        return [name for (of, name), _ in kept._of(caller)]
+        kept._drop_expired()
+        return [name for (of, name), _ in kept._entries(caller)]
 
     for name in "abcd":
         keep("mia", name)

@@ -163,13 +163,13 @@ async def test_log_probabilities(clients: Clients, target: TinyModel, prompt: li
 
 
 async def test_bytes_are_those_of_the_messages(clients: Clients, prompt: list[int]) -> None:
-    """Exact mode: at most 64 bytes a node sent, and a verdict received, the prompt's included."""
+    """Exact mode: at most 64 bytes per row sent and per verdict received, plus the timings of each frame."""
     client = await clients()
     for speculation in ("off", "blocking", "streaming"):
         stats = (await client.generate(prompt, max_new_tokens=NEW, speculation=speculation, lookahead=4)).stats
         nodes = stats.prompt_tokens + stats.new_tokens + stats.drafted
         assert 4 * NEW < stats.bytes_sent <= 64 * nodes
-        assert 4 * NEW < stats.bytes_received <= 64 * (stats.new_tokens + stats.drafted)
+        assert 4 * NEW < stats.bytes_received <= 64 * (stats.new_tokens + stats.drafted) + 16 * stats.frames
 
 
 async def test_stats_have_all_that_was_promised(clients: Clients) -> None:

@@ -14,9 +14,14 @@ export PYTHONDONTWRITEBYTECODE :=
 demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
 
+# Smoke runs of the benchmarks, and the slowest end-to-end tests: make faults runs them, make test does not.
+SLOW = tests/benchmarks/test_benchmarks.py tests/benchmarks/test_real_models.py tests/end_to_end/test_compose.py \
+	tests/end_to_end/test_demo.py::test_the_demo_compares_with_a_chat_model_too \
+	tests/end_to_end/test_demo.py::test_ctrl_c_leaves_nothing_behind
+
 # Two workers, since the tests mostly wait. Tests of one file share a swarm, so they stay on one worker.
 test: $(INSTALLED) $(FETCHED) check
-	$(BIN)/python -m pytest --numprocesses 2 --dist loadfile
+	$(BIN)/python -m pytest --numprocesses 2 --dist loadfile $(addprefix --deselect ,$(SLOW))
 
 check: $(INSTALLED) style types proto-check
 
@@ -31,7 +36,7 @@ bench: $(INSTALLED)
 
 # The fault tests, and the tests that make test runs at a smaller size.
 PROMISES = tests/faults tests/fuzz tests/core/decoding/test_simulation.py tests/client/session/test_disordered_verdicts.py \
-	tests/core/gguf/test_families.py
+	tests/core/gguf/test_families.py $(SLOW)
 
 faults: $(INSTALLED) $(FETCHED)
 	DSD_TEST_SIZE=faults $(BIN)/python -m pytest -o faulthandler_timeout=1800 $(PROMISES)

@@ -50,6 +50,8 @@ class PeerView:
     problem: str | None = None
     weights: str | None = None
     """The format of the peer's weights: a quantisation such as "Q8_0", or a dtype."""
+    reachability: str = ""
+    """How peers reach it: "direct", "mapped", "relayed", "untested" or "unreachable"; "" if it does not say."""
 
     @classmethod
     def of(
@@ -105,6 +107,7 @@ def _stated(record: PeerRecord) -> dict[str, Any]:
         "tokens_per_second": 1 / seconds if seconds else None,
         "free_positions": capacity.free_positions,
         "total_positions": capacity.total_positions,
+        "reachability": record.reachability.value,
     }
 
 

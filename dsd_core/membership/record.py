@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, StrEnum
 from typing import Protocol
 
 from dsd_core.address import Address
@@ -14,6 +14,21 @@ class Role(Enum):
 
     TARGET = "target"
     DRAFTER = "drafter"
+    RELAY = "relay"
+    """The peer has no model. It only bootstraps and relays."""
+
+
+class Reachability(StrEnum):
+    """How peers outside its own network reach a peer."""
+
+    UNKNOWN = ""
+    """Earlier releases do not say."""
+    UNTESTED = "untested"
+    DIRECT = "direct"
+    MAPPED = "mapped"
+    """Through a port that its router opened on request."""
+    RELAYED = "relayed"
+    UNREACHABLE = "unreachable"
 
 
 class State(Enum):
@@ -68,6 +83,10 @@ class Holding:
     """The recommendation was taken from other peers."""
 
 
+NO_HOLDING = Holding("", "", "float32", range(0), 0, 0, 0, 0)
+"""The holding of a peer without a model."""
+
+
 @dataclass(frozen=True, slots=True)
 class Capacity:
     """A peer's KV capacity in tokens, and its speed. A frame of n tokens takes `frame_seconds + n * node_seconds`."""
@@ -98,6 +117,11 @@ class PeerRecord:
     capacity: Capacity
     round_trips: Mapping[Handle, float] = field(default_factory=dict)
     """The measured round-trip times to other peers, in seconds."""
+    reachability: Reachability = Reachability.UNKNOWN
+    relays: tuple[Address, ...] = ()
+    """The relays that forward connections to the peer, in order of preference."""
+    relay_round_trip: float = 0.0
+    """The round-trip time between the peer and its first relay, in seconds."""
 
     @property
     def handle(self) -> Handle:

@@ -7,13 +7,14 @@ from google.protobuf.message import DecodeError
 from dsd_core.address import Address
 from dsd_core.errors import ProtocolError, Refused, UsageError
 from dsd_core.membership.ids import HANDLE_BYTES, Handle, peer_id_of, public_bytes_of
-from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, SignedRecord, State
+from dsd_core.membership.record import NO_HOLDING, Capacity, Holding, PeerRecord, Reachability, Role, SignedRecord, State
 from dsd_core.wire.hidden import DType, dtype_from_wire, dtype_to_wire
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 
 # Limits on a peer record, which every node stores and relays. The per-field limits keep it below MAX_RECORD_BYTES.
 MAX_RECORD_BYTES = 2048
 MAX_ADDRESSES = 3
+MAX_RELAYS = 2
 MAX_ADDRESS_CHARACTERS = 261
 MAX_VERSIONS = 8
 MAX_ROUND_TRIPS = 16
@@ -24,7 +25,7 @@ HASH_BYTES = 32
 COMMIT_BYTES = 20
 SIGNATURE_BYTES = 64
 
-_ROLE_TO_WIRE = {Role.TARGET: peer_pb2.ROLE_TARGET, Role.DRAFTER: peer_pb2.ROLE_DRAFTER}
+_ROLE_TO_WIRE = {Role.TARGET: peer_pb2.ROLE_TARGET, Role.DRAFTER: peer_pb2.ROLE_DRAFTER, Role.RELAY: peer_pb2.ROLE_RELAY}
 _ROLE_FROM_WIRE = {number: role for role, number in _ROLE_TO_WIRE.items()}
 _STATE_TO_WIRE = {
     State.JOINING: peer_pb2.STATE_JOINING,
@@ -32,6 +33,15 @@ _STATE_TO_WIRE = {
     State.DRAINING: peer_pb2.STATE_DRAINING,
 }
 _STATE_FROM_WIRE = {number: state for state, number in _STATE_TO_WIRE.items()}
+_REACHABILITY_TO_WIRE = {
+    Reachability.UNKNOWN: peer_pb2.REACHABILITY_UNSPECIFIED,
+    Reachability.UNTESTED: peer_pb2.REACHABILITY_UNTESTED,
+    Reachability.DIRECT: peer_pb2.REACHABILITY_DIRECT,
+    Reachability.MAPPED: peer_pb2.REACHABILITY_MAPPED,
+    Reachability.RELAYED: peer_pb2.REACHABILITY_RELAYED,
+    Reachability.UNREACHABLE: peer_pb2.REACHABILITY_UNREACHABLE,
+}
+_REACHABILITY_FROM_WIRE = {number: reachability for reachability, number in _REACHABILITY_TO_WIRE.items()}
 
 
 def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
@@ -68,6 +78,9 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
         ),
         measured_peers=b"".join(record.round_trips),
         round_trip_micros=[min(int(seconds * 1e6), 2**32 - 1) for seconds in record.round_trips.values()],
+        reachability=_REACHABILITY_TO_WIRE[record.reachability],
+        relays=map(str, record.relays),
+        relay_round_trip_micros=min(int(record.relay_round_trip * 1e6), 2**32 - 1),
     )
 
 
@@ -96,9 +109,10 @@ def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
     try:
         peer = peer_id_of(said.peer)
         addresses = tuple(map(Address.parse, said.addresses))
+        relays = tuple(map(Address.parse, said.relays))
     except UsageError as error:
         raise ProtocolError(f"a peer record is malformed: {error}") from None
-    if any(address.port == 0 or address.is_unspecified for address in addresses):
+    if any(address.port == 0 or address.is_unspecified for address in (*addresses, *relays)):
         raise ProtocolError("a peer record names an address that cannot be dialled")
     if not (said.sequence and 1 <= said.ttl_seconds <= MAX_TTL_SECONDS and all(said.protocol_versions)):
         raise ProtocolError("a peer record has an invalid sequence number, TTL or protocol version")
@@ -111,9 +125,12 @@ def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
         addresses=addresses,
         role=_ROLE_FROM_WIRE[said.role],
         state=_STATE_FROM_WIRE[said.state],
-        holding=_holding(said.holding),
+        holding=NO_HOLDING if said.role == peer_pb2.ROLE_RELAY else _holding(said.holding),
         capacity=_capacity(said.capacity),
         round_trips=_round_trips(said),
+        reachability=_REACHABILITY_FROM_WIRE.get(said.reachability, Reachability.UNKNOWN),
+        relays=relays,
+        relay_round_trip=said.relay_round_trip_micros / 1e6,
     )
 
 
@@ -131,6 +148,8 @@ def handles_from_wire(column: bytes) -> tuple[Handle, ...]:
 def _require_counts(said: peer_pb2.PeerRecord) -> None:
     if not 1 <= len(said.addresses) <= MAX_ADDRESSES or max(map(len, said.addresses)) > MAX_ADDRESS_CHARACTERS:
         raise ProtocolError(f"a peer record names 1 to {MAX_ADDRESSES} addresses, each of limited length")
+    if len(said.relays) > MAX_RELAYS or max(map(len, said.relays), default=0) > MAX_ADDRESS_CHARACTERS:
+        raise ProtocolError(f"a peer record names at most {MAX_RELAYS} relays, each of limited length")
     if not 1 <= len(said.protocol_versions) <= MAX_VERSIONS:
         raise ProtocolError(f"a peer record names 1 to {MAX_VERSIONS} protocols, not {len(said.protocol_versions)}")
     if len(said.swarm) > MAX_SWARM_BYTES:

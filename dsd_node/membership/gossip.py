@@ -204,6 +204,9 @@ class Gossiper:
             holding=own.holding,
             capacity=own.capacity,
             round_trips=dict(nearest[:MAX_ROUND_TRIPS]),
+            reachability=own.reachability,
+            relays=own.relays,
+            relay_round_trip=own.relay_round_trip,
         )
 
     # -- calls ---------------------------------------------------------------------------------------------------------

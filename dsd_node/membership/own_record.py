@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from dsd_core.address import Address
 from dsd_core.hub.names import is_commit
 from dsd_core.membership.recommendation import recommended_drafter
-from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
+from dsd_core.membership.record import Capacity, Holding, PeerRecord, Reachability, Role, State
 from dsd_core.model.interface import Model
 from dsd_core.pipelines.ways import TYPICAL_FRAME_TOKENS
 from dsd_core.wire.hidden import DType
@@ -25,6 +25,9 @@ class OwnRecord:
     state: State
     holding: Holding
     capacity: Capacity
+    reachability: Reachability = Reachability.UNTESTED
+    relays: tuple[Address, ...] = ()
+    relay_round_trip: float = 0.0
 
     def recommending(self, drafter: str | None, records: Iterable[PeerRecord]) -> "OwnRecord":
         """Add the operator's recommended `drafter`, or else the one that `records` recommend."""

@@ -23,6 +23,32 @@ else:
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
+class _Reachability:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _ReachabilityEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Reachability.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    REACHABILITY_UNSPECIFIED: _Reachability.ValueType  # 0
+    REACHABILITY_UNTESTED: _Reachability.ValueType  # 1
+    REACHABILITY_DIRECT: _Reachability.ValueType  # 2
+    REACHABILITY_MAPPED: _Reachability.ValueType  # 3
+    """Through a port that its router opened on request."""
+    REACHABILITY_RELAYED: _Reachability.ValueType  # 4
+    REACHABILITY_UNREACHABLE: _Reachability.ValueType  # 5
+
+class Reachability(_Reachability, metaclass=_ReachabilityEnumTypeWrapper):
+    """How peers outside its own network reach a peer."""
+
+REACHABILITY_UNSPECIFIED: Reachability.ValueType  # 0
+REACHABILITY_UNTESTED: Reachability.ValueType  # 1
+REACHABILITY_DIRECT: Reachability.ValueType  # 2
+REACHABILITY_MAPPED: Reachability.ValueType  # 3
+"""Through a port that its router opened on request."""
+REACHABILITY_RELAYED: Reachability.ValueType  # 4
+REACHABILITY_UNREACHABLE: Reachability.ValueType  # 5
+global___Reachability = Reachability
+
 class _Role:
     ValueType = typing.NewType("ValueType", builtins.int)
     V: typing_extensions.TypeAlias = ValueType
@@ -32,12 +58,16 @@ class _RoleEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeW
     ROLE_UNSPECIFIED: _Role.ValueType  # 0
     ROLE_TARGET: _Role.ValueType  # 1
     ROLE_DRAFTER: _Role.ValueType  # 2
+    ROLE_RELAY: _Role.ValueType  # 3
+    """The peer only bootstraps and relays, and its `holding` is ignored. Older peers skip such records."""
 
 class Role(_Role, metaclass=_RoleEnumTypeWrapper): ...
 
 ROLE_UNSPECIFIED: Role.ValueType  # 0
 ROLE_TARGET: Role.ValueType  # 1
 ROLE_DRAFTER: Role.ValueType  # 2
+ROLE_RELAY: Role.ValueType  # 3
+"""The peer only bootstraps and relays, and its `holding` is ignored. Older peers skip such records."""
 global___Role = Role
 
 class _State:
@@ -81,6 +111,9 @@ class PeerRecord(google.protobuf.message.Message):
     CAPACITY_FIELD_NUMBER: builtins.int
     MEASURED_PEERS_FIELD_NUMBER: builtins.int
     ROUND_TRIP_MICROS_FIELD_NUMBER: builtins.int
+    REACHABILITY_FIELD_NUMBER: builtins.int
+    RELAYS_FIELD_NUMBER: builtins.int
+    RELAY_ROUND_TRIP_MICROS_FIELD_NUMBER: builtins.int
     peer: builtins.bytes
     """The peer's public key, 32 bytes."""
     swarm: builtins.bytes
@@ -93,6 +126,9 @@ class PeerRecord(google.protobuf.message.Message):
     state: global___State.ValueType
     measured_peers: builtins.bytes
     """The peers with a measured round-trip time: the first 10 bytes of each key, concatenated."""
+    reachability: global___Reachability.ValueType
+    relay_round_trip_micros: builtins.int
+    """The round-trip time between the peer and its first relay."""
     @property
     def protocol_versions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     @property
@@ -106,6 +142,10 @@ class PeerRecord(google.protobuf.message.Message):
     @property
     def round_trip_micros(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """One round-trip time for each entry of `measured_peers`."""
+
+    @property
+    def relays(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """HOST:PORT of at most two relays, in order of preference. They forward connections whose SNI is PEER_ID.peer.dsd."""
 
     def __init__(
         self,
@@ -122,9 +162,12 @@ class PeerRecord(google.protobuf.message.Message):
         capacity: global___Capacity | None = ...,
         measured_peers: builtins.bytes = ...,
         round_trip_micros: collections.abc.Iterable[builtins.int] | None = ...,
+        reachability: global___Reachability.ValueType = ...,
+        relays: collections.abc.Iterable[builtins.str] | None = ...,
+        relay_round_trip_micros: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "capacity", b"capacity", "holding", b"holding", "measured_peers", b"measured_peers", "peer", b"peer", "protocol_versions", b"protocol_versions", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "state", b"state", "swarm", b"swarm", "ttl_seconds", b"ttl_seconds"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "capacity", b"capacity", "holding", b"holding", "measured_peers", b"measured_peers", "peer", b"peer", "protocol_versions", b"protocol_versions", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "state", b"state", "swarm", b"swarm", "ttl_seconds", b"ttl_seconds"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 
@@ -265,9 +308,12 @@ class ExchangeRequest(google.protobuf.message.Message):
     END_FIELD_NUMBER: builtins.int
     SUSPECTED_FIELD_NUMBER: builtins.int
     RECORDS_FIELD_NUMBER: builtins.int
+    DIALS_RELAYS_FIELD_NUMBER: builtins.int
     first: builtins.bytes
     """The range [first, end) of 10-byte key prefixes. An empty `end` means no upper bound."""
     end: builtins.bytes
+    dials_relays: builtins.bool
+    """The sender can dial through relays. If absent, its suspicions of relayed peers mean nothing."""
     @property
     def held(self) -> global___Digest:
         """The sender's recently updated records, and all of its records in the key range below."""
@@ -288,9 +334,10 @@ class ExchangeRequest(google.protobuf.message.Message):
         end: builtins.bytes = ...,
         suspected: global___Digest | None = ...,
         records: collections.abc.Iterable[global___SignedRecord] | None = ...,
+        dials_relays: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["held", b"held", "suspected", b"suspected"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["end", b"end", "first", b"first", "held", b"held", "records", b"records", "suspected", b"suspected"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["dials_relays", b"dials_relays", "end", b"end", "first", b"first", "held", b"held", "records", b"records", "suspected", b"suspected"]) -> None: ...
 
 global___ExchangeRequest = ExchangeRequest
 
@@ -301,8 +348,11 @@ class ExchangeResponse(google.protobuf.message.Message):
     RECORDS_FIELD_NUMBER: builtins.int
     WANTED_FIELD_NUMBER: builtins.int
     SUSPECTED_FIELD_NUMBER: builtins.int
+    DIALS_RELAYS_FIELD_NUMBER: builtins.int
     wanted: builtins.bytes
     """Key prefixes of the records that this peer lacks. The caller sends them in another exchange."""
+    dials_relays: builtins.bool
+    """See ExchangeRequest."""
     @property
     def records(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]:
         """Records that this peer has and the caller lacks."""
@@ -315,9 +365,10 @@ class ExchangeResponse(google.protobuf.message.Message):
         records: collections.abc.Iterable[global___SignedRecord] | None = ...,
         wanted: builtins.bytes = ...,
         suspected: global___Digest | None = ...,
+        dials_relays: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["suspected", b"suspected"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["records", b"records", "suspected", b"suspected", "wanted", b"wanted"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["dials_relays", b"dials_relays", "records", b"records", "suspected", b"suspected", "wanted", b"wanted"]) -> None: ...
 
 global___ExchangeResponse = ExchangeResponse
 

@@ -10,6 +10,10 @@ MAX_VERDICT_ROWS = 128
 """The maximum number of rows per frame that request a verdict. Each needs logits for the whole vocabulary."""
 MAX_TOP_COUNT = 20
 """The maximum number of top tokens that a verdict reports."""
+MAX_HEAD_DEPTH = 8
+"""The maximum number of steps that a draft head drafts after a frame."""
+MAX_HEAD_CANDIDATES = 4
+"""The maximum number of candidates that a draft head proposes for one position."""
 
 Node = TypeVar("Node")
 
@@ -30,6 +34,8 @@ class Frame:
 
     nodes: tuple[FrameRow, ...]
     keep: TreeTokenId
+    head_depth: int | None = None
+    """The most steps that the draft head drafts after this frame: 0 pauses the head, and None means the session's depth."""
 
 
 def split_into_frames(nodes: Sequence[Node], asked: int, chunk: int) -> list[Sequence[Node]]:
@@ -60,6 +66,25 @@ class Verdict:
     margin: float
     top: tuple[Candidate, ...] = ()
     entropy: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class HeadInfo:
+    """A last stage's draft head: "mtp" or "eagle3", and the increasing layers whose inputs it needs from all stages."""
+
+    kind: str
+    taps: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class HeadDrafts:
+    """A draft head's candidates for the positions after the target's choice at `node`."""
+
+    node: TreeTokenId
+    steps: tuple[tuple[tuple[TokenId, float], ...], ...]
+    """Each position's (token, confidence) pairs, best first. A step continues the best of the one before. May be empty."""
+    seconds: float
+    """How long draft heads delayed the frame's verdicts. It is not part of their `ComputeTime`."""
 
 
 @dataclass(frozen=True, slots=True)

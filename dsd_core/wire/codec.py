@@ -65,6 +65,7 @@ def frame_to_wire(
         tokens=[node.token for node in frame.nodes],
         wants_verdict=[node.wants_verdict for node in frame.nodes],
         keep=frame.keep,
+        head_depth=frame.head_depth,
         hidden=hidden,
         compute_micros=_micros(time.total),
         slowest_micros=_micros(time.slowest),
@@ -89,7 +90,7 @@ def frame_from_wire(message: stage_pb2.Frame, *, vocab_size: int) -> Frame:
     nodes = tuple(
         FrameRow(TreeTokenId(node), TreeTokenId(parent), TokenId(token), wants) for node, parent, token, wants in columns
     )
-    return Frame(nodes, TreeTokenId(message.keep))
+    return Frame(nodes, TreeTokenId(message.keep), message.head_depth if message.HasField("head_depth") else None)
 
 
 def time_from_wire(message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) -> ComputeTime:

@@ -94,6 +94,8 @@ class DescribeResponse(google.protobuf.message.Message):
     CPU_TAG_FIELD_NUMBER: builtins.int
     ACCEPTS_PRUNES_FIELD_NUMBER: builtins.int
     SHARES_PREFIXES_FIELD_NUMBER: builtins.int
+    HEAD_FIELD_NUMBER: builtins.int
+    PASSES_TAPS_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The stage's newest protocol version."""
     model: builtins.str
@@ -134,12 +136,18 @@ class DescribeResponse(google.protobuf.message.Message):
     """The stage implements StreamPrunes."""
     shares_prefixes: builtins.bool
     """The prefix cache is on, and includes the prompts of sessions that are still open."""
+    passes_taps: builtins.bool
+    """The stage forwards `Frame.head_depth` and tapped hidden states."""
     @property
     def pass_rows(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The cost of a decode pass with logits for every row: columns of equal length, at most 32, with rows increasing from 1."""
 
     @property
     def pass_micros(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def head(self) -> global___DraftHead:
+        """The last stage's draft head, if it has one."""
+
     def __init__(
         self,
         *,
@@ -164,10 +172,37 @@ class DescribeResponse(google.protobuf.message.Message):
         cpu_tag: builtins.bytes = ...,
         accepts_prunes: builtins.bool = ...,
         shares_prefixes: builtins.bool = ...,
+        head: global___DraftHead | None = ...,
+        passes_taps: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "cpu_tag", b"cpu_tag", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "vocab_size", b"vocab_size"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "cpu_tag", b"cpu_tag", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
+
+@typing.final
+class DraftHead(google.protobuf.message.Message):
+    """A trained layer that drafts from the target's hidden states."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    TAPS_FIELD_NUMBER: builtins.int
+    kind: builtins.str
+    """"mtp" or "eagle3". Callers ignore a head of another kind."""
+    @property
+    def taps(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """At most 3 increasing layers whose inputs the head reads. Empty if it reads only the final hidden state."""
+
+    def __init__(
+        self,
+        *,
+        kind: builtins.str = ...,
+        taps: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["kind", b"kind", "taps", b"taps"]) -> None: ...
+
+global___DraftHead = DraftHead
 
 @typing.final
 class OpenSessionRequest(google.protobuf.message.Message):
@@ -185,6 +220,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
     KEEP_FIELD_NUMBER: builtins.int
     BEGINNING_FIELD_NUMBER: builtins.int
     REPORTS_PREFILL_FIELD_NUMBER: builtins.int
+    HEAD_DEPTH_FIELD_NUMBER: builtins.int
+    TAPS_FIELD_NUMBER: builtins.int
     session_id: builtins.bytes
     """16 unique bytes: six of Unix time in milliseconds (big-endian), then random ones. When KV cache is short,
     all stages prioritise sessions in id order.
@@ -211,6 +248,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
     """Whether the session's KV cache may enter the prefix cache when the session ends."""
     reports_prefill: builtins.bool
     """Asks the last stage to send `prefilled`."""
+    head_depth: builtins.int
+    """The depth for frames without a `head_depth`, which older stages drop. With 0 the last stage never uses its head."""
     @property
     def sampling(self) -> global___Sampling:
         """Set at the last stage only."""
@@ -218,6 +257,10 @@ class OpenSessionRequest(google.protobuf.message.Message):
     @property
     def beginning(self) -> global___Beginning:
         """The prompt's prefix hashes, for the prefix cache lookup."""
+
+    @property
+    def taps(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The `taps` of the last stage's head, if the session uses it."""
 
     def __init__(
         self,
@@ -234,9 +277,11 @@ class OpenSessionRequest(google.protobuf.message.Message):
         keep: builtins.bool = ...,
         beginning: global___Beginning | None = ...,
         reports_prefill: builtins.bool = ...,
+        head_depth: builtins.int = ...,
+        taps: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["beginning", b"beginning", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_peer", b"downstream_peer", "idle_seconds", b"idle_seconds", "keep", b"keep", "most_capacity", b"most_capacity", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "session_id", b"session_id", "upstream_peer", b"upstream_peer"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_peer", b"downstream_peer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "keep", b"keep", "most_capacity", b"most_capacity", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
 
@@ -537,6 +582,8 @@ class Frame(google.protobuf.message.Message):
     SLOWEST_MICROS_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
     WAITING_FIELD_NUMBER: builtins.int
+    HEAD_DEPTH_FIELD_NUMBER: builtins.int
+    TAPS_FIELD_NUMBER: builtins.int
     keep: builtins.int
     """The deepest committed tree token, which may be in this frame."""
     compute_micros: builtins.int
@@ -548,6 +595,8 @@ class Frame(google.protobuf.message.Message):
     """An upstream stage is waiting for other sessions to free KV cache. Such a frame has no rows, is forwarded
     immediately, and repeats every second while the wait lasts.
     """
+    head_depth: builtins.int
+    """The most steps, up to 8, that the head drafts after this frame. With 0, the frame is not tapped and the head skips it."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Tree token ids, increasing within and across frames. 0 is the root, the empty prefix."""
@@ -562,6 +611,10 @@ class Frame(google.protobuf.message.Message):
     def hidden(self) -> global___Tensor:
         """Hidden states, [rows, hidden_size]; absent on the way to the first stage."""
 
+    @property
+    def taps(self) -> global___Tensor:
+        """The inputs of the tapped layers before the receiving stage, side by side: bfloat16, [rows, layers * hidden_size]."""
+
     def __init__(
         self,
         *,
@@ -575,9 +628,12 @@ class Frame(google.protobuf.message.Message):
         slowest_micros: builtins.int = ...,
         draining: builtins.bool = ...,
         waiting: builtins.bool = ...,
+        head_depth: builtins.int | None = ...,
+        taps: global___Tensor | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["hidden", b"hidden"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["compute_micros", b"compute_micros", "draining", b"draining", "hidden", b"hidden", "keep", b"keep", "nodes", b"nodes", "parents", b"parents", "slowest_micros", b"slowest_micros", "tokens", b"tokens", "waiting", b"waiting", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "head_depth", b"head_depth", "hidden", b"hidden", "taps", b"taps"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "compute_micros", b"compute_micros", "draining", b"draining", "head_depth", b"head_depth", "hidden", b"hidden", "keep", b"keep", "nodes", b"nodes", "parents", b"parents", "slowest_micros", b"slowest_micros", "taps", b"taps", "tokens", b"tokens", "waiting", b"waiting", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
 
 global___Frame = Frame
 
@@ -635,6 +691,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     DRAINING_FIELD_NUMBER: builtins.int
     WAITING_FIELD_NUMBER: builtins.int
     PREFILLED_FIELD_NUMBER: builtins.int
+    DRAFTS_FIELD_NUMBER: builtins.int
     compute_micros: builtins.int
     slowest_micros: builtins.int
     draining: builtins.bool
@@ -657,6 +714,10 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     def statistics(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Statistics]:
         """One entry per row if the session requested statistics, else empty."""
 
+    @property
+    def drafts(self) -> global___HeadDrafts:
+        """Set if the head worked on the frame."""
+
     def __init__(
         self,
         *,
@@ -669,10 +730,50 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         draining: builtins.bool = ...,
         waiting: builtins.bool = ...,
         prefilled: builtins.int = ...,
+        drafts: global___HeadDrafts | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["choices", b"choices", "compute_micros", b"compute_micros", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "prefilled", b"prefilled", "slowest_micros", b"slowest_micros", "statistics", b"statistics", "waiting", b"waiting"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["drafts", b"drafts"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["choices", b"choices", "compute_micros", b"compute_micros", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "prefilled", b"prefilled", "slowest_micros", b"slowest_micros", "statistics", b"statistics", "waiting", b"waiting"]) -> None: ...
 
 global___StreamVerdictsResponse = StreamVerdictsResponse
+
+@typing.final
+class HeadDrafts(google.protobuf.message.Message):
+    """A head's candidates for the positions after a choice. Each step continues the first candidate of the step before."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: builtins.int
+    WIDTHS_FIELD_NUMBER: builtins.int
+    TOKENS_FIELD_NUMBER: builtins.int
+    CONFIDENCES_FIELD_NUMBER: builtins.int
+    MICROS_FIELD_NUMBER: builtins.int
+    node: builtins.int
+    """The tree token whose choice the drafts follow. Its verdict is in the same message."""
+    micros: builtins.int
+    """How long draft heads delayed these verdicts. It is not part of `compute_micros`."""
+    @property
+    def widths(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The number of candidates, 1 to 4, of each of at most 8 steps."""
+
+    @property
+    def tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The candidates of all steps, best first within each: columns of equal length."""
+
+    @property
+    def confidences(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]: ...
+    def __init__(
+        self,
+        *,
+        node: builtins.int = ...,
+        widths: collections.abc.Iterable[builtins.int] | None = ...,
+        tokens: collections.abc.Iterable[builtins.int] | None = ...,
+        confidences: collections.abc.Iterable[builtins.float] | None = ...,
+        micros: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["confidences", b"confidences", "micros", b"micros", "node", b"node", "tokens", b"tokens", "widths", b"widths"]) -> None: ...
+
+global___HeadDrafts = HeadDrafts
 
 @typing.final
 class Statistics(google.protobuf.message.Message):

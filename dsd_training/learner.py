@@ -1,4 +1,4 @@
-"""A model with its optimisers: Muon for the matrices, AdamW for the rest, on a budget of wall-clock time."""
+"""A model with its optimisers: Muon for the matrices, AdamW for the rest, on a budget of time."""
 
 import json
 import time
@@ -6,17 +6,17 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import Tensor
-from transformers import Qwen3ForCausalLM
 
 from dsd_training.muon import Muon
 from dsd_training.packing import Batch
 
+Model = TypeVar("Model", bound=torch.nn.Module)
 Loss = Callable[[Tensor, Tensor], Tensor]
 """A loss function that maps tokens and weights, both [rows, length], to a scalar."""
 
@@ -39,10 +39,10 @@ class Progress:
     losses: list[float] = field(default_factory=list)
 
 
-class Learner:
+class Learner(Generic[Model]):
     """A training loop that checkpoints `model` at `path`. Call `resume` before `fit` to continue a run."""
 
-    def __init__(self, model: Qwen3ForCausalLM, path: Path, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, model: Model, path: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self.model, self.path, self.clock, self.progress = model, path, clock, Progress()
         named = list(model.named_parameters())
         self.muon = Muon(weight for name, weight in named if _is_matrix(name, weight))
@@ -51,10 +51,14 @@ class Learner:
 
     def fit(self, batches: Iterator[Batch], loss: Loss, minutes: float) -> None:
         """Train for a total of `minutes`, including resumed time, and save checkpoints periodically."""
+        self.minimise(((loss(batch.tokens, batch.weights), batch.tokens.numel()) for batch in batches), minutes)
+
+    def minimise(self, losses: Iterator[tuple[Tensor, int]], minutes: float) -> None:
+        """Train like `fit`, on an iterator that computes each step's loss and counts its tokens."""
         self.model.train()
         started = saved = self.clock() - self.progress.elapsed_seconds
         while self.progress.elapsed_seconds < 60 * minutes:
-            self._step(next(batches), loss, rate(self.progress.elapsed_seconds / (60 * minutes)))
+            self._step(*next(losses), rate(self.progress.elapsed_seconds / (60 * minutes)))
             now = self.clock()
             self.progress.elapsed_seconds = now - started
             if now - saved > _SAVE_EVERY_SECONDS:
@@ -98,16 +102,15 @@ class Learner:
                 state[int(index)][name] = tensor
         self.adam.load_state_dict({"state": state, "param_groups": self.adam.state_dict()["param_groups"]})
 
-    def _step(self, batch: Batch, loss: Loss, relative_rate: float) -> None:
+    def _step(self, loss: Tensor, num_tokens: int, relative_rate: float) -> None:
         self.muon.lr = _MATRIX_RATE * relative_rate
         for group in self.adam.param_groups:
             group["lr"] = _OTHER_RATE * relative_rate
-        value = loss(batch.tokens, batch.weights)
-        value.backward()  # type: ignore[no-untyped-call]
+        loss.backward()  # type: ignore[no-untyped-call]
         self.muon.step()
         self.adam.step()
         self.model.zero_grad()
-        self._note(value.item(), batch.tokens.numel())
+        self._note(loss.item(), num_tokens)
 
     def _note(self, loss: float, num_tokens: int) -> None:
         progress = self.progress

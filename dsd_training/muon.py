@@ -17,6 +17,8 @@ class Muon:
 
     def __init__(self, matrices: Iterable[torch.nn.Parameter], momentum: float = 0.95, decay: float = 0.01) -> None:
         self.lr, self.momentum, self.decay = 0.0, momentum, decay
+        self.dtype = torch.bfloat16
+        """The precision of the orthogonalisation."""
         self.groups: dict[torch.Size, list[torch.nn.Parameter]] = defaultdict(list)
         for matrix in matrices:
             self.groups[matrix.shape].append(matrix)
@@ -27,15 +29,15 @@ class Muon:
         for velocity, (shape, group) in zip(self.velocity, self.groups.items(), strict=True):
             gradient = torch.stack([_gradient(matrix) for matrix in group])  # [matrices, out, in]
             velocity.lerp_(gradient, 1 - self.momentum)
-            update = orthogonalise(gradient.lerp(velocity, self.momentum))
+            update = orthogonalise(gradient.lerp(velocity, self.momentum), self.dtype)
             scale = max(1.0, shape[0] / shape[1]) ** 0.5
             for matrix, direction in zip(group, update, strict=True):
                 matrix.mul_(1 - self.lr * self.decay).add_(direction, alpha=-self.lr * scale)
 
 
-def orthogonalise(matrices: Tensor) -> Tensor:
+def orthogonalise(matrices: Tensor, dtype: torch.dtype = torch.bfloat16) -> Tensor:
     """Approximately orthogonalise [..., out, in] matrices by Newton-Schulz iteration, to singular values of 0.7 to 1.2."""
-    x = matrices.bfloat16()
+    x = matrices.to(dtype)
     tall = x.shape[-2] > x.shape[-1]
     x = x.mT if tall else x
     x = x / (x.norm(dim=(-2, -1), keepdim=True) + 1e-7)

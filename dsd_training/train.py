@@ -76,11 +76,11 @@ def _drafter_rows(options: argparse.Namespace, rng: Random) -> Iterator[Row]:
         yield encode(tokenizer, next(documents)) if rng.random() < _TEXT_SHARE else rng.choice(texts)
 
 
-def _target(options: argparse.Namespace) -> Learner:
+def _target(options: argparse.Namespace) -> Learner[Qwen3ForCausalLM]:
     return _learner(options, "target", new_model(target_config(), seed=0))
 
 
-def _learner(options: argparse.Namespace, name: str, model: Qwen3ForCausalLM) -> Learner:
+def _learner(options: argparse.Namespace, name: str, model: Qwen3ForCausalLM) -> Learner[Qwen3ForCausalLM]:
     learner = Learner(model, options.work / f"{name}.safetensors")
     learner.resume()
     return learner

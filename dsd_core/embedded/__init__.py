@@ -12,6 +12,9 @@ TARGET_NAME: Final = "dsd-embedded"
 DRAFTER_NAME: Final = "dsd-embedded-drafter"
 DIRECTORIES: Final = {TARGET_NAME: TARGET, DRAFTER_NAME: DRAFTER}
 """The directories of the toy models, by their machine-independent names."""
+HEAD: Final = Path(__file__).parent / "head" / "eagle3-Q8_0.gguf"
+HEAD_NAME: Final = "dsd-embedded-eagle3"
+"""The target's EAGLE-3 draft head. It needs the llama.cpp backend, which a name such as `dsd-embedded:F16` selects."""
 
 
 def name_of(model: str) -> str:

@@ -46,6 +46,8 @@ class PipelineCosts:
     """Two or more stages run on one machine."""
     drafter_shares_cores: bool = False
     """A draft model runs on the same machine as a stage."""
+    prefers_chains: bool = False
+    """A stage has recurrent layers, so every further branch of a draft tree costs it a whole pass."""
 
 
 UNKNOWN_COSTS = PipelineCosts()

@@ -19,10 +19,15 @@ from dsd_core.errors import InvalidSpan
 from dsd_core.gguf.families import Family, family_of
 from dsd_core.gguf.format import TensorShape, Value, encode
 from dsd_core.gguf.hyperparameters import Hyperparameters
+from dsd_core.gguf.recurrent import COMPRESS_RATIOS, INDEXED_RATIO, attention_layers, recurrent_layers, state_bytes
 
 WINDOW = "attention.sliding_window"
 PATTERN = "attention.sliding_window_pattern"
 DRAFT_LAYERS = "nextn_predict_layers"
+ATTENTION_INTERVAL, INDEXER_TYPES = "full_attention_interval", "attention.indexer.types"
+PER_LAYER_EMBEDDING = "per_layer_token_embd.weight"
+PER_LAYER_KEYS = ("ple.", "embedding_length_per_layer_input")
+"""Metadata key prefixes of per-layer embeddings. They are looked up by token id, so only the first span has them."""
 LITE_SIZES = (26, 27)
 """Layer counts by which llama.cpp recognises DeepSeek's Lite models."""
 SCALED_BY_WIDTH = {"gemma2": 46, "gemma3": 62}
@@ -64,6 +69,11 @@ class Cutter:
         has_windows = self._slides is not None or (self.family.step > 1 and model.number(WINDOW, 0) > 0)
         self._is_whole = has_windows and not cuts_windows
         self._step = math.lcm(self.family.step, max(1, model.number("interleave_moe_layer_step", 1)))
+        if not cuts_windows:  # these releases derive the recurrent layers from the layer index too
+            self._step = math.lcm(self._step, max(1, model.number(ATTENTION_INTERVAL, 1)))
+        self._recurrent = recurrent_layers(model, tensors)
+        self._attends = attention_layers(model, tensors)
+        self._indexers = _indexer_layers(model)
 
     def without_cut_windows(self) -> "Cutter":
         """Return a copy that never splits sliding-window models, for llama.cpp releases that can only serve them whole."""
@@ -74,10 +84,24 @@ class Cutter:
         """Whether the LM head shares its weights with the token embedding."""
         return "output.weight" not in self.tensors
 
+    @property
+    def is_recurrent(self) -> bool:
+        return self.family.is_recurrent
+
+    @property
+    def hidden_size(self) -> int:
+        """The width of the hidden states between layers. Hyper-connections carry several residual streams."""
+        return self.model.number("embedding_length") * max(1, self.model.number("hyper_connection.count", 1))
+
+    @cached_property
+    def state_bytes(self) -> list[int]:
+        """Bytes of one sequence's recurrent state for each layer, shape [stored_layers]."""
+        return [int(nbytes) for nbytes in state_bytes(self.model, self._recurrent)]
+
     @cached_property
     def position_bytes(self) -> list[int]:
         """KV cache bytes per token for each layer, shape [stored_layers]."""
-        return [int(nbytes) for nbytes in position_bytes(self.model, self._slides)]
+        return [int(nbytes) for nbytes in position_bytes(self.model, self._slides) * self._attends]
 
     @cached_property
     def refused(self) -> frozenset[range]:
@@ -99,6 +123,9 @@ class Cutter:
         changes = {**self._changes(span), "vocab_size": self._rows(span)}
         names = {"general.architecture": encode(self.model.architecture), "tokenizer.ggml.model": encode("none")}
         metadata = names | dict(self.model.stored) | {self.model.key(name): encode(value) for name, value in changes.items()}
+        if not starts and "ple.layers" in self.model.values:
+            omitted = tuple(map(self.model.key, PER_LAYER_KEYS))
+            metadata = {key: value for key, value in metadata.items() if not key.startswith(omitted)}
         last = len(span) - 1
         entry, exit = "" if starts else self.family.entry, "" if ends else self.family.exit.format(last=last)
         return Cut(metadata, dict(self._pieces(span)), entry, exit)
@@ -114,8 +141,9 @@ class Cutter:
             if self.allows(range(layer)) and self.allows(range(layer, self.num_layers))
         ]
         where = f"cut it at {_format_layers(borders)}" if borders else f"serve all of its layers, 0:{self.num_layers}"
+        why = f"have no {kind} layer and " if (kind := self._missing_kind(span)) else ""
         raise InvalidSpan(
-            f"layers {span.start}:{span.stop} of a {self.model.architecture} model cannot be served alone; {where}"
+            f"layers {span.start}:{span.stop} of a {self.model.architecture} model {why}cannot be served alone; {where}"
         )
 
     def allows(self, span: range) -> bool:
@@ -130,7 +158,26 @@ class Cutter:
             and not self.family.never(self.model)
             and not (self._is_latent and self.model.number("attention.q_lora_rank", 0) and len(span) in LITE_SIZES)
             and (self._slides is None or bool(self.family.can_be_global) or bool(self._slides[span.start : span.stop].any()))
+            and not self._missing_kind(span)
+            and not any(0 < border < self._token_layers for border in (span.start, span.stop))
+            and (self._indexers is None or bool(self._indexers[span.start]))
         )
+
+    def _missing_kind(self, span: range) -> str:
+        """Return a kind of layer that the model has and the span lacks, or "". llama.cpp aborts on an unused cache."""
+        if not self.is_recurrent:
+            return ""
+        kinds = {"attention": self._attends, "recurrent": self._recurrent}
+        if isinstance(ratios := self.model.values.get(COMPRESS_RATIOS), np.ndarray):
+            kinds["sparse-attention"] = ratios == INDEXED_RATIO
+        return next((kind for kind, has in kinds.items() if has.any() and not has[span.start : span.stop].any()), "")
+
+    @cached_property
+    def _token_layers(self) -> int:
+        """The number of leading layers that must stay in the first span, because the last of them reads token ids."""
+        embedded = self.model.values.get("ple.layers")
+        last = int(embedded.max()) if isinstance(embedded, np.ndarray) and embedded.size else -1
+        return max(last + 1, self.model.number("hash_layer_count", 0))
 
     @property
     def _is_latent(self) -> bool:
@@ -144,11 +191,18 @@ class Cutter:
     def _changes(self, span: range) -> dict[str, Value]:
         """Return the metadata values that a span file overrides in the full model's metadata."""
         model = self.model
+        if not self.family.is_listed:
+            return {}
         changes: dict[str, Value] = {name: value[span.start : span.stop] for name, value in _arrays_by_layer(model)}
         changes["block_count"] = len(span)
         changes |= {name: 0 for name in (DRAFT_LAYERS, "n_deepstack_layers") if name in model.values}
-        if "leading_dense_block_count" in model.values:
-            changes["leading_dense_block_count"] = max(0, model.number("leading_dense_block_count") - span.start)
+        for name in ("leading_dense_block_count", "hash_layer_count"):
+            if name in model.values:
+                changes[name] = max(0, model.number(name) - span.start)
+        if self.is_recurrent and model.architecture.startswith("qwen"):
+            changes["attention.recurrent_layers"] = self._recurrent[span.start : span.stop]
+        if self._indexers is not None:
+            changes[INDEXER_TYPES] = self._indexers[span.start : span.stop]
         if self.family.scales_embeddings and span.start:
             changes["embedding_scale"] = 1.0  # even if the key is absent, since llama.cpp has its own defaults
         if model.architecture == "minicpm" and "residual_scale" not in model.values:
@@ -181,10 +235,12 @@ class Cutter:
         for name, tensor in self.tensors.items():
             if name.startswith("blk."):
                 _, layer, rest = name.split(".", 2)
-                if int(layer) in span:
+                if int(layer) in span or not self.family.is_listed:
                     yield f"blk.{int(layer) - span.start}.{rest}", Piece(tensor.type, tensor.shape, name)
             elif name.startswith((EMBEDDING, HEAD)):
                 yield name, self._outer_piece(name, tensor, span)
+            elif name == PER_LAYER_EMBEDDING and span.start:
+                continue
             elif name == SHORT_ROPE and LONG_ROPE in self.tensors:  # always use the long factors, so that all spans agree
                 yield name, Piece(tensor.type, tensor.shape, LONG_ROPE)
             elif name != "rope_freqs.weight" or not self._omits_rope_factors(span):
@@ -220,9 +276,22 @@ def _sliding_layers(model: Hyperparameters, family: Family) -> NDArray[np.bool_]
     return places > 0 if family.is_first_global else places < period - 1
 
 
+def _indexer_layers(model: Hyperparameters) -> NDArray[np.bool_] | None:
+    """Return a mask of the layers with their own sparse-attention indexer, or None. The others reuse the previous one's."""
+    if model.architecture != "glm-dsa":
+        return None
+    if isinstance(types := model.values.get(INDEXER_TYPES), np.ndarray) and len(types) >= model.num_layers:
+        return types.astype(np.bool_)
+    layers = np.arange(model.stored_layers)
+    is_before_5_2 = model.number("context_length") < 1 << 20  # how llama.cpp tells the releases of GLM apart
+    return np.asarray(is_before_5_2 | (layers < 2) | (layers % 4 == 2))
+
+
 def _arrays_by_layer(model: Hyperparameters) -> Iterator[tuple[str, NDArray[np.generic]]]:
     for name, value in model.values.items():
-        if isinstance(value, np.ndarray) and len(value) == model.stored_layers and "sections" not in name:
+        if not isinstance(value, np.ndarray) or "sections" in name or name.startswith("ple."):
+            continue
+        if len(value) in (model.stored_layers, model.num_layers) or name == COMPRESS_RATIOS:
             yield name, value
 
 

@@ -36,6 +36,14 @@ class Family:
     """Whether llama.cpp multiplies input embeddings by `embedding_scale`, which would also scale incoming hidden states."""
     never: Callable[[Hyperparameters], bool] = lambda _: False
     """Predicate for models of this architecture that can be served whole but never split."""
+    is_recurrent: bool = False
+    """Whether layers keep a state from which llama.cpp cannot remove the latest tokens."""
+    can_restore: bool = True
+    """Whether the logits stay correct after llama.cpp has saved and restored the KV cache."""
+    shares_cells: bool = True
+    """Whether sequences share one pool of KV cells. Otherwise llama.cpp gives each a full-size cache of its own."""
+    is_listed: bool = True
+    """Whether the architecture has been tested. Any other is served unchanged and unsplit, after a self-test."""
 
 
 PLAIN = Family()

@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+from dsd_core.gguf.families import PLAIN, Family
+
 
 @dataclass(frozen=True, slots=True)
 class SpanFile:
@@ -23,3 +25,6 @@ class SpanFile:
     """Name of the graph tensor that incoming hidden states overwrite; "" in the first span or if they enter as embeddings."""
     exit: str
     """Name of the graph tensor that holds the outgoing hidden states; "" in the last span."""
+    state_bytes: int = 0
+    """Bytes of one sequence's recurrent state, summed over the span's layers."""
+    family: Family = PLAIN

@@ -127,5 +127,7 @@ class GgufRuntime:
             weight_bytes=sum(piece.nbytes for piece in cut.tensors.values() if piece.source),
             entry=cut.entry,
             exit=cut.exit,
+            state_bytes=sum(self.cutter.state_bytes[layers.start : layers.stop]),
+            family=self.cutter.family,
         )
         return span_file, lease

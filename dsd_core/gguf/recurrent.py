@@ -1,0 +1,49 @@
+"""Which layers of a hybrid model are recurrent, and the size of their state, from a GGUF header."""
+
+import re
+from collections.abc import Iterable
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.gguf.hyperparameters import Hyperparameters
+
+STATES_PER_SESSION = 5
+"""The recurrent states that a session reserves: one for committed tokens, up to two checkpoints, and the rest for drafts."""
+
+COMPRESS_RATIOS = "attention.compress_ratios"
+INDEXED_RATIO = 4
+"""The compression ratio of the layers that have a sparse-attention indexer."""
+
+_RECURRENT_TENSOR = re.compile(r"blk\.(\d+)\.(ssm_|shortconv)")
+_ATTENTION_TENSOR = re.compile(r"blk\.(\d+)\.attn_output")
+
+
+def recurrent_layers(model: Hyperparameters, tensors: Iterable[str]) -> NDArray[np.bool_]:
+    """Return a mask [stored_layers] of the state-space, linear-attention and convolution layers."""
+    return _layers_with(_RECURRENT_TENSOR, model, tensors)
+
+
+def attention_layers(model: Hyperparameters, tensors: Iterable[str]) -> NDArray[np.bool_]:
+    """Return a mask [stored_layers] of the layers with a KV cache. A hybrid may also have layers with only an MLP."""
+    recurrent = recurrent_layers(model, tensors)
+    if not recurrent.any():
+        return np.arange(model.stored_layers) < model.stored_layers - model.number("attention.shared_kv_layers", 0)
+    return _layers_with(_ATTENTION_TENSOR, model, tensors) & (model.by_layer("attention.head_count_kv", 1) > 0)
+
+
+def state_bytes(model: Hyperparameters, recurrent: NDArray[np.bool_]) -> NDArray[np.int64]:
+    """Return the bytes of one sequence's state in each layer, [stored_layers]. llama.cpp stores it in float32."""
+    history = model.number("ssm.conv_kernel", 4) - 1
+    if taps := model.number("shortconv.l_cache", 0):
+        elements = (taps - 1) * model.number("embedding_length")
+    elif head_dim := model.number("kda.head_dim", 0):
+        elements = int(model.by_layer("attention.head_count").max()) * head_dim * (head_dim + 3 * history)
+    else:
+        inner, state, groups = (model.number(f"ssm.{key}", 0) for key in ("inner_size", "state_size", "group_count"))
+        elements = inner * state + history * (inner + 2 * groups * state)
+    return np.where(recurrent, 4 * elements, 0)
+
+
+def _layers_with(pattern: re.Pattern[str], model: Hyperparameters, tensors: Iterable[str]) -> NDArray[np.bool_]:
+    return np.isin(np.arange(model.stored_layers), [int(match[1]) for name in tensors if (match := pattern.match(name))])

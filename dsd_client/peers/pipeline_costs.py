@@ -23,6 +23,7 @@ def pipeline_costs(stages: Sequence[Stage], *, drafts_locally: bool) -> Pipeline
         network_seconds=_network_seconds(stages),
         stages_share_cores=len(set(tags)) < len(tags),
         drafter_shares_cores=drafts_locally and own_tag in tags,
+        prefers_chains=any(stage.description.prefers_chains for stage in stages),
     )
 
 

@@ -24,59 +24,59 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x64sd_core/wire/v1/stage.proto\x12\x06\x64sd.v1\"^\n\x0f\x44\x65scribeRequest\x12\x18\n\x10protocol_version\x18\x01 \x01(\r\x12\x1f\n\x17oldest_protocol_version\x18\x02 \x01(\r\x12\x10\n\x08\x63pu_salt\x18\x03 \x01(\x0c\"\x99\x04\n\x10\x44\x65scribeResponse\x12\x18\n\x10protocol_version\x18\x01 \x01(\r\x12\r\n\x05model\x18\x02 \x01(\t\x12\x15\n\rmanifest_hash\x18\x03 \x01(\x0c\x12\x13\n\x0b\x66ingerprint\x18\x1e \x01(\x0c\x12\x13\n\x0b\x66irst_layer\x18\x04 \x01(\r\x12\x11\n\tend_layer\x18\x05 \x01(\r\x12\x12\n\nnum_layers\x18\x06 \x01(\r\x12\x13\n\x0bhidden_size\x18\x07 \x01(\r\x12\x12\n\nvocab_size\x18\x08 \x01(\r\x12\x1f\n\x05\x64type\x18\t \x01(\x0e\x32\x10.dsd.v1.DataType\x12\x15\n\rmax_positions\x18\n \x01(\r\x12\x1f\n\x17oldest_protocol_version\x18\x0b \x01(\r\x12\x10\n\x08\x64raining\x18\x0c \x01(\x08\x12\x12\n\nllguidance\x18\r \x01(\t\x12\x15\n\rsessions_grow\x18\x0e \x01(\x08\x12\x15\n\rmost_capacity\x18\x0f \x01(\x04\x12\x11\n\tpass_rows\x18\x14 \x03(\r\x12\x13\n\x0bpass_micros\x18\x15 \x03(\r\x12\x0f\n\x07\x63pu_tag\x18\x16 \x01(\x0c\x12\x16\n\x0e\x61\x63\x63\x65pts_prunes\x18\x17 \x01(\x08\x12\x17\n\x0fshares_prefixes\x18\x18 \x01(\x08\x12\x1f\n\x04head\x18\x32 \x01(\x0b\x32\x11.dsd.v1.DraftHead\x12\x13\n\x0bpasses_taps\x18\x33 \x01(\x08\"\'\n\tDraftHead\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04taps\x18\x02 \x03(\r\"\xd2\x02\n\x12OpenSessionRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\r\x12\x12\n\ndownstream\x18\x03 \x01(\t\x12\"\n\x08sampling\x18\x04 \x01(\x0b\x32\x10.dsd.v1.Sampling\x12\x14\n\x0cidle_seconds\x18\x05 \x01(\r\x12\x15\n\rupstream_peer\x18\x06 \x01(\x0c\x12\x17\n\x0f\x64ownstream_peer\x18\x07 \x01(\x0c\x12\x15\n\rmost_capacity\x18\x08 \x01(\r\x12\x12\n\ncaller_tag\x18\t \x01(\x0c\x12\x0c\n\x04keep\x18\n \x01(\x08\x12$\n\tbeginning\x18\x0b \x01(\x0b\x32\x11.dsd.v1.Beginning\x12\x17\n\x0freports_prefill\x18\x0f \x01(\x08\x12\x12\n\nhead_depth\x18\x32 \x01(\r\x12\x0c\n\x04taps\x18\x33 \x03(\r\">\n\tBeginning\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x0c\x12\x0c\n\x04rest\x18\x02 \x03(\r\x12\x13\n\x0bis_expected\x18\x03 \x01(\x08\";\n\x13OpenSessionResponse\x12\x16\n\x0ereserved_bytes\x18\x01 \x01(\x04\x12\x0c\n\x04kept\x18\x02 \x01(\r\"\xb0\x02\n\x08Sampling\x12\x13\n\x0btemperature\x18\x01 \x01(\x01\x12\r\n\x05top_p\x18\x02 \x01(\x01\x12\r\n\x05top_k\x18\x03 \x01(\r\x12\x1a\n\x12repetition_penalty\x18\x04 \x01(\x01\x12\x0c\n\x04seed\x18\x05 \x01(\x06\x12\x14\n\x0c\x63hoice_index\x18\x06 \x01(\r\x12\x11\n\ttop_count\x18\x07 \x01(\r\x12\x11\n\tanswer_at\x18\x08 \x01(\r\x12\x19\n\x11\x66requency_penalty\x18\t \x01(\x01\x12\x18\n\x10presence_penalty\x18\n \x01(\x01\x12\r\n\x05min_p\x18\x0b \x01(\x01\x12\x15\n\rbiased_tokens\x18\x0c \x03(\r\x12\x0e\n\x06\x62iases\x18\r \x03(\x01\x12 \n\x07grammar\x18\x0e \x01(\x0b\x32\x0f.dsd.v1.Grammar\"+\n\x07Grammar\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x12\n\nend_tokens\x18\x02 \x03(\r\"7\n\x13\x43loseSessionRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\x12\x0c\n\x04keep\x18\x02 \x01(\r\"$\n\x14\x43loseSessionResponse\x12\x0c\n\x04kept\x18\x01 \x01(\r\"G\n\x13StreamFramesRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\x12\x1c\n\x05\x66rame\x18\x02 \x01(\x0b\x32\r.dsd.v1.Frame\"\x16\n\x14StreamFramesResponse\"8\n\x13StreamPrunesRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\x12\r\n\x05nodes\x18\x02 \x03(\r\"\x16\n\x14StreamPrunesResponse\"*\n\x14\x43heckProgressRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\"*\n\x15\x43heckProgressResponse\x12\x11\n\tadvancing\x18\x01 \x01(\x08\"\x95\x02\n\x05\x46rame\x12\r\n\x05nodes\x18\x01 \x03(\r\x12\x0f\n\x07parents\x18\x02 \x03(\r\x12\x0e\n\x06tokens\x18\x03 \x03(\r\x12\x15\n\rwants_verdict\x18\x04 \x03(\x08\x12\x0c\n\x04keep\x18\x05 \x01(\r\x12\x1e\n\x06hidden\x18\x06 \x01(\x0b\x32\x0e.dsd.v1.Tensor\x12\x16\n\x0e\x63ompute_micros\x18\x07 \x01(\r\x12\x16\n\x0eslowest_micros\x18\x08 \x01(\r\x12\x10\n\x08\x64raining\x18\t \x01(\x08\x12\x0f\n\x07waiting\x18\n \x01(\x08\x12\x17\n\nhead_depth\x18\x32 \x01(\rH\x00\x88\x01\x01\x12\x1c\n\x04taps\x18\x33 \x01(\x0b\x32\x0e.dsd.v1.TensorB\r\n\x0b_head_depth\"F\n\x06Tensor\x12\x1f\n\x05\x64type\x18\x01 \x01(\x0e\x32\x10.dsd.v1.DataType\x12\r\n\x05shape\x18\x02 \x03(\r\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"+\n\x15StreamVerdictsRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\"\xfb\x01\n\x16StreamVerdictsResponse\x12\r\n\x05nodes\x18\x01 \x03(\r\x12\x0f\n\x07\x63hoices\x18\x02 \x03(\r\x12\x0f\n\x07margins\x18\x03 \x03(\x02\x12&\n\nstatistics\x18\x04 \x03(\x0b\x32\x12.dsd.v1.Statistics\x12\x16\n\x0e\x63ompute_micros\x18\x05 \x01(\r\x12\x16\n\x0eslowest_micros\x18\x06 \x01(\r\x12\x10\n\x08\x64raining\x18\x07 \x01(\x08\x12\x0f\n\x07waiting\x18\x08 \x01(\x08\x12\x11\n\tprefilled\x18\x0c \x01(\r\x12\"\n\x06\x64rafts\x18\x32 \x01(\x0b\x32\x12.dsd.v1.HeadDrafts\"_\n\nHeadDrafts\x12\x0c\n\x04node\x18\x01 \x01(\r\x12\x0e\n\x06widths\x18\x02 \x03(\r\x12\x0e\n\x06tokens\x18\x03 \x03(\r\x12\x13\n\x0b\x63onfidences\x18\x04 \x03(\x02\x12\x0e\n\x06micros\x18\x05 \x01(\r\"P\n\nStatistics\x12\x0e\n\x06tokens\x18\x01 \x03(\r\x12\x11\n\tlog_probs\x18\x02 \x03(\x02\x12\x0e\n\x06scores\x18\x03 \x03(\x02\x12\x0f\n\x07\x65ntropy\x18\x04 \x01(\x02*k\n\x08\x44\x61taType\x12\x19\n\x15\x44\x41TA_TYPE_UNSPECIFIED\x10\x00\x12\x15\n\x11\x44\x41TA_TYPE_FLOAT32\x10\x01\x12\x16\n\x12\x44\x41TA_TYPE_BFLOAT16\x10\x02\x12\x15\n\x11\x44\x41TA_TYPE_FLOAT16\x10\x03\x32\x9b\x04\n\x0cStageService\x12=\n\x08\x44\x65scribe\x12\x17.dsd.v1.DescribeRequest\x1a\x18.dsd.v1.DescribeResponse\x12\x46\n\x0bOpenSession\x12\x1a.dsd.v1.OpenSessionRequest\x1a\x1b.dsd.v1.OpenSessionResponse\x12I\n\x0c\x43loseSession\x12\x1b.dsd.v1.CloseSessionRequest\x1a\x1c.dsd.v1.CloseSessionResponse\x12K\n\x0cStreamFrames\x12\x1b.dsd.v1.StreamFramesRequest\x1a\x1c.dsd.v1.StreamFramesResponse(\x01\x12Q\n\x0eStreamVerdicts\x12\x1d.dsd.v1.StreamVerdictsRequest\x1a\x1e.dsd.v1.StreamVerdictsResponse0\x01\x12K\n\x0cStreamPrunes\x12\x1b.dsd.v1.StreamPrunesRequest\x1a\x1c.dsd.v1.StreamPrunesResponse(\x01\x12L\n\rCheckProgress\x12\x1c.dsd.v1.CheckProgressRequest\x1a\x1d.dsd.v1.CheckProgressResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x64sd_core/wire/v1/stage.proto\x12\x06\x64sd.v1\"^\n\x0f\x44\x65scribeRequest\x12\x18\n\x10protocol_version\x18\x01 \x01(\r\x12\x1f\n\x17oldest_protocol_version\x18\x02 \x01(\r\x12\x10\n\x08\x63pu_salt\x18\x03 \x01(\x0c\"\xb1\x04\n\x10\x44\x65scribeResponse\x12\x18\n\x10protocol_version\x18\x01 \x01(\r\x12\r\n\x05model\x18\x02 \x01(\t\x12\x15\n\rmanifest_hash\x18\x03 \x01(\x0c\x12\x13\n\x0b\x66ingerprint\x18\x1e \x01(\x0c\x12\x13\n\x0b\x66irst_layer\x18\x04 \x01(\r\x12\x11\n\tend_layer\x18\x05 \x01(\r\x12\x12\n\nnum_layers\x18\x06 \x01(\r\x12\x13\n\x0bhidden_size\x18\x07 \x01(\r\x12\x12\n\nvocab_size\x18\x08 \x01(\r\x12\x1f\n\x05\x64type\x18\t \x01(\x0e\x32\x10.dsd.v1.DataType\x12\x15\n\rmax_positions\x18\n \x01(\r\x12\x1f\n\x17oldest_protocol_version\x18\x0b \x01(\r\x12\x10\n\x08\x64raining\x18\x0c \x01(\x08\x12\x12\n\nllguidance\x18\r \x01(\t\x12\x15\n\rsessions_grow\x18\x0e \x01(\x08\x12\x15\n\rmost_capacity\x18\x0f \x01(\x04\x12\x11\n\tpass_rows\x18\x14 \x03(\r\x12\x13\n\x0bpass_micros\x18\x15 \x03(\r\x12\x0f\n\x07\x63pu_tag\x18\x16 \x01(\x0c\x12\x16\n\x0e\x61\x63\x63\x65pts_prunes\x18\x17 \x01(\x08\x12\x17\n\x0fshares_prefixes\x18\x18 \x01(\x08\x12\x16\n\x0eprefers_chains\x18. \x01(\x08\x12\x1f\n\x04head\x18\x32 \x01(\x0b\x32\x11.dsd.v1.DraftHead\x12\x13\n\x0bpasses_taps\x18\x33 \x01(\x08\"\'\n\tDraftHead\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04taps\x18\x02 \x03(\r\"\xd2\x02\n\x12OpenSessionRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\r\x12\x12\n\ndownstream\x18\x03 \x01(\t\x12\"\n\x08sampling\x18\x04 \x01(\x0b\x32\x10.dsd.v1.Sampling\x12\x14\n\x0cidle_seconds\x18\x05 \x01(\r\x12\x15\n\rupstream_peer\x18\x06 \x01(\x0c\x12\x17\n\x0f\x64ownstream_peer\x18\x07 \x01(\x0c\x12\x15\n\rmost_capacity\x18\x08 \x01(\r\x12\x12\n\ncaller_tag\x18\t \x01(\x0c\x12\x0c\n\x04keep\x18\n \x01(\x08\x12$\n\tbeginning\x18\x0b \x01(\x0b\x32\x11.dsd.v1.Beginning\x12\x17\n\x0freports_prefill\x18\x0f \x01(\x08\x12\x12\n\nhead_depth\x18\x32 \x01(\r\x12\x0c\n\x04taps\x18\x33 \x03(\r\">\n\tBeginning\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x0c\x12\x0c\n\x04rest\x18\x02 \x03(\r\x12\x13\n\x0bis_expected\x18\x03 \x01(\x08\";\n\x13OpenSessionResponse\x12\x16\n\x0ereserved_bytes\x18\x01 \x01(\x04\x12\x0c\n\x04kept\x18\x02 \x01(\r\"\xb0\x02\n\x08Sampling\x12\x13\n\x0btemperature\x18\x01 \x01(\x01\x12\r\n\x05top_p\x18\x02 \x01(\x01\x12\r\n\x05top_k\x18\x03 \x01(\r\x12\x1a\n\x12repetition_penalty\x18\x04 \x01(\x01\x12\x0c\n\x04seed\x18\x05 \x01(\x06\x12\x14\n\x0c\x63hoice_index\x18\x06 \x01(\r\x12\x11\n\ttop_count\x18\x07 \x01(\r\x12\x11\n\tanswer_at\x18\x08 \x01(\r\x12\x19\n\x11\x66requency_penalty\x18\t \x01(\x01\x12\x18\n\x10presence_penalty\x18\n \x01(\x01\x12\r\n\x05min_p\x18\x0b \x01(\x01\x12\x15\n\rbiased_tokens\x18\x0c \x03(\r\x12\x0e\n\x06\x62iases\x18\r \x03(\x01\x12 \n\x07grammar\x18\x0e \x01(\x0b\x32\x0f.dsd.v1.Grammar\"+\n\x07Grammar\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x12\n\nend_tokens\x18\x02 \x03(\r\"7\n\x13\x43loseSessionRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\x12\x0c\n\x04keep\x18\x02 \x01(\r\"$\n\x14\x43loseSessionResponse\x12\x0c\n\x04kept\x18\x01 \x01(\r\"G\n\x13StreamFramesRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\x12\x1c\n\x05\x66rame\x18\x02 \x01(\x0b\x32\r.dsd.v1.Frame\"\x16\n\x14StreamFramesResponse\"8\n\x13StreamPrunesRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\x12\r\n\x05nodes\x18\x02 \x03(\r\"\x16\n\x14StreamPrunesResponse\"*\n\x14\x43heckProgressRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\"*\n\x15\x43heckProgressResponse\x12\x11\n\tadvancing\x18\x01 \x01(\x08\"\xd6\x02\n\x05\x46rame\x12\r\n\x05nodes\x18\x01 \x03(\r\x12\x0f\n\x07parents\x18\x02 \x03(\r\x12\x0e\n\x06tokens\x18\x03 \x03(\r\x12\x15\n\rwants_verdict\x18\x04 \x03(\x08\x12\x0c\n\x04keep\x18\x05 \x01(\r\x12\x1e\n\x06hidden\x18\x06 \x01(\x0b\x32\x0e.dsd.v1.Tensor\x12\x16\n\x0e\x63ompute_micros\x18\x07 \x01(\r\x12\x16\n\x0eslowest_micros\x18\x08 \x01(\r\x12\x10\n\x08\x64raining\x18\t \x01(\x08\x12\x0f\n\x07waiting\x18\n \x01(\x08\x12\x11\n\treplay_to\x18. \x01(\r\x12\x1a\n\rreplayed_from\x18/ \x01(\rH\x00\x88\x01\x01\x12\x17\n\nhead_depth\x18\x32 \x01(\rH\x01\x88\x01\x01\x12\x1c\n\x04taps\x18\x33 \x01(\x0b\x32\x0e.dsd.v1.TensorB\x10\n\x0e_replayed_fromB\r\n\x0b_head_depth\"F\n\x06Tensor\x12\x1f\n\x05\x64type\x18\x01 \x01(\x0e\x32\x10.dsd.v1.DataType\x12\r\n\x05shape\x18\x02 \x03(\r\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"+\n\x15StreamVerdictsRequest\x12\x12\n\nsession_id\x18\x01 \x01(\x0c\"\xa9\x02\n\x16StreamVerdictsResponse\x12\r\n\x05nodes\x18\x01 \x03(\r\x12\x0f\n\x07\x63hoices\x18\x02 \x03(\r\x12\x0f\n\x07margins\x18\x03 \x03(\x02\x12&\n\nstatistics\x18\x04 \x03(\x0b\x32\x12.dsd.v1.Statistics\x12\x16\n\x0e\x63ompute_micros\x18\x05 \x01(\r\x12\x16\n\x0eslowest_micros\x18\x06 \x01(\r\x12\x10\n\x08\x64raining\x18\x07 \x01(\x08\x12\x0f\n\x07waiting\x18\x08 \x01(\x08\x12\x11\n\tprefilled\x18\x0c \x01(\r\x12\x1a\n\rreplayed_from\x18/ \x01(\rH\x00\x88\x01\x01\x12\"\n\x06\x64rafts\x18\x32 \x01(\x0b\x32\x12.dsd.v1.HeadDraftsB\x10\n\x0e_replayed_from\"_\n\nHeadDrafts\x12\x0c\n\x04node\x18\x01 \x01(\r\x12\x0e\n\x06widths\x18\x02 \x03(\r\x12\x0e\n\x06tokens\x18\x03 \x03(\r\x12\x13\n\x0b\x63onfidences\x18\x04 \x03(\x02\x12\x0e\n\x06micros\x18\x05 \x01(\r\"P\n\nStatistics\x12\x0e\n\x06tokens\x18\x01 \x03(\r\x12\x11\n\tlog_probs\x18\x02 \x03(\x02\x12\x0e\n\x06scores\x18\x03 \x03(\x02\x12\x0f\n\x07\x65ntropy\x18\x04 \x01(\x02*k\n\x08\x44\x61taType\x12\x19\n\x15\x44\x41TA_TYPE_UNSPECIFIED\x10\x00\x12\x15\n\x11\x44\x41TA_TYPE_FLOAT32\x10\x01\x12\x16\n\x12\x44\x41TA_TYPE_BFLOAT16\x10\x02\x12\x15\n\x11\x44\x41TA_TYPE_FLOAT16\x10\x03\x32\x9b\x04\n\x0cStageService\x12=\n\x08\x44\x65scribe\x12\x17.dsd.v1.DescribeRequest\x1a\x18.dsd.v1.DescribeResponse\x12\x46\n\x0bOpenSession\x12\x1a.dsd.v1.OpenSessionRequest\x1a\x1b.dsd.v1.OpenSessionResponse\x12I\n\x0c\x43loseSession\x12\x1b.dsd.v1.CloseSessionRequest\x1a\x1c.dsd.v1.CloseSessionResponse\x12K\n\x0cStreamFrames\x12\x1b.dsd.v1.StreamFramesRequest\x1a\x1c.dsd.v1.StreamFramesResponse(\x01\x12Q\n\x0eStreamVerdicts\x12\x1d.dsd.v1.StreamVerdictsRequest\x1a\x1e.dsd.v1.StreamVerdictsResponse0\x01\x12K\n\x0cStreamPrunes\x12\x1b.dsd.v1.StreamPrunesRequest\x1a\x1c.dsd.v1.StreamPrunesResponse(\x01\x12L\n\rCheckProgress\x12\x1c.dsd.v1.CheckProgressRequest\x1a\x1d.dsd.v1.CheckProgressResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'dsd_core.wire.v1.stage_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_DATATYPE']._serialized_start=2727
-  _globals['_DATATYPE']._serialized_end=2834
+  _globals['_DATATYPE']._serialized_start=2862
+  _globals['_DATATYPE']._serialized_end=2969
   _globals['_DESCRIBEREQUEST']._serialized_start=40
   _globals['_DESCRIBEREQUEST']._serialized_end=134
   _globals['_DESCRIBERESPONSE']._serialized_start=137
-  _globals['_DESCRIBERESPONSE']._serialized_end=674
-  _globals['_DRAFTHEAD']._serialized_start=676
-  _globals['_DRAFTHEAD']._serialized_end=715
-  _globals['_OPENSESSIONREQUEST']._serialized_start=718
-  _globals['_OPENSESSIONREQUEST']._serialized_end=1056
-  _globals['_BEGINNING']._serialized_start=1058
-  _globals['_BEGINNING']._serialized_end=1120
-  _globals['_OPENSESSIONRESPONSE']._serialized_start=1122
-  _globals['_OPENSESSIONRESPONSE']._serialized_end=1181
-  _globals['_SAMPLING']._serialized_start=1184
-  _globals['_SAMPLING']._serialized_end=1488
-  _globals['_GRAMMAR']._serialized_start=1490
-  _globals['_GRAMMAR']._serialized_end=1533
-  _globals['_CLOSESESSIONREQUEST']._serialized_start=1535
-  _globals['_CLOSESESSIONREQUEST']._serialized_end=1590
-  _globals['_CLOSESESSIONRESPONSE']._serialized_start=1592
-  _globals['_CLOSESESSIONRESPONSE']._serialized_end=1628
-  _globals['_STREAMFRAMESREQUEST']._serialized_start=1630
-  _globals['_STREAMFRAMESREQUEST']._serialized_end=1701
-  _globals['_STREAMFRAMESRESPONSE']._serialized_start=1703
-  _globals['_STREAMFRAMESRESPONSE']._serialized_end=1725
-  _globals['_STREAMPRUNESREQUEST']._serialized_start=1727
-  _globals['_STREAMPRUNESREQUEST']._serialized_end=1783
-  _globals['_STREAMPRUNESRESPONSE']._serialized_start=1785
-  _globals['_STREAMPRUNESRESPONSE']._serialized_end=1807
-  _globals['_CHECKPROGRESSREQUEST']._serialized_start=1809
-  _globals['_CHECKPROGRESSREQUEST']._serialized_end=1851
-  _globals['_CHECKPROGRESSRESPONSE']._serialized_start=1853
-  _globals['_CHECKPROGRESSRESPONSE']._serialized_end=1895
-  _globals['_FRAME']._serialized_start=1898
-  _globals['_FRAME']._serialized_end=2175
-  _globals['_TENSOR']._serialized_start=2177
-  _globals['_TENSOR']._serialized_end=2247
-  _globals['_STREAMVERDICTSREQUEST']._serialized_start=2249
-  _globals['_STREAMVERDICTSREQUEST']._serialized_end=2292
-  _globals['_STREAMVERDICTSRESPONSE']._serialized_start=2295
-  _globals['_STREAMVERDICTSRESPONSE']._serialized_end=2546
-  _globals['_HEADDRAFTS']._serialized_start=2548
-  _globals['_HEADDRAFTS']._serialized_end=2643
-  _globals['_STATISTICS']._serialized_start=2645
-  _globals['_STATISTICS']._serialized_end=2725
-  _globals['_STAGESERVICE']._serialized_start=2837
-  _globals['_STAGESERVICE']._serialized_end=3376
+  _globals['_DESCRIBERESPONSE']._serialized_end=698
+  _globals['_DRAFTHEAD']._serialized_start=700
+  _globals['_DRAFTHEAD']._serialized_end=739
+  _globals['_OPENSESSIONREQUEST']._serialized_start=742
+  _globals['_OPENSESSIONREQUEST']._serialized_end=1080
+  _globals['_BEGINNING']._serialized_start=1082
+  _globals['_BEGINNING']._serialized_end=1144
+  _globals['_OPENSESSIONRESPONSE']._serialized_start=1146
+  _globals['_OPENSESSIONRESPONSE']._serialized_end=1205
+  _globals['_SAMPLING']._serialized_start=1208
+  _globals['_SAMPLING']._serialized_end=1512
+  _globals['_GRAMMAR']._serialized_start=1514
+  _globals['_GRAMMAR']._serialized_end=1557
+  _globals['_CLOSESESSIONREQUEST']._serialized_start=1559
+  _globals['_CLOSESESSIONREQUEST']._serialized_end=1614
+  _globals['_CLOSESESSIONRESPONSE']._serialized_start=1616
+  _globals['_CLOSESESSIONRESPONSE']._serialized_end=1652
+  _globals['_STREAMFRAMESREQUEST']._serialized_start=1654
+  _globals['_STREAMFRAMESREQUEST']._serialized_end=1725
+  _globals['_STREAMFRAMESRESPONSE']._serialized_start=1727
+  _globals['_STREAMFRAMESRESPONSE']._serialized_end=1749
+  _globals['_STREAMPRUNESREQUEST']._serialized_start=1751
+  _globals['_STREAMPRUNESREQUEST']._serialized_end=1807
+  _globals['_STREAMPRUNESRESPONSE']._serialized_start=1809
+  _globals['_STREAMPRUNESRESPONSE']._serialized_end=1831
+  _globals['_CHECKPROGRESSREQUEST']._serialized_start=1833
+  _globals['_CHECKPROGRESSREQUEST']._serialized_end=1875
+  _globals['_CHECKPROGRESSRESPONSE']._serialized_start=1877
+  _globals['_CHECKPROGRESSRESPONSE']._serialized_end=1919
+  _globals['_FRAME']._serialized_start=1922
+  _globals['_FRAME']._serialized_end=2264
+  _globals['_TENSOR']._serialized_start=2266
+  _globals['_TENSOR']._serialized_end=2336
+  _globals['_STREAMVERDICTSREQUEST']._serialized_start=2338
+  _globals['_STREAMVERDICTSREQUEST']._serialized_end=2381
+  _globals['_STREAMVERDICTSRESPONSE']._serialized_start=2384
+  _globals['_STREAMVERDICTSRESPONSE']._serialized_end=2681
+  _globals['_HEADDRAFTS']._serialized_start=2683
+  _globals['_HEADDRAFTS']._serialized_end=2778
+  _globals['_STATISTICS']._serialized_start=2780
+  _globals['_STATISTICS']._serialized_end=2860
+  _globals['_STAGESERVICE']._serialized_start=2972
+  _globals['_STAGESERVICE']._serialized_end=3511
 # @@protoc_insertion_point(module_scope)

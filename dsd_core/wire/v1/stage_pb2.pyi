@@ -94,6 +94,7 @@ class DescribeResponse(google.protobuf.message.Message):
     CPU_TAG_FIELD_NUMBER: builtins.int
     ACCEPTS_PRUNES_FIELD_NUMBER: builtins.int
     SHARES_PREFIXES_FIELD_NUMBER: builtins.int
+    PREFERS_CHAINS_FIELD_NUMBER: builtins.int
     HEAD_FIELD_NUMBER: builtins.int
     PASSES_TAPS_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
@@ -136,6 +137,8 @@ class DescribeResponse(google.protobuf.message.Message):
     """The stage implements StreamPrunes."""
     shares_prefixes: builtins.bool
     """The prefix cache is on, and includes the prompts of sessions that are still open."""
+    prefers_chains: builtins.bool
+    """The span has recurrent layers: each further branch of a draft tree costs a whole pass."""
     passes_taps: builtins.bool
     """The stage forwards `Frame.head_depth` and tapped hidden states."""
     @property
@@ -172,11 +175,12 @@ class DescribeResponse(google.protobuf.message.Message):
         cpu_tag: builtins.bytes = ...,
         accepts_prunes: builtins.bool = ...,
         shares_prefixes: builtins.bool = ...,
+        prefers_chains: builtins.bool = ...,
         head: global___DraftHead | None = ...,
         passes_taps: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "cpu_tag", b"cpu_tag", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "cpu_tag", b"cpu_tag", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
 
@@ -582,6 +586,8 @@ class Frame(google.protobuf.message.Message):
     SLOWEST_MICROS_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
     WAITING_FIELD_NUMBER: builtins.int
+    REPLAY_TO_FIELD_NUMBER: builtins.int
+    REPLAYED_FROM_FIELD_NUMBER: builtins.int
     HEAD_DEPTH_FIELD_NUMBER: builtins.int
     TAPS_FIELD_NUMBER: builtins.int
     keep: builtins.int
@@ -595,6 +601,10 @@ class Frame(google.protobuf.message.Message):
     """An upstream stage is waiting for other sessions to free KV cache. Such a frame has no rows, is forwarded
     immediately, and repeats every second while the wait lasts.
     """
+    replay_to: builtins.int
+    """With `waiting`: an upstream stage is rebuilding its recurrent state at this tree token, so this stage can start too."""
+    replayed_from: builtins.int
+    """The lowest position from which an upstream stage has recomputed committed tokens since its previous frame."""
     head_depth: builtins.int
     """The most steps, up to 8, that the head drafts after this frame. With 0, the frame is not tapped and the head skips it."""
     @property
@@ -628,12 +638,17 @@ class Frame(google.protobuf.message.Message):
         slowest_micros: builtins.int = ...,
         draining: builtins.bool = ...,
         waiting: builtins.bool = ...,
+        replay_to: builtins.int = ...,
+        replayed_from: builtins.int | None = ...,
         head_depth: builtins.int | None = ...,
         taps: global___Tensor | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "head_depth", b"head_depth", "hidden", b"hidden", "taps", b"taps"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "compute_micros", b"compute_micros", "draining", b"draining", "head_depth", b"head_depth", "hidden", b"hidden", "keep", b"keep", "nodes", b"nodes", "parents", b"parents", "slowest_micros", b"slowest_micros", "taps", b"taps", "tokens", b"tokens", "waiting", b"waiting", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_replayed_from", b"_replayed_from", "head_depth", b"head_depth", "hidden", b"hidden", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "draining", b"draining", "head_depth", b"head_depth", "hidden", b"hidden", "keep", b"keep", "nodes", b"nodes", "parents", b"parents", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "taps", b"taps", "tokens", b"tokens", "waiting", b"waiting", "wants_verdict", b"wants_verdict"]) -> None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___Frame = Frame
 
@@ -691,6 +706,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     DRAINING_FIELD_NUMBER: builtins.int
     WAITING_FIELD_NUMBER: builtins.int
     PREFILLED_FIELD_NUMBER: builtins.int
+    REPLAYED_FROM_FIELD_NUMBER: builtins.int
     DRAFTS_FIELD_NUMBER: builtins.int
     compute_micros: builtins.int
     slowest_micros: builtins.int
@@ -700,6 +716,8 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     """A stage of the lane is alive, but waiting for KV cache capacity."""
     prefilled: builtins.int
     """In a message without verdicts: every stage has prefilled the path to this tree token."""
+    replayed_from: builtins.int
+    """The lowest position from which a stage has recomputed committed tokens since the previous verdicts."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     @property
@@ -730,10 +748,12 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         draining: builtins.bool = ...,
         waiting: builtins.bool = ...,
         prefilled: builtins.int = ...,
+        replayed_from: builtins.int | None = ...,
         drafts: global___HeadDrafts | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["drafts", b"drafts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["choices", b"choices", "compute_micros", b"compute_micros", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "prefilled", b"prefilled", "slowest_micros", b"slowest_micros", "statistics", b"statistics", "waiting", b"waiting"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "drafts", b"drafts", "replayed_from", b"replayed_from"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "prefilled", b"prefilled", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "statistics", b"statistics", "waiting", b"waiting"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___StreamVerdictsResponse = StreamVerdictsResponse
 

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from dsd_client.chat.chat_answer import ChatChunk as ChatChunk
     from dsd_client.client import Client as Client
     from dsd_client.results import Chunk as Chunk
+    from dsd_client.results import PromptScores as PromptScores
+    from dsd_client.results import PromptToken as PromptToken
     from dsd_client.results import Result as Result
     from dsd_client.results import Stats as Stats
     from dsd_client.results import Token as Token
@@ -29,6 +31,8 @@ _HOMES = {
     "ChatAnswer": "dsd_client.chat.chat_answer",
     "ChatChunk": "dsd_client.chat.chat_answer",
     "Chunk": "dsd_client.results",
+    "PromptScores": "dsd_client.results",
+    "PromptToken": "dsd_client.results",
     "Result": "dsd_client.results",
     "Stats": "dsd_client.results",
     "Token": "dsd_client.results",
@@ -47,6 +51,8 @@ __all__ = [
     "DsdError",
     "FinishReason",
     "Origin",
+    "PromptScores",
+    "PromptToken",
     "Result",
     "SamplingParams",
     "Stats",

@@ -8,7 +8,7 @@
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -27,13 +27,14 @@ from dsd_client.peers.peer_view import PeerView, survey
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
-from dsd_client.results import Chunk, Result
+from dsd_client.results import Chunk, PromptScores, Result
 from dsd_client.session.auditing import Auditor
 from dsd_client.session.driver import Conversation
 from dsd_client.session.lane_source import LaneSource
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.relaxation import AcceptanceOptions, Relaxer
+from dsd_client.session.scoring import PromptScorer
 from dsd_client.session.setup import (
     AUTO_LANES,
     BRANCH_SLACK,
@@ -250,6 +251,24 @@ class Client:
             async for _ in chunks:
                 pass
             return answers.result
+
+    async def score(
+        self,
+        prompt: str | Sequence[int],
+        *,
+        logprobs: int = 0,
+        start: int = 1,
+        caller: str = "",
+        on_prefill: Callable[[int, int], None] | None = None,
+    ) -> PromptScores:
+        """Return the log-probability and the `logprobs` likeliest alternatives of each prompt token from index `start` on.
+
+        Nothing is generated. Tokens before `start` may come from the prefix cache, and the prompt enters it.
+        """
+        tokens = self.target.tokens(prompt)
+        scorer = PromptScorer(tokens, logprobs=logprobs, start=start, timeout=self._timeout, on_prefill=on_prefill)
+        assert self._swarm is not None
+        return await scorer.run(self._swarm, self.target.shape, self._kept_texts.of(caller) if self._kept_texts else None)
 
     async def chat(
         self,

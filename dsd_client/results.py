@@ -133,6 +133,31 @@ class Result:
         }
 
 
+@dataclass(frozen=True, slots=True)
+class PromptToken:
+    """A prompt token, its log-probability, and the likeliest tokens at its position. An unscored token has neither."""
+
+    id: int
+    log_prob: float | None = None
+    top: tuple[Candidate, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class PromptScores:
+    """The log-probabilities of a prompt, one entry per token. The other fields are as in `Stats` and `Chunk`."""
+
+    tokens: tuple[PromptToken, ...]
+    cached_tokens: int
+    reroutes: int
+    route: tuple[str, ...]
+    seconds: float
+
+    @property
+    def log_likelihood(self) -> float:
+        """The sum of the scored tokens' log-probabilities, in nats."""
+        return sum(token.log_prob or 0.0 for token in self.tokens)
+
+
 def _logprobs_json(tokens: tuple[Token, ...]) -> dict[str, Any]:
     if not any(token.top for token in tokens):
         return {}

@@ -3,7 +3,7 @@
 import asyncio
 import os
 import threading
-from collections.abc import AsyncGenerator, Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
@@ -12,7 +12,7 @@ from dsd_client import forks
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import MAX_NEW_TOKENS, TIMEOUT_SECONDS, Client, ConversationOptions
 from dsd_client.peers.peer_view import PeerView
-from dsd_client.results import Chunk, Result
+from dsd_client.results import Chunk, PromptScores, Result
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.audit import FLOOR
@@ -107,6 +107,18 @@ class SyncClient:
         """Stream the completion of a raw prompt. Closing the iterator cancels the request."""
         chunks = self._client.stream(prompt, max_new_tokens=max_new_tokens, stop=stop, **options)
         return self._iterate(chunks)
+
+    def score(
+        self,
+        prompt: str | Sequence[int],
+        *,
+        logprobs: int = 0,
+        start: int = 1,
+        caller: str = "",
+        on_prefill: Callable[[int, int], None] | None = None,
+    ) -> PromptScores:
+        """Return the log-probabilities of a prompt's tokens. See `Client.score`."""
+        return self._run(self._client.score(prompt, logprobs=logprobs, start=start, caller=caller, on_prefill=on_prefill))
 
     def chat(
         self,

@@ -57,6 +57,8 @@ class LaneSource:
         self._rule = rule
         self.capacity = min(positions, model.max_positions)
         """The session's KV capacity in tokens. On stages whose sessions cannot grow, it starts smaller and is reopened."""
+        self.max_cached_tokens = self.capacity
+        """The longest prefix that a new lane may take from the prefix cache."""
         self._usual = RouteConstraints.of(rule)
         self._patience = patience
         self._first: LaneLink | None = None
@@ -213,6 +215,7 @@ class LaneSource:
         grows = all(stage.description.sessions_grow for stage in stages)
         capacity = self.capacity if grows else min(self.capacity, len(text) + KV_HEADROOM_TOKENS)
         lane, self._next = self._next, LaneId(self._next + 1)
+        beginning = beginning[: self.max_cached_tokens]
         keeping = (
             None if self._kept is None else PrefixCaching(self._kept.tag, () if self._skip_cache else beginning, is_expected)
         )

@@ -4,6 +4,8 @@ from bisect import bisect_left
 from dataclasses import dataclass
 from itertools import pairwise
 
+from dsd_core.decoding.frames import ComputeTime
+
 MAX_POINTS = 32
 MAX_PASS_SECONDS = 3600.0
 
@@ -48,6 +50,22 @@ class PipelineCosts:
     """A draft model runs on the same machine as a stage."""
     prefers_chains: bool = False
     """A stage has recurrent layers, so every further branch of a draft tree costs it a whole pass."""
+    link_row_seconds: tuple[float, ...] = ()
+    """The time to transmit one row, for each link between stages that was measured to be slow."""
+
+    def transfer_seconds(self, rows: int) -> float:
+        """Predict the time that a frame spends being transmitted, over all links and without their latency."""
+        return rows * sum(self.link_row_seconds)
+
+    def with_transfer(self, time: ComputeTime, rows: int, round_trip: float) -> ComputeTime:
+        """Count slow links as stages of a frame's `time`: like a stage, a link is busy for longer with every row.
+
+        They get no more than the measured `round_trip` leaves, which corrects an underestimated bandwidth.
+        """
+        transfer = min(self.transfer_seconds(rows), max(0.0, round_trip - time.total - (self.network_seconds or 0.0)))
+        for seconds in self.link_row_seconds:
+            time = time.plus(transfer * seconds / self.transfer_seconds(1))
+        return time
 
 
 UNKNOWN_COSTS = PipelineCosts()

@@ -66,6 +66,8 @@ class Verdict:
     margin: float
     top: tuple[Candidate, ...] = ()
     entropy: float | None = None
+    scored_log_prob: float | None = None
+    """The log-probability of the prompt's next token, if the session scores a prompt."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -161,6 +161,7 @@ class Lane:
             FrameRow(self._number(node.id), self._numbers[node.parent], node.token, wants_verdict)
             for node, wants_verdict in nodes
         )
+        self.clock.allow_transfer(self._next - 1 - max(self._latest, self._prefilled, self.read_before))
         return Frame(numbered, keep=self._numbers[keep.id])
 
     def forget_dropped(self, tree: TokenTree) -> None:

@@ -12,6 +12,8 @@ OWN_PAUSE_SECONDS = 0.25
 """A deadline noticed this many seconds late means that the client itself was paused: a running loop is late by milliseconds."""
 MAX_CAPACITY_WAIT_SECONDS = 900.0
 """The maximum number of seconds for which a stage may extend its deadline by reporting that it waits for KV capacity."""
+TRANSFER_MARGIN, MAX_TRANSFER_SECONDS = 2.0, 60.0
+"""A deadline is extended by this multiple of the predicted transfer time. The limit bounds the effect of a false bandwidth."""
 SMOOTHING = 1 / 8
 """The weight of the latest sample in the smoothed round-trip time, as in TCP (RFC 6298)."""
 
@@ -29,6 +31,10 @@ class RoundClock:
     longest: float
     deadline: float = 0.0
     """The time at which the pending verdict is overdue; meaningless while none is pending."""
+    row_seconds: float = field(default=0.0, kw_only=True)
+    """The time to transmit one row over the lane's slow links."""
+    _transfer: float = field(default=0.0, init=False)
+    """The part of the deadline that allows for transmitting the rows in flight."""
     _timeout: float = 0.0
     _smoothed: float | None = None
     _waits_since: float | None = None
@@ -45,8 +51,14 @@ class RoundClock:
     def wait(self, now: float, *, frames_to_catch_up: int = 0) -> None:
         """Set the deadline for a verdict. A prefill gets the maximum timeout for each of its `frames_to_catch_up` chunks."""
         self._timeout = self.longest * frames_to_catch_up or self._usual_timeout()
-        self.deadline = now + self._timeout
+        self.restart_timeout(now)
         self._extended = False
+
+    def allow_transfer(self, rows: int) -> None:
+        """Allow for `rows` rows in flight, behind which the pending verdict may have to cross the slow links."""
+        transfer = min(TRANSFER_MARGIN * rows * self.row_seconds, MAX_TRANSFER_SECONDS)
+        self.deadline += max(0.0, transfer - self._transfer)
+        self._transfer = transfer
 
     def is_overdue(self, now: float) -> bool:
         """Return whether the deadline has passed. If the client itself was paused, restart the timeout once."""
@@ -57,7 +69,7 @@ class RoundClock:
 
     def restart_timeout(self, now: float) -> None:
         """Restart the timeout, because the lane has shown that it is alive."""
-        self.deadline = now + self._timeout
+        self.deadline = now + self._timeout + self._transfer
 
     def wait_for_capacity(self, now: float) -> None:
         """Restart the timeout while a stage waits for KV capacity, for at most MAX_CAPACITY_WAIT_SECONDS in total."""

@@ -3,8 +3,10 @@
     client -> first stage -> ... -> last stage -> client        half a round trip for each arrow, and each stage's own time
 
 A session enters a stage at its first layer and leaves after its last, so a pipeline is a path over layer boundaries.
+A hop between stages also takes the time to transmit hidden states. The client sends and receives only token ids.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -17,6 +19,8 @@ Peer = TypeVar("Peer", bound=Hashable)
 
 DEFAULT_RTT_SECONDS = 0.15
 """The assumed RTT to an unmeasured peer, in seconds: high enough to favour measured peers without ruling it out."""
+ROWS_PER_ROUND = 12
+"""The rows that a link carries per decode round: a frame of 4, and a prompt of 512 tokens spread over 64 rounds."""
 FULL_PENALTY_SECONDS = 10.0
 """The penalty in seconds for a stage without free KV capacity. Such a stage remains a last resort, because one of its sessions
 may end before ours opens."""
@@ -43,6 +47,9 @@ class Links(Generic[Peer]):
 
     own: Mapping[Peer, float] = field(default_factory=dict)
     stated: Mapping[tuple[Peer, Peer], float] = field(default_factory=dict)
+    """An infinite value means that the first peer cannot dial the second."""
+    row_seconds: Mapping[tuple[Peer, Peer], float] = field(default_factory=dict)
+    """The time to transmit one row from the first peer to the second; absent if the bandwidth is ample or unknown."""
 
     def to(self, peer: Peer) -> float:
         """Return the RTT between the client and `peer`, in seconds."""
@@ -56,6 +63,10 @@ class Links(Generic[Peer]):
         """
         stated = [self.stated[ends] for ends in ((one, other), (other, one)) if ends in self.stated]
         return max(stated, default=self.to(one) + self.to(other))
+
+    def hop(self, sender: Peer, receiver: Peer) -> float:
+        """Return the seconds per round that the hop between two stages takes: latency and transmission."""
+        return self.between(sender, receiver) / 2 + ROWS_PER_ROUND * self.row_seconds.get((sender, receiver), 0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +102,7 @@ def traversal_seconds(peers: Sequence[Peer], offers: Mapping[Peer, Offer], links
 
 def _hop_seconds(peers: Sequence[Peer], links: Links[Peer]) -> list[float]:
     """Return the predicted one-way seconds of each network hop, from the client through a pipeline and back."""
-    between = [links.between(one, other) for one, other in pairwise(peers)]
-    return [round_trip / 2 for round_trip in (links.to(peers[0]), *between, links.to(peers[-1]))]
+    return [links.to(peers[0]) / 2, *(links.hop(*ends) for ends in pairwise(peers)), links.to(peers[-1]) / 2]
 
 
 def is_worth_migrating(seconds: float, than: float) -> bool:
@@ -104,10 +114,8 @@ def _route_to(peer: Peer, boundary: int, routes: Mapping[int, list[_Route[Peer]]
     """Return the fastest route that reaches `peer` at layer `boundary`, or None if there is none."""
     if boundary == 0:
         return _Route(links.to(peer) / 2, ())
-    arrivals = [
-        _Route(route.seconds + links.between(route.peers[-1], peer) / 2, route.peers) for route in routes.get(boundary, ())
-    ]
-    return min(arrivals, key=lambda route: route.seconds, default=None)
+    arrivals = [_Route(route.seconds + links.hop(route.peers[-1], peer), route.peers) for route in routes.get(boundary, ())]
+    return min((route for route in arrivals if route.seconds < math.inf), key=lambda route: route.seconds, default=None)
 
 
 def _stage_cost(offer: Offer) -> float:

@@ -2,8 +2,11 @@
 
 from dsd_core.wire.versions import Versions
 
-PROTOCOL_VERSION = 2
-"""The newest supported protocol version. Version 2 added grammars, min-p, logit bias and more penalties."""
+PROTOCOL_VERSION = 4
+"""The newest supported protocol version.
+
+Version 2 added grammars, min-p, logit bias and more penalties, 3 compressed activations, and 4 prompt log-probabilities.
+"""
 
 VERSIONS = Versions(oldest=1, newest=PROTOCOL_VERSION)
 """The range of protocol versions that this release supports."""

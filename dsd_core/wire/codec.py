@@ -5,6 +5,7 @@ Lengths of repeated fields are checked before iteration, because a small message
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 
 from dsd_core.decoding.choice.sampling import SamplingParams
@@ -21,6 +22,8 @@ MAX_TOP_COUNT_V1 = 8
 """Maximum top tokens per verdict in protocol 1."""
 MAX_BIASES = 1024
 """Maximum logit bias entries per session."""
+MAX_SCORED_TOKENS = 1 << 18
+"""Maximum length of a prompt whose log-probabilities are reported."""
 MAX_END_TOKENS = 64
 """Maximum end tokens per grammar. Models have only a handful."""
 SESSION_ID_BYTES = 16
@@ -108,6 +111,7 @@ def verdicts_to_wire(
         choices=[verdict.choice for verdict in verdicts],
         margins=[verdict.margin for verdict in verdicts],
         statistics=[_statistics_to_wire(verdict, verdict.entropy) for verdict in verdicts if verdict.entropy is not None],
+        scored_log_probs=[verdict.scored_log_prob for verdict in verdicts if verdict.scored_log_prob is not None],
         compute_micros=_micros(time.total),
         slowest_micros=_micros(time.slowest),
         draining=draining,
@@ -125,7 +129,14 @@ def verdicts_from_wire(message: stage_pb2.StreamVerdictsResponse, *, vocab_size:
         raise ProtocolError(f"choice {max(message.choices)} is not in the vocabulary of {vocab_size}")
     statistics: Sequence[stage_pb2.Statistics | None] = message.statistics or [None] * rows
     rows_in_turn = zip(message.nodes, message.choices, message.margins, statistics, strict=True)
-    return tuple(_verdict(*row, vocab_size) for row in rows_in_turn)
+    verdicts = tuple(_verdict(*row, vocab_size) for row in rows_in_turn)
+    return _scored(verdicts, message.scored_log_probs) if message.scored_log_probs else verdicts
+
+
+def _scored(verdicts: Sequence[Verdict], log_probs: Sequence[float]) -> tuple[Verdict, ...]:
+    if len(log_probs) != len(verdicts) or not all(-math.inf < log_prob <= 0 for log_prob in log_probs):
+        raise ProtocolError("a prompt's log-probabilities are not one finite number of at most 0 for each verdict")
+    return tuple(replace(verdict, scored_log_prob=log_prob) for verdict, log_prob in zip(verdicts, log_probs, strict=True))
 
 
 def _verdict(node: int, choice: int, margin: float, statistics: stage_pb2.Statistics | None, vocab_size: int) -> Verdict:
@@ -167,6 +178,8 @@ def _statistics_to_wire(verdict: Verdict, entropy: float) -> stage_pb2.Statistic
 
 def protocol_of(rule: ChoiceRule) -> int:
     """Return the oldest protocol version that can express a sampling rule. An older stage would silently ignore parts."""
+    if rule.scored_tokens:
+        return 4
     params = rule.params
     is_new = rule.needs_prompt_length or params.min_p or params.logit_bias or rule.top_count > MAX_TOP_COUNT_V1
     return 2 if is_new else 1
@@ -190,6 +203,7 @@ def rule_to_wire(rule: ChoiceRule) -> stage_pb2.Sampling:
         biased_tokens=[token for token, _ in params.logit_bias],
         biases=[bias for _, bias in params.logit_bias],
         grammar=grammar,
+        scored_tokens=rule.scored_tokens,
     )
 
 
@@ -198,6 +212,8 @@ def rule_from_wire(message: stage_pb2.Sampling) -> ChoiceRule:
         raise ProtocolError(f"at most {MAX_TOP_COUNT} of the best tokens are reported, not {message.top_count}")
     if len(message.biased_tokens) > MAX_BIASES or len(message.biased_tokens) != len(message.biases):
         raise ProtocolError(f"a rule has a bias for each of at most {MAX_BIASES} tokens")
+    if len(message.scored_tokens) > MAX_SCORED_TOKENS:
+        raise ProtocolError(f"at most {MAX_SCORED_TOKENS} tokens are scored, not {len(message.scored_tokens)}")
     try:
         params = SamplingParams(
             temperature=message.temperature,
@@ -213,7 +229,8 @@ def rule_from_wire(message: stage_pb2.Sampling) -> ChoiceRule:
     except UsageError as error:
         raise ProtocolError(str(error)) from None
     grammar = _grammar(message.grammar) if message.HasField("grammar") else None
-    return ChoiceRule(params, message.choice_index, message.top_count, message.answer_at, grammar)
+    scored_tokens = tuple(map(TokenId, message.scored_tokens))
+    return ChoiceRule(params, message.choice_index, message.top_count, message.answer_at, grammar, scored_tokens)
 
 
 def _grammar(message: stage_pb2.Grammar) -> Grammar:

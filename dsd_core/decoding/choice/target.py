@@ -10,6 +10,7 @@ from dsd_core.decoding.choice.coupling import Scores, greedy, indices_of_best, s
 from dsd_core.decoding.choice.sampling import SamplingParams, adjusted
 from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
+from dsd_core.errors import ProtocolError
 
 MAX_GRAMMAR_CHARS = 1 << 18
 """The maximum length of a grammar, in characters."""
@@ -37,6 +38,8 @@ class ChoiceRule:
     top_count: int = 0
     answer_at: int = 0
     grammar: Grammar | None = None
+    scored_tokens: tuple[TokenId, ...] = ()
+    """A prompt to score. Verdicts then come from the unmodified logits, and report the log-probability of its tokens."""
 
     @property
     def needs_history(self) -> bool:
@@ -50,6 +53,8 @@ class ChoiceRule:
 
 MIN_RELATIVE_LOGIT = np.float32(-80.0)
 """The floor for logits relative to the largest, in nats. Lower ones add nothing to a float32 sum, and may be -inf."""
+MIN_LOG_PROB = -9999.0
+"""The log-probability reported for a prompt token that the model rules out."""
 NO_HISTORY = np.empty(0, dtype=np.int64)
 
 
@@ -67,6 +72,8 @@ def verdict(
     `history` holds all token ids up to and including that tree token, and is required only if the rule needs it. `allowed`
     restricts the choice to these ascending ids; None allows all.
     """
+    if rule.scored_tokens:
+        return _scoring_verdict(node, logits, rule, position)
     params = rule.params
     if params.temperature == 0:
         shaped = adjusted(logits, history, params, rule.answer_at)
@@ -89,6 +96,18 @@ def verdict(
     if not rule.top_count:
         return Verdict(node, choice, margin)
     return Verdict(node, choice, margin, _candidates(perturbed, best[: rule.top_count]), perturbed.entropy)
+
+
+def _scoring_verdict(node: TreeTokenId, logits: NDArray[np.float32], rule: ChoiceRule, position: int) -> Verdict:
+    """Return the greedy verdict, with the log-probability of the prompt's token at `position`."""
+    if position >= len(rule.scored_tokens) or rule.scored_tokens[position] >= logits.size:
+        raise ProtocolError(f"the prompt to score has no token of the vocabulary at position {position}")
+    if not math.isfinite(logits.max()):
+        raise ProtocolError("the logits are not finite; a stage of the lane may be broken")
+    found = _greedy_verdict(node, logits, max(1, rule.top_count))
+    gap = float(logits[rule.scored_tokens[position]]) - float(logits[found.choice])
+    log_prob = max(MIN_LOG_PROB, found.top[0].log_prob + gap)
+    return replace(found if rule.top_count else Verdict(node, found.choice, found.margin), scored_log_prob=log_prob)
 
 
 def _numbered(found: Verdict, tokens: NDArray[np.int64]) -> Verdict:

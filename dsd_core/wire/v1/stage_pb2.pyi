@@ -24,6 +24,28 @@ else:
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
+class _Activations:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _ActivationsEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Activations.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    ACTIVATIONS_UNSPECIFIED: _Activations.ValueType  # 0
+    """Uncompressed, in the type that the stages compute in."""
+    ACTIVATIONS_BF16: _Activations.ValueType  # 1
+    ACTIVATIONS_INT8: _Activations.ValueType  # 2
+    """Rows are padded with zeros to blocks of 32 values. A block is a bfloat16 scale followed by 32 signed bytes."""
+
+class Activations(_Activations, metaclass=_ActivationsEnumTypeWrapper):
+    """The format of hidden states between stages."""
+
+ACTIVATIONS_UNSPECIFIED: Activations.ValueType  # 0
+"""Uncompressed, in the type that the stages compute in."""
+ACTIVATIONS_BF16: Activations.ValueType  # 1
+ACTIVATIONS_INT8: Activations.ValueType  # 2
+"""Rows are padded with zeros to blocks of 32 values. A block is a bfloat16 scale followed by 32 signed bytes."""
+global___Activations = Activations
+
 class _DataType:
     ValueType = typing.NewType("ValueType", builtins.int)
     V: typing_extensions.TypeAlias = ValueType
@@ -50,6 +72,7 @@ class DescribeRequest(google.protobuf.message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     OLDEST_PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     CPU_SALT_FIELD_NUMBER: builtins.int
+    PADDING_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The caller's newest protocol version. Peers use the newest common one; the stage refuses if there is
     none.
@@ -58,14 +81,17 @@ class DescribeRequest(google.protobuf.message.Message):
     """The caller's oldest protocol version. If absent, it supports only the newest."""
     cpu_salt: builtins.bytes
     """16 random bytes, the same for all stages whose `cpu_tag` the caller will compare."""
+    padding: builtins.bytes
+    """Ignored. An upstream stage times padded calls to measure the link's bandwidth, which works with every release."""
     def __init__(
         self,
         *,
         protocol_version: builtins.int = ...,
         oldest_protocol_version: builtins.int = ...,
         cpu_salt: builtins.bytes = ...,
+        padding: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cpu_salt", b"cpu_salt", "oldest_protocol_version", b"oldest_protocol_version", "protocol_version", b"protocol_version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cpu_salt", b"cpu_salt", "oldest_protocol_version", b"oldest_protocol_version", "padding", b"padding", "protocol_version", b"protocol_version"]) -> None: ...
 
 global___DescribeRequest = DescribeRequest
 
@@ -94,6 +120,10 @@ class DescribeResponse(google.protobuf.message.Message):
     CPU_TAG_FIELD_NUMBER: builtins.int
     ACCEPTS_PRUNES_FIELD_NUMBER: builtins.int
     SHARES_PREFIXES_FIELD_NUMBER: builtins.int
+    ACTIVATIONS_FIELD_NUMBER: builtins.int
+    STATE_WIDTH_FIELD_NUMBER: builtins.int
+    DOWNSTREAM_PEERS_FIELD_NUMBER: builtins.int
+    DOWNSTREAM_BANDWIDTHS_FIELD_NUMBER: builtins.int
     PREFERS_CHAINS_FIELD_NUMBER: builtins.int
     HEAD_FIELD_NUMBER: builtins.int
     PASSES_TAPS_FIELD_NUMBER: builtins.int
@@ -137,6 +167,10 @@ class DescribeResponse(google.protobuf.message.Message):
     """The stage implements StreamPrunes."""
     shares_prefixes: builtins.bool
     """The prefix cache is on, and includes the prompts of sessions that are still open."""
+    activations: global___Activations.ValueType
+    """The format that the stage's swarm uses. A pipeline uses the most precise one among its stages."""
+    state_width: builtins.int
+    """The values per row of the hidden states that the stage sends. If absent, `hidden_size`."""
     prefers_chains: builtins.bool
     """The span has recurrent layers: each further branch of a draft tree costs a whole pass."""
     passes_taps: builtins.bool
@@ -147,6 +181,12 @@ class DescribeResponse(google.protobuf.message.Message):
 
     @property
     def pass_micros(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def downstream_peers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+        """The measured bandwidth to possible downstream stages: at most 16 public keys, and the bytes per second to each."""
+
+    @property
+    def downstream_bandwidths(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     @property
     def head(self) -> global___DraftHead:
         """The last stage's draft head, if it has one."""
@@ -175,12 +215,16 @@ class DescribeResponse(google.protobuf.message.Message):
         cpu_tag: builtins.bytes = ...,
         accepts_prunes: builtins.bool = ...,
         shares_prefixes: builtins.bool = ...,
+        activations: global___Activations.ValueType = ...,
+        state_width: builtins.int = ...,
+        downstream_peers: collections.abc.Iterable[builtins.bytes] | None = ...,
+        downstream_bandwidths: collections.abc.Iterable[builtins.int] | None = ...,
         prefers_chains: builtins.bool = ...,
         head: global___DraftHead | None = ...,
         passes_taps: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "cpu_tag", b"cpu_tag", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
 
@@ -224,6 +268,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
     KEEP_FIELD_NUMBER: builtins.int
     BEGINNING_FIELD_NUMBER: builtins.int
     REPORTS_PREFILL_FIELD_NUMBER: builtins.int
+    ACTIVATIONS_FIELD_NUMBER: builtins.int
     HEAD_DEPTH_FIELD_NUMBER: builtins.int
     TAPS_FIELD_NUMBER: builtins.int
     session_id: builtins.bytes
@@ -252,6 +297,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
     """Whether the session's KV cache may enter the prefix cache when the session ends."""
     reports_prefill: builtins.bool
     """Asks the last stage to send `prefilled`."""
+    activations: global___Activations.ValueType
+    """The format of the hidden states on every hop. It needs protocol 3 on every stage, and is part of the prefix cache key."""
     head_depth: builtins.int
     """The depth for frames without a `head_depth`, which older stages drop. With 0 the last stage never uses its head."""
     @property
@@ -281,11 +328,12 @@ class OpenSessionRequest(google.protobuf.message.Message):
         keep: builtins.bool = ...,
         beginning: global___Beginning | None = ...,
         reports_prefill: builtins.bool = ...,
+        activations: global___Activations.ValueType = ...,
         head_depth: builtins.int = ...,
         taps: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["beginning", b"beginning", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_peer", b"downstream_peer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "keep", b"keep", "most_capacity", b"most_capacity", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_peer", b"downstream_peer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "keep", b"keep", "most_capacity", b"most_capacity", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
 
@@ -361,6 +409,7 @@ class Sampling(google.protobuf.message.Message):
     BIASED_TOKENS_FIELD_NUMBER: builtins.int
     BIASES_FIELD_NUMBER: builtins.int
     GRAMMAR_FIELD_NUMBER: builtins.int
+    SCORED_TOKENS_FIELD_NUMBER: builtins.int
     temperature: builtins.float
     top_p: builtins.float
     top_k: builtins.int
@@ -392,6 +441,10 @@ class Sampling(google.protobuf.message.Message):
     def grammar(self) -> global___Grammar:
         """If absent, decoding is unconstrained."""
 
+    @property
+    def scored_tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """Needs protocol 4. The tokens of a prompt: the verdict for each position reports the log-probability of that token."""
+
     def __init__(
         self,
         *,
@@ -409,9 +462,10 @@ class Sampling(google.protobuf.message.Message):
         biased_tokens: collections.abc.Iterable[builtins.int] | None = ...,
         biases: collections.abc.Iterable[builtins.float] | None = ...,
         grammar: global___Grammar | None = ...,
+        scored_tokens: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["grammar", b"grammar"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answer_at", b"answer_at", "biased_tokens", b"biased_tokens", "biases", b"biases", "choice_index", b"choice_index", "frequency_penalty", b"frequency_penalty", "grammar", b"grammar", "min_p", b"min_p", "presence_penalty", b"presence_penalty", "repetition_penalty", b"repetition_penalty", "seed", b"seed", "temperature", b"temperature", "top_count", b"top_count", "top_k", b"top_k", "top_p", b"top_p"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["answer_at", b"answer_at", "biased_tokens", b"biased_tokens", "biases", b"biases", "choice_index", b"choice_index", "frequency_penalty", b"frequency_penalty", "grammar", b"grammar", "min_p", b"min_p", "presence_penalty", b"presence_penalty", "repetition_penalty", b"repetition_penalty", "scored_tokens", b"scored_tokens", "seed", b"seed", "temperature", b"temperature", "top_count", b"top_count", "top_k", b"top_k", "top_p", b"top_p"]) -> None: ...
 
 global___Sampling = Sampling
 
@@ -661,8 +715,11 @@ class Tensor(google.protobuf.message.Message):
     DTYPE_FIELD_NUMBER: builtins.int
     SHAPE_FIELD_NUMBER: builtins.int
     DATA_FIELD_NUMBER: builtins.int
+    ACTIVATIONS_FIELD_NUMBER: builtins.int
     dtype: global___DataType.ValueType
     data: builtins.bytes
+    activations: global___Activations.ValueType
+    """The format of `data`. The receiver converts it back to `dtype`."""
     @property
     def shape(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     def __init__(
@@ -671,8 +728,9 @@ class Tensor(google.protobuf.message.Message):
         dtype: global___DataType.ValueType = ...,
         shape: collections.abc.Iterable[builtins.int] | None = ...,
         data: builtins.bytes = ...,
+        activations: global___Activations.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["data", b"data", "dtype", b"dtype", "shape", b"shape"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "data", b"data", "dtype", b"dtype", "shape", b"shape"]) -> None: ...
 
 global___Tensor = Tensor
 
@@ -706,6 +764,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     DRAINING_FIELD_NUMBER: builtins.int
     WAITING_FIELD_NUMBER: builtins.int
     PREFILLED_FIELD_NUMBER: builtins.int
+    SCORED_LOG_PROBS_FIELD_NUMBER: builtins.int
     REPLAYED_FROM_FIELD_NUMBER: builtins.int
     DRAFTS_FIELD_NUMBER: builtins.int
     compute_micros: builtins.int
@@ -733,6 +792,10 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         """One entry per row if the session requested statistics, else empty."""
 
     @property
+    def scored_log_probs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+        """One entry per row if the session has `scored_tokens`: the log-probability of the prompt's next token."""
+
+    @property
     def drafts(self) -> global___HeadDrafts:
         """Set if the head worked on the frame."""
 
@@ -748,11 +811,12 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         draining: builtins.bool = ...,
         waiting: builtins.bool = ...,
         prefilled: builtins.int = ...,
+        scored_log_probs: collections.abc.Iterable[builtins.float] | None = ...,
         replayed_from: builtins.int | None = ...,
         drafts: global___HeadDrafts | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "drafts", b"drafts", "replayed_from", b"replayed_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "prefilled", b"prefilled", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "statistics", b"statistics", "waiting", b"waiting"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "prefilled", b"prefilled", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "statistics", b"statistics", "waiting", b"waiting"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___StreamVerdictsResponse = StreamVerdictsResponse

@@ -50,8 +50,17 @@ class PipelineCosts:
     """A draft model runs on the same machine as a stage."""
     prefers_chains: bool = False
     """A stage has recurrent layers, so every further branch of a draft tree costs it a whole pass."""
+    has_head: bool = False
+    """The last stage has a draft head, which the session may use."""
     link_row_seconds: tuple[float, ...] = ()
     """The time to transmit one row, for each link between stages that was measured to be slow."""
+    tapped_link_row_seconds: tuple[float, ...] = ()
+    """The same while the head is in use, so that rows include their tapped hidden states."""
+
+    @property
+    def tap_seconds(self) -> float:
+        """The transfer time that taps add to each row, over all links."""
+        return max(0.0, sum(self.tapped_link_row_seconds) - sum(self.link_row_seconds))
 
     def transfer_seconds(self, rows: int) -> float:
         """Predict the time that a frame spends being transmitted, over all links and without their latency."""

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
-from dsd_core.decoding.frames import NO_TIME, ComputeTime, Frame, Verdict
+from dsd_core.decoding.frames import NO_TIME, ComputeTime, Frame, HeadDrafts, Verdict
 from dsd_core.decoding.ids import ROOT, DraftId, LaneId, TokenId, TreeTokenId
 
 
@@ -31,6 +31,8 @@ class DraftKind(Enum):
     """The draft cache: the target's latest top tokens after the same context."""
     COPY = "copy"
     """Prompt lookup: the continuation of the same n-gram in earlier text."""
+    HEAD = "head"
+    """A draft head at the last stage: MTP or EAGLE-3."""
 
 
 class FinishReason(Enum):
@@ -135,6 +137,9 @@ class VerdictsArrived:
     verdicts: tuple[Verdict, ...]
     time: ComputeTime = NO_TIME
     """The stages' compute time for the frame."""
+    drafts: HeadDrafts | None = None
+    replayed_from: int | None = None
+    """The lowest position from which a recurrent stage recomputed committed tokens, if any did."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,18 +18,18 @@ Invariants:
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from dsd_core.decoding.choice.acceptance import Acceptance, Exact, RelaxedDraft
 from dsd_core.decoding.choice.evidence import After, LateRule
 from dsd_core.decoding.choice.gain import Gain
 from dsd_core.decoding.counts import Counts
+from dsd_core.decoding.drafting.builder import DraftBuilder
 from dsd_core.decoding.drafting.guide import Guide
 from dsd_core.decoding.drafting.recall import Recall
 from dsd_core.decoding.events import (
     Action,
     Ask,
-    Branch,
     CommittedToken,
     Draft,
     Drafted,
@@ -138,6 +138,9 @@ class Session:
         self._gain = Gain()
         self._recall = recall
         self._guide = guide
+        self._builder = DraftBuilder(self.tree, self.counts, recall, guide)
+        self._chain_lanes: set[LaneId] = set()
+        """The lanes whose stages prefer chains of drafts to trees."""
         self._lanes = Lanes(self.tree, serving=config.lanes, standby=config.standby, round_seconds=config.round_seconds)
         self._leading: Lane | None = None
         self._drafting: _DraftRequest | None = None
@@ -193,6 +196,8 @@ class Session:
                 self._take_verdicts(event, now)
             case LaneOpened():
                 self._lanes.opened(event)
+                if event.costs.prefers_chains:
+                    self._chain_lanes.add(event.lane)
                 self._policy.on_lane_opened(event.lane, event.costs)
             case LaneLost():
                 self._lanes.lost(event.lane)
@@ -233,12 +238,13 @@ class Session:
             lane.match_cached_prefix(self.tree)
         self._lanes.clear_in_flight()
         self._completion = _Completion(ask.max_new_tokens, ask.end_tokens, cached=len(ask.tokens))
+        self._builder.last_position = self.tree.tip.position + ask.max_new_tokens
         if self._acceptance is not None:
             self._completion.relaxed = LateRule(
                 self._acceptance,
                 self.tree,
                 # The last token is never drafted: the final verdict supplies it.
-                is_last=lambda node: node.token in ask.end_tokens or self._is_last(node),
+                is_last=lambda node: node.token in ask.end_tokens or self._builder.is_last(node),
                 is_awaited=self._lanes.is_verifying,
                 may_branch=self.config.draft_slack > 0,
             )
@@ -256,33 +262,15 @@ class Session:
         if request is None or drafted.request != request.id:
             return  # A stale response: the request became obsolete while the drafter worked on it.
         self._drafting = None
-        asked_for = (branch for branch in drafted.branches if branch.parent in request.parents)
-        tokens = sum(self._add_branch(branch, request.steps) for branch in asked_for if branch.rank < request.candidates)
+        before = self.counts.drafted
+        for branch in drafted.branches:
+            if branch.parent in request.parents and branch.rank < request.candidates:
+                self._builder.add_branch(branch, request.steps)
         for parent in request.parents:
             if parent in self.tree:
                 self.tree[parent].expanded = True
-        self.counts.drafted += tokens
         if not request.is_prompt:
-            self._policy.on_drafted(tokens, now - request.asked_at)
-
-    def _add_branch(self, branch: Branch, steps: int) -> int:
-        """Add a branch to the tree, up to the reserved depth of `steps`, and return the number of new tokens.
-
-        Positions that were committed while the drafter ran are compared instead of added.
-        """
-        if branch.parent not in self.tree:
-            return 0
-        parent, added = self.tree[branch.parent], 0
-        for offset, drafted in enumerate(branch.tokens[:steps]):
-            node = self.tree.child(parent.id, drafted.token)
-            if node is None:
-                if parent.position < self.tree.tip.position or not self._may_follow(parent, drafted.token):
-                    break
-                rank = branch.rank if offset == 0 else 0
-                node = self.tree.add(parent.id, drafted.token, rank=rank, confidence=drafted.confidence, kind=drafted.kind)
-                added += 1
-            parent = node
-        return added
+            self._policy.on_drafted(self.counts.drafted - before, now - request.asked_at)
 
     def _take_verdicts(self, arrived: VerdictsArrived, now: float) -> None:
         lane = self._lanes.get(arrived.lane)
@@ -293,6 +281,11 @@ class Session:
         if lane.record_progress(verdict.node for verdict, node in told if self.tree.has_committed(node)):
             lane.overdue = False
             lane.clock.restart_timeout(now)
+        if arrived.replayed_from is not None:
+            lane.read_before = min(lane.read_before, arrived.replayed_from)
+        if arrived.drafts is not None:
+            after = lane.node(arrived.drafts.node) if arrived.drafts.steps else None
+            self._policy.on_head_drafts(self.tree[after] if after is not None and after in self.tree else None, arrived.drafts)
         self._policy.on_verdicts(lane.id, nodes, arrived.time, now)
         for verdict, node_id in zip(arrived.verdicts, nodes, strict=True):
             if node_id is None:
@@ -398,6 +391,8 @@ class Session:
         left, self._leading = self._leading, lanes[0]
         if left is not None and left is not lanes[0] and (left.is_leaving or self._lanes.get(left.id) is not left):
             self.counts.reroutes += 1
+        self._builder.chains_only = any(lane.id in self._chain_lanes for lane in lanes)
+        guided = self._builder.add_guided if self._guide else None
         view = View(
             tree=self.tree,
             lanes=lanes,
@@ -407,8 +402,9 @@ class Session:
             now=now,
             capacity=min([self.config.capacity, *(lane.capacity for lane in lanes if lane.capacity is not None)]),
             chunk=self.config.chunk,
-            draft_after=self._draft_locally if self._guide or not self.config.asks_drafter else None,
+            draft_after=guided if self.config.asks_drafter else self._builder.add_lookups,
             asks=self.config.asks_drafter,
+            builder=self._builder,
         )
         for move in self._policy.moves(view):
             match move:
@@ -419,46 +415,12 @@ class Session:
         self._wake_at = self._policy.wake_at
         return actions
 
-    def _draft_locally(self, parent: TreeToken) -> None:
-        """Add grammar and lookup drafts after `parent`, unless their verdicts would fall beyond the token limit."""
-        if parent.is_led or self._is_last(parent):
-            return
-        if self._guide is not None and (forced := self._guide.forced(self.tree, parent)):
-            return self._add_forced(parent, forced)
-        if self._guide is not None and (likely := self._guide.likely(self.tree, parent)):
-            candidates = [likely]
-        elif self._recall is None or self.config.asks_drafter:
-            return
-        else:
-            candidates = [each for each in self._recall.after(self.tree, parent) if self._may_follow(parent, each.token)]
-        for rank, drafted in enumerate(candidates):
-            if self.tree.child(parent.id, drafted.token) is None:
-                self.tree.add(parent.id, drafted.token, rank=rank, confidence=drafted.confidence, kind=drafted.kind)
-                self.counts.drafted += 1
-
-    def _add_forced(self, node: TreeToken, forced: Sequence[TokenId]) -> None:
-        """Add grammar-forced tokens after a tree token as drafts, without calling the drafter."""
-        for token in forced:
-            if self._is_last(node):
-                return
-            known = self.tree.child(node.id, token)
-            self.counts.drafted += known is None
-            node.is_led = node.expanded = True
-            node = known or self.tree.add(node.id, token)
-
-    def _is_last(self, node: TreeToken) -> bool:
-        """Return whether the verdicts for this tree token's children would fall beyond the token limit."""
-        assert self._completion is not None
-        return node.position + 1 >= self.tree.tip.position + self._completion.remaining
-
-    def _may_follow(self, node: TreeToken, token: TokenId) -> bool:
-        return self._guide is None or self._guide.allows(self.tree, node, token)
-
     def _draft(self, move: Propose, now: float, *, is_prompt: bool) -> Draft:
-        request = _DraftRequest(self._next_draft, move.parents, move.steps, move.candidates, now, is_prompt)
+        candidates = 1 if self._builder.chains_only else move.candidates
+        request = _DraftRequest(self._next_draft, move.parents, move.steps, candidates, now, is_prompt)
         self._next_draft = DraftId(request.id + 1)
         self._drafting = request
-        return Draft(request.id, move.parents, move.steps, move.candidates, move.least)
+        return Draft(request.id, move.parents, move.steps, candidates, move.least)
 
     def _send(self, move: Verify, now: float, *, is_prompt: bool) -> list[Action]:
         """Send the committed tokens that the lane lacks, followed by the drafts. Only the tip and drafts request verdicts."""
@@ -472,7 +434,7 @@ class Session:
         for part in split_into_frames(nodes, 1 + len(drafts), self.config.chunk):
             committed = [node for node, _ in part if node.position <= tip.position]
             # `keep` is the deepest committed token that the lane has after this chunk.
-            frames.append(lane.frame(part, keep=committed[-1] if committed else tip))
+            frames.append(self._frame(lane, part, keep=committed[-1] if committed else tip))
         if path:
             lane.clock.wait(now, frames_to_catch_up=len(frames) if is_prompt or len(path) >= CATCH_UP_LAG else 0)
         # Prefill and catch-up times say nothing about a decode round.
@@ -482,6 +444,10 @@ class Session:
         # Drafts sent during the prefill count as frames, but are not timed as rounds.
         self.counts.frames += is_round or not path
         return [Send(lane.id, frame) for frame in frames]
+
+    def _frame(self, lane: Lane, rows: Sequence[tuple[TreeToken, bool]], keep: TreeToken) -> Frame:
+        frame, depth = lane.frame(rows, keep), self._policy.head_depth(lane.id, self.tree.tip.position - keep.position)
+        return frame if depth is None else replace(frame, head_depth=depth)
 
     def _catch_up(self, now: float) -> list[Action]:
         """Send committed tokens to standby and lagging lanes. The last row's verdict provides flow control and a liveness
@@ -494,5 +460,5 @@ class Session:
             lane.clock.wait(now, frames_to_catch_up=0 if lane.answered else 1)
             if lane.answered:
                 lane.clock.sent(last.id, now, is_round=False)
-            actions.append(Send(lane.id, lane.frame([(node, node is last) for node in part], keep=last)))
+            actions.append(Send(lane.id, self._frame(lane, [(node, node is last) for node in part], keep=last)))
         return actions

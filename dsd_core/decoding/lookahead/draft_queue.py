@@ -27,7 +27,7 @@ class DraftQueue:
     """
 
     def __init__(
-        self, tree: TokenTree, reliability: Reliability, draft_after: Callable[[TreeToken], None] | None = None
+        self, tree: TokenTree, reliability: Reliability, draft_after: Callable[[TreeToken], object] | None = None
     ) -> None:
         self._tree = tree
         self._reliability = reliability

@@ -76,7 +76,9 @@ class Estimates:
         if curves:
             scale = len(costs.stages) / len(curves)
             self.target = CostModel(
-                lambda rows: scale * sum(curve.seconds(rows) for curve in curves), advertised=True, shared=self._shared
+                lambda rows: scale * sum(curve.seconds(rows) for curve in curves) + costs.transfer_seconds(rows),
+                advertised=True,
+                shared=self._shared,
             )
             self._slowest_shares = deque([max(curve.seconds(1) for curve in curves) / self.target.seconds(1)], maxlen=5)
             self._network, self.known = LowQuantile(), costs.network_seconds is not None

@@ -132,6 +132,7 @@ class InFlight:
         seconds = max(now - passage.sent_at, 1e-9)
         frames = max(0.0, round((self._frame_seconds - passage.work_before[0]) / seconds - passage.load, 3))
         drafts = (self._draft_seconds - passage.work_before[1]) / seconds
+        time = self.advertised.get(lane, UNKNOWN_COSTS).with_transfer(time, len(passage.nodes), seconds)
         self.estimates.on_answered(len(passage.nodes), seconds, time, is_usual=passage.is_usual, frames=frames, drafts=drafts)
 
     def _advance(self, now: float) -> None:

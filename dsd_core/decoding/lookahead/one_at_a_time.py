@@ -94,6 +94,10 @@ class OneAtATime(Lookahead):
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         self._in_flight.advertised[lane] = costs
 
+    def on_resumed(self) -> None:
+        self._in_flight.stages.clear()
+        self._tree, self._is_prefilling = BestTree(self._estimates.reliability), False
+
     def on_drafted(self, tokens: int, seconds: float) -> None:
         if not self._is_prefilling:
             self._estimates.on_drafted(1, seconds / max(1, tokens), alone=not self._in_flight.load)

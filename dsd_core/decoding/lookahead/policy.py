@@ -9,7 +9,8 @@ from functools import cached_property
 from typing import Protocol
 
 from dsd_core.decoding.costs import PipelineCosts
-from dsd_core.decoding.frames import ComputeTime
+from dsd_core.decoding.drafting.builder import DraftBuilder
+from dsd_core.decoding.frames import ComputeTime, HeadDrafts
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.tree import TokenTree, TreeToken
@@ -33,10 +34,11 @@ class View:
     """The KV cache positions that the stages have reserved."""
     chunk: int
     """The maximum number of rows per frame. More are split into several frames."""
-    draft_after: Callable[[TreeToken], None] | None = None
+    draft_after: Callable[[TreeToken], object] | None = None
     """Adds lookup drafts and grammar-forced tokens after a tree token; None if the session has neither."""
     asks: bool = True
     """There is a drafter that answers `Propose`."""
+    builder: DraftBuilder | None = None
 
     @property
     def tip_sent(self) -> bool:
@@ -102,6 +104,16 @@ class Lookahead:
 
     def moves(self, view: View) -> Sequence[Move]:
         raise NotImplementedError
+
+    def head_depth(self, lane: LaneId, rows_to_tip: int) -> int | None:
+        """Return `Frame.head_depth` for a frame that ends so many rows before the tip; None if the lane has no head."""
+        return None
+
+    def on_head_drafts(self, node: TreeToken | None, drafts: HeadDrafts) -> None:
+        """The verdicts that are reported next came with drafts after the choice at `node` (None for a forgotten one)."""
+
+    def on_resumed(self) -> None:
+        """Another policy has run since the last call of `moves`."""
 
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         """A lane has opened on a pipeline that advertises `costs`."""

@@ -23,6 +23,7 @@ from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.plan import Measurements, Plan, best_blocking, plan
 from dsd_core.decoding.lookahead.policy import Move, Propose, Verify, View
+from dsd_core.decoding.lookahead.with_head import HeadExperience
 from dsd_core.decoding.tree import TreeToken
 
 MAX_STEP_BRANCHES = 8
@@ -43,6 +44,7 @@ class Experience:
 
     estimates: Estimates = field(default_factory=Estimates)
     guard: SlowdownGuard = field(default_factory=SlowdownGuard)
+    head: HeadExperience = field(default_factory=HeadExperience)
 
 
 class Streaming(OneAtATime):
@@ -93,7 +95,8 @@ class Streaming(OneAtATime):
                 blocking = best_blocking(measured)
                 self._planned_for, self._plan, self._blocking_length = measured, plan(measured), blocking.lookahead
                 self._frame_rows = self._lookahead or self._plan.frame_nodes
-                bonus = 1 + BRANCH_GAIN * (1 - max(measured.stage_sharing, measured.drafter_sharing * view.asks))
+                gain = 0.0 if view.builder is not None and view.builder.chains_only else BRANCH_GAIN
+                bonus = 1 + gain * (1 - max(measured.stage_sharing, measured.drafter_sharing * view.asks))
                 self._pipelining_pays = self._plan.seconds_a_token < bonus * blocking.seconds_a_token
         if view.is_prompt or not self._is_pipelined or (view.drafting and self._is_prefilling):
             self._guard.pause()
@@ -189,6 +192,10 @@ class Streaming(OneAtATime):
         """Return a test for drafts that need not be sent."""
         tip, deepest = view.tree.tip.position, view.deepest
         return lambda token: not tip < token.position <= deepest or view.is_sent(token.id)
+
+    def on_resumed(self) -> None:
+        super().on_resumed()
+        self._guard.pause()
 
     def on_drafted(self, tokens: int, seconds: float) -> None:
         if not self._leaves or self._is_prefilling:

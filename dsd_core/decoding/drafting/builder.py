@@ -1,0 +1,88 @@
+"""Adds the drafts of every source to a session's tree: a drafter's, a draft head's, lookups and grammar-forced tokens."""
+
+from collections.abc import Sequence
+
+from dsd_core.decoding.counts import Counts
+from dsd_core.decoding.drafting.guide import Guide
+from dsd_core.decoding.drafting.recall import Recall
+from dsd_core.decoding.events import Branch, DraftedToken
+from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.tree import TokenTree, TreeToken
+
+
+class DraftBuilder:
+    """Leaves out duplicates, drafts that the grammar forbids, and branches where the stages prefer chains."""
+
+    def __init__(self, tree: TokenTree, counts: Counts, recall: Recall | None, guide: Guide | None) -> None:
+        self._tree = tree
+        self._counts = counts
+        self._recall = recall
+        self._guide = guide
+        self.last_position = 0
+        """The position of the completion's last token, if it reaches its limit."""
+        self.chains_only = False
+        """Whether a tree token gets at most one child."""
+
+    def is_last(self, node: TreeToken) -> bool:
+        """Return whether the verdicts for this tree token's children would fall beyond the token limit."""
+        return node.position + 1 >= self.last_position
+
+    def add_branch(self, branch: Branch, steps: int) -> None:
+        """Add up to `steps` tokens of a drafter's branch. Positions that were committed meanwhile are only compared."""
+        if branch.parent not in self._tree:
+            return
+        parent: TreeToken | None = self._tree[branch.parent]
+        for offset, drafted in enumerate(branch.tokens[:steps]):
+            if parent is None:
+                return
+            node = self._tree.child(parent.id, drafted.token)
+            if node is None and parent.position >= self._tree.tip.position and self._allows(parent, drafted.token):
+                node = self._add(parent, drafted, branch.rank if offset == 0 else 0)
+            parent = node
+
+    def add_head_drafts(self, steps: Sequence[Sequence[DraftedToken]]) -> None:
+        """Add a head's candidates for the positions after the tip. Each step follows the first candidate of the one before."""
+        parent: TreeToken | None = self._tree.tip
+        for step in steps:
+            if parent is None:
+                return
+            self.add_lookups(parent, step)
+            parent = self._tree.child(parent.id, step[0].token)
+
+    def add_lookups(self, parent: TreeToken, others: Sequence[DraftedToken] = ()) -> None:
+        """Add the grammar's drafts after `parent`, or else those of the draft cache and `others`, ranked by confidence."""
+        if self.add_guided(parent):
+            return
+        candidates: Sequence[DraftedToken] = self._recall.after(self._tree, parent) if self._recall is not None else ()
+        if others:
+            candidates = sorted((*others, *candidates), key=lambda each: -each.confidence)
+        for rank, drafted in enumerate(each for each in candidates if self._allows(parent, each.token)):
+            self._add(parent, drafted, len(parent.children) if others else rank)
+
+    def add_guided(self, parent: TreeToken) -> bool:
+        """Add the tokens that the grammar forces or suggests after `parent`, and return whether no others are needed."""
+        if parent.is_led or self.is_last(parent):
+            return True
+        if self._guide is None:
+            return False
+        if forced := self._guide.forced(self._tree, parent):
+            for token in forced:
+                if self.is_last(parent) or (node := self._add(parent, DraftedToken(token, 1.0))) is None:
+                    break
+                parent.is_led = parent.expanded = True
+                parent = node
+            return True
+        if likely := self._guide.likely(self._tree, parent):
+            self._add(parent, likely)
+        return likely is not None
+
+    def _add(self, parent: TreeToken, drafted: DraftedToken, rank: int = 0) -> TreeToken | None:
+        """Return the new or existing child that holds a draft, or None if it would be an unwanted branch."""
+        known = self._tree.child(parent.id, drafted.token)
+        if known is not None or (self.chains_only and parent.children):
+            return known
+        self._counts.drafted += 1
+        return self._tree.add(parent.id, drafted.token, rank=rank, confidence=drafted.confidence, kind=drafted.kind)
+
+    def _allows(self, node: TreeToken, token: TokenId) -> bool:
+        return self._guide is None or self._guide.allows(self._tree, node, token)

@@ -1,0 +1,51 @@
+"""Chooses between a draft head and a drafter by their measured time per token.
+
+The cost model cannot rank them to within a few percent: it knows neither what branches gain nor all that shared cores cost.
+So they take turns, as the arms of a bandit with discounted confidence bounds (Garivier and Moulines, arXiv 0805.3415).
+"""
+
+from dataclasses import dataclass, field
+from math import exp, sqrt
+
+OPTIMISM = 1.0
+"""The log of the factor by which a source may be faster than one round suggests. It shrinks with the root of the rounds."""
+TURN_ROUNDS = 4
+"""The rounds between two choices. A round lasts from one rejection to the next."""
+MEMORY_ROUNDS = 1024
+"""The effective number of recent rounds that count. As its record fades, the slower source gets another turn."""
+
+
+@dataclass(slots=True)
+class _Pace:
+    rounds: float = 0.0
+    tokens: float = 0.0
+    seconds: float = 0.0
+
+    @property
+    def at_best(self) -> float:
+        """An optimistic estimate of the seconds per token."""
+        return self.seconds / self.tokens * exp(-OPTIMISM / sqrt(self.rounds)) if self.rounds else 0.0
+
+    def fade(self) -> None:
+        kept = 1 - 1 / MEMORY_ROUNDS
+        self.rounds, self.tokens, self.seconds = kept * self.rounds, kept * self.tokens, kept * self.seconds
+
+
+@dataclass(slots=True)
+class SourceRace:
+    """The head has the first turn, because it can read the prompt only during the prefill."""
+
+    is_heads_turn: bool = True
+    _head: _Pace = field(default_factory=_Pace)
+    _drafter: _Pace = field(default_factory=_Pace)
+    _rounds: int = 0
+
+    def add(self, tokens: int, seconds: float) -> None:
+        """Record a round of the source whose turn it is."""
+        self._head.fade()
+        self._drafter.fade()
+        pace = self._head if self.is_heads_turn else self._drafter
+        pace.rounds, pace.tokens, pace.seconds = pace.rounds + 1, pace.tokens + tokens, pace.seconds + seconds
+        self._rounds += 1
+        if self._rounds % TURN_ROUNDS == 0:
+            self.is_heads_turn = self._head.at_best <= self._drafter.at_best

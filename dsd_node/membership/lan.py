@@ -24,6 +24,8 @@ LOOKUP_MILLIS = 3000
 """The timeout of an mDNS lookup, in milliseconds. Lookups are sequential, so an unanswered one delays the rest by this long."""
 MAX_NAMES = 256
 """The maximum number of queued mDNS lookups. Any host on the LAN can announce any number of names; the excess is ignored."""
+VIRTUAL_ADAPTERS = ("docker", "br-", "virbr", "veth", "vmnet", "vboxnet", "podman", "cni", "lxc", "lxd")
+"""Name prefixes of container and VM networks. Their addresses are advertised last, because other machines cannot use them."""
 
 Introduce = Callable[[PeerId, tuple[Address, ...]], None]
 Interfaces = list[str | int | tuple[tuple[str, int, int], int]] | InterfaceChoice
@@ -31,7 +33,8 @@ Interfaces = list[str | int | tuple[tuple[str, int, int], int]] | InterfaceChoic
 
 def addresses_of_this_machine(port: int) -> tuple[Address, ...]:
     """Return this machine's non-loopback IPv4 addresses with `port`, or the loopback address if it has none."""
-    found = [ip.ip for adapter in ifaddr.get_adapters() for ip in adapter.ips if isinstance(ip.ip, str)]
+    adapters = sorted(ifaddr.get_adapters(), key=lambda adapter: adapter.nice_name.startswith(VIRTUAL_ADAPTERS))
+    found = [ip.ip for adapter in adapters for ip in adapter.ips if isinstance(ip.ip, str)]
     usable = [ip for ip in found if not ipaddress.ip_address(ip).is_loopback]
     return tuple(Address(ip, port) for ip in usable[:MAX_ADDRESSES]) or (Address("127.0.0.1", port),)
 

@@ -4,15 +4,16 @@ import asyncio
 import time
 from collections import OrderedDict
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, TypeAlias
-from urllib.parse import unquote
 
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, UsageError
+from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, Refused, UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.membership.membership import MAX_RECORDS
-from dsd_core.membership.record import SignedRecord
+from dsd_core.membership.record import Role, SignedRecord
 from dsd_core.network.certificates import caller, peer_id_at
+from dsd_core.network.origins import origin_of
 from dsd_core.wire.gossip import request_from_wire, response_to_wire
 from dsd_core.wire.records import signed_to_wire
 from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc
@@ -59,16 +60,18 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
 
 
 def _holders(records: Sequence[SignedRecord], manifest_hash: str) -> list[peer_pb2.SignedRecord]:
-    found = [signed for signed in records if manifest_hash in ("", signed.record.holding.manifest_hash)]
+    # Earlier clients warn about each record of a role that they do not know.
+    nodes = [signed for signed in records if signed.record.role is not Role.RELAY]
+    found = [signed for signed in nodes if manifest_hash in ("", signed.record.holding.manifest_hash)]
     return [signed_to_wire(signed, 0.0) for signed in found[:MAX_RECORDS]]
 
 
 DIAL_SECONDS = 3.0
-"""The timeout of a dial-back in seconds, which is shorter than the caller's own RPC timeout."""
+"""The duration of a failed dial-back in seconds, which is shorter than the caller's own RPC timeout."""
 PAUSE_SECONDS = 1.0
 """The minimum interval between dial-backs to one host, in seconds."""
-MAX_CONCURRENT_DIALS = 8
-"""The maximum number of concurrent dial-backs."""
+MAX_CONCURRENT_DIALS = 64
+"""The maximum number of concurrent dial-backs. Each relayed node repeats a failing one every minute."""
 MAX_HOSTS = 1024
 """The maximum number of hosts tracked for rate limiting. The least recently dialled one is evicted."""
 
@@ -76,7 +79,8 @@ MAX_HOSTS = 1024
 class DialBack:
     """Tests whether a caller is reachable by dialling it back, with a concurrency limit and a rate limit per host.
 
-    Third parties cannot be probed this way: only the source host of an authenticated call is dialled, to check for its key.
+    It cannot serve as a port scanner. Only the caller's source host is dialled, and others may share even that one. So all
+    failures have the same text and duration, whether the port is closed, filtered, or open without the caller's key.
     """
 
     def __init__(self) -> None:
@@ -84,16 +88,20 @@ class DialBack:
         self._dialled_at: OrderedDict[str, float] = OrderedDict()
 
     async def reaches(self, caller: PeerId, address: Address) -> str:
-        """Return "" if `caller` is reachable at `address`, or else the reason. Raises OutOfCapacity when rate limited."""
-        self._check_rate_limit(address.host, asyncio.get_running_loop().time())
+        """Return "" if `caller` is reachable at `address`, or else a fixed text. Raises OutOfCapacity when rate limited."""
+        loop = asyncio.get_running_loop()
+        self._check_rate_limit(address.host, loop.time())
+        reply_at = loop.time() + DIAL_SECONDS
         self._in_flight += 1
         try:
-            found = await peer_id_at(address, DIAL_SECONDS)
-        except DsdError as error:
-            return str(error)
+            with suppress(DsdError):
+                # The dial times out well before the reply, so that its cleanup does not show in the timing.
+                if await peer_id_at(address, 0.9 * DIAL_SECONDS) == caller:
+                    return ""
+            await asyncio.sleep(reply_at - loop.time())
         finally:
             self._in_flight -= 1
-        return "" if found == caller else f"another peer, {found}, answers at {address}"
+        return "this node's key was not found at that port"
 
     def _check_rate_limit(self, host: str, now: float) -> None:
         wait = self._dialled_at.get(host, now - PAUSE_SECONDS) + PAUSE_SECONDS - now
@@ -108,10 +116,9 @@ class DialBack:
 def calling_host(peer: str) -> str:
     """Return the host of a gRPC peer string such as ipv4:127.0.0.1:4100 or ipv6:%5B::1%5D:4100.
 
-    Raises ProtocolError if it is not a TCP address.
+    Raises ProtocolError if it is not a TCP address, and Refused for a relayed call, whose source only the relay knows.
     """
-    family, _, where = unquote(peer).partition(":")
-    host = where.rpartition(":")[0].strip("[]").removeprefix("::ffff:")
-    if family not in ("ipv4", "ipv6") or not host:
-        raise ProtocolError("the call did not come over TCP, so there is no address to dial back")
-    return host
+    origin = origin_of(peer)
+    if origin.relay:
+        raise Refused("a relayed call has no address to dial back; ask a directly reachable peer")
+    return origin.host

@@ -1,8 +1,10 @@
 """What the doctor finds, with a peer that dials back, and that nobody else can be dialled through a peer."""
 
+import asyncio
 import json
 import shutil
 import socket
+import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -16,19 +18,26 @@ from dsd_core.address import Address
 from dsd_core.backends.llama_cpp.devices import GPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.pytorch.kv_cache import SlotWriter
-from dsd_core.errors import OutOfCapacity, ProtocolError
+from dsd_core.errors import OutOfCapacity, ProtocolError, Refused
 from dsd_core.hub.repository import Directory
 from dsd_core.network.identity import Identity
+from dsd_core.network.origins import Origin, forwarding
 from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.commands.doctor import _device, doctor
+from dsd_node.membership import peer_service
 from dsd_node.membership.peer_service import DialBack, calling_host
 from dsd_node.node_config import NodeConfig
 from tests.conftest import TinyModel
 from tests.core.gguf.small_model import write_model
 from tests.core.membership.nodes import GossipNode
 from tests.ports import free_port
+
+
+@pytest.fixture(autouse=True)
+def quick_dial_backs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_service, "DIAL_SECONDS", 0.7)
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -176,8 +185,27 @@ async def test_for_people(config: NodeConfig, capsys: pytest.CaptureFixture[str]
 
 async def test_it_must_be_the_callers_own_key_that_answers(peer: GossipNode) -> None:
     assert await DialBack().reaches(peer.peer, peer.address) == ""
-    said = await DialBack().reaches(Identity.ephemeral().peer_id, peer.address)
-    assert said == f"another peer, {peer.peer}, answers at {peer.address}"
+    assert await DialBack().reaches(Identity.ephemeral().peer_id, peer.address) != ""
+
+
+async def test_failed_dial_backs_reveal_nothing_about_the_port(peer: GossipNode) -> None:
+    async def fail(port: int) -> tuple[str, float]:
+        since = time.monotonic()
+        reason = await DialBack().reaches(Identity.ephemeral().peer_id, Address("127.0.0.1", port))
+        return reason, time.monotonic() - since
+
+    with socket.create_server(("127.0.0.1", 0)) as silent, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as other:
+            ports = [each.getsockname()[1] for each in (silent, closed, *other.sockets)]
+            reasons, seconds = zip(*await asyncio.gather(*map(fail, [*ports, peer.address.port])), strict=True)
+    assert len(set(reasons)) == 1
+    assert min(seconds) > 0.99 * peer_service.DIAL_SECONDS
+
+
+def test_a_relayed_caller_is_not_dialled() -> None:
+    with forwarding("127.0.0.1", 5, Origin("127.0.0.2", relay="127.0.0.3")), pytest.raises(Refused):
+        calling_host("ipv4:127.0.0.1:5")
 
 
 async def test_a_host_is_dialled_only_now_and_then(peer: GossipNode) -> None:

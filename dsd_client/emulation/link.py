@@ -1,9 +1,9 @@
-"""A loopback TCP proxy that emulates network latency and faults below gRPC.
+"""A loopback TCP proxy that emulates network latency, bandwidth and faults below gRPC.
 
     dialler --> 127.0.0.1:P  --- delay, each way --->  the node that announces 127.0.0.1:P
 
 A node announces its proxy's address, so every hop of a lane is delayed: client to first stage, stage to stage, and last stage
-to client. Bandwidth is not limited.
+to client. A bandwidth limit applies to each direction, and is shared by all connections.
 """
 
 import asyncio
@@ -20,6 +20,8 @@ from dsd_core.tasks import TaskSet, cancel_all
 
 MAX_BUFFERED_BYTES = 16 << 20
 """The maximum number of bytes buffered per direction of a connection. Reading pauses above it."""
+PACKET_BYTES, QUEUE_SECONDS = 4096, 0.1
+"""With limited bandwidth: the unit of delivery, and the length of a connection's queue at the bottleneck."""
 
 
 class Way(Enum):
@@ -32,13 +34,15 @@ class Way(Enum):
 class Link:
     """A loopback proxy to `target`. Use `async with`, or `open` and `close`.
 
-    `delay` is the one-way latency in seconds. Changing it never reorders bytes in flight.
+    `delay` is the one-way latency in seconds. Changing it never reorders bytes in flight. `bandwidth` is in bytes per second.
     """
 
-    def __init__(self, target: Address | None = None, *, delay: float = 0.0) -> None:
+    def __init__(self, target: Address | None = None, *, delay: float = 0.0, bandwidth: float | None = None) -> None:
         self.target = target
         """The address to forward to. It may be set after `open`, but before the first connection."""
         self.delay = delay
+        self.bandwidth = bandwidth
+        self._busy_until = dict.fromkeys(Way, 0.0)
         self.address: Address
         self.dialled = 0
         """The number of connections made through the proxy."""
@@ -137,6 +141,17 @@ class Link:
         """Return the delay of the next chunk, in seconds."""
         return self.delay
 
+    def transmit(self, nbytes: int, way: Way, now: float) -> float:
+        """Queue bytes at the bottleneck, and return the time at which the last one has passed it."""
+        if self.bandwidth is None:
+            return now
+        self._busy_until[way] = max(now, self._busy_until[way]) + nbytes / self.bandwidth
+        return self._busy_until[way]
+
+    @property
+    def buffer_bytes(self) -> float:
+        return MAX_BUFFERED_BYTES if self.bandwidth is None else self.bandwidth * (self.delay + QUEUE_SECONDS)
+
     def on_the_way(self, data: bytes, way: Way) -> bytes:
         """Apply the active faults to a chunk, and return the bytes to deliver."""
         if way in self.swallowing:
@@ -184,7 +199,11 @@ class _End(asyncio.Protocol):
         self.other.release()
 
     def data_received(self, data: bytes) -> None:
-        self._hold(self._link.on_the_way(data, self._way))
+        data = self._link.on_the_way(data, self._way)
+        if self._link.bandwidth is None:
+            return self._hold(data)
+        for start in range(0, len(data), PACKET_BYTES):
+            self._hold(data[start : start + PACKET_BYTES])
 
     def eof_received(self) -> bool:
         self._hold(None)
@@ -212,7 +231,7 @@ class _End(asyncio.Protocol):
         """Apply backpressure: pause reading while the buffers are full, and resume otherwise."""
         if self._transport is None or self._transport.is_closing():
             return
-        if self.other._blocked or self._held_bytes > MAX_BUFFERED_BYTES:
+        if self.other._blocked or self._held_bytes > self._link.buffer_bytes:
             self._transport.pause_reading()
         else:
             self._transport.resume_reading()
@@ -233,7 +252,8 @@ class _End(asyncio.Protocol):
         return not self._link.stalled and self.other._transport is not None
 
     def _hold(self, data: bytes | None) -> None:
-        self._last_due = max(self._last_due, self._loop.time() + self._link.delay_of_chunk())
+        sent_at = self._link.transmit(len(data or b""), self._way, self._loop.time())
+        self._last_due = max(self._last_due, sent_at + self._link.delay_of_chunk())
         self._held.append((self._last_due, data))
         self._held_bytes += len(data or b"")
         self.apply_backpressure()

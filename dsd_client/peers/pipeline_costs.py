@@ -1,16 +1,20 @@
 """Combines the costs that a pipeline's stages advertise into the prior for planning speculation."""
 
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import chain, pairwise, repeat
 
 from dsd_client.peers.pipeline_choice import links_of
 from dsd_client.peers.stage import CPU_SALT, Stage
+from dsd_client.peers.transfer import activations_of, row_seconds
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.network.cpu_tag import TAG_BYTES, cpu_tag
 
 
-def pipeline_costs(stages: Sequence[Stage], *, drafts_locally: bool) -> PipelineCosts:
-    """Combine cost curves, link delays and CPU tags. `drafts_locally` says whether this process runs a draft model."""
+def pipeline_costs(stages: Sequence[Stage], *, drafts_locally: bool, extra_row_bytes: Sequence[int] = ()) -> PipelineCosts:
+    """Combine cost curves, link delays and CPU tags. `drafts_locally` says whether this process runs a draft model.
+
+    `extra_row_bytes` gives, for each hop between stages, the bytes per row that the session sends besides hidden states.
+    """
     curves = tuple(stage.costs for stage in stages)
     own_tag, tags = cpu_tag(CPU_SALT), list[bytes]()
     for stage, curve in zip(stages, curves, strict=True):
@@ -24,7 +28,14 @@ def pipeline_costs(stages: Sequence[Stage], *, drafts_locally: bool) -> Pipeline
         stages_share_cores=len(set(tags)) < len(tags),
         drafter_shares_cores=drafts_locally and own_tag in tags,
         prefers_chains=any(stage.description.prefers_chains for stage in stages),
+        link_row_seconds=_link_row_seconds(stages, extra_row_bytes),
     )
+
+
+def _link_row_seconds(stages: Sequence[Stage], extra_row_bytes: Sequence[int]) -> tuple[float, ...]:
+    activations = activations_of(stages)
+    hops = zip(pairwise(stages), chain(extra_row_bytes, repeat(0)), strict=False)
+    return tuple(seconds for ends, extra in hops if (seconds := row_seconds(*ends, activations, extra)))
 
 
 def _network_seconds(stages: Sequence[Stage]) -> float:

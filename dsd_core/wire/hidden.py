@@ -63,11 +63,17 @@ def hidden_to_wire(hidden: HiddenStates) -> stage_pb2.Tensor:
 
 def hidden_from_wire(tensor: stage_pb2.Tensor, *, rows: int, width: int, dtype: DType) -> HiddenStates:
     """Decode [rows, width] hidden states. Raises ProtocolError unless type, shape and byte length match exactly."""
-    found = dtype_from_wire(tensor.dtype)
+    data = checked_data(tensor, rows=rows, width=width, dtype=dtype, row_bytes=width * dtype.itemsize)
+    return HiddenStates(dtype, rows, width, data)
+
+
+def checked_data(tensor: stage_pb2.Tensor, *, rows: int, width: int, dtype: DType, row_bytes: int) -> bytes:
+    """Return a tensor's bytes after checking its type, shape and length."""
+    found, data = dtype_from_wire(tensor.dtype), tensor.data
     if found is not dtype:
         raise ProtocolError(f"hidden states are {found.value}, this stage computes in {dtype.value}; use one type along a lane")
     if len(tensor.shape) != 2 or tensor.shape[0] != rows or tensor.shape[1] != width:
         raise ProtocolError(f"hidden states have shape {list(tensor.shape)[:4]}, expected [{rows}, {width}]")
-    if len(tensor.data) != rows * width * dtype.itemsize:
-        raise ProtocolError(f"hidden states have {len(tensor.data)} bytes, expected {rows * width * dtype.itemsize}")
-    return HiddenStates(dtype, rows, width, tensor.data)
+    if len(data) != rows * row_bytes:
+        raise ProtocolError(f"hidden states have {len(data)} bytes, expected {rows * row_bytes}")
+    return data

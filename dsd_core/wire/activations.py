@@ -1,0 +1,113 @@
+"""Activation compression: the formats in which hidden states cross the link between two stages.
+
+Each row is encoded on its own, so the result does not depend on which rows share a frame.
+"""
+
+from collections.abc import Iterable
+from enum import StrEnum
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.errors import ProtocolError
+from dsd_core.wire.hidden import DType, HiddenStates, checked_data, dtype_to_wire, hidden_from_wire, hidden_to_wire
+from dsd_core.wire.v1 import stage_pb2
+
+BLOCK_VALUES = 32
+"""The values that share an int8 scale. A few channels are far larger than the rest, and coarsen only their own block."""
+_BLOCK = np.dtype([("scale", "<u2"), ("values", "i1", BLOCK_VALUES)])
+"""The scale is a bfloat16, which has the range of a float32."""
+
+
+class Activations(StrEnum):
+    """The formats, most precise first."""
+
+    FP32 = "fp32"
+    """Uncompressed: stages that compute in a 16-bit type send that type."""
+    BF16 = "bf16"
+    INT8 = "int8"
+
+    def row_bytes(self, width: int, dtype: DType) -> int:
+        """Return the encoded size of a row of `width` values."""
+        if self is Activations.INT8:
+            return -(-width // BLOCK_VALUES) * _BLOCK.itemsize
+        return width * (2 if self is Activations.BF16 else dtype.itemsize)
+
+
+_TO_WIRE = {
+    Activations.FP32: stage_pb2.ACTIVATIONS_UNSPECIFIED,
+    Activations.BF16: stage_pb2.ACTIVATIONS_BF16,
+    Activations.INT8: stage_pb2.ACTIVATIONS_INT8,
+}
+_FROM_WIRE: dict[int, Activations] = {number: activations for activations, number in _TO_WIRE.items()}
+
+
+def most_precise(formats: Iterable[Activations]) -> Activations:
+    return min(formats, key=list(Activations).index)
+
+
+def activations_to_wire(activations: Activations) -> stage_pb2.Activations.ValueType:
+    return _TO_WIRE[activations]
+
+
+def activations_from_wire(number: int, default: Activations | None = None) -> Activations:
+    """Decode a format. For an unknown one, return `default` or raise ProtocolError."""
+    if (activations := _FROM_WIRE.get(number, default)) is None:
+        raise ProtocolError(f"activation format {number} is unknown; update DSD on this node")
+    return activations
+
+
+def compress(hidden: HiddenStates, activations: Activations) -> stage_pb2.Tensor:
+    if activations is Activations.FP32:
+        return hidden_to_wire(hidden)
+    if hidden.dtype is DType.BFLOAT16:
+        values = _from_bf16(np.frombuffer(hidden.data, "<u2"))
+    else:
+        values = np.frombuffer(hidden.data, hidden.dtype.value).astype(np.float32, copy=False)
+    shape = hidden.rows, hidden.width
+    data = _to_bf16(values).tobytes() if activations is Activations.BF16 else _quantise(values.reshape(shape))
+    return stage_pb2.Tensor(dtype=dtype_to_wire(hidden.dtype), shape=shape, data=data, activations=_TO_WIRE[activations])
+
+
+def decompress(tensor: stage_pb2.Tensor, activations: Activations, *, rows: int, width: int, dtype: DType) -> HiddenStates:
+    """Decode [rows, width] hidden states. Raises ProtocolError unless format, type, shape and byte length match exactly."""
+    if (found := activations_from_wire(tensor.activations)) is not activations:
+        raise ProtocolError(f"hidden states came as {found}, but the session uses {activations}; use one format along a lane")
+    if activations is Activations.FP32:
+        return hidden_from_wire(tensor, rows=rows, width=width, dtype=dtype)
+    data = checked_data(tensor, rows=rows, width=width, dtype=dtype, row_bytes=activations.row_bytes(width, dtype))
+    with np.errstate(all="ignore"):  # Values that are not finite pass, as they do uncompressed.
+        values = _from_bf16(np.frombuffer(data, "<u2")) if activations is Activations.BF16 else _dequantise(data, rows, width)
+        if dtype is DType.FLOAT16:  # Rounding up must not turn the largest values into infinity.
+            values = values.clip(np.finfo(np.float16).min, np.finfo(np.float16).max)
+        converted = _to_bf16(values) if dtype is DType.BFLOAT16 else values.astype(dtype.value, copy=False)
+    return HiddenStates(dtype, rows, width, converted.tobytes())
+
+
+def _quantise(values: NDArray[np.float32]) -> bytes:
+    if padding := -values.shape[1] % BLOCK_VALUES:
+        values = np.pad(values, ((0, 0), (0, padding)))
+    values = values.reshape(-1, BLOCK_VALUES)
+    blocks = np.empty(len(values), _BLOCK)
+    with np.errstate(all="ignore"):
+        blocks["scale"] = _to_bf16(np.abs(values).max(axis=1) / np.float32(127))
+        scales = np.maximum(_from_bf16(blocks["scale"]), np.finfo(np.float32).tiny)
+        blocks["values"] = np.rint(values / scales[:, None]).clip(-127, 127)
+    return blocks.tobytes()
+
+
+def _dequantise(data: bytes, rows: int, width: int) -> NDArray[np.float32]:
+    blocks = np.frombuffer(data, _BLOCK)
+    values: NDArray[np.float32] = blocks["values"] * _from_bf16(blocks["scale"])[:, None]
+    return values.reshape(rows, width + -width % BLOCK_VALUES)[:, :width]
+
+
+def _to_bf16(values: NDArray[np.float32]) -> NDArray[np.uint16]:
+    """Round to the nearest bfloat16, with ties to even, and return its bits."""
+    bits = np.ascontiguousarray(values).view(np.uint32)
+    rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
+    return np.where(np.isnan(values), 0x7FC0, rounded).astype(np.uint16)
+
+
+def _from_bf16(bits: NDArray[np.uint16]) -> NDArray[np.float32]:
+    return (bits.astype(np.uint32) << 16).view(np.float32)

@@ -1,5 +1,7 @@
 """Connects to peers, and tracks which peer responded at each address and its round-trip time."""
 
+import asyncio
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
@@ -7,9 +9,12 @@ import grpc.aio
 
 from dsd_client.peers.contact import Contact
 from dsd_core.address import Address
-from dsd_core.errors import DsdError
+from dsd_core.errors import DsdError, PeerLost
 from dsd_core.membership.ids import PeerId
+from dsd_core.membership.record import PeerRecord, Reachability
+from dsd_core.network.paths import advertised_paths
 from dsd_core.network.shared_channels import SharedChannel, SharedChannels
+from dsd_core.network.status import unreachable
 from dsd_core.network.transport import Transport
 from dsd_core.pipelines.round_trips import RoundTrips
 
@@ -26,6 +31,25 @@ class Dialler:
         self.answered: dict[Contact, None] = {}
         """The contacts that responded and have not been unreachable since, ordered from least to most recent."""
         self._round_trips = RoundTrips[Contact]()
+        self._records: dict[PeerId, PeerRecord] = {}
+        self.relay_failed_at = -math.inf
+        """When a peer that depends on relays was last unreachable. It may be about to register with another relay."""
+
+    def learn(self, records: Iterable[PeerRecord]) -> None:
+        """Remember the other addresses and the relays of these peers."""
+        for record in records:
+            self._records.pop(record.peer, None)
+            self._records[record.peer] = record
+            if len(self._records) > MAX_ANSWERED:
+                del self._records[next(iter(self._records))]
+
+    def record_of(self, peer: PeerId | None) -> PeerRecord | None:
+        """Return the record that was last listed for a peer, even if it is suspected or no longer listed."""
+        return self._records.get(peer) if peer else None
+
+    def needs_relay(self, peer: PeerId | None) -> bool:
+        record = self.record_of(peer)
+        return record is not None and record.reachability in (Reachability.RELAYED, Reachability.UNREACHABLE)
 
     @property
     def holders(self) -> Mapping[Address, PeerId]:
@@ -42,9 +66,18 @@ class Dialler:
         return sorted(dict.fromkeys(met), key=lambda contact: contact not in self.answered)
 
     async def dial(self, contact: Contact) -> tuple[PeerId, SharedChannel]:
-        """Return the peer id and a channel for a contact. A bare address resolves to the peer seen there, or by a handshake."""
+        """Return the peer id and a channel for a contact. A bare address resolves to the peer seen there, or by a handshake.
+
+        An address that the peer advertises stands for all its paths. Raises NoPeers if none of several connects.
+        """
         peer = contact.peer or self.holders.get(contact.address) or await self._meet(contact.address)
-        return peer, await self._channels.to(contact.address, peer)
+        record = self.record_of(peer)
+        paths = advertised_paths(record) if record and contact.address in record.addresses else (contact.address,)
+        try:
+            return peer, await self._channels.shortest(paths, peer)
+        except PeerLost as error:
+            self._mark_unreachable(Contact(contact.address, peer))
+            raise unreachable(error) from None
 
     async def _meet(self, address: Address) -> PeerId:
         peer = await self._transport.meet(address)
@@ -62,9 +95,14 @@ class Dialler:
                 yield used
             except DsdError:
                 if used.get_state() is not grpc.ChannelConnectivity.READY:
-                    self.answered.pop(contact, None)
+                    self._mark_unreachable(contact)
                 raise
             self._mark_verified(contact)
+
+    def _mark_unreachable(self, contact: Contact) -> None:
+        self.answered.pop(contact, None)
+        if self.needs_relay(contact.peer):
+            self.relay_failed_at = asyncio.get_running_loop().time()
 
     def _mark_verified(self, contact: Contact) -> None:
         self.answered.pop(contact, None)

@@ -36,7 +36,10 @@ class PeerDiscovery:
 
     async def stages(self, manifest_hash: str) -> PeerList | None:
         """List the stages of a model, or of all models if `manifest_hash` is "". Return None if no queried peer knows any."""
-        return await _first_answer([self._stages_at(contact, manifest_hash) for contact in self._sample_contacts()])
+        found = await _first_answer([self._stages_at(contact, manifest_hash) for contact in self._sample_contacts()])
+        if found:
+            self._dialler.learn([*found.suspected, *found.alive])
+        return found
 
     async def _stages_at(self, contact: Contact, manifest_hash: str) -> PeerList:
         try:
@@ -49,7 +52,9 @@ class PeerDiscovery:
 
     async def drafters(self) -> list[PeerRecord]:
         """List the records of the swarm's drafters, regardless of vocabulary."""
-        return await _first_answer([self._drafters_at(contact) for contact in self._sample_contacts()]) or []
+        found = await _first_answer([self._drafters_at(contact) for contact in self._sample_contacts()]) or []
+        self._dialler.learn(found)
+        return found
 
     async def _drafters_at(self, contact: Contact) -> list[PeerRecord]:
         try:
@@ -87,7 +92,11 @@ class PeerDiscovery:
 
     def _sample_contacts(self) -> list[Contact]:
         known = self._dialler.known(self._directory.candidates)
-        return random.sample(known, min(len(known), QUERY_FANOUT))
+        random.shuffle(known)
+        sample = known[:QUERY_FANOUT]
+        if all(self._dialler.needs_relay(contact.peer) for contact in sample):  # One dead relay may cut all of them off.
+            sample += [contact for contact in known if not self._dialler.needs_relay(contact.peer)][:QUERY_FANOUT]
+        return sample
 
 
 async def _first_answer(queries: Sequence[Coroutine[object, object, Found]]) -> Found | None:

@@ -53,14 +53,14 @@ def caller(context: "grpc.aio.ServicerContext[Any, Any]") -> PeerId:
         raise Refused("the caller does not prove who it is; run the same release of DSD on both ends") from None
 
 
-async def peer_id_at(address: Address, timeout_seconds: float = 5.0) -> PeerId:
+async def peer_id_at(address: Address, timeout_seconds: float = 5.0, name: str = SERVER_NAME) -> PeerId:
     """Return the id of the peer at an address, proven by a TLS handshake, for trust on first use.
 
     Raises NoPeers if nothing listens there, ProtocolError if the server is not a DSD peer, or TimedOut.
     """
     try:
         async with asyncio.timeout(timeout_seconds):
-            return peer_behind_server(await _certificate_at(address))
+            return peer_behind_server(await _certificate_at(address, name))
     except TimeoutError:
         raise TimedOut(f"the peer at {address} did not answer in time; it may be overloaded or frozen") from None
     except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, BrokenPipeError, EOFError):
@@ -71,8 +71,8 @@ async def peer_id_at(address: Address, timeout_seconds: float = 5.0) -> PeerId:
         raise ProtocolError(f"what listens on {address} is not a DSD peer; check that it is a dsd-node") from None
 
 
-async def _certificate_at(address: Address) -> bytes:
-    _, writer = await asyncio.open_connection(address.host, address.port, ssl=_unverified(), server_hostname=SERVER_NAME)
+async def _certificate_at(address: Address, name: str) -> bytes:
+    _, writer = await asyncio.open_connection(address.host, address.port, ssl=_unverified(), server_hostname=name)
     try:
         certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         assert isinstance(certificate, bytes), "a TLS server always shows one"

@@ -58,6 +58,16 @@ CLIENT_OPTIONS: Options = [
     ("grpc.keepalive_permit_without_calls", 1),
 ]
 
+RELAYED_OPTIONS: Options = [
+    # This is also the handshake's deadline, and a relayed handshake takes about seven round trips to the relay.
+    ("grpc.min_reconnect_backoff_ms", 4_000),
+]
+RELAYED_GOSSIP_OPTIONS: Options = [
+    *RELAYED_OPTIONS,
+    # Otherwise a relay would hold a connection for every pair of members.
+    ("grpc.client_idle_timeout_ms", 5_000),
+]
+
 NOTICE_SECONDS = 0.1
 """Seconds that a channel may take to notice that its connection broke."""
 _ON_THE_WAY = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)

@@ -25,7 +25,7 @@ from dsd_core.network.trust_anchor import (
 )
 
 SERVER_NAME = "peer.dsd"
-"""The host name in every server certificate. A per-peer name would reveal on the wire which peer is dialled."""
+"""The host name in every server certificate. Direct connections use it, so they do not reveal which peer is dialled."""
 
 MAX_CERTIFICATE_BYTES = 4096
 """Maximum certificate size in bytes, which bounds the cache of verified callers. DSD's own take about 800."""
@@ -51,10 +51,15 @@ class Leaf:
     key: bytes = field(repr=False)
 
 
+def relayed_name(peer: PeerId) -> str:
+    """Return the second host name in a peer's server certificate, by which a relay finds that peer."""
+    return f"{peer}.{SERVER_NAME}"
+
+
 def server_leaf(identity: Identity) -> Leaf:
     key = ec.generate_private_key(ec.SECP256R1())
     builder = _usable_for(ExtendedKeyUsageOID.SERVER_AUTH, unsigned_certificate("tls", key.public_key(), identity.peer_id))
-    alternative = x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)])
+    alternative = x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME), x509.DNSName(relayed_name(identity.peer_id))])
     return _leaf(identity.issue(builder.add_extension(alternative, critical=False)), key)
 
 

@@ -7,12 +7,16 @@ import grpc
 import grpc.aio
 
 from dsd_core.address import Address
-from dsd_core.errors import OutOfCapacity, PeerLost
+from dsd_core.errors import OutOfCapacity, PeerLost, Refused
 from dsd_core.membership.ids import PeerId
+from dsd_core.network.paths import Paths, RelayAddress, race
 from dsd_core.network.transport import Transport
+from dsd_core.tasks import cancel_all
 
 MAX_CHANNELS = 256
 """Maximum open channels. Clients and gossip records decide which peers are dialled, so the pool needs a bound."""
+DIRECT_RETRY_SECONDS = 10.0
+"""The interval at which the own addresses of a relayed peer are tried again while it is being called."""
 
 
 class SharedChannel:
@@ -31,6 +35,20 @@ class SharedChannel:
     @property
     def is_closed(self) -> bool:
         return self._channel is None or self._channel.get_state() is grpc.ChannelConnectivity.SHUTDOWN
+
+    @property
+    def is_connected(self) -> bool:
+        return self._channel is not None and self._channel.get_state() is grpc.ChannelConnectivity.READY
+
+    @property
+    def is_relayed(self) -> bool:
+        return isinstance(self._address, RelayAddress)
+
+    async def adopt(self, channel: grpc.aio.Channel) -> None:
+        """Take over a connected `channel` to the same peer, or close it if the present one is in use."""
+        if self._channel is not None and not self.is_used:
+            channel, self._channel = self._channel, channel
+        await channel.close()
 
     def __enter__(self) -> grpc.aio.Channel:
         """Acquire the channel. Raises PeerLost if it has been closed."""
@@ -60,6 +78,9 @@ class SharedChannels:
         self._transport = transport
         self._shared: dict[tuple[Address, PeerId], SharedChannel] = {}
         """The open channels, least recently requested first."""
+        self._races: dict[tuple[Paths, PeerId], asyncio.Task[Address | None]] = {}
+        self._no_direct_path: dict[tuple[Paths, PeerId], float] = {}
+        """The direct paths that lost their last race, each with the time at which to try them again."""
         self._may_open = asyncio.Event()
         self._may_open.set()
 
@@ -77,6 +98,62 @@ class SharedChannels:
         self._shared[key] = shared
         return shared
 
+    async def shortest(self, paths: Paths, peer: PeerId, timeout: float | None = None) -> SharedChannel:
+        """Like `to`, but on the best of several paths: direct before relayed, and then the first to connect.
+
+        Raises PeerLost if none connects, or none has within `timeout` seconds.
+        """
+        if len(paths) == 1:
+            return await self.to(paths[0], peer)
+        await self._may_open.wait()
+        direct = tuple(path for path in paths if not isinstance(path, RelayAddress))
+        best = next((path for path in paths if (shared := self._shared.get((path, peer))) and shared.is_connected), None)
+        if best is None:
+            racing = self._start_race(direct, paths[len(direct) :], peer)
+            await asyncio.wait([racing], timeout=timeout)
+            best = racing.result() if racing.done() and not racing.cancelled() else None
+        elif best not in direct and self._is_due(direct, peer):
+            self._start_race(direct, (), peer)
+        if best is None:
+            relays = " or ".join(map(str, paths[len(direct) :]))
+            how = f", directly or through the relay at {relays}" if relays else " or went away"
+            raise PeerLost(f"the peer at {paths[0]} cannot be reached{how}; check that its dsd-node is running")
+        return await self.to(best, peer)
+
+    def _is_due(self, direct: Paths, peer: PeerId) -> bool:
+        now = asyncio.get_running_loop().time()
+        return self._no_direct_path.get((direct, peer), now) <= now
+
+    def _start_race(self, direct: Paths, relays: Paths, peer: PeerId) -> "asyncio.Task[Address | None]":
+        """Return the race of these paths, which concurrent callers share."""
+        key = direct + relays, peer
+        if key not in self._races:
+            if len(self._races) >= MAX_CHANNELS:
+                raise OutOfCapacity(f"{MAX_CHANNELS} peers are already being dialled; try again in a moment")
+            self._races[key] = asyncio.create_task(self._race(direct, relays, peer))
+            self._races[key].add_done_callback(lambda _: self._races.pop(key))
+        return self._races[key]
+
+    async def _race(self, direct: Paths, relays: Paths, peer: PeerId) -> Address | None:
+        """Pool the channel of the winning path. The race uses new channels, because old ones may be backing off."""
+        order = (direct, relays) if self._is_due(direct, peer) else (relays, direct)
+        try:
+            winner = await race(lambda path: self._transport.channel(path, peer), *order)
+        except Refused:  # The id is that of a key which everybody knows.
+            return None
+        now = asyncio.get_running_loop().time()
+        self._no_direct_path = {key: until for key, until in self._no_direct_path.items() if until > now}
+        if winner is None or winner[0] not in direct:
+            self._no_direct_path.setdefault((direct, peer), now + DIRECT_RETRY_SECONDS)
+        if winner is None:
+            return None
+        path, channel = winner
+        try:
+            await (await self.to(path, peer)).adopt(channel)
+        except OutOfCapacity:  # `shortest` reports it.
+            await channel.close()
+        return path
+
     def _take_unused(self) -> SharedChannel:
         """Remove and return the least recently requested idle channel. Raises OutOfCapacity if none is idle."""
         for key, shared in self._shared.items():
@@ -92,6 +169,7 @@ class SharedChannels:
 
     async def close(self) -> None:
         """Close all channels, including those in use."""
+        await cancel_all(list(self._races.values()))
         await asyncio.gather(*(shared.close() for shared in self._shared.values()))
 
     async def pause(self) -> None:

@@ -4,11 +4,12 @@ from typing import TYPE_CHECKING, cast
 
 import grpc.aio
 
-from dsd_core.wire.v1 import drafter_pb2_grpc, peer_pb2_grpc, stage_pb2_grpc
+from dsd_core.wire.v1 import drafter_pb2_grpc, peer_pb2_grpc, relay_pb2_grpc, stage_pb2_grpc
 
 if TYPE_CHECKING:
     from dsd_core.wire.v1.drafter_pb2_grpc import DraftServiceAsyncStub
     from dsd_core.wire.v1.peer_pb2_grpc import PeerServiceAsyncStub
+    from dsd_core.wire.v1.relay_pb2_grpc import RelayServiceAsyncStub
     from dsd_core.wire.v1.stage_pb2_grpc import StageServiceAsyncStub
 
 
@@ -20,6 +21,11 @@ def stage_stub(channel: grpc.aio.Channel) -> "StageServiceAsyncStub":
 def peer_stub(channel: grpc.aio.Channel) -> "PeerServiceAsyncStub":
     """Return a PeerService stub typed for asyncio."""
     return cast("PeerServiceAsyncStub", peer_pb2_grpc.PeerServiceStub(channel))
+
+
+def relay_stub(channel: grpc.aio.Channel) -> "RelayServiceAsyncStub":
+    """Return a RelayService stub typed for asyncio."""
+    return cast("RelayServiceAsyncStub", relay_pb2_grpc.RelayServiceStub(channel))
 
 
 def draft_stub(channel: grpc.aio.Channel) -> "DraftServiceAsyncStub":

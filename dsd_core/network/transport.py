@@ -12,9 +12,11 @@ from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.network.certificates import CHANNEL_OPTIONS, caller, channel_credentials, peer_id_at, server_credentials
-from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, Options
+from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, RELAYED_GOSSIP_OPTIONS, RELAYED_OPTIONS, Options
 from dsd_core.network.identity import Identity
 from dsd_core.network.known_peers import KnownPeers
+from dsd_core.network.leaf import relayed_name
+from dsd_core.network.paths import RelayAddress
 from dsd_core.network.swarm_secret import PROOF_KEY, ProofInEachCall, proof, require_proof
 
 log = logging.getLogger(__name__)
@@ -85,7 +87,11 @@ class Secure:
         if self._secret is not None:
             shown = grpc.metadata_call_credentials(ProofInEachCall(proof(self._secret, self.peer_id, peer)))
             credentials = grpc.composite_channel_credentials(credentials, shown)
-        return grpc.aio.secure_channel(str(address), credentials, options=[*self._options, *CHANNEL_OPTIONS])
+        options: dict[str, int | str] = dict([*self._options, *CHANNEL_OPTIONS])
+        if isinstance(address, RelayAddress):
+            options.update(RELAYED_GOSSIP_OPTIONS if self._options is GOSSIP_OPTIONS else RELAYED_OPTIONS)
+            options["grpc.ssl_target_name_override"] = relayed_name(peer)
+        return grpc.aio.secure_channel(str(address), credentials, options=list(options.items()))
 
     def caller(self, context: Any) -> PeerId:
         peer = caller(context)

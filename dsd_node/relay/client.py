@@ -1,0 +1,187 @@
+"""The relayed node's side: stays registered with two relays, and dials back for each caller that they announce."""
+
+import asyncio
+import ipaddress
+import logging
+import math
+import random
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import closing, suppress
+
+from dsd_core.address import Address
+from dsd_core.errors import DsdError, PeerLost, ProtocolError, TimedOut
+from dsd_core.membership.ids import PeerId
+from dsd_core.membership.record import PeerRecord, Reachability, Role, State
+from dsd_core.network.certificates import peer_id_at
+from dsd_core.network.channels import settled
+from dsd_core.network.leaf import relayed_name
+from dsd_core.network.origins import Origin
+from dsd_core.network.status import errors_of
+from dsd_core.network.stubs import relay_stub
+from dsd_core.network.transport import Secure
+from dsd_core.tasks import TaskSet, cancel_all, first_of
+from dsd_core.wire.records import MAX_RELAYS
+from dsd_core.wire.v1 import relay_pb2
+from dsd_node.relay.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, TICKET_BYTES, Forwarder
+from dsd_node.relay.limits import MAX_CONNECTIONS_PER_NODE, Bandwidth
+
+log = logging.getLogger(__name__)
+
+POLL_SECONDS = 0.25
+"""The interval at which a node with too few relays looks for another."""
+FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS = 0.5, 30.0
+"""The range of the exponential backoff for a relay that failed."""
+CHECK_SECONDS = 20.0
+"""The interval at which a node dials itself through each relay. A relay may keep the registration but not forward."""
+
+_PREFERENCE = (Reachability.DIRECT, Reachability.MAPPED, Reachability.UNTESTED)
+_LOCAL_NETWORKS = [ipaddress.ip_network(each) for each in ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")]
+
+
+class RelayClient:
+    """Makes the gRPC server at `local` reachable through relays while `run` runs. `on_change` reports a change of `relays`."""
+
+    def __init__(
+        self,
+        transport: Secure,
+        swarm: bytes,
+        local: Address,
+        candidates: Callable[[], Iterable[PeerRecord]],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._transport = transport
+        self._swarm = swarm
+        self._local = local
+        self._candidates = candidates
+        self._on_change = on_change
+        self._forwarder = Forwarder(Bandwidth())
+        self._in_use: set[PeerId] = set()
+        self._working: dict[PeerId, tuple[Address, float]] = {}
+        """The address and round-trip time of each relay through which this node has reached itself."""
+        self._backoff: dict[PeerId, tuple[float, float]] = {}
+        """The time of each relay's last failure, and the seconds to wait after it."""
+        self.problem = "no peer of the swarm offers a relay"
+        """Why the last relay failed."""
+
+    @property
+    def relays(self) -> tuple[Address, ...]:
+        """The working relays, nearest first."""
+        return tuple(address for address, _ in sorted(self._working.values(), key=lambda relay: relay[1]))
+
+    @property
+    def round_trip(self) -> float:
+        """The round-trip time to the nearest working relay, in seconds."""
+        return min((seconds for _, seconds in self._working.values()), default=0.0)
+
+    async def run(self) -> None:
+        """Hold the registrations until cancelled. The second is a standby that callers know of before the first fails."""
+        self._backoff.clear()
+        await first_of(*(self._keep_one_relay() for _ in range(MAX_RELAYS)))
+
+    async def _keep_one_relay(self) -> None:
+        now = asyncio.get_running_loop().time
+        while True:
+            relay = self._choose(now())
+            if relay is None:
+                await asyncio.sleep(POLL_SECONDS)
+                continue
+            self._in_use.add(relay.peer)
+            try:
+                await self._register(relay.addresses[0], relay.peer)
+            except DsdError as error:
+                self.problem = str(error)
+            finally:
+                self._in_use.remove(relay.peer)
+                has_worked = self._working.pop(relay.peer, None) is not None
+            _, pause = self._backoff.get(relay.peer, (0.0, 0.0))
+            pause = FIRST_RETRY_SECONDS if has_worked or not pause else min(1.5 * pause, MAX_RETRY_SECONDS)
+            self._backoff[relay.peer] = now(), pause
+            log.log(logging.WARNING if has_worked else logging.DEBUG, "looking for another relay: %s", self.problem)
+            if has_worked:
+                self._on_change()
+
+    def _choose(self, now: float) -> PeerRecord | None:
+        """Return the best relay that is due. Those that failed come last, so that they cannot starve the untried ones."""
+        ranked = rank_relays(self._candidates(), self._transport.peer_id)
+        self._backoff = {relay.peer: self._backoff[relay.peer] for relay in ranked if relay.peer in self._backoff}
+        due_at = {peer: failed_at + pause for peer, (failed_at, pause) in self._backoff.items()}
+        due = [relay for relay in ranked if relay.peer not in self._in_use and due_at.get(relay.peer, now) <= now]
+        return min(due, key=lambda relay: due_at.get(relay.peer, -math.inf), default=None)
+
+    async def _register(self, address: Address, peer: PeerId) -> None:
+        """Serve one registration, and raise the DsdError that ends it. The channel's pings keep the NAT mapping open."""
+        now = asyncio.get_running_loop().time
+        async with self._transport.channel(address, peer) as channel:
+            with errors_of(f"the relay at {address}"):
+                await settled(channel, CONNECT_SECONDS)
+                asked_at = now()
+                messages = aiter(relay_stub(channel).Register(relay_pb2.RegisterRequest(swarm=self._swarm)))
+                try:
+                    async with asyncio.timeout(CONNECT_SECONDS):
+                        first = await anext(messages, relay_pb2.RegisterResponse())
+                except TimeoutError:
+                    raise TimedOut(f"the relay at {address} did not answer in time; it may be overloaded") from None
+                if not 0 < first.port < 1 << 16:
+                    raise ProtocolError(f"the relay at {address} names no valid port")
+                relay = Address(address.host, first.port)
+                await first_of(self._accept_callers(messages, relay), self._check(peer, relay, now() - asked_at))
+
+    async def _accept_callers(self, messages: AsyncIterator[relay_pb2.RegisterResponse], relay: Address) -> None:
+        tunnels = TaskSet()
+        try:
+            async for caller in messages:
+                if len(caller.ticket) != TICKET_BYTES or len(caller.caller_host) > 64:
+                    raise ProtocolError(f"the relay at {relay} sent a malformed ticket")
+                if len(tunnels) < MAX_CONNECTIONS_PER_NODE:
+                    tunnels.start(self._dial_back(relay, caller))
+        finally:
+            await cancel_all(tunnels)
+        raise PeerLost(f"the relay at {relay} ended the registration")
+
+    async def _dial_back(self, relay: Address, caller: relay_pb2.RegisterResponse) -> None:
+        try:
+            with closing(await self._forwarder.connect(relay)) as connection:
+                connection.transport.write(DIAL_BACK_PREFIX + caller.ticket)
+                await self._forwarder.deliver(connection, self._local, Origin(caller.caller_host, relay.host))
+        except OSError as error:
+            log.debug("cannot dial back to the relay at %s: %r", relay, error)
+
+    async def _check(self, peer: PeerId, relay: Address, round_trip: float) -> None:
+        """Advertise the relay once this node reaches itself through it. Raise PeerLost after two failures in a row."""
+        while await self._reaches_itself(relay) or (peer in self._working and await self._reaches_itself(relay)):
+            if peer not in self._working:
+                log.info("reachable through the relay at %s", relay)
+                self._working[peer] = relay, round_trip
+                self._on_change()
+            await asyncio.sleep(CHECK_SECONDS)
+        raise PeerLost(f"the relay at {relay} does not forward connections; check that its firewall lets that port through")
+
+    async def _reaches_itself(self, relay: Address) -> bool:
+        myself = self._transport.peer_id
+        with suppress(DsdError):
+            return await peer_id_at(relay, CONNECT_SECONDS, relayed_name(myself)) == myself
+        return False
+
+
+def rank_relays(records: Iterable[PeerRecord], myself: PeerId) -> list[PeerRecord]:
+    """Return the peers that may relay: dedicated relays first, then by reachability, then the nearest."""
+    by_peer = {record.peer: record for record in records}
+    round_trips = own.round_trips if (own := by_peer.pop(myself, None)) else {}
+    able = [record for record in by_peer.values() if record.reachability in _PREFERENCE and record.state is not State.DRAINING]
+    # A relay in this node's own home would pass the check, although nobody outside can reach it.
+    able = [record for record in able if not _is_local(record.addresses[0])] or able
+    random.shuffle(able)
+    return sorted(
+        able,
+        key=lambda record: (
+            record.role is not Role.RELAY,
+            _PREFERENCE.index(record.reachability),
+            round_trips.get(record.handle, math.inf),
+        ),
+    )
+
+
+def _is_local(address: Address) -> bool:
+    with suppress(ValueError):
+        return any(ipaddress.ip_address(address.host) in network for network in _LOCAL_NETWORKS)
+    return False

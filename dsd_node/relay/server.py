@@ -1,0 +1,229 @@
+"""The relay: registers nodes, and connects each caller to the node that its ClientHello names. It dials no other machine."""
+
+import asyncio
+import logging
+import secrets
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import grpc.aio
+
+from dsd_core.address import Address
+from dsd_core.errors import AddressInUse, DsdError, NoPeers, OutOfCapacity, ProtocolError, Refused
+from dsd_core.network.leaf import SERVER_NAME, relayed_name
+from dsd_core.network.origins import Origin, origin_of
+from dsd_core.network.transport import Transport
+from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.wire.v1 import relay_pb2, relay_pb2_grpc
+from dsd_node.metrics import Metrics
+from dsd_node.relay.client_hello import server_name
+from dsd_node.relay.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, TICKET_BYTES, Connection, Forwarder, splice
+from dsd_node.relay.limits import DEFAULT_NODES, MAX_CONNECTIONS_PER_NODE, Bandwidth, RelayConfig, Slots, reserve_connections
+
+log = logging.getLogger(__name__)
+
+PORT_OFFSET = 1000
+"""The distance from a node's port to its default relay port. The adjacent ports are left for more nodes."""
+MAX_HANDSHAKES, MAX_HANDSHAKES_PER_HOST = 256, 64
+"""Limits on connections that have not sent their ClientHello or ticket yet. Beyond the total, the oldest is closed."""
+
+_REASONS: dict[type[Exception], str] = {
+    ProtocolError: "malformed",
+    NoPeers: "unknown_peer",
+    OutOfCapacity: "limit",
+    TimeoutError: "timeout",
+}
+
+Callers = asyncio.Queue[relay_pb2.RegisterResponse | None]
+"""The callers that a node has yet to hear of. None ends its registration."""
+
+
+class Relay(relay_pb2_grpc.RelayServiceServicer):
+    """Add it to a gRPC server with `add_to`, and then open its port with `beside` or `in_front_of`."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        swarm: bytes,
+        config: RelayConfig,
+        metrics: Metrics,
+        is_reachable: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._transport = transport
+        self._swarm = swarm
+        self._config = config
+        self._metrics = metrics
+        self._is_reachable = is_reachable
+        self.port = 0
+        """The port that the relay listens on, or 0 while it does not."""
+        self.public_port = 0
+        """The port that a router forwards to `port`, or 0 if it has the same number."""
+        self._own_server: Address | None = None
+        self._forwarder = Forwarder(Bandwidth(config.megabits))
+        self._tasks = TaskSet()
+        self._nodes: dict[str, Callers] = {}
+        """The registered nodes, by server name."""
+        self._tickets: dict[bytes, asyncio.Future[Connection]] = {}
+        self._handshakes: dict[Connection, None] = {}
+        self._max_nodes = DEFAULT_NODES if config.nodes is None else config.nodes
+        connections = reserve_connections(self._max_nodes)
+        self._nodes_per_host = Slots(config.nodes_per_host, "nodes from one host")
+        self._handshakes_per_host = Slots(MAX_HANDSHAKES_PER_HOST, "handshakes from one host")
+        self._connections = Slots(connections, "connections")
+        self._per_caller = Slots(connections // 4, "connections from one host")
+        self._per_node = Slots(MAX_CONNECTIONS_PER_NODE, "connections to one node")
+        self._per_pair = Slots(config.connections_per_pair, "connections from one host to one node")
+        metrics.watch_relay(self._nodes, self._connections, self._forwarder.bandwidth)
+
+    def add_to(self, server: grpc.aio.Server) -> None:
+        relay_pb2_grpc.add_RelayServiceServicer_to_server(self, server)
+
+    @asynccontextmanager
+    async def beside(self, node: Address) -> AsyncIterator[None]:
+        """Relay on a second port of a node that listens on `node`, unless disabled. Raises AddressInUse for a given port."""
+        if self._config.nodes == 0 or (self._config.nodes is None and node.is_loopback):
+            yield
+            return
+        ports = [node.port + PORT_OFFSET, 0] if self._config.port is None else [self._config.port]
+        async with self._listening(node.host, ports):
+            log.info("relaying on port %d for up to %d nodes; --relay off disables this", self.port, self._max_nodes)
+            yield
+
+    @asynccontextmanager
+    async def in_front_of(self, server: Address, listen: Address) -> AsyncIterator[None]:
+        """Relay on `listen`, and pass the connections that name no node to this process's gRPC `server`."""
+        self._own_server = server
+        async with self._listening(listen.host, [listen.port]):
+            yield
+
+    @asynccontextmanager
+    async def _listening(self, host: str, ports: list[int]) -> AsyncIterator[None]:
+        listener = _listen_on_first(host, ports)
+        server = await asyncio.get_running_loop().create_server(
+            lambda: Connection(self._forwarder, self._accept), sock=listener
+        )
+        self.port = listener.getsockname()[1]
+        try:
+            yield
+        finally:
+            self.port = 0
+            server.close()
+            for callers in self._nodes.values():
+                callers.put_nowait(None)
+            await cancel_all(self._tasks)
+
+    # -- nodes ---------------------------------------------------------------------------------------------------------
+
+    async def Register(self, request: relay_pb2.RegisterRequest, context: Any) -> None:  # type: ignore[override]
+        name = relayed_name(self._transport.caller(context))
+        if not (self.port and self._max_nodes and self._is_reachable()):
+            raise Refused("this node does not relay; use another relay")
+        if request.swarm != self._swarm:
+            raise Refused("this relay belongs to another swarm; use that swarm's join token")
+        if name not in self._nodes and len(self._nodes) >= self._max_nodes:
+            raise OutOfCapacity(f"the relay is at its limit of {self._max_nodes} nodes; use another relay")
+        with self._nodes_per_host.hold(origin_of(context.peer()).quota_key):
+            if name in self._nodes:  # The node may have changed networks, which its old connection has not noticed.
+                self._nodes[name].put_nowait(None)
+            callers = self._nodes[name] = Callers()  # `_dial_back` bounds it.
+            try:
+                await context.write(relay_pb2.RegisterResponse(port=self.public_port or self.port))
+                while (caller := await callers.get()) is not None:
+                    await context.write(caller)
+            finally:
+                if self._nodes.get(name) is callers:
+                    del self._nodes[name]
+
+    # -- connections ---------------------------------------------------------------------------------------------------
+
+    def _accept(self, connection: Connection) -> None:
+        if not self.port or not (source := connection.transport.get_extra_info("peername")):
+            connection.close()
+            return
+        # asyncio does this only for the sockets of listeners that it has created.
+        with suppress(OSError):
+            connection.transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        task = self._tasks.start(self._serve(connection, Origin(source[0].removeprefix("::ffff:"))))
+        task.add_done_callback(lambda _: connection.close())
+
+    async def _serve(self, connection: Connection, origin: Origin) -> None:
+        try:
+            with self._handshakes_per_host.hold(origin.quota_key):
+                greeting = await self._read_greeting(connection)
+            if isinstance(greeting, bytes):
+                await self._redeem(greeting, connection)
+            else:
+                await self._connect(connection, origin, greeting)
+        except (DsdError, OSError) as error:
+            log.debug("not relaying for %s: %r", origin.host, error)
+            self._metrics.on_relay_refusal(_REASONS.get(type(error), "closed"))
+
+    async def _read_greeting(self, connection: Connection) -> str | bytes:
+        """Return the server name that a caller sends, or the ticket that a node sends."""
+        if len(self._handshakes) >= MAX_HANDSHAKES:
+            oldest = next(iter(self._handshakes))
+            del self._handshakes[oldest]
+            oldest.close()
+        self._handshakes[connection] = None
+        ticket_end = len(DIAL_BACK_PREFIX) + TICKET_BYTES
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS):
+                while True:
+                    received = connection.received
+                    if not DIAL_BACK_PREFIX.startswith(received[: len(DIAL_BACK_PREFIX)]):
+                        if (name := server_name(received)) is not None:
+                            return name
+                    elif len(received) >= ticket_end:
+                        connection.received = received[ticket_end:]
+                        return received[len(DIAL_BACK_PREFIX) : ticket_end]
+                    await connection.read_more()
+        finally:
+            self._handshakes.pop(connection, None)
+
+    async def _connect(self, caller: Connection, origin: Origin, name: str) -> None:
+        host = origin.quota_key
+        with self._connections.hold(), self._per_caller.hold(host), self._per_pair.hold(host, name):
+            if name == SERVER_NAME and self._own_server:
+                await self._forwarder.deliver(caller, self._own_server, origin)
+            else:
+                with self._per_node.hold(name):
+                    await splice(caller, await self._dial_back(name, host))
+
+    async def _dial_back(self, name: str, caller_host: str) -> Connection:
+        """Ask a node for a new connection, and wait for it. Raises NoPeers, OutOfCapacity or TimeoutError."""
+        callers = self._nodes.get(name)
+        if callers is None:
+            raise NoPeers("no node of that name is registered")
+        if callers.qsize() >= MAX_CONNECTIONS_PER_NODE:
+            raise OutOfCapacity("the node has stopped reading")
+        ticket = secrets.token_bytes(TICKET_BYTES)
+        answer = self._tickets[ticket] = asyncio.get_running_loop().create_future()
+        callers.put_nowait(relay_pb2.RegisterResponse(ticket=ticket, caller_host=caller_host))
+        try:
+            await asyncio.wait([answer], timeout=CONNECT_SECONDS)
+        finally:
+            self._tickets.pop(ticket, None)
+        if not answer.done():
+            raise TimeoutError("the node did not dial back")
+        return answer.result()
+
+    async def _redeem(self, ticket: bytes, connection: Connection) -> None:
+        """Hand a node's connection to the caller that waits for it, and wait until they are done."""
+        answer = self._tickets.pop(ticket, None)
+        if answer is None:
+            raise ProtocolError("the ticket is unknown, used or expired")
+        answer.set_result(connection)
+        await asyncio.wait([connection.closed])
+
+
+def _listen_on_first(host: str, ports: list[int]) -> socket.socket:
+    """Listen on the first free one of `ports`. Like gRPC, take a wildcard host to mean both IP versions."""
+    both = Address(host, 0).is_unspecified and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
+    for port in (port for port in ports if port < 1 << 16):
+        with suppress(OSError):
+            return socket.create_server(("::" if both else host, port), family=family, dualstack_ipv6=both)
+    address = Address(host, ports[0])
+    raise AddressInUse(f"cannot relay on {address}; the port is in use or the host is not local: try another address")

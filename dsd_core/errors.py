@@ -57,6 +57,8 @@ class Refused(DsdError):
     """True if a different key answers at the peer's address. The peer may just have left, so this is no proof of an attack."""
     serves_another_model = False
     """True if the peer is healthy but serves another of the swarm's models."""
+    is_relay = False
+    """True if the peer only relays and has no model."""
 
 
 class ModelNotFound(DsdError):

@@ -11,6 +11,7 @@ from dsd_core.cli.settings import NodeProgram, config
 PROGRAM = "dsd-node"
 GIB = 1 << 30
 MEMORY_HELP = "Memory budget for weights and KV cache. [default: the free memory]"
+BANDWIDTH_HELP = "Cap on the traffic relayed for other nodes, in Mbit/s."
 DTYPES = click.Choice(["auto", "fp32", "bf16", "fp16"])
 
 
@@ -25,6 +26,7 @@ def cli() -> None:
       dsd-node start --join TOKEN                           the swarm's model, the layers that it lacks
       dsd-node start --model Qwen/Qwen3-8B --layers 0:18    the first half of a model from the hub
       dsd-node start --role drafter                         a small model that drafts for clients without one
+      dsd-node relay                                        no model; connects nodes behind home routers
     """
 
 
@@ -58,6 +60,14 @@ def cli() -> None:
     help="The hub model that clients' --drafter auto should use. [default: what the swarm recommends]",
 )
 @click.option("--private", is_flag=True, help="Start a private swarm, which admits only holders of its join token.")
+@click.option("--relay", "relay_nodes", metavar="N|off", help="Relay for up to N nodes. [default: 16; off on loopback]")
+@click.option("--relay-bandwidth", type=float, default=20, show_default=True, metavar="MBITS", help=BANDWIDTH_HELP)
+@click.option(
+    "--relay-port",
+    type=click.IntRange(0, 65535),
+    metavar="PORT",
+    help="Port for relayed connections. [default: the --listen port + 1000, or else any free port]",
+)
 @click.option("--no-lan", is_flag=True, help="Disable mDNS discovery and announcements on the LAN.")
 @click.option(
     "--data-dir",
@@ -99,6 +109,9 @@ def start(
     join: tuple[str, ...],
     recommend_drafter: str | None,
     private: bool,
+    relay_nodes: str | None,
+    relay_bandwidth: float,
+    relay_port: int | None,
     no_lan: bool,
     data_dir: Path | None,
     peer_share: float,
@@ -128,6 +141,7 @@ def start(
     watched = Address.parse(metrics) if metrics else None
     from dsd_node.commands.start import serve  # importing torch, transformers and grpc takes seconds
     from dsd_node.node_config import NodeConfig
+    from dsd_node.relay.limits import RelayConfig, parse_nodes
 
     node = NodeConfig(
         model=model,
@@ -147,10 +161,61 @@ def start(
         recommend_drafter=recommend_drafter and expand_short_name(strip_hub_url(recommend_drafter)),
         private=private,
         lan=not no_lan,
+        relay=RelayConfig(None if relay_nodes is None else parse_nodes(relay_nodes), relay_bandwidth, relay_port),
         metrics=watched,
         deterministic=deterministic,
     )
     command.run(serve(node))
+
+
+@cli.command()
+@click.option("--listen", metavar="HOST:PORT", default="0.0.0.0:4100", show_default=True, help="Address to listen on.")
+@click.option("--announce", metavar="HOST:PORT", help="Address to advertise to peers. [default: the --listen address]")
+@click.option("--join", multiple=True, metavar="ADDRESS|TOKEN", help="A peer of the swarm to join. [default: the last swarm]")
+@click.option("--private", is_flag=True, help="Start a private swarm, which admits only holders of its join token.")
+@click.option("--relay", "relay_nodes", default="256", show_default=True, metavar="N|off", help="Relay for up to N nodes.")
+@click.option("--relay-bandwidth", type=float, default=200, show_default=True, metavar="MBITS", help=BANDWIDTH_HELP)
+@click.option("--data-dir", type=UserPath(), metavar="DIR", help="Directory for the relay's key and known peers.")
+@click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over plain HTTP. [default: off]")
+@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON when ready.")
+@with_log_options
+def relay(
+    listen: str,
+    announce: str | None,
+    join: tuple[str, ...],
+    private: bool,
+    relay_nodes: str,
+    relay_bandwidth: float,
+    data_dir: Path | None,
+    metrics: str | None,
+    as_json: bool,
+) -> None:
+    """Bootstrap a swarm and relay for nodes behind home routers.
+
+    Run it on a machine that everyone can reach, and give them its join token. It loads no model, needs one open TCP port, and
+    cannot read the traffic that it forwards.
+    """
+    from dsd_core import data_dirs
+    from dsd_core.address import Address
+    from dsd_core.cli import command
+    from dsd_node.commands.relay import serve_relay
+    from dsd_node.node_config import NodeConfig
+    from dsd_node.relay.limits import RelayConfig, parse_nodes
+
+    here = Address.parse(listen)
+    node = NodeConfig(
+        model=None,
+        layers=None,
+        listen=here,
+        announce=Address.parse(announce) if announce else None,
+        json=as_json,
+        data_dir=data_dir or data_dirs.of_node(here.port),
+        join=join,
+        private=private,
+        metrics=Address.parse(metrics) if metrics else None,
+        relay=RelayConfig(parse_nodes(relay_nodes), relay_bandwidth),
+    )
+    command.run(serve_relay(node))
 
 
 @cli.command()

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sized
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -41,6 +41,14 @@ class Metrics:
         self._reserved = Gauge("dsd_node_reserved_kv_bytes", "KV cache bytes allocated to open sessions.", registry=registry)
         self._free = Gauge("dsd_node_free_kv_bytes", "KV cache bytes that are free or evictable.", registry=registry)
         self._peers = Gauge("dsd_node_peers", "Members of the swarm, this one included.", ["state"], registry=registry)
+        self._relayed_nodes = Gauge("dsd_node_relay_nodes", "Nodes registered with this relay.", registry=registry)
+        self._relayed = Gauge("dsd_node_relay_connections", "Connections that this relay forwards.", registry=registry)
+        self._relayed_bytes = Counter("dsd_node_relay_bytes", "Bytes that this relay has forwarded.", registry=registry)
+        self._not_relayed = Counter("dsd_node_relay_refusals", "Connections not forwarded.", ["reason"], registry=registry)
+
+    def watch_relay(self, nodes: Sized, connections: Sized) -> None:
+        self._relayed_nodes.set_function(lambda: len(nodes))
+        self._relayed.set_function(lambda: len(connections))
 
     def watch(self, quotas: Quotas, records: Callable[[], Iterable[PeerRecord]]) -> None:
         """Make the gauges read `quotas` and `records` at every scrape."""
@@ -91,6 +99,12 @@ class Metrics:
     def on_failed_call(self, reason: str) -> None:
         """Count a failed RPC. `reason` is a gRPC status name, which keeps the label's cardinality low."""
         self._failed.labels(reason).inc()
+
+    def on_relayed(self, nbytes: int) -> None:
+        self._relayed_bytes.inc(nbytes)
+
+    def on_relay_refusal(self, reason: str) -> None:
+        self._not_relayed.labels(reason).inc()
 
     def on_received(self, nbytes: int) -> None:
         self._received.inc(nbytes)

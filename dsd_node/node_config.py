@@ -1,7 +1,7 @@
 """The startup configuration of a node."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from dsd_core.address import Address
@@ -11,6 +11,7 @@ from dsd_core.membership.recommendation import WITHDRAWN
 from dsd_core.membership.record import Role
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
 from dsd_node.limits.quotas import PEER_SHARE
+from dsd_node.relay.limits import RelayConfig
 
 MAX_PREFIX_CACHE_SECONDS = 1800.0
 """The maximum lifetime of a cached prefix, in seconds. Clients forget a node's cached prefixes after the same time."""
@@ -55,6 +56,7 @@ class NodeConfig:
     """Compute with batch-invariant kernels. Drafters ignore it, since drafts do not change the text."""
     recommend_drafter: str | None = None
     """The hub model that clients should draft with; None passes on the swarm's recommendation, and "none" withdraws it."""
+    relay: RelayConfig = field(default_factory=RelayConfig)
 
     def __post_init__(self) -> None:
         if self.recommend_drafter and self.recommend_drafter != WITHDRAWN:

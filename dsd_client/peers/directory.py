@@ -71,13 +71,15 @@ class Directory:
         """Return the serving contacts to save as seeds for the next run.
 
         These are the contacts in `answered` and, at an address where no peer responded, the seed peer or the only peer claiming
-        it.
+        it. A relayed peer is no seed unless it was named, because its address works only in its own network.
         """
         held = {contact.address for contact in answered}
         named = {contact.address for contact in self.named if contact.peer}
+        given = {contact.address for contact in self.named}
+        dialable = [record for record in self.serving.values() if not record.relays or given & set(record.addresses)]
         return [
             contact
-            for contact in map(Contact.of, self.serving.values())
+            for contact in map(Contact.of, dialable)
             if contact in answered
             or (contact.address not in held and (contact in self.named or contact.address not in named | self._disputed))
         ]

@@ -1,7 +1,10 @@
 """Selects a pipeline from the stages that responded to a probe."""
 
+import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import TypeGuard, TypeVar
 
 from dsd_client.peers.contact import Contact, PeerName
@@ -66,7 +69,7 @@ ANY = RouteConstraints()
 def one_per_peer(answers: Mapping[Contact, Stage | Failure]) -> dict[Contact, Stage | Failure]:
     """Keep one probe result per peer, from its address with the lowest round-trip time.
 
-    A failed probe of a bare address is dropped if identified peers are known at that address.
+    A failed probe of a bare address is dropped if identified peers are known at that address. So are peers that only relay.
     """
     identified = {contact.address for contact, answer in answers.items() if contact.peer or isinstance(answer, Stage)}
     found: dict[PeerName, tuple[Contact, Stage | Failure]] = {}
@@ -75,6 +78,8 @@ def one_per_peer(answers: Mapping[Contact, Stage | Failure]) -> dict[Contact, St
             before = found.get(answer.name)
             if before is None or not isinstance(before[1], Stage) or answer.round_trip < before[1].round_trip:
                 found[answer.name] = answer.contact, answer
+        elif isinstance(answer, Refused) and answer.is_relay:
+            continue
         elif contact.peer or contact.address not in identified:
             found.setdefault(contact.name, (contact, answer))
     return dict(found.values())
@@ -93,6 +98,7 @@ def select_pipeline(
     try:
         route = fastest_pipeline(offers, stages[0].description.num_layers, links_of(stages))
     except NotCovered:
+        _require_relay_support(offers)
         if failures:
             raise failures[0] from None
         raise
@@ -177,7 +183,28 @@ def cache_aware_pipeline(
 def links_of(stages: Sequence[Stage]) -> Links[Stage]:
     """Collect the round-trip times that this client measured to the stages, and those that they advertise between them."""
     stated = advertised_round_trips({stage: stage.record for stage in stages if stage.record is not None})
-    return Links({stage: stage.round_trip for stage in stages}, stated)
+    return _with_relays(Links({stage: stage.round_trip for stage in stages}, stated), stages)
+
+
+def _with_relays(links: Links[Stage], stages: Sequence[Stage]) -> Links[Stage]:
+    """Correct the hops into relayed stages. Older stages cannot make them, and only the sender's RTT includes the relay."""
+    stated = dict(links.stated)
+    for receiver in (stage for stage in stages if stage.relays):
+        for sender in (stage for stage in stages if stage.span.stop == receiver.span.start):
+            is_measured = (sender, receiver) in links.stated or (sender.relays and (receiver, sender) in links.stated)
+            if not sender.description.dials_relays:
+                stated[sender, receiver] = math.inf
+            elif not is_measured and receiver.record:
+                stated[sender, receiver] = links.between(sender, receiver) + receiver.record.relay_round_trip
+    return replace(links, stated=stated)
+
+
+def _require_relay_support(offers: Mapping[Stage, Offer]) -> None:
+    """Raise Refused if the stages would cover the model, were it not for an older stage before a relayed one."""
+    with suppress(NotCovered):
+        for sender, receiver in pairwise(fastest_pipeline(offers, next(iter(offers)).description.num_layers, Links())):
+            if receiver.relays and not sender.description.dials_relays:
+                raise Refused(f"the peer at {sender.address} is too old to reach the next stage by a relay; update DSD there")
 
 
 def _require_one_dtype(stages: Sequence[Stage]) -> None:

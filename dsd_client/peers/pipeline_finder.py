@@ -26,6 +26,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import wait_for_disconnect
+from dsd_core.network.paths import advertised_paths
 from dsd_core.network.shared_channels import SharedChannel
 from dsd_core.pipelines.routing import traversal_seconds
 from dsd_core.tasks import cancel_all
@@ -145,11 +146,13 @@ class PipelineFinder:
         peer, channel = await self._dialler.dial(contact)
         met = Contact(contact.address, peer)
         try:
-            with self._dialler.asking(met, channel) as used:
-                if met in self._dialler.round_trips:
-                    with suppress(NoPeers):  # It answered before, so it may be only the connection that broke.
-                        return await self._asked(met, peer, channel, model)
+            if met in self._dialler.round_trips or channel.is_relayed:
+                with suppress(NoPeers), self._dialler.asking(met, channel):  # Only the connection or the relay may have failed.
+                    return await self._asked(met, peer, channel, model)
+                with channel as used:
                     await wait_for_disconnect(used)
+                _, channel = await self._dialler.dial(met)
+            with self._dialler.asking(met, channel):
                 return await self._asked(met, peer, channel, model)
         except DsdError:
             self._dialler.forget_round_trips(met)
@@ -157,6 +160,8 @@ class PipelineFinder:
 
     async def _asked(self, contact: Contact, peer: PeerId, channel: SharedChannel, model: ModelShape) -> Stage:
         stage = await Stage.at(contact.address, peer, channel, model, self._directory.serving.get(peer))
+        if (record := self._dialler.record_of(peer)) and len(advertised_paths(record)) > 1:
+            stage = replace(stage, other_addresses=record.addresses, relays=record.relays)
         return replace(stage, round_trip=self._dialler.measured(contact, stage.round_trip))
 
 

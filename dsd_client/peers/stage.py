@@ -51,6 +51,9 @@ class Stage:
     """The recent round-trip time from this client to the stage, in seconds."""
     record: PeerRecord | None = None
     """The record that the peer advertises to the swarm, if this client has received it."""
+    other_addresses: tuple[Address, ...] = ()
+    """Further addresses for the stage before this one to try, since it may be in another network than this client."""
+    relays: tuple[Address, ...] = ()
 
     @classmethod
     async def at(

@@ -38,6 +38,8 @@ DISCOVERY_WAIT_SECONDS = 3.0
 Nodes that were started together may not have discovered each other yet. A longer wait would delay the error when a node really
 is missing.
 """
+RELAY_WAIT_SECONDS = 20.0
+"""The time to wait for a needed peer whose relays have all failed, in seconds. It must notice, and register with another."""
 CHOOSING_SECONDS = 35.0
 """The time that a client without a model name waits for reachable peers to advertise a model, in seconds.
 
@@ -95,27 +97,29 @@ class Swarm:
         clock = asyncio.get_running_loop().time
         began, logged = clock(), set[type[DsdError]]()
         while True:
+            tried_at = clock()
             try:
                 found = await self._chain(model, wishes)
-            except (Refused, NotCovered) as gap:
-                seconds = min(patience, self._seconds_worth_waiting(gap))
+            except (Refused, NoPeers, NotCovered) as gap:
+                lacks_relay = self._dialler.relay_failed_at >= tried_at
+                seconds = min(patience, max(self._seconds_worth_waiting(gap), RELAY_WAIT_SECONDS if lacks_relay else 0.0))
                 if clock() + PAUSE_SECONDS > began + seconds:
                     raise
                 if type(gap) not in logged:
                     whom = "it" if isinstance(gap, Refused) else "one that may be coming"
                     log.info("%s; waiting for %s, %.0f s at most", str(gap).partition(";")[0], whom, seconds)
                     logged.add(type(gap))
-                if isinstance(gap, NotCovered):
+                if isinstance(gap, NotCovered) or lacks_relay:
                     self._looked_at = -math.inf  # The cached list lacks peers that have joined since.
             else:
                 self._has_found = True
                 return found
             await asyncio.sleep(PAUSE_SECONDS)
 
-    def _seconds_worth_waiting(self, gap: Refused | NotCovered) -> float:
+    def _seconds_worth_waiting(self, gap: DsdError) -> float:
         if isinstance(gap, Refused):
             return math.inf if gap.is_loading else 0.0
-        return DISCOVERY_WAIT_SECONDS if self._gossips and not self._has_found else 0.0
+        return DISCOVERY_WAIT_SECONDS if isinstance(gap, NotCovered) and self._gossips and not self._has_found else 0.0
 
     async def _chain(self, model: ModelShape, wishes: RouteConstraints) -> tuple[Stage, ...]:
         if not wishes.are_cacheable:

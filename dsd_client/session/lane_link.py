@@ -298,6 +298,8 @@ def _request(
         most_capacity=capacity if grows else 0,
         upstream_peer=public_bytes_of(upstream.peer) if upstream else b"",
         downstream=str(downstream.address) if downstream else "",
+        downstream_addresses=map(str, downstream.other_addresses if downstream else ()),
+        downstream_relays=map(str, downstream.relays if downstream else ()),
         downstream_peer=public_bytes_of(downstream.peer) if downstream else b"",
         sampling=None if downstream else rule_to_wire(rule),
         idle_seconds=IDLE_SECONDS,

@@ -98,10 +98,10 @@ class SharedChannels:
         self._shared[key] = shared
         return shared
 
-    async def shortest(self, paths: Paths, peer: PeerId, timeout: float | None = None) -> SharedChannel:
+    async def shortest(self, paths: Paths, peer: PeerId, seconds: float | None = None) -> SharedChannel:
         """Like `to`, but on the best of several paths: direct before relayed, and then the first to connect.
 
-        Raises PeerLost if none connects, or none has within `timeout` seconds.
+        Raises PeerLost if none connects, or none has within `seconds`.
         """
         if len(paths) == 1:
             return await self.to(paths[0], peer)
@@ -110,7 +110,7 @@ class SharedChannels:
         best = next((path for path in paths if (shared := self._shared.get((path, peer))) and shared.is_connected), None)
         if best is None:
             racing = self._start_race(direct, paths[len(direct) :], peer)
-            await asyncio.wait([racing], timeout=timeout)
+            await asyncio.wait([racing], timeout=seconds)
             best = racing.result() if racing.done() and not racing.cancelled() else None
         elif best not in direct and self._is_due(direct, peer):
             self._start_race(direct, (), peer)

@@ -29,6 +29,8 @@ _CODES: dict[type[DsdError], grpc.StatusCode] = {
 
 LOADING = "this node is still loading its layers"
 """The prefix of a loading node's refusal. Earlier releases send it too, so it must not change."""
+ONLY_RELAYS = "this node only relays"
+"""The prefix of the refusal of a node without a model."""
 
 _BROKEN_WRITE = "Internal error from Core"
 """gRPC's message for a write that finds the connection gone before the call's status has come."""
@@ -59,6 +61,8 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
         loading.is_loading = True
         return loading
     error = (kind if kind.fault >= Fault.PEER else Refused)(details)
+    if isinstance(error, Refused):
+        error.is_relay = details.startswith(ONLY_RELAYS)
     if isinstance(error, OutOfCapacity):
         error.retry_after = _seconds(metadata.get(RETRY_KEY))
     return error

@@ -31,7 +31,8 @@ from dsd_core.membership.events import (
 from dsd_core.membership.ids import Handle, PeerId, handle_of, public_bytes_of
 from dsd_core.membership.membership import Membership, MembershipConfig
 from dsd_core.membership.record import PeerRecord, SignedRecord, State
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.paths import paths_of
+from dsd_core.network.shared_channels import SharedChannel, SharedChannels
 from dsd_core.network.signed_record import require_signature, sign
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import peer_stub
@@ -156,14 +157,12 @@ class Gossiper:
         self._tasks.start(work)
 
     async def _exchange(self, exchange: Exchange) -> None:
-        asked_at = _now()
         try:
             gossip = await self._verified(await self._call(exchange.peer, exchange.addresses, exchange.gossip))
         except DsdError as error:
             log.debug("no gossip with %s: %s", exchange.peer, error)
             self._handle(ExchangeFailed(exchange.peer))
         else:
-            self._round_trips.add(handle_of(exchange.peer), _now() - asked_at)
             self._handle(ExchangeSucceeded(exchange.peer, gossip))
             self.has_met.set()
 
@@ -177,7 +176,7 @@ class Gossiper:
             return False
         address, request = member.record.addresses[0], peer_pb2.ProbeRequest(peer=public_bytes_of(peer))
         try:
-            with await self._channels.to(address, helper) as channel, errors_of(f"the peer at {address}"):
+            with await self._channel(helper, member.record.addresses) as channel, errors_of(f"the peer at {address}"):
                 return (await peer_stub(channel).Probe(request, timeout=2 * self._call_seconds)).alive
         except DsdError:
             return False
@@ -215,18 +214,20 @@ class Gossiper:
     def _call_seconds(self) -> float:
         return CALL_ROUNDS * self._config.round_seconds
 
-    async def _call(self, peer: PeerId, addresses: Iterable[Address], gossip: Gossip) -> Gossip:
-        """Exchange gossip at the first of `addresses` that responds. Raises the first DsdError if none does."""
-        failures, request = [], request_to_wire(gossip)
-        for address in addresses:
-            try:
-                with await self._channels.to(address, peer) as channel, errors_of(f"the peer at {address}"):
-                    answer = await peer_stub(channel).Exchange(request, timeout=self._call_seconds)
-            except DsdError as error:
-                failures.append(error)
-            else:
-                return response_from_wire(answer)
-        raise failures[0]
+    def _relays_of(self, handle: Handle) -> tuple[Address, ...]:
+        member = self._membership.table.get(handle)
+        return member.record.relays if member else ()
+
+    async def _channel(self, peer: PeerId, addresses: tuple[Address, ...]) -> SharedChannel:
+        return await self._channels.shortest(paths_of(addresses, self._relays_of(handle_of(peer))), peer, self._call_seconds)
+
+    async def _call(self, peer: PeerId, addresses: tuple[Address, ...], gossip: Gossip) -> Gossip:
+        """Exchange gossip over the shortest path, and measure its round-trip time. Raises DsdError."""
+        with await self._channel(peer, addresses) as channel, errors_of(f"the peer at {addresses[0]}"):
+            asked_at = _now()
+            answer = await peer_stub(channel).Exchange(request_to_wire(gossip), timeout=self._call_seconds)
+        self._round_trips.add(handle_of(peer), _now() - asked_at)
+        return response_from_wire(answer)
 
     async def _verified(self, gossip: Gossip) -> Gossip:
         """Return `gossip` with only its new, valid records. Raises ProtocolError for a bad signature.
@@ -236,7 +237,12 @@ class Gossiper:
         news = tuple(passed for passed in gossip.records if self._is_new(passed.signed))
         if news:
             await asyncio.to_thread(_require_signatures, [passed.signed for passed in news])
-        return Gossip(gossip.held, news, gossip.wanted, gossip.suspected)
+        suspected = {
+            handle: sequence
+            for handle, sequence in gossip.suspected.items()
+            if gossip.dials_relays or handle == handle_of(self._transport.peer_id) or not self._relays_of(handle)
+        }
+        return replace(gossip, records=news, suspected=suspected)
 
     def _is_new(self, signed: SignedRecord) -> bool:
         try:

@@ -88,6 +88,7 @@ class Connection(asyncio.BufferedProtocol):
         if not data or other.transport.is_closing():
             return
         other.transport.write(data)
+        self._forwarder.on_forwarded(len(data))
         self.active_at = self._loop.time()
         if seconds := self._forwarder.bandwidth.spend(len(data), self.active_at):
             self._pause("bandwidth")
@@ -106,7 +107,8 @@ class Connection(asyncio.BufferedProtocol):
 class Forwarder:
     """What a group of connections shares: the bandwidth, and one read buffer, so that idle connections hold none."""
 
-    def __init__(self, bandwidth: Bandwidth) -> None:
+    def __init__(self, bandwidth: Bandwidth, on_forwarded: Callable[[int], None] = lambda nbytes: None) -> None:
+        self.on_forwarded = on_forwarded
         self.bandwidth = bandwidth
         self.buffer = memoryview(bytearray(bandwidth.read_bytes))
 

@@ -53,12 +53,10 @@ class Bandwidth:
     def __init__(self, megabits: float = math.inf) -> None:
         self._bytes_per_second = megabits * 1e6 / 8
         self._free_at = -math.inf
-        self.total_bytes = 0
         self.read_bytes = int(min(MAX_READ_BYTES, max(MIN_READ_BYTES, self._bytes_per_second * TURN_SECONDS)))
 
     def spend(self, nbytes: int, now: float) -> float:
         """Count forwarded bytes, and return the seconds that their connection must pause."""
-        self.total_bytes += nbytes
         self._free_at = max(self._free_at, now - BURST_SECONDS) + nbytes / self._bytes_per_second
         return max(0.0, self._free_at - now)
 
@@ -71,8 +69,7 @@ class Slots:
         self._unit = unit
         self._held: Counter[tuple[str, ...]] = Counter()
 
-    @property
-    def in_use(self) -> int:
+    def __len__(self) -> int:
         return self._held.total()
 
     @contextmanager

@@ -61,7 +61,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         self.public_port = 0
         """The port that a router forwards to `port`, or 0 if it has the same number."""
         self._own_server: Address | None = None
-        self._forwarder = Forwarder(Bandwidth(config.megabits))
+        self._forwarder = Forwarder(Bandwidth(config.megabits), metrics.on_relayed)
         self._tasks = TaskSet()
         self._nodes: dict[str, Callers] = {}
         """The registered nodes, by server name."""
@@ -75,7 +75,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         self._per_caller = Slots(connections // 4, "connections from one host")
         self._per_node = Slots(MAX_CONNECTIONS_PER_NODE, "connections to one node")
         self._per_pair = Slots(config.connections_per_pair, "connections from one host to one node")
-        metrics.watch_relay(self._nodes, self._connections, self._forwarder.bandwidth)
+        metrics.watch_relay(self._nodes, self._connections)
 
     def add_to(self, server: grpc.aio.Server) -> None:
         relay_pb2_grpc.add_RelayServiceServicer_to_server(self, server)

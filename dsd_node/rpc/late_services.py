@@ -7,7 +7,7 @@ import grpc
 import grpc.aio
 
 from dsd_core.errors import Refused
-from dsd_core.network.status import LOADING, abort
+from dsd_core.network.status import LOADING, ONLY_RELAYS, abort
 
 STAGE_SERVICE = "/dsd.v1.StageService/"
 DRAFT_SERVICE = "/dsd.v1.DraftService/"
@@ -36,6 +36,17 @@ class LateServices(grpc.GenericRpcHandler):
         if found is None and handler_call_details.method.startswith(self._awaited):
             return grpc.stream_stream_rpc_method_handler(_refuse)
         return found
+
+
+class NoModel(grpc.GenericRpcHandler):
+    """Refuses the calls that need a model. A caller would take an unimplemented method for a sign of another release."""
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any] | None":
+        needs_model = handler_call_details.method.startswith((STAGE_SERVICE, DRAFT_SERVICE))
+        return grpc.stream_stream_rpc_method_handler(self._refuse) if needs_model else None
+
+    async def _refuse(self, requests: Any, context: Any) -> None:
+        raise Refused(f"{ONLY_RELAYS}; start nodes with a model that join it")
 
 
 async def _refuse(requests: Any, context: Any) -> None:

@@ -19,6 +19,7 @@ from dsd_core.membership.record import State
 from dsd_core.model.host_memory import trim_heap
 from dsd_core.model.interface import Model, SessionKvCache, Span
 from dsd_core.network.cpu_tag import cpu_tag
+from dsd_core.network.paths import Paths, paths_of
 from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.transport import PLAINTEXT_PEER_ID, Transport
 from dsd_core.tasks import first_of
@@ -26,6 +27,7 @@ from dsd_core.wire import VERSIONS
 from dsd_core.wire.codec import caller_tag_from_wire, prefix_from_wire, rule_from_wire, session_id_from_wire
 from dsd_core.wire.costs import costs_to_wire
 from dsd_core.wire.hidden import dtype_to_wire
+from dsd_core.wire.records import MAX_ADDRESSES, MAX_RELAYS
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_core.wire.versions import versions_from_wire
 from dsd_node.limits.quotas import MAX_SESSIONS, Quotas
@@ -111,6 +113,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             pass_micros=pass_micros,
             cpu_tag=cpu_tag(request.cpu_salt) if self._scheduler.uses_cpu else b"",
             accepts_prunes=True,
+            dials_relays=True,
             shares_prefixes=self._memories.kept.seconds > 0,
         )
 
@@ -288,7 +291,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         return [prompt for session in sessions if session.caller == wanted.caller and (prompt := session.prompt())]
 
     async def _reserve(
-        self, session_id: bytes, wanted: KvRequest, next_stage: tuple[Address, PeerId] | None, rule: ChoiceRule | None
+        self, session_id: bytes, wanted: KvRequest, next_stage: tuple[Paths, PeerId] | None, rule: ChoiceRule | None
     ) -> tuple[KvClaim, SessionKvCache, Downstream | None, Matcher | None]:
         """Acquire a new session's resources. The quota comes first, so a refused peer causes no compute and no connection."""
         await self._preempt(self._memories.to_preempt_for(session_id, wanted, self._idle_sessions()))
@@ -297,7 +300,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             undo.callback(self._memories.cancel, claim)
             downstream = None
             if next_stage is not None:
-                downstream = Downstream(next_stage[0], await self._channels.to(*next_stage), session_id)
+                downstream = Downstream(next_stage[0][0], await self._channels.shortest(*next_stage), session_id)
                 undo.callback(downstream.close)
             matcher = await self._grammars.matcher(rule.grammar) if rule and rule.grammar else None
             memory = await self._memories.open(claim)
@@ -392,13 +395,16 @@ async def _first(requests: AsyncIterator[Request], empty: Request) -> Request:
         raise TimedOut(f"the stream has named no session for {MAX_IDLE_SECONDS} seconds; open a new one") from None
 
 
-def _next_stage(request: stage_pb2.OpenSessionRequest) -> tuple[Address, PeerId] | None:
-    """Return the address and peer id of the next stage, or None. Raises ProtocolError if either is malformed."""
+def _next_stage(request: stage_pb2.OpenSessionRequest) -> tuple[Paths, PeerId] | None:
+    """Return the paths and peer id of the next stage, or None. Raises ProtocolError if either is malformed."""
     if not request.downstream:
         return None
     peer = _peer(request.downstream_peer)
+    if len(request.downstream_addresses) > MAX_ADDRESSES or len(request.downstream_relays) > MAX_RELAYS:
+        raise ProtocolError(f"the next stage has at most {MAX_ADDRESSES} further addresses and {MAX_RELAYS} relays")
     try:
-        return Address.parse(request.downstream), peer
+        addresses = map(Address.parse, [request.downstream, *request.downstream_addresses])
+        return paths_of(addresses, map(Address.parse, request.downstream_relays)), peer
     except UsageError as error:
         raise ProtocolError(str(error)) from None
 

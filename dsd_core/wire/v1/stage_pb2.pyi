@@ -120,6 +120,7 @@ class DescribeResponse(google.protobuf.message.Message):
     CPU_TAG_FIELD_NUMBER: builtins.int
     ACCEPTS_PRUNES_FIELD_NUMBER: builtins.int
     SHARES_PREFIXES_FIELD_NUMBER: builtins.int
+    DIALS_RELAYS_FIELD_NUMBER: builtins.int
     ACTIVATIONS_FIELD_NUMBER: builtins.int
     STATE_WIDTH_FIELD_NUMBER: builtins.int
     DOWNSTREAM_PEERS_FIELD_NUMBER: builtins.int
@@ -167,6 +168,8 @@ class DescribeResponse(google.protobuf.message.Message):
     """The stage implements StreamPrunes."""
     shares_prefixes: builtins.bool
     """The prefix cache is on, and includes the prompts of sessions that are still open."""
+    dials_relays: builtins.bool
+    """The stage reads `downstream_relays`. If absent, it cannot precede a relayed stage."""
     activations: global___Activations.ValueType
     """The format that the stage's swarm uses. A pipeline uses the most precise one among its stages."""
     state_width: builtins.int
@@ -215,6 +218,7 @@ class DescribeResponse(google.protobuf.message.Message):
         cpu_tag: builtins.bytes = ...,
         accepts_prunes: builtins.bool = ...,
         shares_prefixes: builtins.bool = ...,
+        dials_relays: builtins.bool = ...,
         activations: global___Activations.ValueType = ...,
         state_width: builtins.int = ...,
         downstream_peers: collections.abc.Iterable[builtins.bytes] | None = ...,
@@ -224,7 +228,7 @@ class DescribeResponse(google.protobuf.message.Message):
         passes_taps: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
 
@@ -268,6 +272,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
     KEEP_FIELD_NUMBER: builtins.int
     BEGINNING_FIELD_NUMBER: builtins.int
     REPORTS_PREFILL_FIELD_NUMBER: builtins.int
+    DOWNSTREAM_ADDRESSES_FIELD_NUMBER: builtins.int
+    DOWNSTREAM_RELAYS_FIELD_NUMBER: builtins.int
     ACTIVATIONS_FIELD_NUMBER: builtins.int
     HEAD_DEPTH_FIELD_NUMBER: builtins.int
     TAPS_FIELD_NUMBER: builtins.int
@@ -310,6 +316,12 @@ class OpenSessionRequest(google.protobuf.message.Message):
         """The prompt's prefix hashes, for the prefix cache lookup."""
 
     @property
+    def downstream_addresses(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The addresses and relays in the record of `downstream_peer`. The stage uses the shortest path that works."""
+
+    @property
+    def downstream_relays(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
     def taps(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The `taps` of the last stage's head, if the session uses it."""
 
@@ -328,12 +340,14 @@ class OpenSessionRequest(google.protobuf.message.Message):
         keep: builtins.bool = ...,
         beginning: global___Beginning | None = ...,
         reports_prefill: builtins.bool = ...,
+        downstream_addresses: collections.abc.Iterable[builtins.str] | None = ...,
+        downstream_relays: collections.abc.Iterable[builtins.str] | None = ...,
         activations: global___Activations.ValueType = ...,
         head_depth: builtins.int = ...,
         taps: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["beginning", b"beginning", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_peer", b"downstream_peer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "keep", b"keep", "most_capacity", b"most_capacity", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "keep", b"keep", "most_capacity", b"most_capacity", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
 

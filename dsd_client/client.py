@@ -22,6 +22,7 @@ from dsd_client.drafters.local import DrafterSource, DraftModelSource, NgramSour
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.drafters.remote import SwarmSource
 from dsd_client.forks import closed, opened, require_own
+from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_view import PeerView, survey
 from dsd_client.peers.pipeline_choice import RouteConstraints
@@ -45,6 +46,7 @@ from dsd_client.session.setup import (
     branch_slack,
     choice_rule,
     first_experience,
+    may_use_head,
     new_session,
     warm_start_key,
 )
@@ -212,6 +214,12 @@ class Client:
         assert self._swarm is not None
         return list((await survey(self._swarm, self.target.shape)).peers)
 
+    async def has_draft_head(self) -> bool:
+        """Return whether the best pipeline has a usable MTP or EAGLE-3 head. Raise DsdError if there is no pipeline."""
+        shape = self.target.shape
+        assert self._swarm is not None
+        return usable_head(await self._swarm.pipeline(shape, patience=self._timeout)) is not None
+
     async def default_max_tokens(self, prompt_tokens: int) -> int:
         """Return the token limit for a completion whose request sets none.
 
@@ -362,9 +370,10 @@ class Client:
         given = complete(options)
         if positions < 1:
             raise UsageError(f"the session's context length is {positions}; ask for at least 1 token")
-        drafts = self._drafter if given["speculation"] != "off" else None
+        drafts = self._drafter if given["speculation"] != "off" and given["head_drafts"] != "only" else None
         if isinstance(drafts, RecallSource):
             drafts = drafts.of(given["caller"])
+        uses_head = may_use_head(given, drafts)
         asked = AcceptanceOptions(given["acceptance"], given["tolerance"], given["drift_budget"], given["latency_factor"])
         schema = given["schema"]
         schema = schema if schema is None or isinstance(schema, Mapping) else schema.model_json_schema()
@@ -372,11 +381,11 @@ class Client:
         rule = choice_rule(given, self.target, asked, drafts, grammar, answer_at)
         assert self._grammars is not None
         matcher = await self._grammars.matcher(grammar) if grammar else None
-        guide = Guide(matcher.copy(), rule.answer_at) if matcher and drafts else None
+        guide = Guide(matcher.copy(), rule.answer_at) if matcher and (drafts or uses_head) else None
         assert self._swarm is not None
         capacity = positions + branch_slack(given, drafts)
         kept = self._kept_texts.of(given["caller"]) if self._kept_texts is not None else None
-        source = LaneSource(self._swarm, self.target.shape, rule, capacity, self._timeout, kept)
+        source = LaneSource(self._swarm, self.target.shape, rule, capacity, self._timeout, kept, uses_head=uses_head)
         text = tuple(map(TokenId, beginning))
         link = await (source.begin(text) if at_once else source.open_first(self._timeout, text))
         drafter: SessionDrafter | None = None
@@ -384,7 +393,7 @@ class Client:
             await asyncio.sleep(0)  # Lets the OpenSession calls go out before the first frame is built.
             drafter = await drafts.open(rule, source.capacity) if drafts else None
             assert self._relaxer is not None
-            relaxation = await self._relaxer.open(asked, link.stages, drafter)
+            relaxation = await self._relaxer.open(asked, link.stages, drafter, has_head=link.head is not None)
         except BaseException:
             await link.close()
             if drafter is not None:
@@ -395,6 +404,7 @@ class Client:
         session = new_session(
             given, self.target, link.stages, drafter, learnt,
             positions=positions, capacity=source.capacity, round_seconds=self._timeout, acceptance=relaxation.rule, guide=guide,
+            uses_head=uses_head,
         )  # fmt: skip
         try:
             async with Conversation(
@@ -440,7 +450,7 @@ class Client:
     def _load_drafter(self, model: Model) -> DrafterSource | None:
         target, drafter = self.target, self._drafts
         if not drafter or drafter == "auto":
-            if target.name != embedded.TARGET_NAME:
+            if target.name.partition(":")[0] != embedded.TARGET_NAME:
                 assert self._swarm is not None
                 names = drafter_candidates(model, target.tokenizer, self._swarm.recommended_drafter(target.shape))
                 found = load_auto_drafter(names, target, self._thread, download=drafter == "auto")

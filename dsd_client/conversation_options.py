@@ -17,6 +17,7 @@ MAX_NEW_TOKENS = 256
 TIMEOUT_SECONDS = 60.0
 """The default time limit, in seconds, for one round and for finding replacements of lost stages."""
 SPECULATIONS = ("off", "blocking", "streaming")
+HEAD_DRAFTS = ("auto", "only", "off")
 
 
 class SchemaClass(Protocol):
@@ -46,6 +47,8 @@ class ConversationOptions(TypedDict, total=False):
     """The draft length in "blocking" mode, or the maximum tokens per frame in "streaming" mode. None adapts it."""
     candidates: Annotated[int, Option(CANDIDATES, (1, 8))]
     """The number of draft candidates per position in "streaming" mode. 1 disables branching."""
+    head_drafts: Annotated[str, Option("auto")]
+    """The use of the last stage's draft head: "auto" where it pays, "only" without any other drafter, or "off"."""
     lanes: Annotated[int | None, Option(None, (1, 16))]
     """The number of pipelines that may serve one request concurrently in "streaming" mode. None means one."""
     standby: Annotated[int, Option(0, (0, 1))]
@@ -89,6 +92,8 @@ def complete(options: ConversationOptions) -> ConversationOptions:
     given: dict[str, Any] = {name: option.default for name, option in OPTIONS.items()} | options
     if given["speculation"] not in SPECULATIONS:
         raise UsageError(f"there is no speculation {given['speculation']!r}; use streaming, blocking or off")
+    if given["head_drafts"] not in HEAD_DRAFTS:
+        raise UsageError(f"head_drafts is {given['head_drafts']!r}; use auto, only or off")
     for name, option in OPTIONS.items():
         if option.limits is not None and given[name] is not None:
             least, most = option.limits

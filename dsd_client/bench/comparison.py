@@ -50,6 +50,10 @@ LINEAR = Mode("linear", {"speculation": "streaming", "candidates": 1})
 """Streaming speculation without branches, as in the DSI paper."""
 STREAMING = Mode("streaming", {"speculation": "streaming"})
 MODES: tuple[Mode, ...] = (OFF, BLOCKING, LINEAR, STREAMING)
+HEAD_ALONE = Mode("head alone", {"speculation": "streaming", "head_drafts": "only"})
+NO_HEAD = Mode("no head", {"speculation": "streaming", "head_drafts": "off"})
+HEAD_MODES = (HEAD_ALONE, NO_HEAD)
+"""The two sources of drafts between which `streaming` chooses if the last stage has a draft head."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from typing import cast
 from rich.console import Console
 
 from dsd_client.bench.acceptance_report import AcceptanceReport
-from dsd_client.bench.comparison import LINEAR, MODES, OFF, STREAMING, Comparison, Mode, Plan, compare, fitting
+from dsd_client.bench.comparison import HEAD_MODES, LINEAR, MODES, OFF, STREAMING, Comparison, Mode, Plan, compare, fitting
 from dsd_client.bench.questions import EvalSet, read_eval_set, read_prompts, synthetic_problems
 from dsd_client.bench.report import ComparisonReport, require_report_directory
 from dsd_client.client import Client, ConversationOptions
@@ -54,6 +54,8 @@ class Bench:
             fits = fitting(client.target, prompts, options.max_new_tokens)
             if len(fits) < len(prompts):
                 print(f"{len(prompts) - len(fits)} of {len(prompts)} prompts are too long, and left out", file=sys.stderr)
+            if modes is MODES and await client.has_draft_head():
+                modes = (*MODES, *HEAD_MODES)
             shared = cast(ConversationOptions, dict(options.conversation))
             lookahead = shared.pop("lookahead")  # It applies only to blocking speculation.
             plan = Plan(

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 import click
 
 from dsd_client.commands.telemetry import with_telemetry
-from dsd_client.conversation_options import MAX_NEW_TOKENS, OPTIONS, SPECULATIONS, TIMEOUT_SECONDS
+from dsd_client.conversation_options import HEAD_DRAFTS, MAX_NEW_TOKENS, OPTIONS, SPECULATIONS, TIMEOUT_SECONDS
 from dsd_core import data_dirs
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, UnsplitString, UserPath
@@ -113,6 +113,13 @@ _MODE_OPTIONS = [
         show_default=True,
         metavar="N",
         help="Draft candidates per position in streaming mode, 1 to 8; 1 disables branching.",
+    ),
+    click.option(
+        "--head-drafts",
+        type=click.Choice(HEAD_DRAFTS),
+        default=OPTIONS["head_drafts"].default,
+        show_default=True,
+        help="Use the last stage's MTP or EAGLE-3 head where it pays, as the only drafter, or never.",
     ),
     click.option(
         "--acceptance",
@@ -283,8 +290,8 @@ class GenerationOptions:
         client["memory_of_answers"] = given["memory_of_answers"] == "on"
         client["keep"] = not given["no_keep"]
         client["data_dir"] = given["data_dir"] or data_dirs.default("client")
-        if given.get("speculation") == "off":
-            client["drafter"] = "none"  # Plain decoding needs no drafter, so none is loaded.
+        if given.get("speculation") == "off" or given.get("head_drafts") == "only":
+            client["drafter"] = "none"  # No drafter is needed, so none is loaded.
         return cls(
             client=client,
             conversation={name: given[name] for name in OPTIONS if name in given},

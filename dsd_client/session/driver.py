@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, TypeVarTuple
 
 from dsd_client.drafters.local import SessionDrafter
+from dsd_client.peers.draft_head import with_head_costs
 from dsd_client.peers.pipeline_costs import pipeline_costs
 from dsd_client.peers.stage import Stage, are_near
 from dsd_client.session.alarm import Alarm
@@ -303,7 +304,7 @@ class Conversation:
     def _opened(self, link: LaneLink) -> LaneOpened:
         is_short = link.capacity < self.session.config.capacity
         drafts_locally = self._drafter is not None and self._drafter.is_local and self._drafter.name != "ngram"
-        costs = pipeline_costs(link.stages, drafts_locally=drafts_locally)
+        costs = with_head_costs(pipeline_costs(link.stages, drafts_locally=drafts_locally), link.stages, link.head)
         return LaneOpened(link.lane, *link.held, capacity=link.capacity if is_short else None, costs=costs)
 
     async def _first_lane(self) -> LaneLink | None:

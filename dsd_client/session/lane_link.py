@@ -15,8 +15,9 @@ from dsd_client.session.prune_stream import PruneStream
 from dsd_core.address import Address
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.events import LaneDraining, LanePrefilled, LaneWaiting, VerdictsArrived
-from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
+from dsd_core.decoding.frames import ComputeTime, Frame, HeadInfo, Verdict
 from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
+from dsd_core.decoding.lookahead.head_depth import FIRST_DEPTH
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut
 from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.network.channels import wait_for_disconnect
@@ -33,6 +34,7 @@ from dsd_core.wire.codec import (
     time_from_wire,
     verdicts_from_wire,
 )
+from dsd_core.wire.heads import head_drafts_from_wire
 from dsd_core.wire.v1 import stage_pb2
 
 IDLE_SECONDS = 1800
@@ -78,6 +80,7 @@ class LaneLink:
         capacity: int,
         *,
         keeping: PrefixCaching | None = None,
+        head: HeadInfo | None = None,
     ) -> None:
         """Start opening a session of `capacity` tokens on every stage.
 
@@ -87,6 +90,8 @@ class LaneLink:
         self.lane = lane
         self.stages = stages
         self.capacity = capacity
+        self.head = head
+        """The last stage's draft head, if the session uses it."""
         self.addresses = tuple(stage.address for stage in stages)
         self.route = tuple(map(str, self.addresses))
         self._frame_bytes = 0
@@ -101,6 +106,9 @@ class LaneLink:
         self._vocab_size = stages[0].description.vocab_size
         self._keeping = keeping
         requests = [_request(stages, index, self._session_id, rule, capacity, keeping) for index in range(len(stages))]
+        if head is not None:
+            for request in requests:
+                request.head_depth, request.taps[:] = FIRST_DEPTH, head.taps
         with ExitStack() as using:
             self._channels = [using.enter_context(stage.channel) for stage in stages]
             self._using = using.pop_all()
@@ -221,8 +229,9 @@ class LaneLink:
                     deliver(LanePrefilled(self.lane, TreeTokenId(message.prefilled)))
                     continue
                 verdicts = self._parse_verdicts(message)
+                drafts = head_drafts_from_wire(message, self._vocab_size) if self.head is not None else None
                 self.answered.set()
-                deliver(VerdictsArrived(self.lane, verdicts, time_from_wire(message)))
+                deliver(VerdictsArrived(self.lane, verdicts, time_from_wire(message), drafts))
         except grpc.aio.AioRpcError as failure:
             raise await self._reason(error_of(failure, f"the stage at {self.route[-1]}")) from None
         raise await self._reason()

@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from dsd_client.peers.contact import PeerName
+from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
@@ -46,11 +47,13 @@ class LaneSource:
         positions: int,
         patience: float = 0.0,
         kept: PrefixIndex | None = None,
+        *,
+        uses_head: bool = False,
     ) -> None:
         """Create a source of lanes with a context length of `positions` tokens.
 
         The first lane waits up to `patience` seconds for peers that are loading missing layers. `kept` indexes the caller's
-        cached prefixes; None disables prefix caching.
+        cached prefixes; None disables prefix caching. With `uses_head`, lanes ask for the drafts of any head they have.
         """
         self._swarm = swarm
         self._model = model
@@ -71,6 +74,7 @@ class LaneSource:
         """The time at which each stage was last part of a failed lane."""
         self._next = LaneId(1)
         self._kept = kept
+        self._uses_head = uses_head
         self._skip_cache = False
         """True once a lane that resumed from a cached prefix has failed. Later lanes prefill the whole prompt."""
 
@@ -219,7 +223,8 @@ class LaneSource:
         keeping = (
             None if self._kept is None else PrefixCaching(self._kept.tag, () if self._skip_cache else beginning, is_expected)
         )
-        link = LaneLink(lane, stages, self._rule, capacity, keeping=keeping)
+        head = usable_head(stages) if self._uses_head else None
+        link = LaneLink(lane, stages, self._rule, capacity, keeping=keeping, head=head)
         if not self.has_opened:
             self._first = link
         return link

@@ -30,6 +30,8 @@ LOCAL_HOP_SECONDS = 0.002
 """The time of a local hop including processing, in seconds. Latency up to this does not justify inexact output."""
 DRAFTER_SECONDS = 1.0
 """Seconds to wait for a drafter to be selected before falling back to exact acceptance."""
+HEAD_STEP_SECONDS = 0.002
+"""The assumed time of a draft head's step, which cannot be measured before the first request."""
 PROBES = 3
 """The number of latency probes per stage and drafter. The minimum is used, so that load is not mistaken for distance."""
 
@@ -92,18 +94,20 @@ class Relaxer:
         self._swarm = swarm
         self._key_tokens: asyncio.Future[KeyTokens | None] | None = None
 
-    async def open(self, asked: AcceptanceOptions, stages: Sequence[Stage], drafter: SessionDrafter | None) -> Relaxation:
+    async def open(
+        self, asked: AcceptanceOptions, stages: Sequence[Stage], drafter: SessionDrafter | None, *, has_head: bool = False
+    ) -> Relaxation:
         """Return a session's acceptance rule, which is fixed from the latency of its first pipeline."""
         if not asked.is_lossy:
             return EXACT
-        if drafter is None:
+        if drafter is None and not has_head:
             return Relaxation(Exact(), note="nothing is drafted, so relaxed acceptance does not apply")
         factor = asked.latency_factor
         if factor is None:
-            if not await _opens_soon(drafter):
+            if drafter is not None and not await _opens_soon(drafter):
                 return Relaxation(Exact(), note=NO_DRAFTER)
             measured = await self._swarm.remeasure(stages, PROBES)
-            factor = latency_factor(network_seconds(measured), await _draft_seconds(drafter))
+            factor = latency_factor(network_seconds(measured), await _draft_seconds(drafter) if drafter else HEAD_STEP_SECONDS)
         for left, why in ((factor, NO_LATENCY), (asked.tolerance, NO_TOLERANCE), (asked.drift_budget, NO_BUDGET)):
             if left == 0:
                 return Relaxation(Exact(), note=why)

@@ -22,6 +22,7 @@ from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Lookahead, Plain
 from dsd_core.decoding.lookahead.streaming import Experience, Streaming
+from dsd_core.decoding.lookahead.with_head import WithHead
 from dsd_core.decoding.session import Session, SessionConfig
 from dsd_core.errors import UsageError
 from dsd_core.wire.codec import MAX_FRAME_ROWS, MAX_TOP_COUNT_V1
@@ -70,20 +71,35 @@ def choice_rule(
     return replace(rule, answer_at=answer_at)
 
 
+def may_use_head(given: ConversationOptions, drafts: DrafterSource | None) -> bool:
+    """Return whether to ask for a head's drafts. A fixed draft length compares no sources, so there a drafter comes first."""
+    if given["speculation"] == "off" or given["head_drafts"] == "off":
+        return False
+    if drafts is None:
+        return given["head_drafts"] == "only"
+    return _fixed_length(given) is None or (isinstance(drafts, RecallSource) and drafts.is_alone)
+
+
+def _fixed_length(given: ConversationOptions) -> int | None:
+    return given["lookahead"] if given["speculation"] == "blocking" else None
+
+
 def branch_slack(given: ConversationOptions, drafts: DrafterSource | None) -> int:
     """Return the extra KV tokens to reserve for draft branches.
 
     Linear drafts need none, because a frame never extends past the token limit. Branches come from several candidates, from the
     draft cache, and from "late" acceptance, which keeps the target's choice next to a pending draft.
     """
+    if drafts is None:
+        return BRANCH_SLACK if may_use_head(given, drafts) else 0
     is_tree = isinstance(drafts, RecallSource) and drafts.is_alone
     branches = given["speculation"] == "streaming" and (given["candidates"] > 1 or given["acceptance"] == "late")
-    return BRANCH_SLACK if drafts is not None and (branches or is_tree) else 0
+    return BRANCH_SLACK if branches or is_tree else 0
 
 
 def warm_start_key(given: ConversationOptions, stages: Sequence[Stage], guide: Guide | None) -> PipelineKey:
     """Return the key under which a caller's conversations share warm-start state."""
-    return (*names_of(stages), given["speculation"], given["candidates"], guide is not None)
+    return (*names_of(stages), given["speculation"], given["candidates"], given["head_drafts"], guide is not None)
 
 
 def first_experience(given: ConversationOptions, stages: Sequence[Stage], drafter: SessionDrafter | None) -> Experience:
@@ -107,10 +123,11 @@ def new_session(
     round_seconds: float,
     acceptance: Acceptance,
     guide: Guide | None,
+    uses_head: bool = False,
 ) -> Session:
     """Create a session with a context length of `positions` tokens, on stages that have reserved `capacity` KV tokens."""
     recalls = drafter if isinstance(drafter, RecallDrafter) else None
-    asks_drafter = recalls is None or recalls.is_asked
+    asks_drafter = drafter is not None and (recalls is None or recalls.is_asked)
     config = SessionConfig(
         capacity=capacity,
         draft_slack=capacity - min(positions, target.shape.max_positions),
@@ -122,6 +139,9 @@ def new_session(
         asks_drafter=asks_drafter,
     )
     policy = Plain() if drafter is None else _policy(given, learnt, asks_drafter)
+    if uses_head:
+        headed = _policy(given, Experience(learnt.head.estimates, learnt.head.guard), asks_drafter=False)
+        policy = WithHead(policy, headed, learnt.head, given["candidates"], _fixed_length(given))
     return Session(policy, config, acceptance, recalls.recall if recalls else None, guide)
 
 

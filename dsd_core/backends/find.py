@@ -8,6 +8,7 @@ from itertools import islice
 from pathlib import Path
 
 from dsd_core import embedded
+from dsd_core.backends.embedded_gguf import find_embedded_gguf
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import InvalidWeights, ModelNotFound, ModelUnavailable, UnsupportedModel
 from dsd_core.hub.names import HubName, expand_short_name, is_commit, is_hub_name, strip_hub_url
@@ -29,7 +30,7 @@ def find_model(name: str, commit: str = "") -> Model:
     name = strip_hub_url(name)
     hub = pinnable(name) if commit else None
     exact = str(replace(hub, revision=commit)) if hub else name
-    if (found := find(exact)) is not None:
+    if (found := find_embedded_gguf(name) or find(exact)) is not None:
         return replace(found, name=name)
     from dsd_core.backends.pytorch.model import resolve  # torch, which who serves or asks GGUF alone does without
 
@@ -39,7 +40,7 @@ def find_model(name: str, commit: str = "") -> Model:
 def pinnable(name: str) -> HubName | None:
     """Parse the name of a hub model whose revision can move. Returns None for a local model or an explicit commit."""
     hub = _hub_name(name)
-    is_local = name in embedded.DIRECTORIES or (hub is not None and os.path.exists(hub.repository_id))
+    is_local = name.partition(":")[0] in embedded.DIRECTORIES or (hub is not None and os.path.exists(hub.repository_id))
     return None if hub is None or is_local or is_commit(hub.revision) else hub
 
 

@@ -55,6 +55,10 @@ class Cut:
     entry: str
     exit: str
 
+    @property
+    def weight_bytes(self) -> int:
+        return sum(piece.nbytes for piece in self.tensors.values() if piece.source)
+
 
 class Cutter:
     """Splits a GGUF model into spans of layers. Construction raises UnsupportedModel for an unsupported architecture."""
@@ -74,6 +78,15 @@ class Cutter:
         self._recurrent = recurrent_layers(model, tensors)
         self._attends = attention_layers(model, tensors)
         self._indexers = _indexer_layers(model)
+        self._cuts_windows = cuts_windows
+        self.serves_head = False
+        self._draft_layers = 0
+
+    def for_head(self, model: Hyperparameters, tensors: Mapping[str, TensorShape], *, draft_layers: int) -> "Cutter":
+        """Return a cutter whose last span keeps what a draft head needs: the embedding, and `draft_layers` MTP layers."""
+        cutter = Cutter(model, tensors, cuts_windows=self._cuts_windows)
+        cutter.serves_head, cutter._draft_layers = True, draft_layers
+        return cutter
 
     def without_cut_windows(self) -> "Cutter":
         """Return a copy that never splits sliding-window models, for llama.cpp releases that can only serve them whole."""
@@ -120,7 +133,10 @@ class Cutter:
         """
         self.require(span)
         starts, ends = span.start == 0, span.stop == self.num_layers
-        changes = {**self._changes(span), "vocab_size": self._rows(span)}
+        stored = range(span.start, span.stop + self._draft_layers * ends)
+        changes = {**self._changes(stored), "vocab_size": self._rows(span)}
+        if stored != span:
+            changes[DRAFT_LAYERS] = self._draft_layers
         names = {"general.architecture": encode(self.model.architecture), "tokenizer.ggml.model": encode("none")}
         metadata = names | dict(self.model.stored) | {self.model.key(name): encode(value) for name, value in changes.items()}
         if not starts and "ple.layers" in self.model.values:
@@ -128,7 +144,7 @@ class Cutter:
             metadata = {key: value for key, value in metadata.items() if not key.startswith(omitted)}
         last = len(span) - 1
         entry, exit = "" if starts else self.family.entry, "" if ends else self.family.exit.format(last=last)
-        return Cut(metadata, dict(self._pieces(span)), entry, exit)
+        return Cut(metadata, dict(self._pieces(stored)), entry, exit)
 
     def require(self, span: range) -> None:
         if not 0 <= span.start < span.stop <= self.num_layers:
@@ -248,8 +264,8 @@ class Cutter:
 
     def _outer_piece(self, name: str, tensor: TensorShape, span: range) -> Piece:
         """Plan an embedding or LM head tensor: a full copy if the span uses it, otherwise a sparse hole."""
-        starts, ends = span.start == 0, span.stop == self.num_layers
-        is_read = ends if name.startswith(HEAD) else starts or (ends and self.is_tied)
+        starts, ends = span.start == 0, span.stop >= self.num_layers
+        is_read = ends if name.startswith(HEAD) else starts or (ends and (self.is_tied or self.serves_head))
         shape = (*tensor.shape[:-1], min(tensor.shape[-1], self._rows(span)))
         return Piece(tensor.type, shape, name if is_read else "")
 

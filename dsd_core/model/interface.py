@@ -43,6 +43,19 @@ class SessionKvCache(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
+class Taps:
+    """A request to output the inputs of some layers too, for the draft head at the last stage."""
+
+    layers: tuple[int, ...]
+    """Increasing layers of the whole model. Its layer count stands for the final hidden state."""
+    earlier: HiddenStates | None = None
+    """The taps of the layers before the span, side by side: bfloat16, shape [rows, layers * hidden_size]."""
+
+    def only(self, rows: Sequence[int]) -> "Taps":
+        return Taps(self.layers, self.earlier.only(rows)) if self.earlier else self
+
+
+@dataclass(frozen=True, slots=True)
 class TreeRows:
     """One session's input to a forward pass: one row per new tree token, with parents before their children."""
 
@@ -61,6 +74,7 @@ class TreeRows:
     """Hidden states from the previous span, shape [rows, hidden_size]; None for the first span."""
     asked: Sequence[int]
     """Indices of the rows for which the last span returns logits."""
+    taps: Taps | None = None
 
     @classmethod
     def placed(
@@ -81,6 +95,8 @@ class Output:
     """Hidden states after the span's last layer, shape [rows, hidden_size]; None for the last span."""
     scores: NDArray[np.float32] | None
     """Logits of the requested rows, shape [len(asked), vocab_size]; None except for the last span."""
+    taps: HiddenStates | None = None
+    """The requested taps so far, in the form of `Taps.earlier`; None if there are none."""
 
 
 class Span(Protocol):

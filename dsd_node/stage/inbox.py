@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from dsd_core.decoding.frames import ComputeTime, Frame
+from dsd_core.model.interface import Taps
 from dsd_core.wire.hidden import HiddenStates
 
 MAX_QUEUED_FRAMES = 64
@@ -26,10 +27,12 @@ class InboundFrame:
     at: float
     is_waiting: bool = False
     """Whether this is a keepalive without tokens: an earlier stage is waiting for KV capacity or starting a slow prefill."""
+    taps: Taps | None = None
 
     @property
     def nbytes(self) -> int:
-        return len(self.hidden.data) if self.hidden is not None else 0
+        tensors = self.hidden, self.taps.earlier if self.taps else None
+        return sum(len(tensor.data) for tensor in tensors if tensor is not None)
 
     def chunks(self, most: int) -> "Iterator[InboundFrame]":
         """Split the frame and its hidden states into chunks of at most `most` tokens."""
@@ -39,8 +42,9 @@ class InboundFrame:
             return
         for start in range(0, len(nodes), most):
             rows = range(start, min(start + most, len(nodes)))
-            frame = Frame(nodes[rows.start : rows.stop], self.frame.keep)
-            yield replace(self, frame=frame, hidden=self.hidden.only(rows) if self.hidden else None)
+            frame = replace(self.frame, nodes=nodes[rows.start : rows.stop])
+            taps = self.taps.only(rows) if self.taps else None
+            yield replace(self, frame=frame, hidden=self.hidden.only(rows) if self.hidden else None, taps=taps)
 
 
 class Inbox:

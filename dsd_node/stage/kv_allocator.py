@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
 from dsd_core.errors import DsdError, PeerLost
 from dsd_core.membership.ids import PeerId
+from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import SessionKvCache
 from dsd_node.limits.quotas import Quotas
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller, PrefixCache
@@ -123,7 +124,10 @@ class KvAllocator:
             if not context.memory.closed and self._renumberings.get(context.memory, 0) == claim.numbering:
                 line = context.nodes[: claim.cached_tokens] if context.nodes else range(1, claim.cached_tokens + 1)
                 with suppress(DsdError):
-                    return span.copy(context.memory, line, claim.first)
+                    copied = span.copy(context.memory, line, claim.first)
+                    if head := head_of(span):
+                        head.copy(context.memory, copied, len(line))
+                    return copied
             if claim.wanted.is_expected:
                 raise _prefix_evicted()
             claim.context, claim.cached_tokens = None, 0

@@ -10,7 +10,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
@@ -19,14 +19,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule, verdict
-from dsd_core.decoding.frames import Frame, Verdict
+from dsd_core.decoding.frames import Frame, HeadDrafts, Verdict
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError, PeerLost
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.interface import Output, SessionKvCache, Span, TreeRows, compute_alone
+from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, TreeRows, compute_alone
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_node.stage.batch_window import BatchWindow
+from dsd_node.stage.head_drafter import HeadDrafter
 from dsd_node.stage.line_fit import LineFit
 from dsd_node.stage.pass_costs import PassCosts
 
@@ -73,6 +74,8 @@ class Computed:
     verdicts: tuple[Verdict, ...]
     seconds: float
     """The duration of the batched forward pass, in seconds."""
+    taps: HiddenStates | None = None
+    drafts: HeadDrafts | None = None
 
 
 @dataclass(slots=True)
@@ -86,6 +89,8 @@ class _QueuedFrame:
     rule: ChoiceRule | None
     matcher: Matcher | None
     result: "asyncio.Future[Computed | None]"
+    taps: Taps | None = None
+    drafter: HeadDrafter | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,14 +155,17 @@ class Scheduler:
         hidden: HiddenStates | None,
         rule: ChoiceRule | None,
         matcher: Matcher | None = None,
+        taps: Taps | None = None,
+        drafter: HeadDrafter | None = None,
     ) -> Computed | None:
         """Queue a frame that is registered in `tree` and return its result, or None if all of its tokens are pruned first.
 
         `matcher` enforces the grammar of `rule`. Raises PeerLost if the session's KV cache has been lost.
         """
-        waiting = _QueuedFrame(tree, memory, frame, hidden, rule, matcher, asyncio.get_running_loop().create_future())
+        loop = asyncio.get_running_loop()
+        waiting = _QueuedFrame(tree, memory, frame, hidden, rule, matcher, loop.create_future(), taps, drafter)
         self.frames_submitted += 1
-        self._submitted_at[tree] = asyncio.get_running_loop().time()
+        self._submitted_at[tree] = loop.time()
         self._enqueue(waiting)
         return await waiting.result
 
@@ -318,18 +326,19 @@ class Scheduler:
             together = [next(following) for _ in outputs]
             found = [self._postprocess(item, output) for item, output in zip(together, outputs, strict=True)]
             ended = time.perf_counter()
-            loop.call_soon_threadsafe(self._deliver, together, found, ended - began)
-            began = ended
+            found = [_with_drafts(item, result) for item, result in zip(together, found, strict=True)]
+            seconds, began = ended - began, time.perf_counter()
+            loop.call_soon_threadsafe(self._deliver, together, found, seconds, began - ended)
 
-    def _postprocess(self, item: _BatchItem, output: Output | Exception) -> "tuple[Verdict, ...] | HiddenStates | Exception":
-        """Turn the last stage's logits into verdicts. Return hidden states and errors unchanged."""
+    def _postprocess(self, item: _BatchItem, output: Output | Exception) -> Computed | Exception:
+        """Turn the last stage's logits into verdicts. Hidden states and errors pass through. `_deliver` adds the times."""
         if isinstance(output, Exception):
             return output
         rule = item.waiting.rule
         if rule is None or output.scores is None:
-            return output.hidden or ()
+            return Computed(item.frame, output.hidden, (), 0.0, output.taps)
         try:
-            return self._verdicts(item, output.scores, rule)
+            return Computed(item.frame, None, self._verdicts(item, output.scores, rule), 0.0, output.taps)
         except DsdError as error:  # a grammar that has become too complex fails only its own session
             return error
 
@@ -342,7 +351,7 @@ class Scheduler:
         return tuple(found)
 
     def _deliver(
-        self, items: Sequence[_BatchItem], found: Sequence[tuple[Verdict, ...] | HiddenStates | Exception], seconds: float
+        self, items: Sequence[_BatchItem], found: Sequence[Computed | Exception], seconds: float, head_seconds: float
     ) -> None:
         rows = sum(len(item.frame.nodes) for item in items)
         self._record_pass(rows, seconds)
@@ -359,10 +368,9 @@ class Scheduler:
                 continue
             if isinstance(outcome, Exception):
                 result.set_exception(outcome)
-            elif isinstance(outcome, HiddenStates):
-                result.set_result(Computed(item.frame, outcome, (), seconds))
             else:
-                result.set_result(Computed(item.frame, None, outcome, seconds))
+                drafts = replace(outcome.drafts, seconds=head_seconds) if outcome.drafts else None
+                result.set_result(replace(outcome, seconds=seconds, drafts=drafts))
 
 
 def kv_cache_lost() -> PeerLost:
@@ -381,10 +389,20 @@ def _prepare_item(waiting: _QueuedFrame) -> _BatchItem | None:
     if not placement.rows.size:
         waiting.result.set_result(None)
         return None
-    alive = Frame(tuple(waiting.frame.nodes[row] for row in placement.rows), placement.keep)
+    alive = Frame(tuple(waiting.frame.nodes[row] for row in placement.rows), placement.keep, waiting.frame.head_depth)
     hidden = waiting.hidden.only(placement.rows.tolist()) if waiting.hidden else None
     rows = TreeRows.placed(waiting.memory, alive, placement, hidden)
+    if waiting.taps is not None:
+        rows = replace(rows, taps=waiting.taps.only(placement.rows.tolist()))
     return _BatchItem(waiting, alive, rows, _histories(waiting.tree, alive, waiting.rule))
+
+
+def _with_drafts(item: _BatchItem, result: Computed | Exception) -> Computed | Exception:
+    """Run the session's draft head, if it has one, on a computed frame."""
+    if item.waiting.drafter is None or isinstance(result, Exception):
+        return result
+    drafts = item.waiting.drafter.advance(item.frame, item.rows, result.taps, result.verdicts, item.histories)
+    return replace(result, drafts=drafts)
 
 
 def _allowed(matcher: Matcher | None, history: NDArray[np.int64], answer_at: int) -> NDArray[np.int64] | None:

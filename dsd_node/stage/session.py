@@ -22,17 +22,21 @@ from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.membership.ids import PeerId
+from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
+from dsd_core.wire.heads import head_drafts_to_wire
 from dsd_core.wire.hidden import HiddenStates, hidden_from_wire, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.metrics import Metrics
 from dsd_node.stage.downstream import Downstream
+from dsd_node.stage.head_drafter import HeadDrafter
 from dsd_node.stage.inbox import InboundFrame, Inbox
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
 from dsd_node.stage.run_ahead import RunAhead
 from dsd_node.stage.scheduler import SLOW_CHUNK_TOKENS, SOLO_CHUNK_TOKENS, Computed, Scheduler, kv_cache_lost
+from dsd_node.stage.session_taps import NO_TAPS, SessionTaps
 
 MAX_VERDICT_BATCHES = 256
 """The maximum number of verdict batches queued for the client. A full queue pauses the session's frames."""
@@ -70,6 +74,7 @@ class ServedSession:
         most: int | None = None,
         grow: Grow | None = None,
         reports_prefill: bool = False,
+        taps: SessionTaps = NO_TAPS,
     ) -> None:
         """Create a session whose KV cache already contains the tokens `read`.
 
@@ -100,6 +105,9 @@ class ServedSession:
         self._rule = rule
         self._matcher = matcher
         """The matcher for constrained decoding. Only the compute thread uses it."""
+        self._taps = taps
+        head = head_of(scheduler.span)
+        self._drafter = HeadDrafter(head, memory, rule, matcher) if head and rule else None
         self._metrics = metrics
         self._tree = StageTree(most or memory.capacity, read)
         self._grow = grow
@@ -196,7 +204,7 @@ class ServedSession:
 
     def forget(self) -> None:
         """Drop the token tree to free its memory. gRPC keeps this session alive in a traceback until another stream ends."""
-        self._tree, self._prompt = StageTree(0), None
+        self._tree, self._prompt, self._drafter = StageTree(0), None, None
 
     async def close(self, reason: DsdError) -> None:
         """Stop all of the session's work, without freeing its KV cache. Repeated calls have no effect."""
@@ -239,14 +247,14 @@ class ServedSession:
         if message.waiting:
             self.progress_at = self.last_frame_at
             return await self._inbox.put(InboundFrame(Frame((), ROOT), None, NO_TIME, message.draining, 0.0, is_waiting=True))
-        frame = frame_from_wire(message, vocab_size=span.vocab_size)
+        frame, taps = self._taps.read(frame_from_wire(message, vocab_size=span.vocab_size), message, span)
         hidden = self._hidden(message, len(frame.nodes))
         if frame.keep > self._committed_to:
             self._committed_to, self.progress_at = frame.keep, self.last_frame_at
         self._ahead.arrived(frame)
         self._tree.register(frame)
         now = time.perf_counter()  # a loop's own clock may tick in whole milliseconds
-        await self._inbox.put(InboundFrame(frame, hidden, time_from_wire(message), message.draining, now))
+        await self._inbox.put(InboundFrame(frame, hidden, time_from_wire(message), message.draining, now, taps=taps))
 
     def _hidden(self, message: stage_pb2.Frame, rows: int) -> HiddenStates | None:
         span = self._scheduler.span
@@ -269,7 +277,7 @@ class ServedSession:
                 await self._announce_slow_start(arrived)
                 for part in self._chunks(arrived):
                     await self._ensure_capacity(part)
-                    given = part.frame, part.hidden, self._rule, self._matcher
+                    given = part.frame, part.hidden, self._rule, self._matcher, part.taps, self._drafter
                     await self._on_computed(await self._scheduler.compute(self._tree, self.memory, *given), part)
             self.frames_here -= 1
             self.last_frame_at = asyncio.get_running_loop().time()
@@ -280,7 +288,7 @@ class ServedSession:
             yield arrived
             return
         for part in arrived.chunks(max(SOLO_CHUNK_TOKENS, self._scheduler.chunk_tokens_for(self._tree))):
-            yield from part.chunks(self._scheduler.chunk_tokens_for(self._tree))
+            yield from part.chunks(min(self._scheduler.chunk_tokens_for(self._tree), self._taps.max_rows(self._scheduler.span)))
 
     async def _announce_slow_start(self, arrived: InboundFrame) -> None:
         """Keep later stages from closing the session while its first frame is still on the way."""
@@ -297,7 +305,7 @@ class ServedSession:
             self.last_frame_at = asyncio.get_running_loop().time()
             if prefilled := [node.id for node in computed.frame.nodes if not node.wants_verdict]:
                 self._prefilled_to, self._prompt = prefilled[-1], None
-            self._ahead.begin(self._tree, arrived.frame, computed.verdicts)
+            self._ahead.begin(self._tree, arrived.frame, () if arrived.taps else computed.verdicts)  # it skips the head
             since = time.perf_counter() - arrived.at
             seconds = min(since, computed.seconds)  # a run-ahead pass starts before its frame arrives
             self._metrics.on_computed(waited_seconds=since - seconds, seconds=seconds)
@@ -328,9 +336,16 @@ class ServedSession:
         if computed.hidden is not None and self._downstream is not None:
             hidden = hidden_to_wire(computed.hidden)
             self._metrics.on_sent(len(hidden.data))  # payload only: sizing the message costs as much as serializing it
-            await self._downstream.send(frame_to_wire(computed.frame, spent, hidden, draining=draining))
+            frame = frame_to_wire(computed.frame, spent, hidden, draining=draining)
+            if computed.taps is not None:
+                frame.taps.CopyFrom(hidden_to_wire(computed.taps))
+                self._metrics.on_sent(len(computed.taps.data))
+            await self._downstream.send(frame)
         elif computed.verdicts:
-            await self._verdicts.put(verdicts_to_wire(computed.verdicts, spent, draining=draining))
+            verdicts = verdicts_to_wire(computed.verdicts, spent, draining=draining)
+            if computed.drafts is not None:
+                verdicts.drafts.CopyFrom(head_drafts_to_wire(computed.drafts))
+            await self._verdicts.put(verdicts)
         elif self._reports_prefill:
             await self._verdicts.put(stage_pb2.StreamVerdictsResponse(prefilled=self._prefilled_to, draining=draining))
 

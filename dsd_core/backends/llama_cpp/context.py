@@ -2,19 +2,21 @@
 
 Requests and replies, in their usual order:
 
-    load        path, device, threads, entry, exit, ends, deterministic
+    load        path, device, threads, entry, exit, ends, deterministic; head: the file with the draft head, if any
                 -> window: the sliding window in tokens, or 0; free: free device bytes, or None
     resize      cells, sequences: reallocates the KV cache, preserving its contents unless `empty`
                 -> rows, asked: maximum rows, and rows with logits, per pass; free
     compute     operations int32 [n, 5], positions int32 [rows], counts int32 [rows], sequences int32 [sum of counts],
                 marks int8 [rows] selecting the output rows, and tokens int32 [rows] or hidden states float32 [rows, width]
                 -> hidden states float32 [rows, width], or logits float32 [marked rows, vocabulary]
+                with taps, a list of layers: also their inputs, each float32 [rows, width]
     check       tests batch invariance on an empty cache: one pass and several passes must give identical bits
     threads     threads
     put away    number, sequence, length: saves the sequence's first `length` tokens to host memory under the id `number`
                 -> nbytes: the size of the saved prefix
     bring back  number, sequences, length: restores the first `length` saved tokens into each of these empty sequences
     forget      number: frees a saved prefix
+    head ...    see heads/context.py
 """
 
 import ctypes as C
@@ -31,6 +33,8 @@ from numpy.typing import NDArray
 from dsd_core.backends.llama_cpp.batch_invariance import MAX_ROWS_WITH_BLAS, AppendOnlyCache, use_reference_kernels
 from dsd_core.backends.llama_cpp.cpu_turns import CpuTurns, queue_directory, usable_cores
 from dsd_core.backends.llama_cpp.devices import CPU, Device, choose, devices_of, has_accelerator
+from dsd_core.backends.llama_cpp.heads.context import HeadContext, require_head_support
+from dsd_core.backends.llama_cpp.heads.tap_reader import TapReader
 from dsd_core.backends.llama_cpp.kv_cache import KvCache, State
 from dsd_core.backends.llama_cpp.layouts import Batch
 from dsd_core.backends.llama_cpp.library import Library, OnTensor
@@ -87,6 +91,8 @@ def answers(library: Library) -> dict[str, RequestHandler]:
         "put away": span.put_away,
         "bring back": span.bring_back,
         "forget": span.forget,
+        "head support": span.check_head_support,
+        **dict.fromkeys(("head decode", "head copy", "head release"), span.run_head),
     }
 
 
@@ -101,6 +107,8 @@ class _Span:
         self._cache: KvCache
         self._size = (0, 0)
         self._stored: dict[int, list[State]] = {}
+        self._taps = TapReader(library.calls)
+        self._head: HeadContext | None = None
 
     def load(self, request: Message) -> Message:
         fields = request.fields
@@ -111,7 +119,11 @@ class _Span:
         self._device = choose(devices_of(self._library), fields["device"])
         self._deterministic: bool = fields.get("deterministic", False)
         self._turns = CpuTurns(queue_directory() if self._device.kind == CPU else None, usable_cores())
+        self._has_mtp = fields.get("head") == fields["path"]
         self._model = self._load_model(Path(fields["path"]), self._device)
+        if fields.get("head"):
+            model = self._model if self._has_mtp else self._load_model(Path(fields["head"]), self._device)
+            self._head = HeadContext(self._library, model, is_mtp=self._has_mtp)
         if self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model):
             raise UnsupportedModel("models with recurrent layers cannot roll back rejected drafts; use an attention-only model")
         self._width: int = self._calls.llama_model_n_embd(self._model)
@@ -144,11 +156,28 @@ class _Span:
                 self._cache.copy(*arguments)
         if not len(rows):
             return Message("computed", {}, [np.empty((0, self._width), np.float32)])
+        taps = request.fields.get("taps", ())
+        self._taps.begin(() if self._has_mtp else taps, len(rows), self._width)
         with self._turns.turn(self._threads):
             output = self._decode(positions, counts, sequences, marks, rows)
             if self._turns.is_shared:
                 self._library.release_threads()
-        return Message("computed", {}, [output])
+        tapped = [self._head.final_states(len(rows))] if self._head and self._has_mtp and taps else self._taps.finish()
+        return Message("computed", {}, [output, *tapped])
+
+    def check_head_support(self, request: Message) -> Message:
+        require_head_support(self._library)
+        return Message("done")
+
+    def run_head(self, request: Message) -> Message:
+        assert self._head is not None, "the span was loaded with a head"
+        if request.kind != "head decode":
+            return self._head.copy(request) if request.kind == "head copy" else self._head.release(request)
+        with self._turns.turn(self._threads):
+            reply = self._head.decode(request)
+            if self._turns.is_shared:
+                self._library.release_threads()
+        return reply
 
     def check_invariance(self, request: Message) -> Message:
         """Test batch invariance on this machine, since kernels differ by CPU and build. Raises UsageError if it fails."""
@@ -213,6 +242,7 @@ class _Span:
         params.devices = C.cast(devices, C.c_void_p)
         for name, value in NO_MMAP.items():
             setattr(params, name, value)  # harmless if this release's struct lacks the field
+        params.load_mtp = self._has_mtp
         params.use_extra_bufts = not self._deterministic  # repacked weights
         model: int | None = self._calls.llama_model_load_from_file(os.fsencode(path), params)
         if model is None:
@@ -229,7 +259,7 @@ class _Span:
         params.n_outputs_max = params.n_outputs_max_per_seq = sequences if self._ends else max(sequences, self._max_rows())
         params.embeddings = not self._ends  # newer releases then allocate no logits
         params.n_threads = params.n_threads_batch = self._threads
-        if self._entry or self._exit:
+        if self._entry or self._exit or (self._head and not self._has_mtp):
             params.cb_eval = C.cast(self._on_tensor, C.c_void_p)
         self._context = self._calls.llama_init_from_model(self._model, params)
         if self._context is None:
@@ -239,9 +269,13 @@ class _Span:
             self._cache = AppendOnlyCache(self._calls, self._context, garbage=sequences - 1)
         else:
             self._cache = KvCache(self._calls, self._context)
+        if self._head:
+            self._head.open(self._context, cells, self._threads)
         return True
 
     def _drop(self) -> None:
+        if self._head:
+            self._head.close()
         if self._context is not None:
             self._calls.llama_free(self._context)
             self._context = None
@@ -286,12 +320,15 @@ class _Span:
         llama.cpp calls it hundreds of times per pass: to ask whether to pause at a tensor and, after a pause, whether to
         continue.
         """
-        name_of, entry, exit_ = self._calls.ggml_get_name, self._entry, self._exit
+        name_of, entry, exit_, taps = self._calls.ggml_get_name, self._entry, self._exit, self._taps.wanted
 
         def on_tensor(tensor: int, asks: bool, _: None) -> bool:
             name = name_of(tensor)
             if asks:
-                return name in (exit_, entry)
+                return name in (exit_, entry) or name in taps
+            if name in taps:
+                self._taps.read(name, tensor)
+                return True
             if name == entry:
                 self._calls.ggml_backend_tensor_set(tensor, self._input.ctypes.data, 0, self._input.nbytes)
                 return True

@@ -39,7 +39,7 @@ class GgufModel:
     def of(cls, name: str, weights: Weights, revision: str = "") -> "GgufModel":
         """Validate GGUF weights and derive the model's shape and hashes. Raises InvalidWeights or UnsupportedModel."""
         model = Hyperparameters.of(weights.header, str(weights.file))
-        weights.require_layers(model.stored_layers)
+        weights.require_layers(max(0, model.num_layers))  # MTP layers may be in a file of their own
         cutter = Cutter(model, weights.tensors)
         width, rows = weights.tensors["token_embd.weight"].shape
         if width != model.number("embedding_length"):

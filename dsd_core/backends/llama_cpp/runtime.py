@@ -3,7 +3,7 @@
 import weakref
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 
 from dsd_core.backends.llama_cpp.devices import CPU, Device, choose, devices_in
@@ -12,6 +12,7 @@ from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import UsageError
 from dsd_core.gguf import span_files
 from dsd_core.gguf.cuts import Cutter
+from dsd_core.gguf.draft_heads import HeadPlan
 from dsd_core.gguf.lease import Lease
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.gguf.weights import Weights
@@ -41,6 +42,7 @@ class GgufRuntime:
     other_devices: Sequence[str] = ()
     """Names of the available devices that were not selected."""
     is_deterministic: bool = False
+    head: HeadPlan | None = field(default=None, repr=False)
 
     @classmethod
     def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
@@ -63,6 +65,10 @@ class GgufRuntime:
         if self.chosen.kind != CPU:
             raise UsageError(f"--deterministic does not work on {self.device}; add --device cpu, or leave it out")
         return replace(self, is_deterministic=True)
+
+    def with_head(self, head: HeadPlan) -> "GgufRuntime":
+        """Return a runtime that loads the model's last span with a draft head."""
+        return replace(self, weights=head.weights, cutter=head.cutter, head=head)
 
     def size(self, positions: int) -> ModelSize:
         """Return the bytes needed by each part of the model, including a KV cache of `positions` tokens for each layer."""
@@ -93,15 +99,14 @@ class GgufRuntime:
         return self.weights.are_local
 
     def load(self, layers: range, progress: Progress | None = None) -> LlamaSpan:
-        file, lease = self.span_file(layers, progress)
-        try:
-            span = LlamaSpan(file, self.device, deterministic=self.is_deterministic)
-        except BaseException:
+        with ExitStack() as leases:
+            file, lease = self.span_file(layers, progress)
             if lease is not None:
-                lease.close()
-            raise
-        if lease is not None:
-            weakref.finalize(span, lease.close)
+                leases.callback(lease.close)
+            if self.head is not None and layers.stop == self.shape.num_layers:
+                file = _add_head(file, self.head, leases, progress)
+            span = LlamaSpan(file, self.device, deterministic=self.is_deterministic)
+            weakref.finalize(span, leases.pop_all().close)
         return span
 
     def span_file(self, layers: range, progress: Progress | None = None) -> tuple[SpanFile, Lease | None]:
@@ -114,7 +119,7 @@ class GgufRuntime:
         if path is not None:
             self.weights.require_intact()
         else:
-            directory = span_files.root() / self.shape.manifest_hash
+            directory = span_files.root() / (self.shape.manifest_hash + (f"-{self.head.file.kind}" if self.head else ""))
             path, lease = span_files.provide(directory, layers, cut, self.weights, progress or (lambda loaded, total: None))
         span_file = SpanFile(
             path=path,
@@ -124,10 +129,22 @@ class GgufRuntime:
             vocab_size=self.shape.vocab_size,
             max_positions=self.shape.max_positions,
             position_bytes=sum(self.cutter.position_bytes[layers.start : layers.stop]),
-            weight_bytes=sum(piece.nbytes for piece in cut.tensors.values() if piece.source),
+            weight_bytes=cut.weight_bytes,
             entry=cut.entry,
             exit=cut.exit,
             state_bytes=sum(self.cutter.state_bytes[layers.start : layers.stop]),
             family=self.cutter.family,
         )
         return span_file, lease
+
+
+def _add_head(file: SpanFile, plan: HeadPlan, leases: ExitStack, progress: Progress | None) -> SpanFile:
+    """Add a draft head to the last span. A head's own file is cached like a span of one layer, and leased in `leases`."""
+    head = plan.file
+    if plan.own is not None:
+        directory = span_files.root() / f"{head.kind}-{file.vocab_size}"
+        path, lease = span_files.provide(directory, range(1), *plan.own, progress or (lambda loaded, total: None))
+        leases.callback(lease.close)
+        head = replace(head, path=path)
+    weight_bytes, position_bytes = file.weight_bytes + plan.own_bytes, file.position_bytes + head.position_bytes
+    return replace(file, head=head, weight_bytes=weight_bytes, position_bytes=position_bytes)

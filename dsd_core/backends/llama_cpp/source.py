@@ -14,7 +14,7 @@ from dsd_core.hub.names import SHORT_NAMES, HubName, expand_short_name
 from dsd_core.hub.repository import Directory
 from dsd_core.hub.suggestions import suggest_name
 
-__all__ = ["GgufModel", "find"]
+__all__ = ["GgufModel", "find", "find_files"]
 
 
 def find(name: str) -> GgufModel | None:
@@ -29,7 +29,7 @@ def find(name: str) -> GgufModel | None:
     Raises ModelNotFound, InvalidWeights or UnsupportedModel.
     """
     try:
-        files, commit = _files(expand_short_name(name))
+        files, commit = find_files(expand_short_name(name))
     except ModelNotFound as error:
         if name not in SHORT_NAMES:
             raise
@@ -38,7 +38,7 @@ def find(name: str) -> GgufModel | None:
     return GgufModel.of(name, Weights.of(files), commit) if files else None
 
 
-def _files(name: str) -> tuple[Sequence[StoredFile], str]:
+def find_files(name: str) -> tuple[Sequence[StoredFile], str]:
     """Return all parts of the model's file, none if it is not a GGUF model, and their hub commit if they have one."""
     path = _path(name)
     if path is not None and path.is_file():

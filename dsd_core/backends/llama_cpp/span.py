@@ -22,6 +22,8 @@ from dsd_core.backends.llama_cpp.branches import Row, SessionTree
 from dsd_core.backends.llama_cpp.context import COPY, REMOVE, swap_block_tokens
 from dsd_core.backends.llama_cpp.cpu_turns import usable_cores
 from dsd_core.backends.llama_cpp.devices import CPU, choose, devices_in
+from dsd_core.backends.llama_cpp.heads.head import LlamaHead
+from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
 from dsd_core.backends.llama_cpp.messages import Message
 from dsd_core.backends.llama_cpp.process import WORKER_TIMEOUT_SECONDS, WorkerProcess
 from dsd_core.backends.llama_cpp.sequences import Operation, Pass, Remove, SequenceAllocator
@@ -80,6 +82,8 @@ class LlamaSpan:
         self._stored: list[LlamaSessionCache] = []
         """The cached prefixes that are swapped out to the worker's host memory."""
         self._numbers = count()
+        self.draft_head = LlamaHead(file.head, file.hidden_size, self._ask) if getattr(file, "head", None) else None
+        self._taps = BatchTaps(file)
         self._start()
 
     def kv_bytes(self, nodes: int) -> int:
@@ -167,6 +171,7 @@ class LlamaSpan:
         finally:
             for frame in frames:  # left over if the caller stopped iterating
                 self._discard(frame)
+            self._taps.clear()
 
     def use_few_cores(self) -> None:
         self._threads = max(1, min(self._threads, self.weight_bytes // MIN_BYTES_PER_THREAD))
@@ -187,6 +192,8 @@ class LlamaSpan:
             self._empty_cache(cells)
             if self._deterministic:
                 self._ask("check")
+            if self.draft_head:
+                self.draft_head.check()
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
             self._worker.close()
             what, layers = str(error).rpartition("; ")[0], f"{self.layers.start}:{self.layers.stop}"
@@ -213,6 +220,7 @@ class LlamaSpan:
             device=device.name,
             threads=self._threads,
             deterministic=self._deterministic,
+            head=str(file.head.path or file.path) if getattr(file, "head", None) else None,
         )
         self._window: int = loaded.fields["window"]
         self._free_bytes: int | None = loaded.fields["free"]
@@ -230,6 +238,7 @@ class LlamaSpan:
         except (ProtocolError, OutOfCapacity) as error:
             return error
         memory.save_inputs(inputs)
+        self._taps.begin(memory.branches, rows.taps, inputs)
         return SessionFrame(rows, memory, inputs, ends=self.ends)
 
     def _run(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame]) -> None:
@@ -244,7 +253,9 @@ class LlamaSpan:
             np.array([sequence for row in rows for sequence in row.sequences], np.int32),
             np.array(marks, np.int8),
             _inputs_of(rows, frames),
+            taps=self._taps.wanted,
         )
+        self._taps.take(rows, reply.arrays[1:])
         _scatter_output(reply.arrays[0], rows, marks, frames)
 
     def _results(self, frames: deque[SessionFrame | DsdError]) -> list[Output | DsdError]:
@@ -261,7 +272,7 @@ class LlamaSpan:
             self._discard(frame)
             return OutOfCapacity(f"cannot recompute a branch older than {MAX_SAVED_INPUTS} tokens; use fewer branches")
         try:
-            return frame.result()
+            return self._taps.add_to(frame.branches, frame.result())
         except UnsupportedModel as error:
             self._discard(frame)
             self._clean()
@@ -312,7 +323,7 @@ class LlamaSpan:
         self._memories.remove(memory)
         self._stored.append(memory)
         self._sequences.close(memory.branches)
-        memory.swap_out(number, reply.fields["nbytes"])
+        memory.swap_out(number, reply.fields["nbytes"] + (self.draft_head.nbytes(memory) if self.draft_head else 0))
 
     def _swap_in(self, memory: LlamaSessionCache, kept: int, nodes: int) -> SessionTree:
         """Restore the first `kept` tokens of a swapped-out prefix for a session, keeping the copy. Raises OutOfCapacity."""
@@ -364,6 +375,8 @@ class LlamaSpan:
         return free is None or self.kv_bytes(cells + self._reserved) <= free + self.kv_bytes(self._cells)
 
     def _release(self, memory: LlamaSessionCache) -> None:
+        if self.draft_head:
+            self.draft_head.release_unused()
         if memory.stored is not None:
             self._stored.remove(memory)
             with suppress(DsdError):  # a dead worker has freed it too

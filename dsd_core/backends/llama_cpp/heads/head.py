@@ -1,0 +1,116 @@
+"""The parent's handle to a draft head in the worker process (`context.py`)."""
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import count
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.backends.llama_cpp.heads.context import MAX_HEAD_ROWS
+from dsd_core.backends.llama_cpp.heads.taps import from_bfloat16
+from dsd_core.backends.llama_cpp.messages import Message
+from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache
+from dsd_core.decoding.frames import HeadInfo
+from dsd_core.errors import DsdError, UnsupportedModel
+from dsd_core.gguf.draft_heads import MTP, HeadFile
+from dsd_core.model.draft_head import HeadInput
+from dsd_core.model.interface import SessionKvCache
+
+
+@dataclass(slots=True)
+class _Session:
+    id: int
+    positions: list[int] = field(default_factory=list)
+    """The target's position for each of the head's cells. The head numbers its cells without gaps, as llama.cpp requires."""
+    pending: list[HeadInput] = field(default_factory=list)
+    """The inputs after those cells. They wait for a full pass, or for the next draft."""
+    drafted: int = 0
+    """The number of draft steps whose cells follow. The next inputs overwrite them."""
+
+
+class LlamaHead:
+    """An MTP or EAGLE-3 head run by llama.cpp. Implements `DraftHead`."""
+
+    def __init__(self, file: HeadFile, hidden_size: int, ask: Callable[..., Message]) -> None:
+        """`ask` sends a request to the worker that has loaded the head."""
+        self.layers = tuple(sorted(set(file.layers)))
+        self.info = HeadInfo(file.kind, () if file.kind == MTP else self.layers)
+        self._order = [self.layers.index(layer) for layer in file.layers]
+        self._hidden_size = hidden_size
+        self._position_bytes = file.position_bytes
+        self._ask = ask
+        self._sessions: dict[SessionKvCache, _Session] = {}
+        self._ids = count()
+
+    def check(self) -> None:
+        """Draft once, so that a head that llama.cpp cannot run fails at startup. Raises UnsupportedModel or PeerLost."""
+        session = _Session(next(self._ids))
+        states = np.ones((2, len(self._order) * self._hidden_size), np.float32)
+        if self._decode(session, 0, np.zeros(2, np.int32), states, drafts=True) is None:
+            raise UnsupportedModel("llama.cpp cannot run the draft head; choose another, or pass --draft-head off")
+        self._ask("head release", closed=[session.id], idle=[])
+
+    def truncate(self, memory: SessionKvCache, position: int) -> None:
+        if session := self._sessions.get(memory):
+            del session.positions[bisect_left(session.positions, position) :]
+            session.pending = [row for row in session.pending if row.position < position]
+
+    def extend(self, memory: SessionKvCache, inputs: Sequence[HeadInput]) -> None:
+        self.truncate(memory, inputs[0].position)
+        session = self._sessions.get(memory) or self._open(memory)
+        session.pending += inputs
+        while len(session.pending) > MAX_HEAD_ROWS:
+            self._decode_pending(session, drafts=False)
+
+    def logits(self, memory: SessionKvCache, draft: int | None = None) -> NDArray[np.float32] | None:
+        session = self._sessions[memory]
+        if draft is None:
+            return self._decode_pending(session, drafts=True)
+        start = len(session.positions) + session.drafted
+        session.drafted += 1
+        return self._decode(session, start, np.array([draft], np.int32), drafts=True)
+
+    def copy(self, source: SessionKvCache, target: SessionKvCache, length: int) -> None:
+        if (original := self._sessions.get(source)) is None:
+            return
+        session = self._open(target)
+        session.positions, session.pending = list(original.positions), list(original.pending)
+        self.truncate(target, length)
+        if session.positions:
+            self._ask("head copy", source=original.id, session=session.id, length=len(session.positions))
+
+    def release_unused(self) -> None:
+        """Free the cells of closed sessions, and swap out those of cached prefixes, which would slow every pass."""
+        closed = [self._sessions.pop(memory).id for memory in list(self._sessions) if memory.closed]
+        idle = [each.id for memory, each in self._sessions.items() if isinstance(memory, LlamaSessionCache) and memory.is_kept]
+        if closed or idle:
+            with suppress(DsdError):  # a dead worker has freed them too
+                self._ask("head release", closed=closed, idle=idle)
+
+    def nbytes(self, memory: SessionKvCache) -> int:
+        """Return the bytes that the head holds for a session."""
+        session = self._sessions.get(memory)
+        return len(session.positions) * self._position_bytes + sum(len(row.taps) for row in session.pending) if session else 0
+
+    def _open(self, memory: SessionKvCache) -> _Session:
+        self.release_unused()
+        session = self._sessions[memory] = _Session(next(self._ids))
+        return session
+
+    def _decode_pending(self, session: _Session, *, drafts: bool) -> NDArray[np.float32] | None:
+        """Decode as many pending inputs as fit in a pass."""
+        rows, session.pending = session.pending[:MAX_HEAD_ROWS], session.pending[MAX_HEAD_ROWS:]
+        start, session.drafted = len(session.positions), 0
+        session.positions += [row.position for row in rows]
+        tokens = np.array([row.next_token for row in rows], np.int32)
+        tapped = from_bfloat16(b"".join(row.taps for row in rows)).reshape(len(rows), len(self.layers), -1)
+        return self._decode(session, start, tokens, tapped[:, self._order].reshape(len(rows), -1), drafts=drafts)
+
+    def _decode(self, session: _Session, start: int, *arrays: NDArray[np.generic], drafts: bool) -> NDArray[np.float32] | None:
+        reply = self._ask("head decode", *arrays, session=session.id, start=start, drafts=drafts)
+        if not reply.fields["ok"]:
+            session.positions.clear()
+        return reply.arrays[0] if reply.arrays else None

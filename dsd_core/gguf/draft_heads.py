@@ -1,0 +1,144 @@
+"""Recognises the draft heads in GGUF files, and checks them against their target model.
+
+An MTP layer becomes part of the last span's file, wherever it is stored, so it shares the embedding and the LM head. An EAGLE-3
+head is a model of its own.
+"""
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from dsd_core.errors import UnsupportedModel
+from dsd_core.gguf.cuts import DRAFT_LAYERS, Cut, Cutter, Piece, position_bytes
+from dsd_core.gguf.format import decode, encode
+from dsd_core.gguf.hyperparameters import Hyperparameters
+from dsd_core.gguf.weights import Weights
+
+MTP, EAGLE3 = "mtp", "eagle3"
+MTP_ARCHITECTURES = ("qwen35", "qwen35moe", "qwen3next", "glm4moe", "deepseek2", "cohere2moe", "mimo2", "step35")
+"""The architectures whose MTP layer llama.cpp can run behind a span. Each is tested with a tiny model."""
+MTP_SHAPE_KEYS = ("embedding_length", "attention.key_length", "expert_count", "expert_feed_forward_length")
+"""Hyperparameters in which an MTP file must equal its model."""
+MAX_VOCABULARY_DIFFERENCE = 0.01
+"""The fraction of tokens that may differ between a head and its model. Fine-tunes rename reserved tokens."""
+EMBEDDING, TOKENS = "token_embd.weight", "tokenizer.ggml.tokens"
+
+
+@dataclass(frozen=True, slots=True)
+class HeadFile:
+    """What a worker needs to load a head beside the last span."""
+
+    kind: str
+    layers: tuple[int, ...]
+    """The layers whose inputs it reads, in its own order. The model's layer count stands for the final hidden state."""
+    position_bytes: int
+    """Its KV cache bytes per token."""
+    path: Path | None = None
+    """Its own file, or None if it is part of the span's."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeadPlan:
+    """A validated head, with the weights and the cutter from which the last span is built when it has that head."""
+
+    file: HeadFile
+    weights: Weights
+    cutter: Cutter
+    own: tuple[Cut, Weights] | None = None
+    """The plan and the source of the head's own file, if it needs one."""
+
+    @property
+    def own_bytes(self) -> int:
+        return self.own[0].weight_bytes if self.own else 0
+
+
+def has_mtp_layer(weights: Weights, num_layers: int) -> bool:
+    return f"blk.{num_layers}.nextn.eh_proj.weight" in weights.places
+
+
+def plan_head(head: Weights, target: Weights, cutter: Cutter) -> HeadPlan:
+    """Validate a head, which may be the target's own file. Raises UnsupportedModel or InvalidWeights."""
+    model = Hyperparameters.of(head.header, str(head.file))
+    if model.architecture == EAGLE3:
+        plan = _plan_eagle3(model, head, target, cutter)
+    elif has_mtp_layer(head, model.num_layers):
+        plan = _plan_mtp(model, head, target, cutter)
+    else:
+        raise UnsupportedModel(f"{head.file} is neither an MTP nor an EAGLE-3 head; name one of those with --draft-head")
+    if head is not target:
+        _require_same_vocabulary(model, head, target)
+    return plan
+
+
+def _plan_mtp(model: Hyperparameters, head: Weights, target: Weights, cutter: Cutter) -> HeadPlan:
+    base, layer = cutter.model, cutter.num_layers
+    if (model.architecture, model.num_layers) != (base.architecture, layer):
+        raise _mismatch(head, "model", f"{model.architecture[:100]} with {model.num_layers} layers")
+    for key in MTP_SHAPE_KEYS:
+        if model.stored.get(model.key(key)) != base.stored.get(base.key(key)):
+            raise _mismatch(head, "model", f"its {key} differs")
+    if model.architecture not in MTP_ARCHITECTURES:
+        raise UnsupportedModel(f"the MTP layer of {model.architecture} models is not supported; pass --draft-head off")
+    places = {name: place for name, place in target.places.items() if not name.startswith(f"blk.{layer}.")}
+    places |= {name: place for name, place in head.places.items() if name.startswith(f"blk.{layer}.")}
+    weights = replace(target, places=places)
+    with_head = cutter.for_head(_with_draft_layers(base, model), weights.tensors, draft_layers=1)
+    return HeadPlan(HeadFile(MTP, (layer,), with_head.position_bytes[layer]), weights, with_head)
+
+
+def _with_draft_layers(base: Hyperparameters, head: Hyperparameters) -> Hyperparameters:
+    """Extend a model's hyperparameters by those of a head's layers. The values for its own layers never change."""
+    changes = {name: head.values[name] for name in ("block_count", DRAFT_LAYERS) if name in head.values}
+    for name, value in head.values.items():
+        own = base.values.get(name)
+        if isinstance(value, np.ndarray) and isinstance(own, np.ndarray) and len(own) < len(value) == head.stored_layers:
+            changes[name] = np.concatenate((own, value[len(own) :].astype(own.dtype)))
+    stored = {base.key(name): encode(value) for name, value in changes.items()}
+    return replace(base, values={**base.values, **changes}, stored={**base.stored, **stored})
+
+
+def _plan_eagle3(model: Hyperparameters, head: Weights, target: Weights, cutter: Cutter) -> HeadPlan:
+    layers = model.values.get("target_layers")
+    if not isinstance(layers, np.ndarray) or layers.dtype.kind not in "iu" or len(layers) != 3 or model.stored_layers != 1:
+        raise UnsupportedModel(f"{head.file} is not an EAGLE-3 head of one layer with three target_layers; choose another")
+    if (width := model.number("target_hidden_size")) != cutter.hidden_size:
+        raise _mismatch(head, "model", f"hidden size {width}, not {cutter.hidden_size}")
+    if not 0 < layers.min() <= layers.max() < cutter.num_layers:
+        raise _mismatch(head, "model", f"it reads layers {layers.tolist()}, and 1 to {cutter.num_layers - 1} can be tapped")
+    # The head takes the target's vocabulary size, which may be padded, so that both index logits alike.
+    own = {
+        "general.architecture": encode(EAGLE3),
+        "tokenizer.ggml.model": encode("none"),
+        model.key("vocab_size"): encode(_vocab_size(target)),
+    }
+    pieces = {name: Piece(tensor.type, tensor.shape, name) for name, tensor in head.tensors.items()}
+    with_head = cutter if EMBEDDING in pieces else cutter.for_head(cutter.model, cutter.tensors, draft_layers=0)
+    file = HeadFile(EAGLE3, tuple(layers.tolist()), int(position_bytes(model, None)[0]))
+    return HeadPlan(file, target, with_head, (Cut({**model.stored, **own}, pieces, "", ""), head))
+
+
+def _require_same_vocabulary(model: Hyperparameters, head: Weights, target: Weights) -> None:
+    ours, theirs, expected = _tokens(head), _tokens(target), _vocab_size(target)
+    tolerance = MAX_VOCABULARY_DIFFERENCE * expected
+    if EMBEDDING in head.places and _vocab_size(head) < expected:  # llama.cpp would abort on a token beyond it
+        raise _mismatch(head, "vocabulary", f"{_vocab_size(head)} tokens, not {expected}")
+    if abs((size := len(ours) or model.number("vocab_size", expected)) - expected) > tolerance:
+        raise _mismatch(head, "vocabulary", f"{size} tokens, not {expected}")
+    if (differing := sum(one != other for one, other in zip(ours, theirs, strict=False))) > tolerance:
+        raise _mismatch(head, "vocabulary", f"{differing} tokens differ")
+
+
+def _vocab_size(weights: Weights) -> int:
+    return weights.places[EMBEDDING].tensor.shape[-1]
+
+
+def _tokens(weights: Weights) -> list[str]:
+    """Return the tokens of a file's vocabulary, or none if it has no tokenizer."""
+    place = weights.header.places.get(TOKENS)
+    tokens = decode(weights.file.beginning(place.stop)[place.start :]) if place else []
+    return tokens if isinstance(tokens, list) else []
+
+
+def _mismatch(head: Weights, what: str, detail: str) -> UnsupportedModel:
+    return UnsupportedModel(f"{head.file} is a draft head for another {what} ({detail}); use one that was trained for this one")

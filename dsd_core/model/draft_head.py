@@ -1,0 +1,57 @@
+"""The backend-independent interface of a trained draft head, such as MTP or EAGLE-3."""
+
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.decoding.frames import HeadInfo
+from dsd_core.model.interface import SessionKvCache, Span
+
+
+class HeadInput(NamedTuple):
+    """One row of a head's input: the target's tapped hidden states at `position`, and the token that follows."""
+
+    position: int
+    taps: bytes
+    next_token: int
+
+
+class DraftHead(Protocol):
+    """A head beside the last span, used on that span's thread.
+
+    It has a KV cache for each of the span's, which lives as long and holds a single sequence. Positions may be left out.
+    """
+
+    @property
+    def info(self) -> HeadInfo: ...
+
+    @property
+    def layers(self) -> tuple[int, ...]:
+        """The layers to tap for it, in increasing order. The model's layer count stands for the final hidden state."""
+
+    def truncate(self, memory: SessionKvCache, position: int) -> None:
+        """Discard a session's inputs from `position` on."""
+
+    def extend(self, memory: SessionKvCache, inputs: Sequence[HeadInput]) -> None:
+        """Add inputs with increasing positions, replacing any from the first of them on."""
+
+    def logits(self, memory: SessionKvCache, draft: int | None = None) -> NDArray[np.float32] | None:
+        """Return the logits [vocab_size] after the input just added, or after a `draft` chosen from the previous logits.
+
+        Tokens outside the head's vocabulary get -inf. Returns None if the head has no memory or its values overflow.
+        """
+
+    def copy(self, source: SessionKvCache, target: SessionKvCache, length: int) -> None:
+        """Start a new session with another's inputs for the first `length` positions."""
+
+
+def head_of(span: Span) -> DraftHead | None:
+    """Return a span's draft head. Backends without heads need not define the attribute."""
+    return getattr(span, "draft_head", None)
+
+
+def passes_taps(span: Span) -> bool:
+    """Return whether a span's backend implements `TreeRows.taps`, as every backend with draft heads does."""
+    return hasattr(span, "draft_head")

@@ -1,0 +1,53 @@
+"""Whether a node loads a draft head with its span. A named head must work; an automatic one is left out if it does not."""
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+
+from dsd_core.backends.llama_cpp.heads.source import find_head
+from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.errors import DsdError, InvalidSpan, OutOfCapacity, UsageError
+from dsd_core.model.interface import Span
+from dsd_node.membership.serving_plan import SESSION_POSITIONS, ServingPlan
+
+log = logging.getLogger(__name__)
+
+AUTO, OFF = "auto", "off"
+
+
+def load_with_head(load: Callable[[ServingPlan, range], Span], plan: ServingPlan, layers: range, name: str) -> Span:
+    """Load a span and, if it is the model's last, the head that --draft-head selects. Runs in a thread."""
+    ends = layers.stop == plan.all_layers.stop
+    if name not in (AUTO, OFF):
+        if ends:
+            return load(_with_head(plan, layers, name) or plan, layers)
+        log.warning("--draft-head is unused, because only the stage with the model's last layer runs a head")
+    elif name == AUTO and ends:
+        try:
+            if with_head := _with_head(plan, layers, None):
+                return load(with_head, layers)
+        except InvalidSpan:
+            raise
+        except DsdError as error:
+            log.warning("serving without the draft head: %s", error)
+    return load(plan, layers)
+
+
+def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPlan | None:
+    """Return the plan with the head `name`, or without a name the model's own. Return None if the model has none."""
+    source, runtime = plan.source, plan.runtime
+    if not isinstance(source, GgufModel) or not isinstance(runtime, GgufRuntime):
+        if name is not None:
+            raise UsageError(f"draft heads need a GGUF model, and {source.name} is not one; leave --draft-head out")
+        return None
+    runtime.cutter.require(layers)
+    if (head := find_head(name, source, runtime.cutter)) is None:
+        return None
+    # Placement ignores heads, so that one never costs the swarm a layer. A head may take the KV cache of all sessions but one.
+    positions = min(source.shape.max_positions, SESSION_POSITIONS)
+    added = head.cutter.cut(layers).weight_bytes - runtime.cutter.cut(layers).weight_bytes + head.own_bytes
+    missing = runtime.size(positions).span_bytes(layers) + added + head.file.position_bytes * positions - plan.memory
+    if missing > 0:
+        raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory; serve fewer layers, or raise --memory")
+    return replace(plan, runtime=runtime.with_head(head))

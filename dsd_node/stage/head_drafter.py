@@ -1,0 +1,156 @@
+"""Drafting with the last stage's head for one session.
+
+After each frame, the stage follows its own choices down from `keep`. The head reads the new part of that path, and drafts after
+the last choice. The path is only a prediction of what the client commits: if `keep` takes another, the head is rewound.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.decoding.choice.coupling import indices_of_best, scores
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.drafting.belief import Sharpness
+from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES, Frame, HeadDrafts, Verdict
+from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
+from dsd_core.errors import UsageError
+from dsd_core.grammar.matcher import Matcher
+from dsd_core.model.draft_head import DraftHead, HeadInput
+from dsd_core.model.interface import SessionKvCache, TreeRows
+from dsd_core.wire.hidden import HiddenStates
+
+MIN_JOINT_CONFIDENCE = 0.05
+"""Drafting stops once the probability that all steps so far are accepted falls below this."""
+SHORTLIST = 128
+"""The number of a head's likeliest tokens that are ranked. Sampling from a whole vocabulary can take longer than the head."""
+MAX_TAPPED_ROWS = 1024
+"""The maximum number of tree tokens whose taps are kept. A well-behaved client has far fewer uncommitted ones."""
+
+Step = tuple[tuple[TokenId, float], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class _Row:
+    """A computed tree token with its taps."""
+
+    id: TreeTokenId
+    parent: TreeTokenId
+    token: TokenId
+    position: int
+    taps: bytes
+    choice: TokenId | None
+
+
+class HeadDrafter:
+    """Feeds one session's tokens to the head, and ranks its drafts by the session's rule. Used on the compute thread."""
+
+    def __init__(self, head: DraftHead, memory: SessionKvCache, rule: ChoiceRule, matcher: Matcher | None) -> None:
+        self._head = head
+        self._memory = memory
+        self._rule = rule
+        self._matcher = matcher
+        self._rows: dict[int, _Row] = {}
+        """The latest `keep` and its descendants, by id."""
+        self._fed: set[tuple[TreeTokenId, TokenId]] = set()
+        """The latest path that the head was given, as pairs of tree token and next token."""
+
+    def advance(
+        self,
+        frame: Frame,
+        rows: TreeRows,
+        taps: HiddenStates | None,
+        verdicts: Sequence[Verdict],
+        histories: Sequence[NDArray[np.int64]],
+    ) -> HeadDrafts | None:
+        """Process a computed frame, and return its drafts, or None if it has no taps. `histories` has one entry per verdict."""
+        if taps is None or len(self._rows) > MAX_TAPPED_ROWS:
+            self._rows.clear()
+            self._head.truncate(self._memory, int(rows.positions.min()))
+            return None
+        self._store(frame, rows, taps, verdicts)
+        last = self._feed(self._take_path(frame.keep))
+        for verdict, history in zip(verdicts, histories, strict=True):
+            if last is not None and verdict.node == last.id:
+                steps = self._draft(np.append(history, verdict.choice), last.position + 2, frame.head_depth or 0)
+                return HeadDrafts(last.id, tuple(steps), 0.0)
+        return HeadDrafts(ROOT, (), 0.0)
+
+    def _store(self, frame: Frame, rows: TreeRows, taps: HiddenStates, verdicts: Sequence[Verdict]) -> None:
+        for freed in rows.freed:
+            self._rows.pop(freed, None)
+        choices = {verdict.node: verdict.choice for verdict in verdicts}
+        nbytes = len(taps.data) // taps.rows
+        for index, (node, position) in enumerate(zip(frame.nodes, rows.positions.tolist(), strict=True)):
+            own = taps.data[index * nbytes : (index + 1) * nbytes]
+            self._rows[node.id] = _Row(node.id, node.parent, node.token, position, own, choices.get(node.id))
+
+    def _take_path(self, keep: TreeTokenId) -> list[_Row]:
+        """Return the stored path to `keep`, continued along the target's choices. The rows above `keep` are dropped."""
+        if keep not in self._rows:
+            return []
+        path = [self._rows[keep]]
+        while parent := self._rows.pop(path[-1].parent, None):
+            path.append(parent)
+        path.reverse()
+        for row in self._rows.values():  # parents precede their children
+            if row.parent == path[-1].id and row.token == path[-1].choice:
+                path.append(row)
+        return path
+
+    def _feed(self, path: Sequence[_Row]) -> _Row | None:
+        """Give the head the part of `path` that it lacks, and return the last row of that part, if any."""
+        following = [*(row.token for row in path[1:]), *(row.choice for row in path[-1:])]
+        pairs = [(row, token) for row, token in zip(path, following, strict=True) if token is not None]
+        new = [(row, token) for row, token in pairs if (row.id, token) not in self._fed]
+        self._fed = {(row.id, token) for row, token in pairs}
+        if not new:
+            return None
+        self._head.extend(self._memory, [HeadInput(row.position, row.taps, token) for row, token in new])
+        return new[-1][0]
+
+    def _draft(self, history: NDArray[np.int64], start: int, depth: int) -> Iterator[Step]:
+        """Yield the candidates for up to `depth` positions from `start` on. `history` is complete if the rule needs it."""
+        draft, joint = None, 1.0
+        for position in range(start, start + depth):
+            logits = self._head.logits(self._memory, draft)
+            if logits is None or not (step := self._rank(logits, history, position)):
+                return
+            yield step
+            draft, confidence = step[0]
+            history, joint = np.append(history, draft), joint * confidence
+            if joint < MIN_JOINT_CONFIDENCE:
+                return
+
+    def _rank(self, logits: NDArray[np.float32], history: NDArray[np.int64], position: int) -> Step:
+        """Return the best candidates under the target's own penalties, grammar and noise. There may be none."""
+        rule, shortlist = self._rule, self._shortlist(logits, history)
+        if not shortlist.size:
+            return ()
+        perturbed = scores(
+            logits,
+            history,
+            rule.params,
+            position=position,
+            choice_index=rule.choice_index,
+            answer_at=rule.answer_at,
+            allowed=shortlist,
+            normalised=False,
+        )
+        if not np.isfinite(perturbed.scores.max()):  # a logit bias bans them all
+            return ()
+        belief = Sharpness().believe(perturbed, rule.params.temperature)
+        return tuple((drafted.token, drafted.confidence) for drafted in belief.candidates(MAX_HEAD_CANDIDATES))
+
+    def _shortlist(self, logits: NDArray[np.float32], history: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the ascending ids of the likeliest tokens that the head knows and the grammar allows."""
+        if self._matcher is None or len(history) < self._rule.answer_at:
+            best = indices_of_best(logits, SHORTLIST)
+        else:
+            try:
+                allowed = self._matcher.allowed(history[self._rule.answer_at :])
+            except UsageError:  # The grammar may fail the request only where the target goes.
+                allowed = None
+            best = history[:0] if allowed is None else allowed[indices_of_best(logits[allowed], SHORTLIST)]
+        return np.sort(best[logits[best] > -np.inf])

@@ -1,0 +1,54 @@
+"""A session's use of the draft head on any stage: which frames are tapped, and the taps that arrive with them."""
+
+from dataclasses import dataclass, replace
+
+from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame
+from dsd_core.model.draft_head import head_of, passes_taps
+from dsd_core.model.interface import Span, Taps
+from dsd_core.network.channels import MAX_MESSAGE_BYTES
+from dsd_core.wire.codec import MAX_FRAME_ROWS
+from dsd_core.wire.heads import TAP_DTYPE, tap_bytes, tap_layers_from_wire
+from dsd_core.wire.hidden import hidden_from_wire
+from dsd_core.wire.v1 import stage_pb2
+
+FRAME_OVERHEAD_BYTES = 1 << 16
+"""An upper bound on the bytes of a frame besides its tensors."""
+
+
+@dataclass(frozen=True, slots=True)
+class SessionTaps:
+    """The default depth of a session's frames, and the layers that are tapped for them. By default it uses no head."""
+
+    depth: int = 0
+    layers: tuple[int, ...] = ()
+
+    @classmethod
+    def of(cls, request: stage_pb2.OpenSessionRequest, span: Span, num_layers: int) -> "SessionTaps":
+        """Read a new session's settings. A request for a head that this stage lacks is ignored. Raises ProtocolError."""
+        layers = tap_layers_from_wire(request.taps, num_layers=num_layers)
+        if not span.ends:
+            return cls(request.head_depth, layers if passes_taps(span) else ())
+        head = head_of(span)
+        return cls(request.head_depth, head.layers) if head and head.info.taps == layers else cls()
+
+    def read(self, frame: Frame, message: stage_pb2.Frame, span: Span) -> tuple[Frame, Taps | None]:
+        """Return the frame with its depth resolved, and its taps unless it is not tapped. Raises ProtocolError."""
+        if not self.depth or not self.layers or frame.head_depth == 0:
+            return frame, None
+        frame = replace(frame, head_depth=min(frame.head_depth or self.depth, MAX_HEAD_DEPTH))
+        width = span.hidden_size * sum(layer < span.layers.start for layer in self.layers)
+        if not width:
+            return frame, Taps(self.layers)
+        if not message.HasField("taps"):  # an older stage has dropped them
+            return frame, None
+        return frame, Taps(self.layers, hidden_from_wire(message.taps, rows=len(frame.nodes), width=width, dtype=TAP_DTYPE))
+
+    def max_rows(self, span: Span) -> int:
+        """Return the most rows whose hidden states and taps fit in one message to the next stage."""
+        added = 0 if span.ends else tap_bytes(self.layers, end_layer=span.layers.stop, hidden_size=span.hidden_size)
+        if not added:
+            return MAX_FRAME_ROWS
+        return (MAX_MESSAGE_BYTES - FRAME_OVERHEAD_BYTES) // (span.hidden_size * span.states.itemsize + added)
+
+
+NO_TAPS = SessionTaps()

@@ -120,6 +120,7 @@ def start(
     device: str,
     dtype: str,
     deterministic: bool,
+    draft_head: str,
     metrics: str | None,
     as_json: bool,
 ) -> None:
@@ -164,6 +165,7 @@ def start(
         relay=RelayConfig(None if relay_nodes is None else parse_nodes(relay_nodes), relay_bandwidth, relay_port),
         metrics=watched,
         deterministic=deterministic,
+        draft_head=draft_head,
     )
     command.run(serve(node))
 

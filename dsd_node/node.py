@@ -23,6 +23,7 @@ from dsd_core.backends.llama_cpp.process import SPIN_ALONE, SPIN_SHARED, SPIN_VA
 from dsd_core.errors import InvalidSpan, NoPeers
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
+from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import Model, Span
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
@@ -33,6 +34,7 @@ from dsd_core.pipelines.needs import wanted_model
 from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.v1 import drafter_pb2_grpc, peer_pb2_grpc, stage_pb2_grpc
 from dsd_node.directory_lock import DirectoryLock
+from dsd_node.draft_head import OFF, load_with_head
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.listening import addresses_of, bind
 from dsd_node.membership.layer_choice import wait_for_rebalance
@@ -107,7 +109,9 @@ class Node:
         async with AsyncExitStack() as cleanup:
             await self._listen(lock, cleanup)
             plan, layers = await self._choose()
-            loaded = await self._start_services(plan, await asyncio.to_thread(load, plan, layers), cleanup)
+            head = self._config.draft_head if self._config.role is Role.TARGET else OFF
+            span = await asyncio.to_thread(load_with_head, load, plan, layers, head)
+            loaded = await self._start_services(plan, span, cleanup)
             return await self._serve(loaded)
 
     # -- listen --------------------------------------------------------------------------------------------------------
@@ -298,6 +302,8 @@ def _print_ready(
         what = "drafting with" if config.role is Role.DRAFTER else f"layers {layers[0]}:{layers[1]} of"
         quantisation = f" ({source.shape.quantisation})" if source.shape.quantisation else ""
         print(f"ready: {what} {source.name}{quantisation} on {address}", file=sys.stderr)
+        if head := head_of(span):
+            print(f"drafting with its {head.info.kind} head", file=sys.stderr)
         print(f"join with --join {token}", file=sys.stderr, flush=True)
 
 

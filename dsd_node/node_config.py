@@ -57,6 +57,8 @@ class NodeConfig:
     recommend_drafter: str | None = None
     """The hub model that clients should draft with; None passes on the swarm's recommendation, and "none" withdraws it."""
     relay: RelayConfig = field(default_factory=RelayConfig)
+    draft_head: str = "auto"
+    """The last stage's draft head: a GGUF file or hub name, "auto" for the model's own MTP layer if it has one, or "off"."""
 
     def __post_init__(self) -> None:
         if self.recommend_drafter and self.recommend_drafter != WITHDRAWN:

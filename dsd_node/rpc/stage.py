@@ -16,6 +16,7 @@ from dsd_core.grammar.grammars import Grammars
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.membership.record import State
+from dsd_core.model.draft_head import head_of, passes_taps
 from dsd_core.model.host_memory import trim_heap
 from dsd_core.model.interface import Model, SessionKvCache, Span
 from dsd_core.network.cpu_tag import cpu_tag
@@ -26,6 +27,7 @@ from dsd_core.tasks import first_of
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.codec import caller_tag_from_wire, prefix_from_wire, rule_from_wire, session_id_from_wire
 from dsd_core.wire.costs import costs_to_wire
+from dsd_core.wire.heads import head_info_to_wire
 from dsd_core.wire.hidden import dtype_to_wire
 from dsd_core.wire.records import MAX_ADDRESSES, MAX_RELAYS
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
@@ -38,6 +40,7 @@ from dsd_node.stage.kv_allocator import KvAllocator, KvClaim, KvRequest
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session import ServedSession, session_ended
+from dsd_node.stage.session_taps import SessionTaps
 
 log = logging.getLogger(__name__)
 
@@ -115,12 +118,15 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             accepts_prunes=True,
             dials_relays=True,
             shares_prefixes=self._memories.kept.seconds > 0,
+            head=head_info_to_wire(head.info) if (head := head_of(span)) else None,
+            passes_taps=passes_taps(span),
         )
 
     async def OpenSession(self, request: stage_pb2.OpenSessionRequest, context: Context) -> stage_pb2.OpenSessionResponse:
         owner = self._transport.caller(context)
         session_id = session_id_from_wire(request.session_id)
         rule = self._rule(request)
+        taps = SessionTaps.of(request, self._scheduler.span, self._source.shape.num_layers)
         upstream = _peer(request.upstream_peer) if request.upstream_peer else owner
         next_stage = _next_stage(request)
         wanted = self._kv_request(owner, request)
@@ -143,6 +149,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             most=wanted.max_tokens,
             grow=partial(self._memories.grow, claim, memory) if wanted.max_tokens else None,
             reports_prefill=request.reports_prefill,
+            taps=taps,
         )
         self._early_streams.notify_opened(session_id)
         await asyncio.sleep(0)  # A stream that has waited for this goes first.

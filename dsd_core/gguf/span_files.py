@@ -1,8 +1,9 @@
-"""The disk cache of span files, shared by local nodes: built once, verified at each start, and evicted when stale.
+"""The disk cache of span files, shared by local nodes: built once, verified after any change, and evicted when stale.
 
     HF_HOME/dsd/spans/MANIFEST-SOURCE/10-20.gguf              layers 10:20, as llama.cpp loads them
                                       10-20.gguf.incomplete   the file under construction; resumed after an interruption
-                                      10-20.sums              SHA-256 and name of each completely written tensor
+                                      10-20.sums              SHA-256 and name of each completely written tensor, and then
+                                                              the stamp with which the file was last known to be intact
                                       10-20.lock              exclusive lock for building, verifying or deleting it
                                       10-20.served            shared lock of the processes that serve it
 
@@ -16,18 +17,20 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
 from huggingface_hub import constants
 
-from dsd_core.errors import DsdError, StorageFull
+from dsd_core.errors import DsdError, InvalidWeights, StorageFull
 from dsd_core.gguf.cuts import Cut
-from dsd_core.gguf.format import lay_out
+from dsd_core.gguf.format import lay_out, read_header
 from dsd_core.gguf.lease import Lease
-from dsd_core.gguf.weights import Weights
+from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.weights import Place, Weights
+from dsd_core.hub.file_stamp import STAMP_RESOLUTION_SECONDS, file_stamp
 
 IDLE_SECONDS = 24 * 3600.0
 """Seconds for which an unused span file stays cached, so that a restarted node need not download it again."""
@@ -98,6 +101,23 @@ def _storage_full(path: Path, why: str) -> DsdError:
     )
 
 
+def _checksums_in(sums: Path) -> dict[str, str]:
+    lines = map(_SUM.fullmatch, sums.read_text("utf-8", errors="replace").splitlines())
+    return {line[2]: line[1] for line in lines if line}
+
+
+def _cached_tensors(directory: Path) -> Iterator[tuple[str, tuple[Place, str]]]:
+    """Yield the layer tensors of a model's finished span files: the name in the full model, the place and the checksum."""
+    for path in directory.glob("*.gguf"):
+        with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
+            file, first = LocalFile.open(path), int(path.stem.partition("-")[0])
+            checksums = _checksums_in(path.with_suffix(".sums"))
+            for name, tensor in read_header(file).tensors.items():
+                if name.startswith("blk.") and name in checksums:
+                    _, layer, rest = name.split(".", 2)
+                    yield f"blk.{first + int(layer)}.{rest}", (Place(file, tensor), checksums[name])
+
+
 class _SpanBuilder:
     """Builds, resumes or repairs one span file, reusing the tensors on disk whose checksums match."""
 
@@ -111,6 +131,18 @@ class _SpanBuilder:
         self._loaded = 0
 
     def finish(self) -> None:
+        if self._path.exists() and self._sums.exists() and self._sums.read_bytes().endswith(self._stamp_line()):
+            return self._report_progress(self._total)
+        self._build()
+        with self._sums.open("ab") as sums:
+            sums.write(self._stamp_line())
+
+    def _stamp_line(self) -> bytes:
+        """Return the line that vouches for the file in its present state, as the span that is wanted."""
+        wanted = hashlib.sha256(self._layout.header + repr(self._sources).encode()).hexdigest()
+        return f"# intact {wanted} {file_stamp(self._path)}\n".encode()
+
+    def _build(self) -> None:
         verified = self._verified_tensors()
         exists = self._path.exists()
         if exists and len(verified) == len(self._sources):
@@ -127,6 +159,8 @@ class _SpanBuilder:
             raise
         finally:
             self._weights.close()
+        earlier = time.time() - STAMP_RESOLUTION_SECONDS  # so that even an immediate write changes the stamp
+        os.utime(self._incomplete, (earlier, earlier))
         os.replace(self._incomplete, self._path)
 
     def _verified_tensors(self) -> dict[str, str]:
@@ -137,8 +171,7 @@ class _SpanBuilder:
         with path.open("rb") as file:
             if file.read(len(self._layout.header)) != self._layout.header or path.stat().st_size != self._layout.nbytes:
                 return {}
-            lines = map(_SUM.fullmatch, self._sums.read_text("utf-8", errors="replace").splitlines())
-            sums = {line[2]: line[1] for line in lines if line and line[2] in self._sources}
+            sums = {name: checksum for name, checksum in _checksums_in(self._sums).items() if name in self._sources}
             return {name: checksum for name, checksum in sums.items() if self._verify(file, name, checksum)}
 
     def _verify(self, file: BinaryIO, name: str, checksum: str) -> bool:
@@ -160,6 +193,7 @@ class _SpanBuilder:
 
     def _write(self, verified: Mapping[str, str]) -> None:
         """Write the missing tensors. Each checksum is recorded at once, so that an interrupted build can resume."""
+        cached = dict(_cached_tensors(self._path.parent))
         if not verified:
             self._incomplete.unlink(missing_ok=True)  # not truncated, since another process may have it mapped
         with self._incomplete.open("r+b" if verified else "w+b") as file, self._sums.open("w", encoding="utf-8") as sums:
@@ -167,15 +201,26 @@ class _SpanBuilder:
             file.truncate(self._layout.nbytes)  # unwritten ranges stay sparse
             file.write(self._layout.header)
             for name in (name for name in self._sources if name not in verified):
-                checksum = self._copy(file, name)
+                checksum = self._fill(file, name, cached.get(self._sources[name]))
                 file.flush()
                 sums.write(f"{checksum}  {name}\n")
                 sums.flush()
+            os.fsync(file.fileno())  # or after a power cut the stamp could vouch for data that never reached the disk
 
-    def _copy(self, file: BinaryIO, name: str) -> str:
+    def _fill(self, file: BinaryIO, name: str, cached: tuple[Place, str] | None) -> str:
+        """Write a tensor and return its checksum. An intact copy in another span saves the download or conversion."""
+        if cached is not None and cached[0].tensor.nbytes == self._layout.tensors[name].nbytes:
+            (place, checksum), loaded = cached, self._loaded
+            with suppress(InvalidWeights):  # evicted meanwhile
+                if self._copy(file, name, place.pieces()) == checksum:
+                    return checksum
+            self._loaded = loaded
+        return self._copy(file, name, self._weights.pieces(self._sources[name]))
+
+    def _copy(self, file: BinaryIO, name: str, pieces: Iterable[bytes]) -> str:
         checksum = hashlib.sha256()
         file.seek(self._layout.tensors[name].start)
-        for piece in self._weights.pieces(self._sources[name]):
+        for piece in pieces:
             file.write(piece)
             checksum.update(piece)
             self._report_progress(len(piece))

@@ -23,6 +23,10 @@ class Place(NamedTuple):
     file: StoredFile
     tensor: StoredTensor
 
+    def pieces(self) -> Iterator[bytes]:
+        for start in range(0, self.tensor.nbytes, PIECE_BYTES):
+            yield self.file.read(self.tensor.start + start, min(PIECE_BYTES, self.tensor.nbytes - start))
+
 
 @dataclass(frozen=True, slots=True)
 class Weights:
@@ -56,9 +60,7 @@ class Weights:
 
     def pieces(self, name: str) -> Iterator[bytes]:
         """Yield a tensor's data in chunks of at most PIECE_BYTES."""
-        file, tensor = self.places[name]
-        for start in range(0, tensor.nbytes, PIECE_BYTES):
-            yield file.read(tensor.start + start, min(PIECE_BYTES, tensor.nbytes - start))
+        return self.places[name].pieces()
 
     def sample(self, name: str, count: int) -> bytes:
         """Return up to `count` leading bytes of a tensor."""

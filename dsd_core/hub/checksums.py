@@ -3,13 +3,20 @@
 import hashlib
 import os
 import re
+import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
+from huggingface_hub import constants
+
 from dsd_core.errors import InvalidWeights
+from dsd_core.hub.file_stamp import STAMP_RESOLUTION_SECONDS, file_stamp
 from dsd_core.written_text import detect_encoding
 
 CHECKSUMS = "SHA256SUMS"
+MIN_REMEMBERED_BYTES = 64 << 20
+"""Smaller files are hashed in a fraction of a second, and so at every start."""
 _LINE = re.compile(r"[ \t]*(?P<escaped>\\?)(?P<sum>[0-9a-fA-F]{64})[ \t][ *]?(?P<name>.+)", re.DOTALL)
 _TAGGED_LINE = re.compile(
     r"[ \t]*(?P<escaped>\\?)SHA256 ?\((?P<name>.+)\)[ \t]*=[ \t]*(?P<sum>[0-9a-fA-F]{64})[ \t]*", re.DOTALL
@@ -71,13 +78,26 @@ def blob_checksum(path: Path) -> str | None:
 
 
 def require_intact(path: Path, expected: str) -> None:
-    """Raise InvalidWeights, naming the file and both hashes, unless its SHA-256 is `expected`."""
+    """Raise InvalidWeights, naming the file and both hashes, unless its SHA-256 is `expected`.
+
+    A large file that passes leaves its stamp in HF_HOME/dsd/verified, and is not read again until the stamp changes.
+    """
+    record = Path(constants.HF_HOME, "dsd", "verified", hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest())
+    intact = f"{expected} {file_stamp(path)}".encode()
+    with suppress(OSError):
+        if record.read_bytes() == intact:
+            return
     try:
+        status, started = path.stat(), time.time()
         found = _sha256(path)
     except OSError as error:
         raise InvalidWeights(f"cannot read {path}: {error.strerror or error}; check the file") from error
     if found != expected:
         raise InvalidWeights(f"{path} is damaged: its SHA-256 is {found}, and should be {expected}; download it again")
+    if status.st_size >= MIN_REMEMBERED_BYTES and started - status.st_mtime > STAMP_RESOLUTION_SECONDS:
+        with suppress(OSError):  # the cache may be read-only
+            record.parent.mkdir(parents=True, exist_ok=True)
+            record.write_bytes(intact)
 
 
 def _sha256(path: Path) -> str:

@@ -4,6 +4,9 @@ from pathlib import Path
 
 from dsd_core.errors import InvalidWeights
 
+STAMP_RESOLUTION_SECONDS = 2.0
+"""The coarsest timestamps of any file system. Two writes this close together may leave the same stamp."""
+
 
 def file_stamp(path: Path) -> str:
     """Return a string that changes whenever the file's content does. Raises InvalidWeights if the file is missing.

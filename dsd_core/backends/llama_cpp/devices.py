@@ -29,18 +29,31 @@ class Device:
     free_bytes: int
     """Free device memory in bytes at the time of listing. For a CPU, llama.cpp reports the total instead."""
 
+    @property
+    def backend(self) -> str:
+        return self.name.partition(":")[0]
 
-def devices_of(library: Library) -> list[Device]:
-    """Return the CPUs and GPUs that can run a model, in llama.cpp's order."""
+    @property
+    def shares_host_memory(self) -> bool:
+        """Whether the device's allocations reduce the host's free memory, which `free_bytes` does not reflect."""
+        return self.kind != GPU or self.backend == "metal"
+
+
+def devices_of(library: Library, wanted: str = "all") -> list[Device]:
+    """Return the CPUs and GPUs that can run a model, in llama.cpp's order.
+
+    Memory is queried only for the devices that `wanted` may select, since a query leaves a driver context on the GPU.
+    """
     calls = library.calls
     found = []
     for index in range(calls.ggml_backend_dev_count()):
         handle = calls.ggml_backend_dev_get(index)
         kind = calls.ggml_backend_dev_type(handle)
         if kind in (CPU, GPU, INTEGRATED):
-            free, total = C.c_size_t(), C.c_size_t()
-            calls.ggml_backend_dev_memory(handle, C.byref(free), C.byref(total))
             name = _plain_name(calls.ggml_backend_dev_name(handle).decode())
+            free, total = C.c_size_t(), C.c_size_t()
+            if wanted in ("auto", "all") or name in _names(wanted):
+                calls.ggml_backend_dev_memory(handle, C.byref(free), C.byref(total))
             description = calls.ggml_backend_dev_description(handle).decode(errors="replace")
             found.append(Device(name, description, kind, index, total.value, free.value))
     return found
@@ -53,15 +66,35 @@ def has_accelerator(library: Library) -> bool:
 
 
 def choose(devices: Sequence[Device], wanted: str) -> Device:
-    """Select a device by name; `auto` is the first GPU, else the CPU. Raises UsageError for an unknown name."""
+    """Select a device by name; `auto` is the emptiest GPU, else the CPU. Raises UsageError for an unknown name."""
     if wanted == "auto":
-        return min(devices, key=lambda device: (GPU, INTEGRATED, CPU).index(device.kind))
+        return max(_preferred(devices), key=lambda device: device.free_bytes)
     name = wanted.lower().removesuffix(":0")
     for device in devices:
         if device.name == name:
             return device
     there = ", ".join(device.name for device in devices)
     raise UsageError(f"this build of llama.cpp has no device {wanted!r}; use auto or one of: {there}")
+
+
+def choose_all(devices: Sequence[Device], wanted: str) -> list[Device]:
+    """Select the devices of `--device`: one, a comma-separated list of GPUs, or `all` GPUs. Raises UsageError."""
+    if wanted == "all":
+        return _preferred(devices)
+    chosen = list(dict.fromkeys(choose(devices, name) for name in _names(wanted)))
+    if len(chosen) > 1 and any(device.kind == CPU for device in chosen):
+        raise UsageError("a list of devices can only name GPUs; use --cpu-moe, or start a second node with --device cpu")
+    return chosen
+
+
+def _preferred(devices: Sequence[Device]) -> list[Device]:
+    """Return the devices of the fastest kind and its first backend. Another backend may list the same cards again."""
+    first = min(devices, key=lambda device: (GPU, INTEGRATED, CPU).index(device.kind))
+    return [device for device in devices if (device.kind, device.backend) == (first.kind, first.backend)]
+
+
+def _names(wanted: str) -> list[str]:
+    return [name.strip().removesuffix(":0") for name in wanted.lower().split(",")]
 
 
 def devices_in(reply: Message) -> list[Device]:
@@ -72,8 +105,8 @@ def devices_in(reply: Message) -> list[Device]:
 def answers(library: Library) -> dict[str, RequestHandler]:
     """Return the `devices` handler, which lists [name, description, kind, index, total_bytes, free_bytes] per device."""
 
-    def devices(_: Message) -> Message:
-        found = devices_of(library)
+    def devices(request: Message) -> Message:
+        found = devices_of(library, request.fields.get("wanted", "all"))
         rows = [[each.name, each.description, each.kind, each.index, each.total_bytes, each.free_bytes] for each in found]
         return Message("devices", {"devices": rows})
 

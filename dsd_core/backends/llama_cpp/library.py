@@ -1,7 +1,8 @@
 """Locates and loads llama.cpp's shared library, and checks that it is a supported release.
 
-The search order is DSD_LLAMA_LIBRARY, the `xllamacpp` wheel (whose extension module exports all of llama.h and ggml.h), then
-the `llama-cpp-python` wheel. Only the worker (`worker.py`) loads the library, because a failed assertion aborts the process.
+The search order is DSD_LLAMA_LIBRARY, the `xllamacpp` wheel (whose extension module exports all of llama.h and ggml.h), the
+`llama-cpp-python` wheel, then the active conda environment. `process.py` prefers one that has a GPU. Only the worker
+(`worker.py`) loads the library, because a failed assertion aborts the process.
 """
 
 import ctypes as C
@@ -57,6 +58,9 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "llama_state_seq_get_size": (SIZE, P, I32),
     "llama_state_seq_get_data": (SIZE, P, P, SIZE, I32),
     "llama_state_seq_set_data": (SIZE, P, P, SIZE, I32),
+    "llama_state_seq_get_size_ext": (SIZE, P, I32, C.c_uint32),
+    "llama_state_seq_get_data_ext": (SIZE, P, P, SIZE, I32, C.c_uint32),
+    "llama_state_seq_set_data_ext": (SIZE, P, P, SIZE, I32, C.c_uint32),
     "ggml_get_name": (C.c_char_p, P),
     "ggml_backend_tensor_get": (None, P, P, SIZE, SIZE),
     "ggml_backend_tensor_set": (None, P, P, SIZE, SIZE),
@@ -85,14 +89,20 @@ class Library:
 
 
 def find() -> Path:
-    """Return the path of llama.cpp's library. Raises UsageError, with the install command, if there is none."""
+    """Return the first of the `candidates`."""
+    return candidates()[0]
+
+
+def candidates() -> tuple[Path, ...]:
+    """Return the paths of llama.cpp's libraries in search order. Raises UsageError, with the install command, if there is none.
+    """
     named = os.environ.get(VARIABLE)
     if named:
         if Path(named).is_file():
-            return Path(named)
+            return (Path(named),)
         raise UsageError(f"{VARIABLE} names {named}, which is not a file; correct it, or unset it and run {INSTALL}")
-    for path in _installed():
-        return path
+    if installed := tuple(_installed()):
+        return installed
     raise UsageError(f"GGUF models are computed by llama.cpp, which is not installed; run {INSTALL}")
 
 
@@ -125,11 +135,14 @@ def open_library(path: Path, on_log: Any = None) -> Library:
 
 
 def _installed() -> Iterator[Path]:
-    """Yield the library files of installed wheels, without importing the packages."""
-    for package, pattern in (("xllamacpp", "xllamacpp*.so"), ("llama_cpp", f"lib/*llama{SUFFIX}")):
+    """Yield the library files of installed wheels and conda packages, without importing anything."""
+    extension = ".pyd" if sys.platform == "win32" else ".so"
+    for package, pattern in (("xllamacpp", f"xllamacpp*{extension}"), ("llama_cpp", f"lib/*llama{SUFFIX}")):
         found = importlib.util.find_spec(package)
         for folder in (found.submodule_search_locations or ()) if found else ():
             yield from sorted(Path(folder).glob(pattern))
+    if prefix := os.environ.get("CONDA_PREFIX"):
+        yield from Path(prefix).glob("Library/bin/llama.dll" if sys.platform == "win32" else f"lib/libllama{SUFFIX}")
 
 
 class _Calls:

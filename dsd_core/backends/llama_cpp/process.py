@@ -8,7 +8,8 @@ import subprocess
 import sys
 import threading
 from collections import deque
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from numpy.typing import NDArray
 import dsd_core
 from dsd_core import errors
 from dsd_core.backends.llama_cpp import library
+from dsd_core.backends.llama_cpp.devices import CPU, Device, devices_in
 from dsd_core.backends.llama_cpp.messages import Message, read, write
 from dsd_core.errors import DsdError, PeerLost, TimedOut
 
@@ -65,9 +67,9 @@ class WorkerProcess:
         self._listener.start()
 
     @classmethod
-    def start(cls) -> "WorkerProcess":
+    def start(cls, path: Path | None = None) -> "WorkerProcess":
         """Start a worker and wait until it is ready. Raises UsageError if llama.cpp is missing or unsupported."""
-        process = cls(library.find())
+        process = cls(path or preferred_library(library.candidates()))
         try:
             process.cuts_windows = process._reply(WORKER_TIMEOUT_SECONDS).fields["cuts_windows"]
         except BaseException:
@@ -136,6 +138,26 @@ class WorkerProcess:
             if line.strip():
                 text = line.decode(errors="replace").strip()
                 self._stderr_tail.append(re.sub(r"^/\S*/", "", text)[:300])  # strip the build directory from assertions
+
+
+@cache
+def preferred_library(candidates: tuple[Path, ...]) -> Path:
+    """Return the first library that has a GPU, else the first that is usable, else the first."""
+    if len(candidates) == 1:
+        return candidates[0]
+    usable = []
+    for path in candidates:
+        with suppress(DsdError):
+            if gpus_of(path):
+                return path
+            usable.append(path)
+    return (usable or candidates)[0]
+
+
+def gpus_of(path: Path) -> list[Device]:
+    """Return the GPUs that a library can use, without their memory. Raises a DsdError if the library is unusable."""
+    with closing(WorkerProcess.start(path)) as worker:
+        return [device for device in devices_in(worker.ask("devices", wanted="cpu")) if device.kind != CPU]
 
 
 def _environment() -> dict[str, str]:

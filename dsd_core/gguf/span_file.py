@@ -28,3 +28,17 @@ class SpanFile:
     state_bytes: int = 0
     """Bytes of one sequence's recurrent state, summed over the span's layers."""
     family: Family = PLAIN
+    window: int = 0
+    """The sliding window in tokens if the span has layers that evict older tokens, else 0."""
+    window_position_bytes: int = 0
+    """The part of `position_bytes` that belongs to those layers."""
+    layer_weight_bytes: tuple[int, ...] = ()
+    """Device bytes of each layer's weights. The last includes the tensors outside the layers."""
+    layer_cache_bytes: tuple[int, ...] = ()
+    """Each layer's KV cache bytes for a typical session."""
+    host_weight_bytes: int = 0
+    """The part of `weight_bytes` that stays in host memory although the span runs on a GPU."""
+    holes: tuple[str, ...] = ()
+    """Names of the tensors that the span never reads, and that need no memory."""
+    on_host: tuple[str, ...] = ()
+    """Names of the tensors that are neither offloaded nor repacked, because the span skips the LM head."""

@@ -35,11 +35,29 @@ class ModelSize:
     """Whether the LM head shares the embedding's weights, so that a span with both stores them once."""
     refused: frozenset[range] = frozenset()
     """Spans that cannot be served alone, however much memory there is: some models can only be cut between certain layers."""
+    shared: int = 0
+    """Bytes that both `embedding` and `head` include, if that is not all of a tied head."""
+    buffers: int = 0
+    """Extra bytes for any span, mostly the activations of a forward pass."""
+    caches: tuple[int, ...] = ()
+    """The part of each of `layers` that is KV cache, if it is copied through host memory when it grows."""
+    host: "ModelSize | None" = None
+    """The host memory that the parts need in addition, if the above is a GPU's."""
+    is_in_host: bool = False
+    """Whether the device's memory is taken from the host's."""
 
     def span_bytes(self, span: range) -> int:
         starts, ends = span.start == 0, span.stop == len(self.layers)
-        outer = self.embedding * starts + self.head * ends - self.head * (self.is_tied and starts and ends)
-        return sum(self.layers[span.start : span.stop]) + outer
+        outer = self.embedding * starts + self.head * ends - (self.head if self.is_tied else self.shared) * (starts and ends)
+        return sum(self.layers[span.start : span.stop]) + outer + self.buffers
+
+    def peak_host_bytes(self, span: range) -> int:
+        """Return the host memory that a span needs while its KV cache grows to its full size."""
+        resident = self.span_bytes(span) * self.is_in_host + (self.host.span_bytes(span) if self.host else 0)
+        return resident + sum(self.caches[span.start : span.stop])
+
+    def fits(self, span: range, memory: int, host_memory: int | None = None) -> bool:
+        return self.span_bytes(span) <= memory and (host_memory is None or self.peak_host_bytes(span) <= host_memory)
 
     @property
     def allowed(self) -> list[range] | None:
@@ -57,6 +75,8 @@ class Machine:
     """The machine's memory budget in bytes."""
     layer_seconds: float
     """The compute time per frame and layer, in seconds."""
+    host_memory: int | None = None
+    """The budget for `ModelSize.peak_host_bytes`, if there is one."""
 
     def holding(self, span: range) -> HeldSpan:
         return HeldSpan(span, 1 / (self.layer_seconds * len(span)))
@@ -99,13 +119,14 @@ def choose_span(machine: Machine, size: ModelSize, held: Sequence[HeldSpan]) -> 
         return holes, -round(gain, 9), -len(span), _tie_breaker(machine.peer, span)
 
     spans = list(_all_spans(len(size.layers))) if allowed is None else allowed
-    fitting = {span for span in spans if size.span_bytes(span) <= machine.memory}
+    fitting = {span for span in spans if size.fits(span, machine.memory, machine.host_memory)}
     if not fitting:
-        needed, layers = min((size.span_bytes(span), len(span)) for span in spans)
-        what = "a layer" if layers == 1 else f"the smallest part, {layers} layers,"
-        raise OutOfCapacity(
-            f"{what} of the model needs {needed} bytes of memory and {machine.memory} can be used; serve a smaller model"
-        )
+        smallest = min(spans, key=lambda span: (size.span_bytes(span), len(span)))
+        what = "a layer" if len(smallest) == 1 else f"the smallest part, {len(smallest)} layers,"
+        needs = f"{size.span_bytes(smallest)} bytes of memory and {machine.memory}"
+        if size.fits(smallest, machine.memory):
+            needs = f"{size.peak_host_bytes(smallest)} bytes of host memory and {machine.host_memory}"
+        raise OutOfCapacity(f"{what} of the model needs {needs} can be used; serve a smaller model")
     completable = {span for span in fitting if before[span.start] + after[span.stop] <= len(size.layers)} or fitting
     return min(list(_adjacent_spans(completable, len(size.layers), held)) or completable, key=rank)
 
@@ -123,6 +144,17 @@ def better_span(machine: Machine, size: ModelSize, current: HeldSpan, others: Se
         return span if uncovered_then < uncovered else None
     gains = throughput(len(size.layers), move) >= MIN_REBALANCE_GAIN * throughput(len(size.layers), stay)
     return span if gains else None
+
+
+def shortest_pipeline(size: ModelSize, memory: int, host_memory: int | None = None) -> list[range] | None:
+    """Return the spans of the fewest equal machines that hold the model, wide ones first, or None if no number does."""
+    count = len(size.layers)
+    rests: dict[int, list[range]] = {count: []}
+    for start in reversed(range(count)):
+        spans = (span for stop in rests if (span := range(start, stop)) not in size.refused)
+        if pipelines := [[span, *rests[span.stop]] for span in spans if size.fits(span, memory, host_memory)]:
+            rests[start] = min(pipelines, key=len)
+    return rests.get(0)
 
 
 def throughput(num_layers: int, held: Iterable[HeldSpan]) -> float:

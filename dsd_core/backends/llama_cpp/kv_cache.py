@@ -1,6 +1,6 @@
 """The KV cache of a llama.cpp context. A cell holds one token, and belongs to any number of sequences."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import numpy as np
@@ -10,6 +10,9 @@ from dsd_core.model.host_memory import private_block
 
 State = NDArray[np.uint8]
 """Cells in llama.cpp's serialised form."""
+
+PARTIAL_ONLY = 1
+"""The flag that limits a saved sequence to its sliding-window cells or its recurrent state."""
 
 
 class KvCache:
@@ -27,6 +30,23 @@ class KvCache:
     def copy(self, source: int, target: int, start: int, stop: int) -> None:
         """Share the cells at positions [start, stop) with another sequence. A `stop` of -1 means all the rest."""
         self._calls.llama_memory_seq_cp(self._memory, source, target, start, stop)
+
+    def slide(self, source: int, positions: range, lengths: Iterable[tuple[int, int]], scratch: int) -> None:
+        """Free `positions` of `source` in the sliding-window layers only. `lengths` has every sequence that shares them.
+
+        No call removes cells from those layers alone, but restoring a partial state replaces a sequence's cells there.
+        """
+        calls, start, stop = self._calls, positions.start, positions.stop
+        self.copy(source, scratch, stop, stop + 1)  # an empty state would replace nothing
+        state = np.empty(calls.llama_state_seq_get_size_ext(self._context, scratch, PARTIAL_ONLY), np.uint8)
+        calls.llama_state_seq_get_data_ext(self._context, state.ctypes.data, state.nbytes, scratch, PARTIAL_ONLY)
+        self.copy(source, scratch, start, stop)
+        if not calls.llama_state_seq_set_data_ext(self._context, state.ctypes.data, state.nbytes, scratch, PARTIAL_ONLY):
+            raise MemoryError("the sliding-window layers have no free cell")
+        for sequence, length in lengths:
+            calls.llama_memory_seq_rm(self._memory, sequence, start, stop)
+            self.copy(scratch, sequence, start, min(length, stop))
+        self.remove(scratch, 0)
 
     def write(self, cells: int, attempt: Callable[[], bool]) -> bool:
         """Run a call that fills up to `cells` cells, and return whether it succeeded. A failed call must be safe to repeat."""

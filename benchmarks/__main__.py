@@ -15,7 +15,7 @@ GROUPS = {
     "speculation": ("gpu_like", "real_pair", "own_machines", "simulated", "latency", "shared_cores"),
     "papers": ("law", "table1", "communication"),
     "acceptance": ("adaptive", "adaptive_speed", "adaptive_recall", "margins"),
-    "drafts": ("drafters", "second_edit", "record", "recall"),
+    "drafts": ("drafters", "second_edit", "record", "recall", "heads"),
     "serving": ("gguf", "passes", "structured"),
 }
 MODULES = {

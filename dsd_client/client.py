@@ -450,12 +450,13 @@ class Client:
     def _load_drafter(self, model: Model) -> DrafterSource | None:
         target, drafter = self.target, self._drafts
         if not drafter or drafter == "auto":
-            if target.name.partition(":")[0] != embedded.TARGET_NAME:
+            name, colon, quantisation = target.name.partition(":")
+            if name != embedded.TARGET_NAME:
                 assert self._swarm is not None
                 names = drafter_candidates(model, target.tokenizer, self._swarm.recommended_drafter(target.shape))
                 found = load_auto_drafter(names, target, self._thread, download=drafter == "auto")
                 return RecallSource.load(target, lasting=self._memory_of_answers, beside=found)
-            drafter = embedded.DRAFTER_NAME
+            drafter = embedded.DRAFTER_NAME + colon + quantisation
         if drafter == "none":
             return None
         if not isinstance(drafter, str):
@@ -468,7 +469,7 @@ class Client:
             if drafter == "swarm"
             else load_drafter(drafter, target.tokenizer, target.shape.vocab_size, self._thread)
         )
-        if drafter in ("ngram", embedded.DRAFTER_NAME):
+        if kind in ("ngram", embedded.DRAFTER_NAME):
             return drafts
         return RecallSource.load(target, lasting=self._memory_of_answers, beside=drafts)
 

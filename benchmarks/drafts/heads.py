@@ -1,0 +1,121 @@
+"""Compare an EAGLE-3 head with a small drafter on the toy model, as the DSD paper does on large ones.
+
+    python -m benchmarks heads [--parts simulated,split,compare,wrong] [--file gsm8k_test.jsonl]
+
+simulated   the choice between head and drafter, and an always-wrong head, in virtual time
+split       the head's tokens per round through three stages and on the unsplit model
+compare     `off`, the head alone, the drafter, the drafter with adaptive acceptance, and the default, behind emulated links
+wrong       an always-wrong head against `off`, behind the same links
+"""
+
+import argparse
+import math
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+from rich.console import Console
+from rich.table import Table
+
+from benchmarks.emulation.head_world import Head, HeadWorld
+from benchmarks.emulation.linked_swarm import linked_swarm
+from benchmarks.emulation.virtual_time import Cell, plain
+from benchmarks.workload import WIDTH, first_prompts, numbers
+from dsd_client.bench.comparison import HEAD_ALONE, NO_HEAD, OFF, STREAMING, Mode, Plan, compare
+from dsd_client.bench.report import ComparisonReport, times
+from dsd_client.client import Client
+from dsd_core import embedded
+from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS
+from dsd_core.gguf.format import read_header
+from dsd_core.gguf.local_file import LocalFile
+from dsd_training.vocabulary import VOCAB_SIZE
+
+TARGET, DRAFTER, STAGES = f"{embedded.TARGET_NAME}:F16", f"{embedded.DRAFTER_NAME}:F16", 3
+CELLS = [Cell(4, delay, draft, 5, row) for delay, row in ((0.2, 0.25), (10, 0.25), (50, 0.25), (10, 2.5)) for draft in (2, 20)]
+DRAFTER_ACCEPTANCE, SIMULATED_TOKENS, WRONG_TOKENS = 0.7, 1000, 256
+PLAIN_TOKENS, WRONG_PROMPTS, SPLIT_DRAFTS = 8, 2, 7
+
+
+async def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--parts", default="simulated,split,compare,wrong", help="the parts to run")
+    parser.add_argument("--file", type=Path, metavar="FILE", help="prompts as JSON Lines [default: the demo's]")
+    parser.add_argument("--prompts", type=int, default=5, metavar="N", help="number of prompts")
+    parser.add_argument("--tokens", type=int, default=128, metavar="N", help="new tokens per request")
+    parser.add_argument("--delays", type=numbers, default=[0, 10, 50], metavar="MS,...", help="one-way delays of a hop")
+    parser.add_argument("--repeats", type=numbers, default=[3], metavar="N,...", help="runs at each delay; the last repeats")
+    parser.add_argument("--seeds", type=int, default=3, metavar="N", help="simulated requests per cell")
+    given = parser.parse_args(arguments)
+    parts, prompts, console = given.parts.split(","), first_prompts(given.file, given.prompts), Console(width=WIDTH)
+    if "simulated" in parts:
+        console.print(simulated(given.seeds))
+    if "split" in parts:
+        whole, split = [await tokens_per_round(stages, prompts, given.tokens) for stages in (1, STAGES)]
+        console.print(f"tokens per round: unsplit {whole:.3f}, {STAGES} stages {split:.3f}, ratio {split / whole:.3f}")
+    if "compare" in parts:
+        modes = (OFF, HEAD_ALONE, NO_HEAD, NO_HEAD.relaxed(TOLERANCE_NATS), STREAMING)
+        report = await live("Toy target, its EAGLE-3 head and its drafter", embedded.HEAD, modes, prompts, given)
+        console.print(report.table())
+        for cell, found in report.cells.items():
+            better = min((HEAD_ALONE.name, NO_HEAD.name), key=lambda name: found.figures[name].ms_per_token)
+            console.print(f"{cell}: the default reaches {times(found.speedup(STREAMING.name, better))} of '{better}'")
+    if "wrong" in parts:
+        with tempfile.TemporaryDirectory() as folder:
+            head = write_wrong_head(Path(folder))
+            report = await live("Toy target, an always-wrong head", head, (OFF, HEAD_ALONE), prompts[:WRONG_PROMPTS], given)
+        console.print(report.table())
+
+
+def speedup(cell: Cell, head: Head | None, drafter: float | None, tokens: int = SIMULATED_TOKENS, seeds: int = 1) -> float:
+    """Return the simulated speedup over plain decoding, of one request of a cold client for each seed."""
+    taken = sum(HeadWorld(cell, head, drafter, seed=1 + seed).run(tokens).milliseconds for seed in range(seeds))
+    return seeds * plain(cell) / taken
+
+
+def simulated(seeds: int) -> Table:
+    table = Table("ms per hop, row, draft", "head", "drafter", "both", "of the better", "wrong head", title="Speedup over off")
+    for cell in CELLS:
+        sources = ((Head(), None), (None, DRAFTER_ACCEPTANCE), (Head(), DRAFTER_ACCEPTANCE))
+        head, drafter, both = (speedup(cell, *each, seeds=seeds) for each in sources)
+        wrong = speedup(cell, Head(wrong_until=math.inf), None, WRONG_TOKENS, seeds)
+        ratios = f"{both / max(head, drafter):.3f}", f"{wrong:.3f}"
+        table.add_row(f"{cell.delay:g}, {cell.node:g}, {cell.draft:g}", *map(times, (head, drafter, both)), *ratios)
+    return table
+
+
+async def tokens_per_round(stages: int, prompts: Sequence[str], tokens: int) -> float:
+    """Measure the head with a fixed number of drafts per round, so that timing has no effect."""
+    async with (
+        linked_swarm(stages, model=TARGET, options=("--draft-head", embedded.HEAD_NAME)) as linked,
+        Client(linked.swarm.joins, TARGET, "none") as client,
+    ):
+        mode = Mode("head", {"speculation": "blocking", "head_drafts": "only"})
+        found = await compare(client, Plan(prompts, [mode], tokens, repeats=1, lookahead=SPLIT_DRAFTS))
+    return 1 / found.figures[mode.name].traversals_per_token
+
+
+async def live(
+    title: str, head: Path, modes: Sequence[Mode], prompts: Sequence[str], given: argparse.Namespace
+) -> ComparisonReport:
+    """Compare modes at each delay. Each repeat of a mode begins without any knowledge of head and drafter."""
+    report = ComparisonReport("heads", title)
+    async with linked_swarm(STAGES, model=TARGET, options=("--draft-head", str(head))) as linked:
+        for index, delay in enumerate(given.delays):
+            await linked.links.set_delay(delay / 1e3)
+            repeats = int(given.repeats[: index + 1][-1])
+            async with Client(linked.swarm.joins, TARGET, DRAFTER, keep=False) as client:
+                plan = Plan(prompts, modes, given.tokens, PLAIN_TOKENS if delay else None, repeats)
+                report.cells[f"{delay:g} ms"] = await compare(client, plan)
+    return report
+
+
+def write_wrong_head(folder: Path) -> Path:
+    """Copy the toy head, and map its drafts to the half of the vocabulary that the target hardly uses."""
+    content = bytearray(embedded.HEAD.read_bytes())
+    stored = read_header(LocalFile.open(embedded.HEAD)).tensors["d2t"]
+    tokens = np.frombuffer(content, "<i8", stored.shape[0], stored.start)
+    tokens[:] = np.setdiff1d(np.arange(VOCAB_SIZE), tokens)
+    path = folder / "wrong-head.gguf"
+    path.write_bytes(content)
+    return path

@@ -7,12 +7,14 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from dsd_client.peers.stage import Stage
+from dsd_client.peers.transfer import activations_of
 from dsd_client.session.lane_link import LaneEvent, LaneLink, PrefixCaching
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_core.decoding.choice.audit import (
     AuditBook,
     Severity,
     blocks_of,
+    edge_arithmetic,
     near_cuts,
     positions_of,
     severity,
@@ -191,16 +193,17 @@ class Auditor:
         checks = await _verdicts(claim, offsets, checker, claim.rule.params)
         found = {offset: severity(claim.choice(offset), check, tolerance) for offset, check in checks.items()}
         doubtful = [offset for offset, level in found.items() if level > Severity.TIE]
-        cuts = near_cuts(claim.rule.params, self._arithmetic)
+        arithmetic = edge_arithmetic(self._arithmetic, map(activations_of, (claim.pipeline, checker)))
+        cuts = near_cuts(claim.rule.params, arithmetic)
         if doubtful and cuts is not None:
             fewer, more = [await _verdicts(claim, doubtful, checker, cut) for cut in cuts]
             for offset in doubtful:
-                found[offset] = severity_at_edge(claim.choice(offset), fewer[offset], more[offset], tolerance, self._arithmetic)
+                found[offset] = severity_at_edge(claim.choice(offset), fewer[offset], more[offset], tolerance, arithmetic)
         return max(found.values())
 
     def _tolerance(self, claim: Claim, *checkers: Pipeline) -> float:
         rounding = [self._arithmetic or pipeline[0].dtype.value for pipeline in (claim.pipeline, *checkers)]
-        return tolerance_nats(rounding, claim.rule.params)
+        return tolerance_nats(rounding, claim.rule.params, map(activations_of, (claim.pipeline, *checkers)))
 
 
 async def _verdicts(

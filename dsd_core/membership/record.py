@@ -81,6 +81,8 @@ class Holding:
     """The hub model that the peer recommends as a drafter, if any."""
     drafter_is_inherited: bool = False
     """The recommendation was taken from other peers."""
+    activations: str = ""
+    """The activation format, such as "int8"; "" from earlier releases, and until the peer knows its swarm's."""
 
 
 NO_HOLDING = Holding("", "", "float32", range(0), 0, 0, 0, 0)

@@ -69,6 +69,7 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
             revision=bytes.fromhex(holding.revision),
             drafter=holding.drafter,
             drafter_is_inherited=holding.drafter_is_inherited,
+            activations=holding.activations,
         ),
         capacity=peer_pb2.Capacity(
             free_positions=capacity.free_positions,
@@ -190,6 +191,7 @@ def _holding(said: peer_pb2.Holding) -> Holding:
         revision=said.revision.hex(),
         drafter=said.drafter,
         drafter_is_inherited=said.drafter_is_inherited,
+        activations=said.activations,
     )
 
 

@@ -64,14 +64,22 @@ cutoffs, 99.99 % were within 0.08, and the largest gap was 0.33. None differed i
 2,048 choices of SmolLM2-1.7B (Q4_K_M), 202 differed; the largest gap was 0.86, and the gap between two likely tokens moved
 by up to 1.5. The rest is headroom for other machines and larger models.
 """
+ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "int8": 2.0}
+"""The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`)."""
 
 
-def tolerance_nats(dtypes: Iterable[str], params: SamplingParams) -> float:
-    """Return the audit tolerance in nats between pipelines with these dtypes, which is that of the least precise one.
+def edge_arithmetic(arithmetic: str, activations: Iterable[str]) -> str:
+    """Return the arithmetic for `near_cuts` and `severity_at_edge`. int8 activations move cutoffs as quantised kernels do."""
+    return QUANTISED if "int8" in activations else arithmetic
+
+
+def tolerance_nats(dtypes: Iterable[str], params: SamplingParams, activations: Iterable[str] = ()) -> float:
+    """Return the audit tolerance in nats between pipelines with these dtypes and activations: that of the least precise one.
 
     Scores are based on logits / T, so rounding errors and the tolerance grow at temperatures below 1.
     """
     coarsest = max(AUDIT_TOLERANCE_NATS[dtype] for dtype in dtypes)
+    coarsest = max([coarsest, *(ACTIVATION_TOLERANCE_NATS[name] for name in activations)])
     return coarsest / max(params.temperature, MIN_TEMPERATURE) if 0 < params.temperature < 1 else coarsest
 
 

@@ -190,6 +190,7 @@ class Holding(google.protobuf.message.Message):
     REVISION_FIELD_NUMBER: builtins.int
     DRAFTER_FIELD_NUMBER: builtins.int
     DRAFTER_IS_INHERITED_FIELD_NUMBER: builtins.int
+    ACTIVATIONS_FIELD_NUMBER: builtins.int
     model: builtins.str
     manifest_hash: builtins.bytes
     dtype: dsd_core.wire.v1.stage_pb2.DataType.ValueType
@@ -207,6 +208,8 @@ class Holding(google.protobuf.message.Message):
     """The hub model that clients should draft with, at most 128 ASCII characters; "none" withdraws a recommendation."""
     drafter_is_inherited: builtins.bool
     """The peer passes on another peer's recommendation."""
+    activations: builtins.str
+    """The swarm's activation format, such as "int8", which joining nodes adopt. Absent until the peer knows it."""
     def __init__(
         self,
         *,
@@ -223,8 +226,9 @@ class Holding(google.protobuf.message.Message):
         revision: builtins.bytes = ...,
         drafter: builtins.str = ...,
         drafter_is_inherited: builtins.bool = ...,
+        activations: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["drafter", b"drafter", "drafter_is_inherited", b"drafter_is_inherited", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "num_layers", b"num_layers", "revision", b"revision", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "drafter", b"drafter", "drafter_is_inherited", b"drafter_is_inherited", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "hidden_size", b"hidden_size", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "num_layers", b"num_layers", "revision", b"revision", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___Holding = Holding
 

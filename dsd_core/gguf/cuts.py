@@ -68,9 +68,9 @@ class Cutter:
         self.tensors = tensors
         self.num_layers = model.num_layers
         self.family = family_of(model)
-        self._slides = _sliding_layers(model, self.family)
+        self.slides = _sliding_layers(model, self.family)
         # If llama.cpp hard-codes the pattern, the metadata does not say which layers use a sliding window.
-        has_windows = self._slides is not None or (self.family.step > 1 and model.number(WINDOW, 0) > 0)
+        has_windows = self.slides is not None or (self.family.step > 1 and model.number(WINDOW, 0) > 0)
         self._is_whole = has_windows and not cuts_windows
         self._step = math.lcm(self.family.step, max(1, model.number("interleave_moe_layer_step", 1)))
         if not cuts_windows:  # these releases derive the recurrent layers from the layer index too
@@ -80,12 +80,12 @@ class Cutter:
         self._indexers = _indexer_layers(model)
         self._cuts_windows = cuts_windows
         self.serves_head = False
-        self._draft_layers = 0
+        self.draft_layers = 0
 
     def for_head(self, model: Hyperparameters, tensors: Mapping[str, TensorShape], *, draft_layers: int) -> "Cutter":
         """Return a cutter whose last span keeps what a draft head needs: the embedding, and `draft_layers` MTP layers."""
         cutter = Cutter(model, tensors, cuts_windows=self._cuts_windows)
-        cutter.serves_head, cutter._draft_layers = True, draft_layers
+        cutter.serves_head, cutter.draft_layers = True, draft_layers
         return cutter
 
     def without_cut_windows(self) -> "Cutter":
@@ -114,7 +114,7 @@ class Cutter:
     @cached_property
     def position_bytes(self) -> list[int]:
         """KV cache bytes per token for each layer, shape [stored_layers]."""
-        return [int(nbytes) for nbytes in position_bytes(self.model, self._slides) * self._attends]
+        return [int(nbytes) for nbytes in position_bytes(self.model, self.slides) * self._attends]
 
     @cached_property
     def refused(self) -> frozenset[range]:
@@ -133,10 +133,10 @@ class Cutter:
         """
         self.require(span)
         starts, ends = span.start == 0, span.stop == self.num_layers
-        stored = range(span.start, span.stop + self._draft_layers * ends)
+        stored = range(span.start, span.stop + self.draft_layers * ends)
         changes = {**self._changes(stored), "vocab_size": self._rows(span)}
         if stored != span:
-            changes[DRAFT_LAYERS] = self._draft_layers
+            changes[DRAFT_LAYERS] = self.draft_layers
         names = {"general.architecture": encode(self.model.architecture), "tokenizer.ggml.model": encode("none")}
         metadata = names | dict(self.model.stored) | {self.model.key(name): encode(value) for name, value in changes.items()}
         if not starts and "ple.layers" in self.model.values:
@@ -173,7 +173,7 @@ class Cutter:
             and len(span) >= self.family.least
             and not self.family.never(self.model)
             and not (self._is_latent and self.model.number("attention.q_lora_rank", 0) and len(span) in LITE_SIZES)
-            and (self._slides is None or bool(self.family.can_be_global) or bool(self._slides[span.start : span.stop].any()))
+            and (self.slides is None or bool(self.family.can_be_global) or bool(self.slides[span.start : span.stop].any()))
             and not self._missing_kind(span)
             and not any(0 < border < self._token_layers for border in (span.start, span.stop))
             and (self._indexers is None or bool(self._indexers[span.start]))
@@ -228,8 +228,8 @@ class Cutter:
         if SCALED_BY_WIDTH.get(model.architecture) == self.num_layers and len(span) < self.num_layers:
             heads, width = model.number("attention.head_count"), model.number("embedding_length")
             changes["rope.scaling.attn_factor"] = (model.number("attention.key_length") * heads / width) ** 0.25
-        if self._slides is not None:
-            changes |= self._window(self._slides[span.start : span.stop])
+        if self.slides is not None:
+            changes |= self._window(self.slides[span.start : span.stop])
         return changes
 
     def _inferred_settings(self) -> dict[str, Value]:
@@ -275,8 +275,8 @@ class Cutter:
         """
         return (
             self.model.architecture == "gemma4"
-            and self._slides is not None
-            and bool(self._slides[span.start : span.stop].all())
+            and self.slides is not None
+            and bool(self.slides[span.start : span.stop].all())
         )
 
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+from dsd_core.gguf.draft_heads import HeadFile
 from dsd_core.gguf.families import PLAIN, Family
 
 
@@ -42,3 +43,4 @@ class SpanFile:
     """Names of the tensors that the span never reads, and that need no memory."""
     on_host: tuple[str, ...] = ()
     """Names of the tensors that are neither offloaded nor repacked, because the span skips the LM head."""
+    head: HeadFile | None = None

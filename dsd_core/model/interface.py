@@ -8,6 +8,7 @@ They describe a session's token tree by the tokens that were added and freed. Py
 attention masks, and llama.cpp with sequences.
 """
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -17,6 +18,7 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.frames import Frame
 from dsd_core.decoding.stage_tree import Placement
+from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.placement import ModelSize
 from dsd_core.wire.hidden import DType, HiddenStates
@@ -173,6 +175,11 @@ class Span(Protocol):
         """Release all resources of the span. Idempotent."""
 
 
+def tokens_within(span: Span, nbytes: int) -> int:
+    """Return the most tokens that one session can hold in `nbytes`. Windows and recurrent states make the cost non-linear."""
+    return bisect_right(range(1, 1 << 31), nbytes, key=span.kv_bytes)
+
+
 def compute_alone(span: Span, rows: TreeRows) -> Output:
     """Run the forward pass for a single session, raising its error instead of returning it."""
     [[output]] = span.compute([rows])
@@ -198,8 +205,11 @@ class Runtime(Protocol):
     def deterministic(self) -> "Runtime":
         """Return a runtime with batch-invariant output. Raises UsageError if the backend or device does not support it."""
 
-    def size(self, positions: int) -> ModelSize:
-        """Return the bytes needed by each part of the model with a KV cache of `positions` tokens. Only headers are read."""
+    def with_memory(self, options: MemoryOptions) -> "Runtime":
+        """Return a runtime that stores weights and KV cache as `options` say. Raises UsageError if it cannot."""
+
+    def size(self, positions: int, sessions: int = 1) -> ModelSize:
+        """Return the bytes needed by each part of the model for sessions of `positions` tokens. Only headers are read."""
 
     def usable_bytes(self) -> int | None:
         """Return the bytes of device memory that a node may budget for weights and KV cache, or None if unknown."""

@@ -3,16 +3,19 @@
 Requests and replies, in their usual order:
 
     load        path, device, threads, entry, exit, ends, deterministic; head: the file with the draft head, if any
-                -> window: the sliding window in tokens, or 0; free: free device bytes, or None
+                kv_cache_type, and the fields of `Offload.request`
+                -> window: the sliding window in tokens, or 0; free: the free bytes of each GPU
     resize      cells, sequences: reallocates the KV cache, preserving its contents unless `empty`
+                windows: the size of the sliding layers, if they evict tokens (`sliding_window.py`)
                 -> rows, asked: maximum rows, and rows with logits, per pass; free
     compute     operations int32 [n, 5], positions int32 [rows], counts int32 [rows], sequences int32 [sum of counts],
                 marks int8 [rows] selecting the output rows, and tokens int32 [rows] or hidden states float32 [rows, width]
                 -> hidden states float32 [rows, width], or logits float32 [marked rows, vocabulary]
                 with taps, a list of layers: also their inputs, each float32 [rows, width]
     check       tests batch invariance on an empty cache: one pass and several passes must give identical bits
+    slide       source, start, stop, lengths: evicts these positions from the sliding layers
     threads     threads
-    put away    number, sequence, length: saves the sequence's first `length` tokens to host memory under the id `number`
+    put away    number, sequence, start, length: saves positions [start, length) to host memory under the id `number`
                 -> nbytes: the size of the saved prefix
     bring back  number, sequences, length: restores the first `length` saved tokens into each of these empty sequences
     forget      number: frees a saved prefix
@@ -32,13 +35,14 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.batch_invariance import MAX_ROWS_WITH_BLAS, AppendOnlyCache, use_reference_kernels
 from dsd_core.backends.llama_cpp.cpu_turns import CpuTurns, queue_directory, usable_cores
-from dsd_core.backends.llama_cpp.devices import CPU, Device, choose, devices_of, has_accelerator
+from dsd_core.backends.llama_cpp.devices import CPU, choose_all, devices_of, has_accelerator
 from dsd_core.backends.llama_cpp.heads.context import HeadContext, require_head_support
 from dsd_core.backends.llama_cpp.heads.tap_reader import TapReader
 from dsd_core.backends.llama_cpp.kv_cache import KvCache, State
 from dsd_core.backends.llama_cpp.layouts import Batch
 from dsd_core.backends.llama_cpp.library import Library, OnTensor
 from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.tensor_placement import FINAL_NORM, TensorPlacement
 from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel, UsageError
 
 Array = NDArray[Any]
@@ -51,6 +55,8 @@ NO_MMAP = {"load_mode": 0, "use_mmap": False}
 
 Mapped weights would count as free memory, which would then be given to sessions.
 """
+
+GGML_TYPES = {"f16": 1, "q8_0": 8}
 
 MAX_PASS_ROWS = 512
 """Maximum rows per forward pass. Larger batches use more memory and are no faster."""
@@ -87,6 +93,7 @@ def answers(library: Library) -> dict[str, RequestHandler]:
         "resize": span.resize,
         "compute": span.compute,
         "check": span.check_invariance,
+        "slide": span.slide,
         "threads": span.use_threads,
         "put away": span.put_away,
         "bring back": span.bring_back,
@@ -105,7 +112,7 @@ class _Span:
         self._model: int | None = None
         self._context: int | None = None
         self._cache: KvCache
-        self._size = (0, 0)
+        self._size: tuple[int, int, int | None] = (0, 0, None)
         self._stored: dict[int, list[State]] = {}
         self._taps = TapReader(library.calls)
         self._head: HeadContext | None = None
@@ -116,13 +123,18 @@ class _Span:
         self._ends: bool = fields["ends"]
         self._on_tensor = OnTensor(self._eval_callback())  # llama.cpp stores only the address, so keep a reference
         self._threads: int = fields["threads"]
-        self._device = choose(devices_of(self._library), fields["device"])
+        self._device: str = fields["device"]
+        devices = choose_all(devices_of(self._library, self._device), self._device)
+        self._placement = TensorPlacement(self._calls, devices, fields)
+        self._kv_cache_type: str = fields["kv_cache_type"]
+        self._cpu_moe: bool = fields["cpu_moe"]
         self._deterministic: bool = fields.get("deterministic", False)
-        self._turns = CpuTurns(queue_directory() if self._device.kind == CPU else None, usable_cores())
+        self._turns = CpuTurns(queue_directory() if devices[0].kind == CPU or self._cpu_moe else None, usable_cores())
         self._has_mtp = fields.get("head") == fields["path"]
-        self._model = self._load_model(Path(fields["path"]), self._device)
+        self._model = self._load_model(Path(fields["path"]), self._placement)
         if fields.get("head"):
-            model = self._model if self._has_mtp else self._load_model(Path(fields["head"]), self._device)
+            self._head_placement = TensorPlacement(self._calls, devices[-1:], {})
+            model = self._model if self._has_mtp else self._load_model(Path(fields["head"]), self._head_placement)
             self._head = HeadContext(self._library, model, is_mtp=self._has_mtp)
         if self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model):
             raise UnsupportedModel("models with recurrent layers cannot roll back rejected drafts; use an attention-only model")
@@ -138,12 +150,12 @@ class _Span:
         had_one = self._context is not None
         state = self._cache.save() if had_one and not fields["empty"] else None
         self._drop()
-        if not self._open(cells, sequences):
+        if not self._open(cells, sequences, fields.get("windows")):
             if had_one and not self._open(*self._size):
                 raise MemoryError("the previous KV cache could not be reallocated")
             self._put_state(state)
             raise OutOfCapacity(f"there is no memory for a KV cache of {cells} tokens; close sessions or serve fewer layers")
-        self._size = cells, sequences
+        self._size = cells, sequences, fields.get("windows")
         self._put_state(state)
         return Message("sized", {"rows": self._max_rows(), "asked": sequences, "free": self._free_bytes()})
 
@@ -193,6 +205,11 @@ class _Span:
             raise UsageError("llama.cpp is not batch-invariant for this model on this processor; leave --deterministic out")
         return Message("done")
 
+    def slide(self, request: Message) -> Message:
+        fields = request.fields
+        self._cache.slide(fields["source"], range(fields["start"], fields["stop"]), fields["lengths"], self._spare)
+        return Message("done")
+
     def use_threads(self, request: Message) -> Message:
         self._threads = request.fields["threads"]
         self._calls.llama_set_n_threads(self._context, self._threads, self._threads)
@@ -201,7 +218,7 @@ class _Span:
     def put_away(self, request: Message) -> Message:
         fields, step = request.fields, swap_block_tokens(self._window)
         parts = []
-        for start in range(0, fields["length"], step):
+        for start in range(fields.get("start", 0), fields["length"], step):
             self._cache.copy(fields["sequence"], self._spare, start, start + step)
             parts.append(self._cache.save_sequence(self._spare))
             self._cache.remove(self._spare, 0)
@@ -226,20 +243,16 @@ class _Span:
     @property
     def _spare(self) -> int:
         """The id of a scratch sequence that belongs to no session."""
-        return self._size[1]
+        _, sequences, windows = self._size
+        return sequences if windows is None else 0
 
-    def _free_bytes(self) -> int | None:
-        """Return the device's free bytes, or None for a CPU, for which llama.cpp reports only the total."""
-        if self._device.kind == CPU:
-            return None
-        return next(device.free_bytes for device in devices_of(self._library) if device.index == self._device.index)
+    def _free_bytes(self) -> list[int]:
+        devices = choose_all(devices_of(self._library, self._device), self._device)
+        return [device.free_bytes for device in devices if device.kind != CPU]
 
-    def _load_model(self, path: Path, device: Device) -> int:
+    def _load_model(self, path: Path, placement: TensorPlacement) -> int:
         params = self._calls.llama_model_default_params()
-        # The list is NULL-terminated; an empty list means CPU only.
-        handle = None if device.kind == CPU else self._calls.ggml_backend_dev_get(device.index)
-        devices = (C.c_void_p * 2)(handle, None)
-        params.devices = C.cast(devices, C.c_void_p)
+        placement.apply(params)
         for name, value in NO_MMAP.items():
             setattr(params, name, value)  # harmless if this release's struct lacks the field
         params.load_mtp = self._has_mtp
@@ -249,7 +262,7 @@ class _Span:
             raise InvalidWeights(f"llama.cpp cannot load {path}; fetch the model again, choose another, or a newer llama.cpp")
         return model
 
-    def _open(self, cells: int, sequences: int) -> bool:
+    def _open(self, cells: int, sequences: int, windows: int | None) -> bool:
         """Create a context with two extra sequences, for scratch and garbage. Return False if allocation fails."""
         sequences += 2
         params = self._calls.llama_context_default_params()
@@ -257,6 +270,10 @@ class _Span:
         params.n_batch = params.n_ubatch = self._max_rows()
         # llama.cpp allocates logits for this many rows, and for at least one row per sequence.
         params.n_outputs_max = params.n_outputs_max_per_seq = sequences if self._ends else max(sequences, self._max_rows())
+        if windows:
+            params.swa_full, params.n_seq_max, params.n_outputs_max = False, windows, max(windows, params.n_outputs_max)
+        params.type_k = params.type_v = GGML_TYPES[self._kv_cache_type]
+        params.op_offload = self._cpu_moe  # otherwise it would only upload an unused LM head
         params.embeddings = not self._ends  # newer releases then allocate no logits
         params.n_threads = params.n_threads_batch = self._threads
         if self._entry or self._exit or (self._head and not self._has_mtp):
@@ -321,18 +338,21 @@ class _Span:
         continue.
         """
         name_of, entry, exit_, taps = self._calls.ggml_get_name, self._entry, self._exit, self._taps.wanted
+        # Stopping ends only the current device's part of the graph, and the unused LM head is in the CPU's.
+        pauses = (entry, exit_, FINAL_NORM) if exit_ else (entry,)
 
         def on_tensor(tensor: int, asks: bool, _: None) -> bool:
             name = name_of(tensor)
             if asks:
-                return name in (exit_, entry) or name in taps
+                return name in pauses or name in taps
             if name in taps:
                 self._taps.read(name, tensor)
                 return True
             if name == entry:
                 self._calls.ggml_backend_tensor_set(tensor, self._input.ctypes.data, 0, self._input.nbytes)
                 return True
-            self._calls.ggml_backend_tensor_get(tensor, self._output.ctypes.data, 0, self._output.nbytes)
+            if name == exit_:
+                self._calls.ggml_backend_tensor_get(tensor, self._output.ctypes.data, 0, self._output.nbytes)
             return False  # skips the final norm and the LM head
 
         return on_tensor

@@ -1,6 +1,7 @@
 """The worker side of a GGUF tokenizer: exports the vocabulary and tokenizes text with llama.cpp."""
 
 import ctypes as C
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import repeat
@@ -33,7 +34,7 @@ MAX_PIECE_BYTES = 1 << 16
 """Maximum length of one token's text, in bytes."""
 SHORT_TEXT = 1 << 12
 """Maximum bytes of text that are tokenized on the calling thread's stack."""
-STACK_BYTES = 1 << 29
+STACK_BYTES = 255 << 20 if sys.platform == "win32" else 1 << 29  # CPython allows no more on Windows
 """The stack size in bytes for tokenizing long texts.
 
 Some pre-tokenizers use std::regex, which recurses for each character of a run at about 400 bytes per call, and an overflow

@@ -1,13 +1,14 @@
 """The llama.cpp runtime of a GGUF model: device selection, memory estimates and loading of span files."""
 
 import weakref
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 
-from dsd_core.backends.llama_cpp.devices import CPU, Device, choose, devices_in
+from dsd_core.backends.llama_cpp.devices import CPU, Device, choose_all, devices_in
+from dsd_core.backends.llama_cpp.footprint import Footprint, require_quantisable_cache
 from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import UsageError
 from dsd_core.gguf import span_files
@@ -18,6 +19,7 @@ from dsd_core.gguf.span_file import SpanFile
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.host_memory import HEADROOM, usable_bytes
 from dsd_core.model.interface import Progress
+from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.placement import ModelSize
 from dsd_core.wire.hidden import DType
@@ -43,19 +45,23 @@ class GgufRuntime:
     """Names of the available devices that were not selected."""
     is_deterministic: bool = False
     head: HeadPlan | None = field(default=None, repr=False)
+    further_gpus: Sequence[Device] = ()
+    """The GPUs that share a span's layers with `chosen`."""
+    options: MemoryOptions = DEFAULT_MEMORY_OPTIONS
 
     @classmethod
     def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
         """Create a runtime on the device `wanted`. Raises UsageError if llama.cpp is not installed or lacks that device."""
         with closing(WorkerProcess.start()) as worker:
-            devices = devices_in(worker.ask("devices"))
-        chosen = choose(devices, wanted)
-        others = [device.name for device in devices if device is not chosen]
-        return cls(chosen, shape, weights, cutter if worker.cuts_windows else cutter.without_cut_windows(), others)
+            devices = devices_in(worker.ask("devices", wanted=wanted))
+        chosen = choose_all(devices, wanted)
+        others = [device.name for device in devices if device not in chosen]
+        cutter = cutter if worker.cuts_windows else cutter.without_cut_windows()
+        return cls(chosen[0], shape, weights, cutter, others, further_gpus=chosen[1:])
 
     @property
     def device(self) -> str:
-        return self.chosen.name
+        return ",".join(device.name for device in (self.chosen, *self.further_gpus))
 
     @property
     def dtype(self) -> DType:
@@ -70,30 +76,29 @@ class GgufRuntime:
         """Return a runtime that loads the model's last span with a draft head."""
         return replace(self, weights=head.weights, cutter=head.cutter, head=head)
 
-    def size(self, positions: int) -> ModelSize:
-        """Return the bytes needed by each part of the model, including a KV cache of `positions` tokens for each layer."""
-        weights = self._weight_bytes()
-        layers = range(self.shape.num_layers)
-        return ModelSize(
-            layers=tuple(
-                weights[f"blk.{layer}"] + weights[""] + self.cutter.position_bytes[layer] * positions for layer in layers
-            ),
-            embedding=weights["token_embd"],
-            head=weights["token_embd" if self.cutter.is_tied else "output"],
-            is_tied=self.cutter.is_tied,
-            refused=self.cutter.refused,
-        )
+    def with_memory(self, options: MemoryOptions) -> "GgufRuntime":
+        if options.kv_cache_type != "f16":
+            require_quantisable_cache(self.cutter.model)
+        return replace(self, options=options)
 
-    def _weight_bytes(self) -> Counter[str]:
-        """Return the weight bytes of each layer, the embedding and the LM head. The key "" sums the tensors in every span."""
-        nbytes: Counter[str] = Counter()
-        for name, tensor in self.weights.tensors.items():
-            part = ".".join(name.split(".")[:2]) if name.startswith("blk.") else name.split(".")[0]
-            nbytes[part if part.startswith("blk.") or part in ("token_embd", "output") else ""] += tensor.nbytes
-        return nbytes
+    @property
+    def _footprint(self) -> Footprint:
+        # Eviction would reuse cells out of order, which changes the rounding.
+        options = replace(self.options, swa_full=True) if self.is_deterministic else self.options
+        return Footprint(self.cutter, self.chosen, options)
+
+    def size(self, positions: int, sessions: int = 1) -> ModelSize:
+        """Return the bytes needed by each part of the model, including the KV cache of sessions of `positions` tokens."""
+        size = self._footprint.size(positions, sessions)
+        drafting = self.head.own_bytes + self.head.file.position_bytes * positions * sessions if self.head else 0
+        return replace(size, head=size.head + drafting, buffers=size.buffers * (1 + len(self.further_gpus)))
 
     def usable_bytes(self) -> int | None:
-        return usable_bytes() if self.chosen.kind == CPU else int(self.chosen.free_bytes * (1 - HEADROOM))
+        host = usable_bytes()
+        if self.chosen.kind == CPU:
+            return host
+        usable = int(sum(device.free_bytes for device in (self.chosen, *self.further_gpus)) * (1 - HEADROOM))
+        return min(usable, host) if host is not None and self.chosen.shares_host_memory else usable
 
     def is_at_hand(self, layers: range) -> bool:
         return self.weights.are_local
@@ -105,7 +110,7 @@ class GgufRuntime:
                 leases.callback(lease.close)
             if self.head is not None and layers.stop == self.shape.num_layers:
                 file = _add_head(file, self.head, leases, progress)
-            span = LlamaSpan(file, self.device, deterministic=self.is_deterministic)
+            span = _span_class(file)(file, self.device, deterministic=self.is_deterministic, options=self.options)
             weakref.finalize(span, leases.pop_all().close)
         return span
 
@@ -135,7 +140,11 @@ class GgufRuntime:
             state_bytes=sum(self.cutter.state_bytes[layers.start : layers.stop]),
             family=self.cutter.family,
         )
-        return span_file, lease
+        return self._footprint.describe(span_file, cut), lease
+
+
+def _span_class(file: SpanFile) -> type[LlamaSpan]:
+    return WindowedSpan if file.window else LlamaSpan
 
 
 def _add_head(file: SpanFile, plan: HeadPlan, leases: ExitStack, progress: Progress | None) -> SpanFile:

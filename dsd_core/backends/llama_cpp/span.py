@@ -21,19 +21,22 @@ from numpy.typing import NDArray
 from dsd_core.backends.llama_cpp.branches import Row, SessionTree
 from dsd_core.backends.llama_cpp.context import COPY, REMOVE, swap_block_tokens
 from dsd_core.backends.llama_cpp.cpu_turns import usable_cores
-from dsd_core.backends.llama_cpp.devices import CPU, choose, devices_in
+from dsd_core.backends.llama_cpp.devices import choose_all, devices_in
 from dsd_core.backends.llama_cpp.heads.head import LlamaHead
 from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
 from dsd_core.backends.llama_cpp.messages import Message
+from dsd_core.backends.llama_cpp.offload import Offload
 from dsd_core.backends.llama_cpp.process import WORKER_TIMEOUT_SECONDS, WorkerProcess
 from dsd_core.backends.llama_cpp.sequences import Operation, Pass, Remove, SequenceAllocator
 from dsd_core.backends.llama_cpp.session_frame import Inputs, SessionFrame, hidden_of, tokens_of
 from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel
+from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.hub.file_stamp import file_stamp, require_unchanged
 from dsd_core.model.host_memory import available_bytes
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
+from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_core.wire.hidden import DType
 
 INITIAL_CELLS = 4096
@@ -63,40 +66,46 @@ MIN_BYTES_PER_THREAD = 8 << 20
 class LlamaSpan:
     """A range of a GGUF model's layers, run by llama.cpp in a worker process. Implements `Span`."""
 
-    def __init__(self, file: SpanFile, device: str = "auto", *, deterministic: bool = False) -> None:
+    _max_sessions = MAX_SESSIONS
+
+    def __init__(
+        self,
+        file: SpanFile,
+        device: str = "auto",
+        *,
+        deterministic: bool = False,
+        options: MemoryOptions = DEFAULT_MEMORY_OPTIONS,
+    ) -> None:
         """Start the worker and load the file. Raises UsageError, InvalidWeights, UnsupportedModel or OutOfCapacity."""
         self.layers = file.layers
         self.starts = file.layers.start == 0
         self.ends = file.layers.stop == file.num_layers
         self.hidden_size = file.hidden_size
         self.vocab_size = file.vocab_size
-        self.weight_bytes = file.weight_bytes
+        self.weight_bytes = file.weight_bytes - file.host_weight_bytes
         self.states = DType.FLOAT32
         self._file = file
         self._stamp = file_stamp(file.path)
         self._device = device
         self._deterministic = deterministic
+        self._options = options
         self._threads = _threads()
         self._memories: list[LlamaSessionCache] = []
         """The sessions and cached prefixes that are resident in the KV cache."""
         self._stored: list[LlamaSessionCache] = []
         """The cached prefixes that are swapped out to the worker's host memory."""
         self._numbers = count()
-        self.draft_head = LlamaHead(file.head, file.hidden_size, self._ask) if getattr(file, "head", None) else None
+        self.draft_head = LlamaHead(file.head, file.hidden_size, self._ask) if file.head else None
         self._taps = BatchTaps(file)
         self._start()
 
     def kv_bytes(self, nodes: int) -> int:
-        return nodes * self._file.position_bytes
+        return nodes * self._file.position_bytes + STATES_PER_SESSION * self._file.state_bytes
 
     def free_bytes(self) -> int | None:
-        """Return the KV cache bytes that can still be reserved, or None if free memory is unknown.
-
-        Sessions may use half of the sum of free memory and the current cache; the other half holds a copy of the cache while it
-        is resized.
-        """
-        free = available_bytes() if self._free_bytes is None else self._free_bytes
-        return None if free is None else max(0, (free + self.kv_bytes(self._cells)) // 2 - self.kv_bytes(self._reserved))
+        """Return the KV cache bytes that can still be reserved, or None if free memory is unknown."""
+        limit = self._offload.max_cache_bytes(self._allocated_bytes)
+        return None if limit is None else max(0, limit - self._reserved_bytes)
 
     def reserve(self, nodes: int) -> SessionKvCache:
         """Reserve KV cache for a session of `nodes` tokens, restarting a dead worker first. Raises OutOfCapacity."""
@@ -186,10 +195,11 @@ class LlamaSpan:
         self._worker = WorkerProcess.start()
         try:
             self._load()
-            self._cells, cells = 0, INITIAL_CELLS
-            while cells > MIN_CELLS and not self._fits(cells):
-                cells //= 2
-            self._empty_cache(cells)
+            self._cells = self._allocated_bytes = 0
+            self._initial_cells = INITIAL_CELLS
+            while self._initial_cells > MIN_CELLS and not self._is_affordable(self._initial_cells, 0):
+                self._initial_cells //= 2
+            self._empty_cache(self._initial_cells)
             if self._deterministic:
                 self._ask("check")
             if self.draft_head:
@@ -205,11 +215,8 @@ class LlamaSpan:
     def _load(self) -> None:
         """Load the weights onto the chosen device. Raises OutOfCapacity before reading them if they do not fit."""
         file = self._file
-        device = choose(devices_in(self._worker.ask("devices")), self._device)
-        free = available_bytes() if device.kind == CPU else device.free_bytes
-        if free is not None and file.weight_bytes > free:
-            layers = f"{self.layers.start}:{self.layers.stop}"
-            raise OutOfCapacity(f"layers {layers} need {file.weight_bytes} bytes and {free} are free; serve fewer layers")
+        devices = choose_all(devices_in(self._worker.ask("devices", wanted=self._device)), self._device)
+        self._offload = Offload(file, devices, self._options)
         loaded = self._worker.ask(
             "load",
             patience=WORKER_TIMEOUT_SECONDS + file.weight_bytes / MIN_DISK_BYTES_PER_SECOND,
@@ -217,13 +224,14 @@ class LlamaSpan:
             entry=file.entry,
             exit=file.exit,
             ends=self.ends,
-            device=device.name,
+            kv_cache_type=self._options.kv_cache_type,
             threads=self._threads,
             deterministic=self._deterministic,
-            head=str(file.head.path or file.path) if getattr(file, "head", None) else None,
+            head=str(file.head.path or file.path) if file.head else None,
+            **self._offload.request(),
         )
         self._window: int = loaded.fields["window"]
-        self._free_bytes: int | None = loaded.fields["free"]
+        self._offload.update(loaded.fields["free"])
 
     def _begin(self, rows: TreeRows) -> SessionFrame | DsdError:
         """Free pruned tokens and validate the new rows. Return the frame to compute, or the error."""
@@ -234,12 +242,15 @@ class LlamaSpan:
         self._sequences.free(memory.branches, rows.freed)
         try:
             inputs = tokens_of(rows, self.vocab_size) if self.starts else hidden_of(rows, self.hidden_size)
-            memory.branches.check(rows.nodes.tolist(), rows.parents.tolist())
+            self._admit(memory, rows)
         except (ProtocolError, OutOfCapacity) as error:
             return error
         memory.save_inputs(inputs)
         self._taps.begin(memory.branches, rows.taps, inputs)
         return SessionFrame(rows, memory, inputs, ends=self.ends)
+
+    def _admit(self, memory: LlamaSessionCache, rows: TreeRows) -> None:
+        memory.branches.check(rows.nodes.tolist(), rows.parents.tolist())
 
     def _run(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame]) -> None:
         """Run one forward pass and distribute its output to the sessions' frames."""
@@ -343,23 +354,28 @@ class LlamaSpan:
         """The total capacity, in tokens, of all sessions and prefixes resident in the KV cache."""
         return sum(memory.capacity for memory in self._memories)
 
+    @property
+    def _reserved_bytes(self) -> int:
+        return sum(memory.nbytes for memory in self._memories)
+
     def _ensure_capacity(self, nodes: int, sessions: int = 1) -> None:
         """Ensure that the KV cache fits `nodes` more tokens and `sessions` more sessions. Raises OutOfCapacity."""
         needed, sequences = self._needs(nodes, sessions)
-        if needed > self._cells or sequences > self._sequences.count or len(self._memories) + sessions > MAX_SESSIONS:
+        if needed > self._cells or sequences > self._sequences.count or len(self._memories) + sessions > self._max_sessions:
             self._swap_out_prefixes()
             needed, sequences = self._needs(nodes, sessions)
-        if len(self._memories) + sessions > MAX_SESSIONS:
-            raise OutOfCapacity(f"{MAX_SESSIONS} sessions are open, and llama.cpp has no sequences for more; ask another node")
+        if len(self._memories) + sessions > self._max_sessions:
+            raise OutOfCapacity(f"{self._max_sessions} sessions are open, the most that llama.cpp can hold; ask another node")
         if needed <= self._cells and sequences == self._sequences.count:
             return
-        if needed > self._cells and not self._fits(needed):
-            raise OutOfCapacity(f"{nodes} tokens need {self.kv_bytes(nodes)} bytes, more than is left; ask for fewer")
-        # Double the size, so that the cache is not reallocated for every new session.
         cells = max(needed, self._cells)
-        if needed > self._cells and self._fits(2 * self._cells):
-            cells = max(needed, 2 * self._cells)
-        self._resize(cells, sequences)
+        if self._cache_bytes(cells, sequences) > self._allocated_bytes:
+            self._require_fit(nodes, cells, sequences)
+        # Double the size if possible, so that the cache is not reallocated for every new session.
+        spare = max(0, 2 * self._cells - needed) // CELL_STEP if needed > self._cells else 0
+        while spare and not self._is_affordable(cells + spare * CELL_STEP, sequences):
+            spare //= 2
+        self._resize(cells + spare * CELL_STEP, sequences)
         self._sequences.grow(sequences)
 
     def _needs(self, nodes: int, sessions: int) -> tuple[int, int]:
@@ -369,10 +385,21 @@ class LlamaSpan:
         are_few = (len(self._memories) + sessions) * SEQUENCES_PER_SESSION > self._sequences.count
         return cells, MAX_SEQUENCES if are_few else self._sequences.count
 
-    def _fits(self, cells: int) -> bool:
-        """Return whether a KV cache of `cells` cells fits in memory beside a temporary copy of the current contents."""
-        free = available_bytes() if self._free_bytes is None else self._free_bytes
-        return free is None or self.kv_bytes(cells + self._reserved) <= free + self.kv_bytes(self._cells)
+    def _cache_bytes(self, cells: int, sequences: int) -> int:
+        return cells * self._file.position_bytes + sequences * self._file.state_bytes
+
+    def _fits(self, cells: int, sequences: int) -> bool:
+        """Return whether a KV cache of this size fits in memory, with a temporary host copy of the current contents."""
+        return self._offload.fits(self._cache_bytes(cells, sequences), self._allocated_bytes, self._reserved_bytes)
+
+    def _require_fit(self, nodes: int, cells: int, sequences: int) -> None:
+        if not self._fits(cells, sequences):
+            raise OutOfCapacity(f"{nodes} tokens need {self.kv_bytes(nodes)} bytes, more than is left; ask for fewer")
+
+    def _is_affordable(self, cells: int, sequences: int) -> bool:
+        """Return whether a KV cache of this size may be allocated ahead of need."""
+        budget, nbytes = self._options.budget, self.weight_bytes + self._cache_bytes(cells, sequences)
+        return (budget is None or nbytes <= budget) and self._fits(cells, sequences)
 
     def _release(self, memory: LlamaSessionCache) -> None:
         if self.draft_head:
@@ -390,12 +417,12 @@ class LlamaSpan:
         """Shrink the KV cache if no session is active."""
         if not all(memory.is_kept for memory in self._memories):
             return
-        wanted = max(INITIAL_CELLS, 2 * self._needs(0, 0)[0])
+        wanted = max(self._initial_cells, 2 * self._needs(0, 0)[0])
         with suppress(DsdError):  # the next session handles a dead worker
             if self._memories and self._cells > 2 * wanted:
                 self._resize(wanted, self._sequences.count)
-            elif not self._memories and (self._cells, self._sequences.count) > (INITIAL_CELLS, INITIAL_SEQUENCES):
-                self._empty_cache(INITIAL_CELLS)
+            elif not self._memories and (self._cells, self._sequences.count) > (self._initial_cells, INITIAL_SEQUENCES):
+                self._empty_cache(self._initial_cells)
 
     def _empty_cache(self, cells: int) -> None:
         self._resize(cells, INITIAL_SEQUENCES, empty=True)
@@ -406,11 +433,11 @@ class LlamaSpan:
         self._run(Pass(self._sequences.take_due(), []), {})
         self._resize(self._cells, self._sequences.count)
 
-    def _resize(self, cells: int, sequences: int, *, empty: bool = False) -> None:
-        reply = self._ask("resize", cells=cells, sequences=sequences, empty=empty)
-        self._cells = cells
+    def _resize(self, cells: int, sequences: int, *, empty: bool = False, **fields: Any) -> None:
+        reply = self._ask("resize", cells=cells, sequences=sequences, empty=empty, **fields)
+        self._cells, self._allocated_bytes = cells, self._cache_bytes(cells, sequences)
         self._max_rows, self._max_logit_rows = reply.fields["rows"], reply.fields["asked"]
-        self._free_bytes = reply.fields["free"]
+        self._offload.update(reply.fields["free"])
 
 
 def _threads() -> int:

@@ -15,6 +15,7 @@ from dsd_core.backends.pytorch.weight_file import DTYPES
 from dsd_core.errors import UsageError
 from dsd_core.model.host_memory import usable_bytes
 from dsd_core.model.interface import Progress
+from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.placement import ModelSize
 from dsd_core.wire.hidden import DType
 
@@ -44,8 +45,14 @@ class TorchRuntime:
     def deterministic(self) -> "TorchRuntime":
         raise UsageError("--deterministic needs llama.cpp; serve a GGUF model or add :Q8_0 to the name, or leave it out")
 
-    def size(self, positions: int) -> ModelSize:
-        return model_size(self.source, self.torch_dtype, positions)
+    def with_memory(self, options: MemoryOptions) -> "TorchRuntime":
+        if options.cpu_moe or options.kv_cache_type != "f16":
+            flag = "--cpu-moe" if options.cpu_moe else "--kv-cache-type"
+            raise UsageError(f"{flag} needs llama.cpp; serve a GGUF model or add :Q8_0 to the name, or leave it out")
+        return self
+
+    def size(self, positions: int, sessions: int = 1) -> ModelSize:
+        return model_size(self.source, self.torch_dtype, positions * sessions)
 
     def usable_bytes(self) -> int | None:
         return usable_bytes(self.torch_device)

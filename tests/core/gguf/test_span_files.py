@@ -72,7 +72,7 @@ def test_it_is_as_large_as_its_layers(runtime: GgufRuntime) -> None:
     assert lease is not None
     lease.close()
     size = runtime.size(10)
-    assert size.span_bytes(SPAN) - 10 * file.position_bytes - file.weight_bytes == 4 * 64  # the norm counts with each layer
+    assert size.span_bytes(SPAN) - size.buffers == 10 * file.position_bytes + file.weight_bytes - 4 * 64  # less the final norm
     assert 0 < file.path.stat().st_size - file.weight_bytes < 5000
     assert file.position_bytes == 2 * (2 * 16 * 2 * 2)
 

@@ -127,10 +127,10 @@ def test_what_only_helps_is_no_device() -> None:
     found = devices_of(opened)
     assert [device.name for device in found] == ["vulkan", "cpu"]
     span = _Span(opened)
-    span._device, span._deterministic = found[1], True
+    span._deterministic = True
     assert span._max_rows() < 32, "from there on BLAS would multiply"
-    for device, free in zip(found, (7, None), strict=True):
-        span._device = device
+    for device, free in zip(found, ([7], []), strict=True):
+        span._device = device.name
         assert span._free_bytes() == free
 
 

@@ -1,0 +1,196 @@
+"""A span whose sliding-window layers keep only a session's latest tokens.
+
+    global layers    0 ................................................. tip
+    sliding layers              floor | window | MAX_ROLLBACK_TOKENS ... tip
+
+Invariants:
+1. The sliding layers hold all of a session's tokens from its floor on, and at most `window + MAX_ROLLBACK_TOKENS` of them.
+2. The floor lies at least a window before the tree's first fork, so every branch can be continued or recomputed.
+3. A row or a cached prefix whose window reaches below the floor is refused. The client then prefills again.
+
+llama.cpp sizes the sliding layers' cache as `n_seq_max` windows, so that parameter follows the tokens needed. A unified cache
+accepts larger sequence ids too, but does not serialise them. So cells are saved only through the scratch sequence, which is 0.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from dsd_core.backends.llama_cpp.branches import BranchToken, SessionTree, common_ancestor, sequence_through
+from dsd_core.backends.llama_cpp.context import MAX_PASS_ROWS
+from dsd_core.backends.llama_cpp.sequences import Copy, Pass
+from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache
+from dsd_core.backends.llama_cpp.span import MAX_SESSIONS, LlamaSpan
+from dsd_core.decoding.prefix_hashes import BLOCK
+from dsd_core.errors import OutOfCapacity, UnsupportedModel
+from dsd_core.model.interface import SessionKvCache, TreeRows
+
+MAX_ROLLBACK_TOKENS = 4096
+"""Tokens kept besides the window: for drafts in flight, and for a next turn that edits or drops the end of this one."""
+EVICTION_TOKENS = 256
+"""Tokens evicted ahead of need, since each eviction scans the KV cache."""
+MAX_WINDOWS = 256
+"""llama.cpp's limit on `n_seq_max`. If more windows are needed, the sliding layers get as many cells as the global ones."""
+
+
+def max_window_tokens(window: int) -> int:
+    """Return the most tokens that one session holds in a layer with a sliding window of `window` tokens."""
+    return window + MAX_ROLLBACK_TOKENS
+
+
+class _Segment(NamedTuple):
+    """The positions [start, stop) that a sequence adds to the prefix that it shares with the sequence `source`."""
+
+    sequence: int
+    source: int
+    start: int
+    stop: int
+
+
+class WindowedSpan(LlamaSpan):
+    """A span that evicts old tokens from its sliding-window layers. Implements `Span`."""
+
+    _max_sessions = MAX_SESSIONS - 1
+
+    def kv_bytes(self, nodes: int) -> int:
+        return super().kv_bytes(nodes) - max(0, nodes - self._max_tokens) * self._file.window_position_bytes
+
+    def keep(self, memory: SessionKvCache, line: Sequence[int]) -> None:
+        if not self._can_continue(memory, len(line) - BLOCK):  # a session that takes a prefix over may drop its last block
+            return memory.close()
+        super().keep(memory, line)
+
+    def resume(self, memory: SessionKvCache, kept: int, nodes: int) -> None:
+        if kept:
+            self._require_window(memory, kept)
+        super().resume(memory, kept, nodes)
+
+    def copy(self, memory: SessionKvCache, line: Sequence[int], nodes: int) -> SessionKvCache:
+        if line:
+            self._require_window(memory, len(line))
+        copied = super().copy(memory, line, nodes)
+        self._floors[copied] = self._floors.get(memory, 0)
+        return copied
+
+    def _load(self) -> None:
+        super()._load()
+        if self._window != self._file.window:
+            raise UnsupportedModel(f"llama.cpp uses a window of {self._window} tokens, not the file's; add --swa-full")
+        self._floors: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
+        self._max_tokens = max_window_tokens(self._window)
+        self._window_cells = 0
+        """The cells of each sliding layer that sessions may fill."""
+        self._needed_window_cells = 0
+        """The cells of each sliding layer that the resize under way must provide; 0 between resizes."""
+
+    # -- eviction ------------------------------------------------------------------------------------------------------
+
+    def _admit(self, memory: LlamaSessionCache, rows: TreeRows) -> None:
+        """Validate new rows, and evict old tokens from the sliding layers until they fit."""
+        super()._admit(memory, rows)
+        tree = memory.branches
+        if not tree.root.children:
+            self._floors[memory] = 0
+        first = 1 + min(tree.nodes[parent].position for parent in rows.parents.tolist() if parent in tree.nodes)
+        self._require_window(memory, first)
+        floor, least = self._floors[memory], len(tree.nodes) - 1 + len(rows.nodes) - self._max_tokens
+        if least <= floor:
+            return
+        trunk = _trunk_end(tree)
+        stop = min(least + EVICTION_TOKENS, min(first, trunk.position + 1) - self._window)
+        if stop < least:
+            raise OutOfCapacity(f"over {MAX_ROLLBACK_TOKENS} tokens follow the token tree's first fork; use fewer branches")
+        self._run(self._sequences.settle(), {})
+        lengths = [(sequence, last.position + 1) for sequence, last in (tree.tips | tree.parked).items()]
+        self._ask("slide", source=sequence_through(trunk), start=floor, stop=stop, lengths=[*lengths, (tree.guard, stop)])
+        self._floors[memory] = stop
+
+    def _can_continue(self, memory: SessionKvCache, length: int) -> bool:
+        return max(0, length - self._window) >= self._floors.get(memory, 0)
+
+    def _require_window(self, memory: SessionKvCache, length: int) -> None:
+        if not self._can_continue(memory, length):
+            raise OutOfCapacity(f"the sliding window before token {length} has left the KV cache; prefill it again")
+
+    # -- KV cache size -------------------------------------------------------------------------------------------------
+
+    def _ensure_capacity(self, nodes: int, sessions: int = 1) -> None:
+        if self._window_needs(nodes, sessions) > self._window_cells:
+            self._swap_out_prefixes()
+        self._needed_window_cells = needed = self._window_needs(nodes, sessions)
+        try:
+            super()._ensure_capacity(nodes, sessions)
+            if min(needed, self._cells) > self._window_cells:
+                self._require_fit(nodes, self._cells, self._sequences.count)
+                self._resize(self._cells, self._sequences.count)
+        finally:
+            self._needed_window_cells = 0
+
+    def _window_needs(self, nodes: int, sessions: int) -> int:
+        """Return a bound on the cells that a sliding layer needs after adding `nodes` tokens and `sessions` sessions."""
+        capacities = (*(memory.capacity for memory in self._memories), max(0, nodes))
+        total = sum(min(capacity, self._max_tokens) for capacity in capacities)
+        return min(total, (len(self._memories) + sessions) * self._max_tokens)
+
+    def _windows(self, cells: int) -> int:
+        """Return the size of the sliding layers in windows, or 0 to give them all `cells` cells."""
+        windows = -(-self._needed_window_cells // self._window)
+        return windows if windows <= MAX_WINDOWS and windows * self._window + MAX_PASS_ROWS < cells else 0
+
+    def _cache_bytes(self, cells: int, sequences: int) -> int:
+        windows = self._windows(cells)
+        saved = cells - windows * self._window - MAX_PASS_ROWS if windows else 0
+        return super()._cache_bytes(cells, sequences) - saved * self._file.window_position_bytes
+
+    def _empty_cache(self, cells: int) -> None:
+        super()._empty_cache(cells)
+        scratch = self._sequences.take_free()
+        assert scratch == 0, "the lowest sequence is handed out first"
+
+    def _resize(self, cells: int, sequences: int, *, empty: bool = False, **fields: Any) -> None:
+        """Reallocate the KV cache, and move its contents one segment at a time."""
+        needed = max(1, self._needed_window_cells, self._window_needs(0, 0))
+        self._needed_window_cells = -(-needed // self._max_tokens) * self._max_tokens  # so that resizes stay rare
+        if not self._is_affordable(cells, sequences):
+            self._needed_window_cells = needed
+        windows, saved = self._windows(cells), {} if empty else self._save_segments()
+        try:
+            super()._resize(cells, sequences, empty=True, windows=windows, **fields)
+            self._window_cells = windows * self._window or cells
+        finally:
+            self._needed_window_cells = 0
+            if saved and not self._worker.ended:
+                self._restore_segments(saved)
+
+    def _save_segments(self) -> dict[int, _Segment]:
+        """Copy the resident sessions to the worker's host memory, and return their segments by the ids of the copies."""
+        self._run(self._sequences.settle(), {})
+        saved = {next(self._numbers): segment for memory in self._memories for segment in _segments(memory.branches)}
+        for number, segment in saved.items():
+            self._ask("put away", number=number, sequence=segment.sequence, start=segment.start, length=segment.stop)
+        return saved
+
+    def _restore_segments(self, saved: dict[int, _Segment]) -> None:
+        for number, segment in saved.items():
+            self._ask("bring back", number=number, sequences=[segment.sequence], length=segment.stop)
+            self._ask("forget", number=number)
+        self._run(Pass([Copy(each.source, each.sequence, 0, each.start) for each in saved.values() if each.start], []), {})
+        for memory in self._memories:
+            memory.branches.changed(0)
+
+
+def _trunk_end(tree: SessionTree) -> BranchToken:
+    """Return the last cached token before the tree's first fork."""
+    token = tree.root
+    while len(token.children) == 1 and token.children[0].cached:
+        token = token.children[0]
+    return token
+
+
+def _segments(tree: SessionTree) -> Iterator[_Segment]:
+    """Yield a segment for each sequence, after that of its source, so that every cached token is in exactly one."""
+    earlier = {0: tree.root}
+    for sequence, last in (tree.tips | tree.parked).items():
+        shared, source = max((common_ancestor(last, other).position + 1, source) for source, other in earlier.items())
+        yield _Segment(sequence, source, shared, last.position + 1)
+        earlier[sequence] = last

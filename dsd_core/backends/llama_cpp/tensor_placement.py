@@ -1,0 +1,104 @@
+"""The worker's side of offloading: the llama.cpp model parameters that put each tensor on a device or in host memory.
+
+llama.cpp insists on an embedding and an LM head, and reads them into memory even if the span file only has holes for them.
+They are loaded into a buffer of our own, whose pages are released at once. Released pages read as zeros, as the holes do.
+"""
+
+import ctypes as C
+import mmap
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from dsd_core.backends.llama_cpp.devices import CPU, Device
+from dsd_core.backends.llama_cpp.library import OnProgress
+from dsd_core.model.host_memory import private_block, release_pages
+
+EXPERTS = r"\.ffn_(up|down|gate|gate_up)_(ch)?exps"
+"""A pattern for the names of the routed experts' tensors."""
+FINAL_NORM = b"result_norm"
+"""The graph tensor before the LM head."""
+
+BUFFER_TYPE_POINTERS = 16
+"""An upper bound on the size of ggml_backend_buffer_type. In all releases it starts with `get_name` and `alloc_buffer`."""
+
+_GetName = C.CFUNCTYPE(C.c_void_p, C.c_void_p)
+_Allocate = C.CFUNCTYPE(C.c_void_p, C.c_void_p, C.c_size_t)
+_SIGNATURES: dict[str, tuple[Any, ...]] = {
+    "ggml_backend_cpu_buffer_type": (C.c_void_p,),
+    "ggml_backend_cpu_buffer_from_ptr": (C.c_void_p, C.c_void_p, C.c_size_t),
+}
+
+
+class _Override(C.Structure):
+    """The llama_model_tensor_buft_override struct."""
+
+    _fields_ = (("pattern", C.c_char_p), ("buft", C.c_void_p))
+
+
+class TensorPlacement:
+    """Applies the fields of `Offload.request`. It must outlive the model, since llama.cpp keeps pointers into it."""
+
+    def __init__(self, calls: Any, devices: Sequence[Device], fields: Mapping[str, Any]) -> None:
+        calls.declare(_SIGNATURES)
+        self._calls = calls
+        self._devices = devices
+        self._fields = fields
+        self._holes: list[mmap.mmap] = []
+        self._referenced: list[Any] = []
+
+    def apply(self, params: Any) -> None:
+        """Fill in the devices, the layer split and the buffer overrides of a llama_model_params."""
+        # Both lists are NULL-terminated. No device means CPU only.
+        handles = [self._calls.ggml_backend_dev_get(device.index) for device in self._devices if device.kind != CPU]
+        params.devices = self._pointer((C.c_void_p * (len(handles) + 1))(*handles))
+        if len(handles) > 1:
+            params.tensor_split = self._pointer((C.c_float * 128)(*self._fields["tensor_split"]))
+        if overrides := self._overrides():
+            params.tensor_buft_overrides = self._pointer((_Override * (len(overrides) + 1))(*overrides))
+        params.progress_callback = self._pointer(OnProgress(self._release_holes))
+
+    def _overrides(self) -> list[_Override]:
+        overrides = []
+        if holes := self._fields.get("holes"):
+            # Buffers are filled in the order of their names, so the holes are gone before the weights arrive.
+            buffer_type = self._host_buffer_type(b"ABSENT")
+            buffer_type[1] = self._pointer(_Allocate(self._allocate_holes))
+            overrides.append(_Override(_any_of(holes), self._pointer(buffer_type)))
+        if on_host := self._fields.get("on_host"):
+            overrides.append(_Override(_any_of(on_host), self._pointer(self._host_buffer_type(b"CPU_PLAIN"))))
+        if self._fields.get("cpu_moe"):
+            overrides.append(_Override(EXPERTS.encode(), self._calls.ggml_backend_cpu_buffer_type()))
+        return overrides
+
+    def _host_buffer_type(self, name: bytes) -> "C.Array[C.c_void_p]":
+        """Return a renamed copy of the CPU's buffer type. llama.cpp gives it a separate buffer, and repacks nothing in it."""
+        buffer_type = (C.c_void_p * BUFFER_TYPE_POINTERS)()
+        C.memmove(buffer_type, self._calls.ggml_backend_cpu_buffer_type(), C.sizeof(buffer_type))
+        text = C.create_string_buffer(name)
+        buffer_type[0] = self._pointer(_GetName(lambda _: C.addressof(text)))
+        return buffer_type
+
+    def _allocate_holes(self, _: int, nbytes: int) -> Any:
+        try:
+            self._holes.append(private_block(nbytes))
+        except OSError:
+            return None
+        return self._calls.ggml_backend_cpu_buffer_from_ptr(_address(self._holes[-1]), nbytes)
+
+    def _release_holes(self, progress: float, _: None) -> bool:
+        for block in self._holes:
+            release_pages(_address(block), len(block))
+        return True
+
+    def _pointer(self, value: Any) -> C.c_void_p:
+        self._referenced.append(value)
+        return C.cast(value, C.c_void_p)
+
+
+def _any_of(names: Sequence[str]) -> bytes:
+    return f"^({'|'.join(map(re.escape, names))})$".encode()
+
+
+def _address(block: mmap.mmap) -> int:
+    return C.addressof(C.c_char.from_buffer(block))

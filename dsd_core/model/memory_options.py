@@ -1,0 +1,28 @@
+"""A node's choices of how weights and KV cache are stored."""
+
+from dataclasses import dataclass, field
+
+from dsd_core.errors import UsageError
+
+KV_CACHE_BITS = {"f16": 16.0, "q8_0": 8.5}
+"""Bits per element of each KV cache type."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryOptions:
+    """The options of the llama.cpp backend that trade speed or precision for memory."""
+
+    kv_cache_type: str = "f16"
+    cpu_moe: bool = False
+    """Whether the experts of a mixture stay in host memory when the layers run on a GPU."""
+    swa_full: bool = False
+    """Whether sliding-window layers keep every token, so that a cached prefix can be reused at any length."""
+    budget: int | None = field(default=None, compare=False)
+    """The device bytes for weights and KV cache beyond which nothing is allocated ahead of need."""
+
+    def __post_init__(self) -> None:
+        if self.kv_cache_type not in KV_CACHE_BITS:
+            raise UsageError(f"there is no KV cache type {self.kv_cache_type[:100]!r}; use {' or '.join(KV_CACHE_BITS)}")
+
+
+DEFAULT_MEMORY_OPTIONS = MemoryOptions()

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dsd_client.peers.contact import Contact
@@ -14,6 +14,7 @@ from dsd_core.errors import DsdError, NoPeers, PeerLost, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.model.shape import ModelShape
+from dsd_core.pipelines.ways import advertised_round_trips
 
 UNREACHABLE, SUSPECTED, REFUSED = "unreachable", "suspected", "refused"
 
@@ -52,6 +53,8 @@ class PeerView:
     """The format of the peer's weights: a quantisation such as "Q8_0", or a dtype."""
     reachability: str = ""
     """How peers reach it: "direct", "mapped", "relayed", "untested" or "unreachable"; "" if it does not say."""
+    upstream_round_trips: Mapping[str, float] = field(default_factory=dict, hash=False)
+    """The advertised RTT in seconds to each peer whose layers end where this one's begin, by peer id."""
 
     @classmethod
     def of(
@@ -149,7 +152,19 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
         )
         for contact, answer in answers.items()
     ]
+    upstream = _upstream_round_trips(records)
+    seen = [replace(peer, upstream_round_trips=upstream.get(peer.peer_id or "", {})) for peer in seen]
     return Survey(sorted(seen, key=lambda peer: (peer.layers or (math.inf, math.inf), peer.address)), problem)
+
+
+def _upstream_round_trips(records: Mapping[PeerId, PeerRecord]) -> dict[str, dict[str, float]]:
+    """Map each peer to its possible predecessors and their RTT. As in routing, the larger of two measurements counts."""
+    found: dict[str, dict[str, float]] = {peer: {} for peer in records}
+    for ends, seconds in advertised_round_trips(records).items():
+        for earlier, later in (ends, ends[::-1]):
+            if records[earlier].holding.span.stop == records[later].holding.span.start:
+                found[later][earlier] = max(seconds, found[later].get(earlier, 0.0))
+    return found
 
 
 def _route(

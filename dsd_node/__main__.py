@@ -7,11 +7,14 @@ import click
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, UserPath
 from dsd_core.cli.settings import NodeProgram, config
+from dsd_node.commands.sizing_options import with_sizing_options
+from dsd_node.sizing import Sizing
 
 PROGRAM = "dsd-node"
 GIB = 1 << 30
 MEMORY_HELP = "Memory budget for weights and KV cache. [default: the free memory]"
 BANDWIDTH_HELP = "Cap on the traffic relayed for other nodes, in Mbit/s."
+DEVICE_HELP = "Device to compute on: cpu, cuda, cuda:1, ...; for GGUF also cuda:0,cuda:1, or all for every GPU."
 DTYPES = click.Choice(["auto", "fp32", "bf16", "fp16"])
 
 
@@ -22,6 +25,7 @@ def cli() -> None:
 
     \b
     Examples:
+      dsd-node plan --model Qwen/Qwen3-8B                   what a model takes, and what fits here
       dsd-node start                                        the embedded model, as much of it as fits
       dsd-node start --join TOKEN                           the swarm's model, the layers that it lacks
       dsd-node start --model Qwen/Qwen3-8B --layers 0:18    the first half of a model from the hub
@@ -38,6 +42,7 @@ def cli() -> None:
 )
 @click.option("--layers", metavar="A:B|auto", help="Layers to serve, from A up to but excluding B. [default: auto]")
 @click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help=MEMORY_HELP)
+@with_sizing_options
 @click.option(
     "--role",
     type=click.Choice(["target", "drafter"]),
@@ -93,7 +98,7 @@ def cli() -> None:
     help="Prefix cache lifetime; 0 disables it. Cached prefixes are evicted earlier if sessions need the memory.",
 )
 @click.option("--insecure-loopback", is_flag=True, help="Disable TLS. Allowed only on a loopback address.")
-@click.option("--device", default="auto", show_default=True, help="Device to compute on: cpu, cuda, cuda:1, ...")
+@click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
 @click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
 @click.option("--deterministic", is_flag=True, help="Same logits in every mode and batch; slower prefill. GGUF on a CPU only.")
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over plain HTTP. [default: off]")
@@ -103,6 +108,7 @@ def start(
     model: str | None,
     layers: str | None,
     memory: float | None,
+    sizing: Sizing,
     role: str,
     listen: str,
     announce: str | None,
@@ -149,6 +155,7 @@ def start(
         layers=None if layers == "auto" else layers,
         role=Role(role),
         memory=None if memory is None else int(memory * GIB),
+        sizing=sizing,
         listen=here,
         announce=there,
         device=device,
@@ -224,11 +231,12 @@ def relay(
 @click.option("--model", metavar=MODEL_NAME, help=f"{MODEL_NAMES} [default: the embedded one]")
 @click.option("--layers", metavar="A:B|auto", help="Layers to check, from A up to but excluding B. [default: auto]")
 @click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help=MEMORY_HELP)
+@with_sizing_options
 @click.option("--listen", metavar="HOST:PORT", default="127.0.0.1:4100", show_default=True, help="Listen address to check.")
 @click.option("--announce", metavar="HOST:PORT", help="Address to advertise to peers. [default: the --listen address]")
 @click.option("--join", multiple=True, metavar="ADDRESS|TOKEN", help="Peer to test the network with. [default: the last swarm]")
 @click.option("--data-dir", type=UserPath(), metavar="DIR", help="Directory with the node's key and known peers.")
-@click.option("--device", default="auto", show_default=True, help="Device to compute on: cpu, cuda, cuda:1, ...")
+@click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
 @click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
 @click.option("--json", "as_json", is_flag=True, help="Print the findings as one JSON object.")
 @with_log_options
@@ -238,6 +246,7 @@ def doctor(
     model: str | None,
     layers: str | None,
     memory: float | None,
+    sizing: Sizing,
     listen: str,
     announce: str | None,
     join: tuple[str, ...],
@@ -263,6 +272,7 @@ def doctor(
         model=model,
         layers=None if layers == "auto" else layers,
         memory=None if memory is None else int(memory * GIB),
+        sizing=sizing,
         listen=here,
         announce=there,
         device=device,
@@ -273,6 +283,28 @@ def doctor(
     )
     if not command.run(doctor(node)):
         ctx.exit(1)
+
+
+@cli.command()
+@click.option("--model", metavar=MODEL_NAME, help=f"{MODEL_NAMES} [default: the embedded one]")
+@click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help=MEMORY_HELP)
+@with_sizing_options
+@click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
+@click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
+@click.option("--draft-head", default="auto", show_default=True, metavar="NAME|auto|off", help="Draft head, as for start.")
+@click.option("--json", "as_json", is_flag=True, help="Print the plan as one JSON object.")
+@with_log_options
+def plan(
+    model: str | None, memory: float | None, sizing: Sizing, device: str, dtype: str, draft_head: str, as_json: bool
+) -> None:
+    """Show what a model takes, without downloading it.
+
+    Says whether it is supported, its memory at several context lengths, the layers that fit this machine, and how many such
+    machines hold all of it. Exits with 7 if it is not supported.
+    """
+    from dsd_node.commands.plan import print_plan
+
+    print_plan(model, device, dtype, None if memory is None else int(memory * GIB), sizing, draft_head, as_json=as_json)
 
 
 @cli.command()

@@ -171,7 +171,10 @@ class Node:
     def _plan(self, model: str | None, records: list[PeerRecord]) -> ServingPlan:
         """Find the model at the swarm's or the pinned revision, and pin that. Runs in a thread."""
         config = self._config
-        plan = plan_serving(model, config.device, config.dtype, config.memory, records, read_pin(config.data_dir, model))
+        pin, sizing = read_pin(config.data_dir, model), config.sizing
+        if config.deterministic:  # which implies --swa-full
+            sizing = replace(sizing, options=replace(sizing.options, swa_full=True))
+        plan = plan_serving(model, config.device, config.dtype, config.memory, records, pin, sizing)
         write_pin(config.data_dir, plan.source.name, plan.source.revision)
         return plan
 

@@ -12,6 +12,7 @@ from dsd_core.membership.record import Role
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
 from dsd_node.limits.quotas import PEER_SHARE
 from dsd_node.relay.limits import RelayConfig
+from dsd_node.sizing import DEFAULT_SIZING, Sizing
 
 MAX_PREFIX_CACHE_SECONDS = 1800.0
 """The maximum lifetime of a cached prefix, in seconds. Clients forget a node's cached prefixes after the same time."""
@@ -59,6 +60,7 @@ class NodeConfig:
     relay: RelayConfig = field(default_factory=RelayConfig)
     draft_head: str = "auto"
     """The last stage's draft head: a GGUF file or hub name, "auto" for the model's own MTP layer if it has one, or "off"."""
+    sizing: Sizing = DEFAULT_SIZING
 
     def __post_init__(self) -> None:
         if self.recommend_drafter and self.recommend_drafter != WITHDRAWN:

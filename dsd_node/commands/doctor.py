@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import shutil
 import socket
 import time
@@ -16,7 +17,12 @@ from huggingface_hub import constants
 from rich.console import Console
 from rich.text import Text
 
+from dsd_core import embedded
 from dsd_core.address import Address
+from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp import library
+from dsd_core.backends.llama_cpp.process import gpus_of, preferred_library
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import AddressInUse, DsdError, Fault, InvalidSpan
 from dsd_core.hub.repository import one_line
 from dsd_core.membership.ids import PeerId
@@ -27,6 +33,8 @@ from dsd_core.network.status import error_of
 from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
+from dsd_node.commands.cut_check import TOLERANCE, choose_cut, relative_error, run_spans
+from dsd_node.commands.gpus import gpu_vendor, install_command
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.listening import bind
 from dsd_node.membership.lan import addresses_of_this_machine
@@ -43,6 +51,8 @@ MAX_PEERS_CHECKED = 3
 MAX_CLOCK_SKEW_SECONDS = 30.0
 """The clock skew in seconds above which `doctor` warns. DSD works without synchronised clocks, but skew makes logs hard to
 compare and may affect other programs."""
+SAMPLE_GGUF = f"{embedded.TARGET_NAME}:Q8_0"
+"""A model that tests a llama.cpp device without a download."""
 GIB = 1 << 30
 TESTED_RELEASES = "install the tested dependency versions: in a checkout, pip install --constraint constraints.txt ."
 
@@ -87,10 +97,11 @@ def _show(found: Sequence[Finding]) -> None:
 
 
 async def _machine(config: NodeConfig) -> list[Finding]:
-    found = [_libraries()]
+    found = [_libraries(), *await asyncio.to_thread(_gpu, config.device)]
     try:
         pin = read_pin(config.data_dir, config.model)
-        plan = await asyncio.to_thread(plan_serving, config.model, config.device, config.dtype, config.memory, [], pin)
+        wanted = config.model, config.device, config.dtype, config.memory
+        plan = await asyncio.to_thread(plan_serving, *wanted, [], pin, config.sizing)
     except DsdError as error:
         return [*found, Finding("model", Level.WRONG, str(error))]
     found.append(Finding("model", Level.OK, f"{plan.source.name}, {plan.source.shape.num_layers} layers"))
@@ -100,7 +111,9 @@ async def _machine(config: NodeConfig) -> list[Finding]:
     except DsdError as error:
         return [*found, Finding("layers", Level.WRONG, str(error))]
     found += [_memory(plan, layers), _cache(plan, layers or plan.all_layers)]
-    return [*found, await _computing(plan)] if _has_no_errors(found) else found
+    if _has_no_errors(found):
+        found.append(await _computing(plan))
+    return [*found, await asyncio.to_thread(_cut, plan)] if _has_no_errors(found) else found
 
 
 def _libraries() -> Finding:
@@ -109,6 +122,37 @@ def _libraries() -> Finding:
     except DsdError as error:
         return Finding("libraries", Level.WRONG, str(error))
     return Finding("libraries", Level.OK, "no version that is known to be unsafe")
+
+
+def _gpu(device: str) -> list[Finding]:
+    """Check that llama.cpp can use this machine's GPU, if it has one. A swarm may serve GGUF whatever --model says."""
+    if device == "cpu":
+        return []
+    try:
+        gpus = gpus_of(preferred_library(library.candidates()))
+    except DsdError:  # the model's check reports this if it matters
+        gpus = []
+    if gpus:
+        return [_gpu_against_cpu(device, ", ".join(f"{gpu.name} is {gpu.description}" for gpu in gpus))]
+    if (vendor := gpu_vendor()) is None:
+        return []
+    unset = f"unset {library.VARIABLE} and " if os.environ.get(library.VARIABLE) else ""
+    says = f"llama.cpp cannot use this machine's {vendor} GPU; check its driver, then {unset}run: {install_command(vendor)}"
+    return [Finding("GPU", Level.WARNING, says)]
+
+
+def _gpu_against_cpu(device: str, listed: str) -> Finding:
+    try:
+        model = find_model(SAMPLE_GGUF)
+        runtime, layers = model.runtime(device), range(model.shape.num_layers)
+        found = run_spans(runtime, [layers[:2], layers[2:-2], layers[-2:]])
+        error = relative_error(found, run_spans(model.runtime("cpu"), [layers]))
+    except DsdError as failure:
+        return Finding("GPU", Level.WARNING, f"{listed}; not tested: {failure}")
+    says = f"{listed}; three spans of {SAMPLE_GGUF} on {runtime.device} differ from the whole on the CPU by {error:.1%}"
+    if error <= TOLERANCE:
+        return Finding("GPU", Level.OK, says)
+    return Finding("GPU", Level.WRONG, f"{says}; update the driver, try another build of llama.cpp, or use --device cpu")
 
 
 def _device(runtime: Runtime) -> Finding:
@@ -137,6 +181,9 @@ def _memory(plan: ServingPlan, named: range | None) -> Finding:
         says = f"{plan.memory / GIB:.1f} GiB; layers {span} and their KV cache may take {needed / GIB:.1f}"
         if needed > plan.memory:
             return Finding("memory", Level.WARNING, f"{says}: select fewer with --layers")
+        if not plan.size.fits(named, plan.memory, plan.host_memory):
+            host = f"{plan.size.peak_host_bytes(named) / GIB:.1f} of the host's while it grows"
+            return Finding("memory", Level.WARNING, f"{says}, and {host}: select fewer with --layers")
         return Finding("memory", Level.OK, says)
     try:
         layers = len(plan.layers(PeerId("")))
@@ -188,6 +235,25 @@ async def _send_token(plan: ServingPlan, part: range) -> None:
         await scheduler.canary()
     finally:
         scheduler.close()
+
+
+def _cut(plan: ServingPlan) -> Finding:
+    """Check on the chosen device that two spans equal their layers in one piece. Nothing is downloaded for it."""
+    name, runtime = plan.source.name, plan.runtime
+    try:
+        if (halves := choose_cut(runtime, plan.memory)) is None:
+            name = SAMPLE_GGUF if isinstance(runtime, GgufRuntime) else embedded.TARGET_NAME
+            runtime = find_model(name).runtime(runtime.device, runtime.dtype.value)
+            halves = choose_cut(runtime, GIB)
+        assert halves is not None, "the embedded model can be split"
+        whole = range(halves[0].start, halves[1].stop)
+        error = relative_error(run_spans(runtime, halves), run_spans(runtime, [whole]))
+    except DsdError as failure:
+        return Finding("cut", Level.WRONG, str(failure))
+    says = f"layers {whole.start}:{whole.stop} of {name}, cut at {halves[0].stop} on {runtime.device},"
+    if error <= TOLERANCE:
+        return Finding("cut", Level.OK, f"{says} equal the uncut ones {f'within {error:.2%}' if error else 'bit for bit'}")
+    return Finding("cut", Level.WRONG, f"{says} differ from the uncut ones by {error:.0%}; use another --device or build")
 
 
 # -- the network -------------------------------------------------------------------------------------------------------

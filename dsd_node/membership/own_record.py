@@ -7,7 +7,7 @@ from dsd_core.address import Address
 from dsd_core.hub.names import is_commit
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, Reachability, Role, State
-from dsd_core.model.interface import Model
+from dsd_core.model.interface import Model, tokens_within
 from dsd_core.pipelines.ways import TYPICAL_FRAME_TOKENS
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
@@ -67,14 +67,13 @@ def _holding(source: Model, layers: range, dtype: DType) -> Holding:
 
 
 def _capacity(scheduler: Scheduler, quotas: Quotas) -> Capacity:
-    position_bytes = scheduler.span.kv_bytes(1)
     # Records carry only a linear cost model: the line through the costs of a single token and of a typical frame.
     curve = scheduler.costs.curve()
     single, typical = (curve.seconds(1), curve.seconds(TYPICAL_FRAME_TOKENS)) if curve else (0.0, 0.0)
     per_row = min(single, max(0.0, typical - single) / (TYPICAL_FRAME_TOKENS - 1))
     return Capacity(
-        free_positions=quotas.free_bytes // position_bytes,
-        total_positions=quotas.total_bytes // position_bytes,
+        free_positions=tokens_within(scheduler.span, quotas.free_bytes),
+        total_positions=tokens_within(scheduler.span, quotas.total_bytes),
         frame_seconds=single - per_row,
         node_seconds=per_row,
     )

@@ -1,19 +1,18 @@
 """Selection of the model and the layers that a node serves, from its memory budget and the swarm's needs."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, is_same_model
+from dsd_core.model.host_memory import usable_bytes
 from dsd_core.model.interface import Model, Runtime
 from dsd_core.pipelines.needs import claims, held_models, layer_seconds
 from dsd_core.pipelines.placement import LayerClaim, Machine, ModelSize, better_span, choose_span, fixed_spans
+from dsd_node.sizing import DEFAULT_SIZING, SESSION_POSITIONS, SESSIONS, Sizing
 
-SESSIONS = 4
-SESSION_POSITIONS = 4096
-"""Layer placement leaves KV capacity for SESSIONS sessions of this many tokens. With more, a node that is short of memory would
-load fewer layers."""
+__all__ = ["SESSIONS", "SESSION_POSITIONS", "ServingPlan", "plan_serving"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +24,8 @@ class ServingPlan:
     size: ModelSize
     memory: int
     """The memory budget for weights and KV cache, in bytes."""
+    host_memory: int | None = None
+    """The budget for what a span needs of the host's memory at its peak; None if `memory` is the only limit."""
 
     @property
     def all_layers(self) -> range:
@@ -52,11 +53,17 @@ class ServingPlan:
 
     def _machine(self, peer: PeerId, records: Iterable[PeerRecord]) -> Machine:
         """Describe this machine with the swarm's median speed. Only a large difference would change the placement."""
-        return Machine(peer, self.memory, layer_seconds(records))
+        return Machine(peer, self.memory, layer_seconds(records), self.host_memory)
 
 
 def plan_serving(
-    model: str | None, device: str, dtype: str, memory: int | None, records: Iterable[PeerRecord], last_commit: str = ""
+    model: str | None,
+    device: str,
+    dtype: str,
+    memory: int | None,
+    records: Iterable[PeerRecord],
+    last_commit: str = "",
+    sizing: Sizing = DEFAULT_SIZING,
 ) -> ServingPlan:
     """Resolve the model, runtime and memory budget of a node. This downloads headers but no weights.
 
@@ -70,7 +77,9 @@ def plan_serving(
     source = find_pinned(model, held, last_commit) if model else find_wanted(wanted)
     joins = wanted is not None and is_same_model(wanted, source.shape)
     runtime = source.runtime(device, wanted.dtype if wanted and joins and dtype == "auto" else dtype)
-    size = runtime.size(SESSIONS * min(source.shape.max_positions, SESSION_POSITIONS))
+    runtime = runtime.with_memory(replace(sizing.options, budget=memory))
+    size = runtime.size(min(source.shape.max_positions, sizing.context_length), sizing.sessions)
+    host_memory = None if memory is not None and size.is_in_host else usable_bytes()
     usable = runtime.usable_bytes() if memory is None else memory
     enough = size.span_bytes(range(source.shape.num_layers))
-    return ServingPlan(source, runtime, size, enough if usable is None else usable)
+    return ServingPlan(source, runtime, size, enough if usable is None else usable, host_memory)

@@ -18,7 +18,7 @@ from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.membership.record import State
 from dsd_core.model.draft_head import head_of, passes_taps
 from dsd_core.model.host_memory import trim_heap
-from dsd_core.model.interface import Model, SessionKvCache, Span
+from dsd_core.model.interface import Model, SessionKvCache, Span, tokens_within
 from dsd_core.network.cpu_tag import cpu_tag
 from dsd_core.network.paths import Paths, paths_of
 from dsd_core.network.shared_channels import SharedChannels
@@ -111,7 +111,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             draining=self._draining,
             llguidance=RELEASE,
             sessions_grow=True,
-            most_capacity=self._quotas.max_reservation(self._transport.caller(context)) // span.kv_bytes(1),
+            most_capacity=tokens_within(span, self._quotas.max_reservation(self._transport.caller(context))),
             pass_rows=pass_rows,
             pass_micros=pass_micros,
             cpu_tag=cpu_tag(request.cpu_salt) if self._scheduler.uses_cpu else b"",

@@ -64,7 +64,7 @@ async def found(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> dict[
 async def test_all_is_well(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
     findings = await found(config, capsys)
     assert list(findings) == [
-        "libraries", "model", "device", "memory", "model cache", "computing",
+        "libraries", "model", "device", "memory", "model cache", "computing", "cut",
         "identity", "port", "TLS", "round trip", "clock", "reachable",
     ]  # fmt: skip
     assert {level for level, _ in findings.values()} == {"ok"}

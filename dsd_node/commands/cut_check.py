@@ -1,0 +1,80 @@
+"""A test on the node's own device that spans, one after the other, compute what their layers compute in one piece."""
+
+from collections.abc import Sequence
+from contextlib import closing
+from itertools import combinations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.model.interface import Output, Runtime, TreeRows, compute_alone
+from dsd_core.pipelines.placement import ModelSize
+from dsd_core.wire.hidden import DType, HiddenStates
+
+MAX_WHOLE_BYTES = 2 << 30
+"""A model up to this size is checked whole. Of a larger one, only the fewest layers that can be split are loaded."""
+TOLERANCE = 0.2
+"""The relative error that rounding can explain. A GPU may fuse other operations at a cut; a wrong cut is off by about 1."""
+
+FRAMES = (
+    (range(1, 13), range(12), ()),
+    ((13, 14, 15), (12, 12, 14), ()),
+    ((16,), (13,), (14, 15)),
+)
+"""The ids, parents and freed ids of a prefill, of two branches of drafts, and of one token after a rollback."""
+
+
+def choose_cut(runtime: Runtime, memory: int) -> tuple[range, range] | None:
+    """Return two adjacent spans that are on this machine and fit in `memory` bytes together, or None."""
+    size = runtime.size(0)
+    whole = range(len(size.layers))
+    spans = sorted((range(*ends) for ends in combinations(range(whole.stop + 1), 2)), key=size.span_bytes)
+    if size.span_bytes(whole) <= MAX_WHOLE_BYTES:
+        spans.insert(0, whole)
+    for span in spans:
+        if size.fits(span, memory) and (halves := _halves(span, size)) and runtime.is_at_hand(span):
+            return halves
+    return None
+
+
+def _halves(span: range, size: ModelSize) -> tuple[range, range] | None:
+    places = sorted(range(1, len(span)), key=lambda place: abs(2 * place - len(span)))
+    return next(((span[:at], span[at:]) for at in places if size.refused.isdisjoint((span, span[:at], span[at:]))), None)
+
+
+def run_spans(runtime: Runtime, spans: Sequence[range]) -> NDArray[np.float32]:
+    """Run `FRAMES` through consecutive spans, loaded one at a time. Return the logits or hidden states, [rows, width]."""
+    outputs = [Output(None, None)] * len(FRAMES)
+    for layers in spans:
+        with closing(runtime.load(layers)) as span, closing(span.reserve(32)) as memory:
+            positions = {0: -1}
+            for number, (ids, parents, freed) in enumerate(FRAMES):
+                for node, parent in zip(ids, parents, strict=True):
+                    positions[node] = positions[parent] + 1
+                nodes, depths = np.array(ids), np.array([positions[node] for node in ids])
+                hidden = None if span.starts else outputs[number].hidden or _noise(len(ids), span.hidden_size, span.states)
+                tokens, asked = nodes * 97 % span.vocab_size, range(len(ids) * span.ends)
+                rows = TreeRows(memory, nodes, np.array(parents), depths, freed, tokens, hidden, asked)
+                outputs[number] = compute_alone(span, rows)
+    return np.concatenate([_values(output) for output in outputs])
+
+
+def relative_error(found: NDArray[np.float32], expected: NDArray[np.float32]) -> float:
+    """Return the largest RMS error of a row, relative to that row's standard deviation."""
+    errors = np.sqrt(np.square(found - expected).mean(axis=1))
+    return float((errors / np.maximum(expected.std(axis=1), 1e-30)).max())
+
+
+def _noise(rows: int, width: int, dtype: DType) -> HiddenStates:
+    values = np.random.default_rng(rows).standard_normal((rows, width), np.float32)
+    stored = (values.view(np.uint32) >> 16).astype(np.uint16) if dtype is DType.BFLOAT16 else values.astype(dtype.value)
+    return HiddenStates(dtype, rows, width, stored.tobytes())
+
+
+def _values(output: Output) -> NDArray[np.float32]:
+    if (hidden := output.hidden) is None:
+        assert output.scores is not None, "the last span returns logits"
+        return output.scores
+    if hidden.dtype is DType.BFLOAT16:
+        return (np.frombuffer(hidden.data, np.uint16).astype(np.uint32) << 16).view(np.float32).reshape(hidden.rows, -1)
+    return np.frombuffer(hidden.data, hidden.dtype.value).astype(np.float32).reshape(hidden.rows, -1)

@@ -1,0 +1,146 @@
+"""`dsd-node plan`: whether a model is supported and what memory it takes, from its header alone."""
+
+import json
+from dataclasses import asdict, dataclass
+
+from dsd_core.backends.llama_cpp.heads.source import find_head
+from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.errors import DsdError, UsageError
+from dsd_core.pipelines.placement import shortest_pipeline
+from dsd_node.draft_head import AUTO, OFF
+from dsd_node.membership.serving_plan import ServingPlan, plan_serving
+from dsd_node.sizing import Sizing
+
+GIB = 1 << 30
+CONTEXT_LENGTHS = (4096, 8192, 32_768, 131_072)
+"""The context lengths to list, besides the requested one and the model's maximum."""
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    """What the model takes at one context length."""
+
+    context_length: int
+    kv_cache_bytes: int
+    total_bytes: int
+    """Device memory for the whole model on one machine: weights, KV cache and buffers."""
+    host_bytes: int
+    """Host memory that is needed beside a GPU."""
+    layers: tuple[int, int] | None
+    """The widest span that fits this machine; None if none does."""
+    machines: int | None
+    """How many such machines hold the model; None if some part fits none."""
+    spans: list[tuple[int, int]]
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    model: str
+    quantisation: str
+    support: str
+    num_layers: int
+    max_context_length: int
+    device: str
+    memory_bytes: int
+    sessions: int
+    context_length: int
+    draft_head_bytes: int
+    """What a draft head adds to the last stage at `context_length`. The estimates leave it out, as layer placement does."""
+    estimates: list[Estimate]
+
+
+def print_plan(
+    model: str | None, device: str, dtype: str, memory: int | None, sizing: Sizing, draft_head: str, *, as_json: bool
+) -> None:
+    """Print the report for a model. Raises UnsupportedModel, with the reason, if it cannot be served."""
+    plan = plan_serving(model, device, dtype, memory, [], sizing=sizing)
+    shape = plan.source.shape
+    lengths = {min(length, shape.max_positions) for length in (*CONTEXT_LENGTHS, sizing.context_length, shape.max_positions)}
+    chosen = min(sizing.context_length, shape.max_positions)
+    report = Report(
+        model=plan.source.name,
+        quantisation=shape.quantisation or plan.runtime.dtype.value,
+        support=_support(plan),
+        num_layers=shape.num_layers,
+        max_context_length=shape.max_positions,
+        device=plan.runtime.device,
+        memory_bytes=plan.memory,
+        sessions=sizing.sessions,
+        context_length=chosen,
+        draft_head_bytes=_draft_head_bytes(plan, draft_head, chosen, sizing.sessions),
+        estimates=[_estimate(plan, length, sizing.sessions) for length in sorted(lengths)],
+    )
+    print(json.dumps(asdict(report)) if as_json else _format(report), flush=True)
+
+
+def _support(plan: ServingPlan) -> str:
+    count, refused = len(plan.all_layers), plan.size.refused
+    borders = sum(range(layer) not in refused and range(layer, count) not in refused for layer in range(1, count))
+    where = "any layer" if borders == count - 1 else f"{borders} of {count - 1} layer boundaries"
+    splits = f"can be split at {where}" if borders else "cannot be split"
+    if not isinstance(plan.source, GgufModel):
+        return f"yes, on PyTorch; it {splits}"
+    cutter = plan.source.cutter
+    if not cutter.family.is_listed:
+        return f"untested: {cutter.model.architecture} is served unsplit if llama.cpp loads it and it passes a self-test"
+    return f"yes, {cutter.model.architecture} on llama.cpp; it {splits}"
+
+
+def _estimate(plan: ServingPlan, length: int, sessions: int) -> Estimate:
+    size, whole = plan.runtime.size(length, sessions), plan.all_layers
+    spans = size.allowed or [range(start, stop + 1) for start in whole for stop in whole[start:]]
+    widest = max((span for span in spans if size.fits(span, plan.memory, plan.host_memory)), key=len, default=None)
+    pipeline = shortest_pipeline(size, plan.memory, plan.host_memory) or []
+    return Estimate(
+        context_length=length,
+        kv_cache_bytes=size.span_bytes(whole) - plan.runtime.size(0).span_bytes(whole),
+        total_bytes=size.span_bytes(whole),
+        host_bytes=size.host.span_bytes(whole) if size.host else 0,
+        layers=(widest.start, widest.stop) if widest else None,
+        machines=len(pipeline) or None,
+        spans=[(span.start, span.stop) for span in pipeline],
+    )
+
+
+def _draft_head_bytes(plan: ServingPlan, name: str, length: int, sessions: int) -> int:
+    source, runtime = plan.source, plan.runtime
+    try:
+        if not isinstance(source, GgufModel) or not isinstance(runtime, GgufRuntime):
+            raise UsageError(f"draft heads need a GGUF model, and {source.name} is not one; leave --draft-head out")
+        head = None if name == OFF else find_head(None if name == AUTO else name, source, runtime.cutter)
+    except DsdError:
+        if name in (AUTO, OFF):  # a node then serves without one
+            return 0
+        raise
+    return runtime.with_head(head).size(length, sessions).head - runtime.size(length, sessions).head if head else 0
+
+
+def _format(report: Report) -> str:
+    sessions = f"{report.sessions} sessions" if report.sessions > 1 else "1 session"
+    lines = [
+        f"model       {report.model} ({report.quantisation}), {report.num_layers} layers",
+        f"supported   {report.support}",
+        f"memory      {_bytes(report.memory_bytes)} on {report.device}",
+        f"KV cache    for {sessions} at the full context length (--sessions)",
+    ]
+    if report.draft_head_bytes:
+        lines.append(f"draft head  {_bytes(report.draft_head_bytes)} more on the last stage")
+    rows = [["context", "KV cache", "in all", "host besides", "layers that fit", "such machines"]]
+    for each in report.estimates:
+        layers = f"{len(range(*each.layers))} ({each.layers[0]}:{each.layers[1]})" if each.layers else "none"
+        sizes = map(_bytes, (each.kv_cache_bytes, each.total_bytes, each.host_bytes))
+        rows.append([f"{each.context_length:,}", *sizes, layers, str(each.machines or "-")])
+    if not any(each.host_bytes for each in report.estimates):
+        rows = [row[:3] + row[4:] for row in rows]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    table = ["   ".join(map(str.rjust, row, widths)) for row in rows]
+    spans = next(each.spans for each in report.estimates if each.context_length == report.context_length)
+    advice = f"--layers {', '.join(f'{start}:{stop}' for start, stop in spans)}"
+    if not spans:
+        advice = "a part of the model is too large for this machine; try fewer --sessions or a smaller quantisation"
+    return "\n".join([*lines, "", *table, "", f"at --context-length {report.context_length}: {advice}"])
+
+
+def _bytes(nbytes: int) -> str:
+    return f"{nbytes / GIB:,.1f} GiB" if nbytes >= GIB else f"{nbytes / (1 << 20):.0f} MiB"

@@ -27,6 +27,8 @@ class StopScanner:
 
     def __init__(self, stop: Sequence[str]) -> None:
         self.stopped = False
+        self.matched: str | None = None
+        """The stop string that was found."""
         self._stop = [text for text in stop if text]
         self._held = ""
 
@@ -35,10 +37,11 @@ class StopScanner:
         if self.stopped:
             return ""
         self._held += text
-        found = [at for stop in self._stop if (at := self._held.find(stop)) >= 0]
+        found = [(at, stop) for stop in self._stop if (at := self._held.find(stop)) >= 0]
         if found:
             self.stopped = True
-            certain, self._held = self._held[: min(found)], ""
+            start, self.matched = min(found)
+            certain, self._held = self._held[:start], ""
             return certain
         keep = max((overlap(self._held, stop) for stop in self._stop), default=0)
         certain, self._held = self._held[: len(self._held) - keep], self._held[len(self._held) - keep :]
@@ -69,6 +72,10 @@ class Detokenizer:
     @property
     def stopped(self) -> bool:
         return self._scanner.stopped
+
+    @property
+    def stop_string(self) -> str | None:
+        return self._scanner.matched
 
     def push(self, token: int) -> str:
         """Add a token and return the text that is now safe to emit, excluding a stop string and anything after it."""

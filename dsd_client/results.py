@@ -118,6 +118,8 @@ class Result:
     text: str
     finish_reason: FinishReason
     stats: Stats
+    stop_string: str | None = None
+    """The stop string that ended the completion, if one did."""
 
     @property
     def token_ids(self) -> list[int]:

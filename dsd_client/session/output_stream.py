@@ -135,7 +135,7 @@ class AnswerStream:
             await answer.aclose()
             self._flush(text)
             stats = clock.stats(self._rule, self._tokens, self._relaxed())
-            self._result = Result(tuple(self._tokens), self._text, reason, stats)
+            self._result = Result(tuple(self._tokens), self._text, reason, stats, text.stop_string)
             self._conversation.trace = None
             if trace:
                 trace.end(self._result, self._conversation.route, failure)

@@ -25,14 +25,15 @@ _silence = OnLog(lambda level, text, data: None)
 class LlamaLoop:
     """An async context manager for the llama.cpp baseline process."""
 
-    def __init__(self, model: str, threads: int) -> None:
+    def __init__(self, model: str, threads: int, max_sequences: int = 64) -> None:
+        self._max_sequences = max_sequences
         self._model = model
         self._threads = threads
         self._process: asyncio.subprocess.Process
 
     async def __aenter__(self) -> "LlamaLoop":
         self._process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "benchmarks.baselines.llama_loop", self._model, str(self._threads),
+            sys.executable, "-m", "benchmarks.baselines.llama_loop", self._model, str(self._threads), str(self._max_sequences),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             env=os.environ | {"OMP_NUM_THREADS": str(self._threads)},
@@ -62,14 +63,14 @@ class LlamaLoop:
 class _Model:
     """A whole model in one context."""
 
-    def __init__(self, path: str, threads: int) -> None:
+    def __init__(self, path: str, threads: int, max_sequences: int) -> None:
         library = open_library(find())
         self._calls: Any = library.calls
         self._calls.llama_log_set(_silence, None)
         model = self._calls.llama_model_load_from_file(path.encode(), self._calls.llama_model_default_params())
         self._vocab_size = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(model))
         params = self._calls.llama_context_default_params()
-        params.n_ctx, params.n_seq_max, params.kv_unified = POSITIONS, 64, True
+        params.n_ctx, params.n_seq_max, params.kv_unified = POSITIONS, max_sequences, True
         params.n_batch = POSITIONS  # the library cuts a batch into passes itself
         params.n_threads = params.n_threads_batch = threads
         self._context = self._calls.llama_init_from_model(model, params)
@@ -105,7 +106,7 @@ class _Model:
 
 
 def main() -> None:
-    model = _Model(sys.argv[1], int(sys.argv[2]))
+    model = _Model(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
     for line in sys.stdin:
         kind, *arguments = json.loads(line)
         print(model.prefill_seconds(*arguments) if kind == "prefill" else model.tpot_seconds(*arguments), flush=True)

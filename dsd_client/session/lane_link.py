@@ -231,7 +231,8 @@ class LaneLink:
                 verdicts = self._parse_verdicts(message)
                 drafts = head_drafts_from_wire(message, self._vocab_size) if self.head is not None else None
                 self.answered.set()
-                deliver(VerdictsArrived(self.lane, verdicts, time_from_wire(message), drafts))
+                replayed_from = message.replayed_from if message.HasField("replayed_from") else None
+                deliver(VerdictsArrived(self.lane, verdicts, time_from_wire(message), drafts, replayed_from=replayed_from))
         except grpc.aio.AioRpcError as failure:
             raise await self._reason(error_of(failure, f"the stage at {self.route[-1]}")) from None
         raise await self._reason()

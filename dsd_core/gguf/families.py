@@ -1,8 +1,8 @@
 """The GGUF architectures that can be split into spans, and the rules for splitting each.
 
 llama.cpp sees a span as a model with fewer layers. Some architectures derive sliding windows, RoPE use or scaling from the
-layer index or count, and would silently compute wrong results. Unlisted architectures are therefore rejected, and every entry
-is tested with a tiny model.
+layer index or count, and would silently compute wrong results. Unlisted architectures are therefore never split, and every
+entry is tested with a tiny model.
 """
 
 from collections.abc import Callable, Mapping
@@ -46,9 +46,15 @@ class Family:
     """Whether the architecture has been tested. Any other is served unchanged and unsplit, after a self-test."""
 
 
+def _has_linked_layers(model: Hyperparameters) -> bool:
+    """Return whether layers read the token ids or an earlier layer's KV cache, as in Gemma 4 E2B and E4B."""
+    return bool(model.number("embedding_length_per_layer_input", 0) or model.number("attention.shared_kv_layers", 0))
+
+
 PLAIN = Family()
 OVER_TOKENS = Family(entry="embd")
 GRANITE = Family(scales_embeddings=True)
+UNLISTED = Family(never=lambda _: True, is_listed=False)
 
 FAMILIES: Mapping[str, Family] = {
     **dict.fromkeys(
@@ -60,12 +66,12 @@ FAMILIES: Mapping[str, Family] = {
         ),
         PLAIN,
     ),
-    **dict.fromkeys(("qwen2vl", "qwen3vl", "qwen3vlmoe", "glm4", "glm4moe"), OVER_TOKENS),
+    **dict.fromkeys(("qwen2vl", "qwen3vl", "qwen3vlmoe", "glm4", "glm4moe", "glm-dsa", "deepseek32", "hy_v3"), OVER_TOKENS),
     **dict.fromkeys(("granite", "granitemoe", "minicpm", "grok"), GRANITE),
     "gemma": Family(entry="inp_scaled"),
     "gemma2": Family(entry="inp_scaled", period=2, can_be_global="long window"),
     "gemma3": Family(entry="inp_scaled", period=6, can_be_global="no window"),
-    "gemma4": Family(entry="inp_scaled", least=2),
+    "gemma4": Family(entry="inp_scaled", least=2, never=_has_linked_layers),
     "gpt-oss": Family(period=2, can_be_global="long window"),
     "olmo2": Family(period=4, can_be_global="no window"),
     "cohere2": Family(period=4),
@@ -79,26 +85,34 @@ FAMILIES: Mapping[str, Family] = {
     "smollm3": Family(step=4),
     "llama4": Family(step=4),
     "afmoe": Family(step=4, entry="inp_embd_scaled"),
+    "muse-glimmer": Family(entry="embd_norm", period=4),
+    "laguna": Family(entry="embd", period=4, is_first_global=True),
+    **dict.fromkeys(("qwen35", "qwen35moe"), Family(entry="model.input_embed", is_recurrent=True)),
+    **dict.fromkeys(("qwen3next", "lfm2", "lfm2moe", "kimi-linear"), Family(entry="model.embed_tokens", is_recurrent=True)),
+    **dict.fromkeys(("granitehybrid", "jamba", "falcon-h1", "mamba", "mamba2"), Family(entry="embd", is_recurrent=True)),
+    **dict.fromkeys(
+        ("nemotron_h", "nemotron_h_moe"), Family(entry="embd", exit="nemotron_h_block_out-{last}", is_recurrent=True)
+    ),
+    "qwen4exp": Family(entry="hc_init", exit="l_last-{last}", is_recurrent=True, can_restore=False),
+    "glm5-next": Family(entry="hc_init", is_recurrent=True),
+    "deepseek4": Family(entry="hc_init", exit="h_nextn", is_recurrent=True, shares_cells=False),
 }  # fmt: skip
 
-RECURRENT = ("ssm.", "shortconv.", "wkv.")
-"""Metadata key prefixes of recurrent architectures, whose state cannot be rolled back when a draft is rejected."""
+RECURRENT = ("ssm.", "shortconv.", "wkv.", "kda.")
+"""Metadata key prefixes of recurrent architectures."""
+DRAFT_HEADS = ("eagle3", "dflash", "gemma4-assistant")
+"""Architectures that read another model's hidden states."""
 
 
 def family_of(model: Hyperparameters) -> Family:
-    """Return the splitting rules for a model. Raises UnsupportedModel unless its spans are known to reproduce its logits."""
+    """Return the splitting rules for a model. Raises UnsupportedModel if it cannot be served even whole."""
+    name = model.architecture
+    if name in FAMILIES:
+        return FAMILIES[name]
     if any(key.startswith(RECURRENT) for key in model.values):
         raise UnsupportedModel(
-            f"{model.architecture} keeps a recurrent state, which cannot be rolled back after a rejected draft; "
-            "choose an attention-only model"
+            f"{name} keeps a recurrent state whose rollback is untested; choose another hybrid, such as qwen35 or lfm2"
         )
-    if model.number("embedding_length_per_layer_input", 0):
-        raise UnsupportedModel(
-            f"each layer of this {model.architecture} model needs the token ids; choose a larger model of the family"
-        )
-    if model.architecture not in FAMILIES:
-        raise UnsupportedModel(
-            f"{model.architecture} is not served from GGUF files; choose a model of another architecture, such as "
-            "llama, qwen3, gemma3 or gpt-oss"
-        )
-    return FAMILIES[model.architecture]
+    if name in DRAFT_HEADS or model.values.get("attention.causal") is False:
+        raise UnsupportedModel(f"{name} does not generate text token by token on its own; choose a causal language model")
+    return UNLISTED

@@ -77,6 +77,8 @@ class TreeRows:
     asked: Sequence[int]
     """Indices of the rows for which the last span returns logits."""
     taps: Taps | None = None
+    keep: int | None = None
+    """The deepest committed tree token, which may be one of the rows. It is only a hint: recurrent layers checkpoint there."""
 
     @classmethod
     def placed(
@@ -86,7 +88,7 @@ class TreeRows:
         tokens = np.array([node.token for node in frame.nodes], dtype=np.int64)
         asked = [row for row, node in enumerate(frame.nodes) if node.wants_verdict]
         places = placement.nodes, placement.parents, placement.positions, placement.freed
-        return cls(memory, *places, tokens, hidden, asked)
+        return cls(memory, *places, tokens, hidden, asked, keep=placement.keep)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from dsd_core.membership.record import State
 from dsd_core.model.draft_head import head_of, passes_taps
 from dsd_core.model.host_memory import trim_heap
 from dsd_core.model.interface import Model, SessionKvCache, Span, tokens_within
+from dsd_core.model.replay import ReplayingSpan
 from dsd_core.network.cpu_tag import cpu_tag
 from dsd_core.network.paths import Paths, paths_of
 from dsd_core.network.shared_channels import SharedChannels
@@ -116,6 +117,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             pass_micros=pass_micros,
             cpu_tag=cpu_tag(request.cpu_salt) if self._scheduler.uses_cpu else b"",
             accepts_prunes=True,
+            prefers_chains=isinstance(span, ReplayingSpan),
             dials_relays=True,
             shares_prefixes=self._memories.kept.seconds > 0,
             head=head_info_to_wire(head.info) if (head := head_of(span)) else None,

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from dsd_core.decoding.frames import ComputeTime, Frame
+from dsd_core.decoding.ids import ROOT, TreeTokenId
 from dsd_core.model.interface import Taps
 from dsd_core.wire.hidden import HiddenStates
 
@@ -28,6 +29,8 @@ class InboundFrame:
     is_waiting: bool = False
     """Whether this is a keepalive without tokens: an earlier stage is waiting for KV capacity or starting a slow prefill."""
     taps: Taps | None = None
+    replay_to: TreeTokenId = ROOT
+    """In a keepalive, the tree token up to which an earlier stage is replaying, if any."""
 
     @property
     def nbytes(self) -> int:

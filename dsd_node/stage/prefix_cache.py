@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.interface import SessionKvCache
+from dsd_core.model.replay import to_replay
 
 MAX_CACHED_PREFIXES = 256
 """The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses its oldest."""
@@ -35,6 +36,10 @@ class CachedPrefix:
     since: float
     nodes: Sequence[int] | None = None
     """The ids of the tree tokens, if they belong to an open session and so have not been renumbered yet."""
+
+    def replay_rows(self, length: int) -> int:
+        """Return how many of the first `length` tokens recurrent layers would have to recompute."""
+        return len(to_replay(self.memory, self.nodes[length - 1] if self.nodes else length))
 
 
 class PrefixCache:
@@ -77,8 +82,11 @@ class PrefixCache:
         """
         contexts = self._owned_by(caller, (*self._contexts, *self._taken, *open_prompts))
         found = [(context.text.match_length(beginning), context) for context in contexts]
-        length, context = max(found, key=lambda each: each[0], default=(0, None))
-        return (context, length) if length else (None, 0)
+        longest = max((length for length, _ in found), default=0)
+        if not longest:
+            return None, 0
+        matching = [context for length, context in found if length == longest]
+        return min(matching, key=lambda context: context.replay_rows(longest)), longest
 
     def take(self, context: CachedPrefix, read: int) -> None:
         """Hand an entry over to a session. Its first `read` tokens remain available for copying until `end` is called."""

@@ -39,7 +39,7 @@ class RunAhead:
         node = frame.nodes[0].id
         self._expected = FrameRow(TreeTokenId(node + 1), node, verdicts[0].choice)
         if was_expected and tree.held < self._memory.capacity and tree.register_predicted(self._expected):
-            following = Frame((self._expected,), self._expected.id)
+            following = Frame((self._expected,), node)  # not committed yet: a recurrent state must be able to drop it
             self._computing = asyncio.create_task(
                 self._scheduler.compute(tree, self._memory, following, None, self._rule, self._matcher)
             )

@@ -34,6 +34,7 @@ from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.head_drafter import HeadDrafter
 from dsd_node.stage.inbox import InboundFrame, Inbox
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
+from dsd_node.stage.replay import Replay
 from dsd_node.stage.run_ahead import RunAhead
 from dsd_node.stage.scheduler import SLOW_CHUNK_TOKENS, SOLO_CHUNK_TOKENS, Computed, Scheduler, kv_cache_lost
 from dsd_node.stage.session_taps import NO_TAPS, SessionTaps
@@ -125,6 +126,7 @@ class ServedSession:
         """Set whenever no stream of frames is being served for this session."""
         self._served.set()
         self._ahead = RunAhead(scheduler, memory, rule, matcher)
+        self._replay = Replay(scheduler, memory, KEEPALIVE_SECONDS)
         self._inbox = Inbox()
         self._verdicts: asyncio.Queue[stage_pb2.StreamVerdictsResponse | DsdError] = asyncio.Queue(MAX_VERDICT_BATCHES)
         self._attached = False
@@ -246,7 +248,10 @@ class ServedSession:
         self.frames_here += 1
         if message.waiting:
             self.progress_at = self.last_frame_at
-            return await self._inbox.put(InboundFrame(Frame((), ROOT), None, NO_TIME, message.draining, 0.0, is_waiting=True))
+            empty = Frame((), ROOT), None, NO_TIME, message.draining, 0.0
+            return await self._inbox.put(InboundFrame(*empty, is_waiting=True, replay_to=TreeTokenId(message.replay_to)))
+        if message.HasField("replayed_from"):
+            self._replay.note(message.replayed_from)
         frame, taps = self._taps.read(frame_from_wire(message, vocab_size=span.vocab_size), message, span)
         hidden = self._hidden(message, len(frame.nodes))
         if frame.keep > self._committed_to:
@@ -270,13 +275,16 @@ class ServedSession:
         while True:
             arrived = await self._inbox.get()
             if arrived.is_waiting:
-                await self._send_keepalive(arrived)
+                await self._send_keepalive(arrived, arrived.replay_to)
+                await self._restore_state(arrived, arrived.replay_to)
             elif ahead := await self._ahead.take(arrived.frame):
                 await self._on_computed(await ahead, arrived)
             else:
                 await self._announce_slow_start(arrived)
                 for part in self._chunks(arrived):
                     await self._ensure_capacity(part)
+                    if part.frame.nodes:
+                        await self._restore_state(part, min(part.frame.nodes[0].parent, part.frame.keep))
                     given = part.frame, part.hidden, self._rule, self._matcher, part.taps, self._drafter
                     await self._on_computed(await self._scheduler.compute(self._tree, self.memory, *given), part)
             self.frames_here -= 1
@@ -324,10 +332,19 @@ class ServedSession:
             await cancel_all([growing])
         growing.result()
 
-    async def _send_keepalive(self, arrived: InboundFrame) -> None:
+    async def _restore_state(self, arrived: InboundFrame, node: TreeTokenId) -> None:
+        """Bring recurrent layers to the committed token `node`, sending keepalives if that takes a long replay."""
+
+        async def keep_alive() -> None:
+            self.last_frame_at = self.progress_at = asyncio.get_running_loop().time()
+            await self._send_keepalive(arrived, node)
+
+        await self._replay.run(self._tree, node, keep_alive)
+
+    async def _send_keepalive(self, arrived: InboundFrame, replay_to: TreeTokenId = ROOT) -> None:
         draining = arrived.draining or self.draining
         if self._downstream is not None:
-            await self._downstream.send(stage_pb2.Frame(waiting=True, draining=draining))
+            await self._downstream.send(stage_pb2.Frame(waiting=True, draining=draining, replay_to=replay_to))
         else:
             await self._verdicts.put(stage_pb2.StreamVerdictsResponse(waiting=True, draining=draining))
 
@@ -340,11 +357,13 @@ class ServedSession:
             if computed.taps is not None:
                 frame.taps.CopyFrom(hidden_to_wire(computed.taps))
                 self._metrics.on_sent(len(computed.taps.data))
+            self._replay.report(frame)
             await self._downstream.send(frame)
         elif computed.verdicts:
             verdicts = verdicts_to_wire(computed.verdicts, spent, draining=draining)
             if computed.drafts is not None:
                 verdicts.drafts.CopyFrom(head_drafts_to_wire(computed.drafts))
+            self._replay.report(verdicts)
             await self._verdicts.put(verdicts)
         elif self._reports_prefill:
             await self._verdicts.put(stage_pb2.StreamVerdictsResponse(prefilled=self._prefilled_to, draining=draining))

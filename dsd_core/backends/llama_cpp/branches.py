@@ -61,6 +61,10 @@ class NewTokens:
     parents: Sequence[int]
     asked: Sequence[int]
     """Indices of the rows that need logits."""
+    keep: int | None = None
+    """The id of the deepest committed token, if known."""
+    wants_verdicts: bool = False
+    """Whether the pipeline's last span returns logits for the frame. It does not for the inner chunks of a prefill."""
 
 
 class SessionTree:

@@ -3,7 +3,7 @@
 Requests and replies, in their usual order:
 
     load        path, device, threads, entry, exit, ends, deterministic; head: the file with the draft head, if any
-                kv_cache_type, and the fields of `Offload.request`
+                kv_cache_type, width, recurrent, shares_cells, and the fields of `Offload.request`
                 -> window: the sliding window in tokens, or 0; free: the free bytes of each GPU
     resize      cells, sequences: reallocates the KV cache, preserving its contents unless `empty`
                 windows: the size of the sliding layers, if they evict tokens (`sliding_window.py`)
@@ -18,6 +18,7 @@ Requests and replies, in their usual order:
     put away    number, sequence, start, length: saves positions [start, length) to host memory under the id `number`
                 -> nbytes: the size of the saved prefix
     bring back  number, sequences, length: restores the first `length` saved tokens into each of these empty sequences
+    save states, restore states: the same for recurrent layers (`recurrent/worker_cache.py`)
     forget      number: frees a saved prefix
     head ...    see heads/context.py
 """
@@ -42,6 +43,7 @@ from dsd_core.backends.llama_cpp.kv_cache import KvCache, State
 from dsd_core.backends.llama_cpp.layouts import Batch
 from dsd_core.backends.llama_cpp.library import Library, OnTensor
 from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.recurrent.worker_cache import SeparateCaches, restore_states, save_states
 from dsd_core.backends.llama_cpp.tensor_placement import FINAL_NORM, TensorPlacement
 from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel, UsageError
 
@@ -63,6 +65,9 @@ MAX_PASS_ROWS = 512
 
 TILE_ROWS = 64
 """Rows of a flash attention tile on a CPU. Shorter passes attend at a fraction of the speed."""
+
+MIN_LOGIT_ROWS = 64
+"""The rows with logits that a pass may have even if the context has fewer sequences."""
 
 NO_FREE_CELLS = 1
 """The result of llama_decode for rows that do not fit the KV cache, which it leaves unchanged."""
@@ -97,6 +102,8 @@ def answers(library: Library) -> dict[str, RequestHandler]:
         "threads": span.use_threads,
         "put away": span.put_away,
         "bring back": span.bring_back,
+        "save states": span.save_states,
+        "restore states": span.restore_states,
         "forget": span.forget,
         "head support": span.check_head_support,
         **dict.fromkeys(("head decode", "head copy", "head release"), span.run_head),
@@ -136,9 +143,12 @@ class _Span:
             self._head_placement = TensorPlacement(self._calls, devices[-1:], {})
             model = self._model if self._has_mtp else self._load_model(Path(fields["head"]), self._head_placement)
             self._head = HeadContext(self._library, model, is_mtp=self._has_mtp)
-        if self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model):
-            raise UnsupportedModel("models with recurrent layers cannot roll back rejected drafts; use an attention-only model")
-        self._width: int = self._calls.llama_model_n_embd(self._model)
+        self._is_recurrent: bool = fields.get("recurrent", False)
+        self._shares_cells: bool = fields.get("shares_cells", True)
+        has_state = self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model)
+        if has_state and not self._is_recurrent:
+            raise UnsupportedModel("this architecture keeps a recurrent state whose rollback is untested; choose another")
+        self._width: int = fields.get("width") or self._calls.llama_model_n_embd(self._model)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(self._model))
         self._window: int = self._calls.llama_model_n_swa(self._model)
         return Message("loaded", {"window": self._window, "free": self._free_bytes()})
@@ -157,7 +167,7 @@ class _Span:
             raise OutOfCapacity(f"there is no memory for a KV cache of {cells} tokens; close sessions or serve fewer layers")
         self._size = cells, sequences, fields.get("windows")
         self._put_state(state)
-        return Message("sized", {"rows": self._max_rows(), "asked": sequences, "free": self._free_bytes()})
+        return Message("sized", {"rows": self._max_rows(), "asked": max(sequences, MIN_LOGIT_ROWS), "free": self._free_bytes()})
 
     def compute(self, request: Message) -> Message:
         operations, positions, counts, sequences, marks, rows = request.arrays
@@ -195,7 +205,8 @@ class _Span:
         """Test batch invariance on this machine, since kernels differ by CPU and build. Raises UsageError if it fails."""
         positions, ones = np.arange(9, dtype=np.int32), np.ones(9, np.int32)
         hidden = np.random.default_rng(0).standard_normal((9, self._width), np.float32)
-        columns = positions, ones, ones * np.int32(self._spare), ones.astype(np.int8), hidden
+        rows = positions if self._is_recurrent and not self._entry else hidden  # some first layers need token ids
+        columns = positions, ones, ones * np.int32(self._spare), ones.astype(np.int8), rows
         outputs = set()
         for cuts in ((0, 9), (0, 2, 5, 6, 9)):
             passes = ([column[start:stop] for column in columns] for start, stop in pairwise(cuts))
@@ -236,6 +247,14 @@ class _Span:
             self._cache.remove(self._spare, 0)
         return Message("done")
 
+    def save_states(self, request: Message) -> Message:
+        parts = self._stored[request.fields["number"]] = save_states(self._cache, request.fields["sequences"])
+        return Message("done", {"nbytes": sum(part.nbytes for part in parts)})
+
+    def restore_states(self, request: Message) -> Message:
+        restore_states(self._cache, self._stored[request.fields["number"]], request.fields["states"])
+        return Message("done")
+
     def forget(self, request: Message) -> Message:
         del self._stored[request.fields["number"]]
         return Message("done")
@@ -263,18 +282,21 @@ class _Span:
         return model
 
     def _open(self, cells: int, sequences: int, windows: int | None) -> bool:
-        """Create a context with two extra sequences, for scratch and garbage. Return False if allocation fails."""
-        sequences += 2
+        """Create a context. Return False if allocation fails."""
+        if self._deterministic or not self._is_recurrent:
+            sequences += 2  # scratch and garbage
         params = self._calls.llama_context_default_params()
         params.n_ctx, params.n_seq_max, params.kv_unified = cells, sequences, True
         params.n_batch = params.n_ubatch = self._max_rows()
         # llama.cpp allocates logits for this many rows, and for at least one row per sequence.
-        params.n_outputs_max = params.n_outputs_max_per_seq = sequences if self._ends else max(sequences, self._max_rows())
+        params.n_outputs_max = params.n_outputs_max_per_seq = max(sequences, MIN_LOGIT_ROWS if self._ends else self._max_rows())
+        params.swa_full = self._shares_cells
         if windows:
             params.swa_full, params.n_seq_max, params.n_outputs_max = False, windows, max(windows, params.n_outputs_max)
         params.type_k = params.type_v = GGML_TYPES[self._kv_cache_type]
         params.op_offload = self._cpu_moe  # otherwise it would only upload an unused LM head
-        params.embeddings = not self._ends  # newer releases then allocate no logits
+        # With embeddings, newer releases allocate no logits, but run a recurrent model's sequences one by one.
+        params.embeddings = not self._ends and not self._is_recurrent
         params.n_threads = params.n_threads_batch = self._threads
         if self._entry or self._exit or (self._head and not self._has_mtp):
             params.cb_eval = C.cast(self._on_tensor, C.c_void_p)
@@ -283,6 +305,9 @@ class _Span:
             return False
         if self._deterministic:
             use_reference_kernels(self._calls, self._context)
+        if not self._shares_cells:
+            self._cache = SeparateCaches(self._calls, self._context)
+        elif self._deterministic:
             self._cache = AppendOnlyCache(self._calls, self._context, garbage=sequences - 1)
         else:
             self._cache = KvCache(self._calls, self._context)
@@ -322,6 +347,7 @@ class _Span:
             self._output = np.empty((len(positions), self._width), np.float32)
 
         def attempt() -> bool:
+            self._input_at = self._output_at = 0
             code = self._calls.llama_decode(self._context, Batch(len(positions), tokens, embeddings, *addresses))
             if code not in (0, NO_FREE_CELLS):
                 raise RuntimeError(f"llama_decode returned {code}")
@@ -349,13 +375,19 @@ class _Span:
                 self._taps.read(name, tensor)
                 return True
             if name == entry:
-                self._calls.ggml_backend_tensor_set(tensor, self._input.ctypes.data, 0, self._input.nbytes)
+                self._input_at = self._transfer(self._calls.ggml_backend_tensor_set, tensor, self._input, self._input_at)
                 return True
             if name == exit_:
-                self._calls.ggml_backend_tensor_get(tensor, self._output.ctypes.data, 0, self._output.nbytes)
+                self._output_at = self._transfer(self._calls.ggml_backend_tensor_get, tensor, self._output, self._output_at)
             return False  # skips the final norm and the LM head
 
         return on_tensor
+
+    def _transfer(self, copy: Callable[[int, int, int, int], None], tensor: int, states: Array, offset: int) -> int:
+        """Copy between a tensor and `states` at a byte offset, and return the next one. A pass may run in micro-batches."""
+        nbytes: int = min(self._calls.ggml_nbytes(tensor), states.nbytes - offset)
+        copy(tensor, states.ctypes.data + offset, 0, nbytes)
+        return (offset + nbytes) % states.nbytes
 
     def _logits(self, rows: int) -> Array:
         """Return a [rows, vocab_size] view of llama.cpp's logits buffer, valid until the next forward pass."""

@@ -25,7 +25,8 @@ class KvCache:
 
     def remove(self, sequence: int, start: int) -> None:
         """Truncate a sequence to `start` positions."""
-        self._calls.llama_memory_seq_rm(self._memory, sequence, start, -1)
+        if not self._calls.llama_memory_seq_rm(self._memory, sequence, start, -1):
+            raise RuntimeError("llama.cpp cannot roll back this model's KV cache")
 
     def copy(self, source: int, target: int, start: int, stop: int) -> None:
         """Share the cells at positions [start, stop) with another sequence. A `stop` of -1 means all the rest."""
@@ -62,12 +63,12 @@ class KvCache:
         if not self._calls.llama_state_set_data(self._context, state.ctypes.data, state.nbytes):
             raise MemoryError("the KV cache could not be restored")
 
-    def save_sequence(self, sequence: int) -> State:
-        nbytes = self._calls.llama_state_seq_get_size(self._context, sequence)
+    def save_sequence(self, sequence: int, flags: int = 0) -> State:
+        nbytes = self._calls.llama_state_seq_get_size_ext(self._context, sequence, flags)
         state = np.frombuffer(private_block(nbytes), np.uint8)
-        self._calls.llama_state_seq_get_data(self._context, state.ctypes.data, nbytes, sequence)
+        self._calls.llama_state_seq_get_data_ext(self._context, state.ctypes.data, nbytes, sequence, flags)
         return state
 
-    def restore_sequence(self, sequence: int, state: State) -> bool:
+    def restore_sequence(self, sequence: int, state: State, flags: int = 0) -> bool:
         """Load saved cells into an empty sequence. Returns False if they do not fit."""
-        return bool(self._calls.llama_state_seq_set_data(self._context, state.ctypes.data, state.nbytes, sequence))
+        return bool(self._calls.llama_state_seq_set_data_ext(self._context, state.ctypes.data, state.nbytes, sequence, flags))

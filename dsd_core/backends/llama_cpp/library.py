@@ -61,6 +61,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "llama_state_seq_get_size_ext": (SIZE, P, I32, C.c_uint32),
     "llama_state_seq_get_data_ext": (SIZE, P, P, SIZE, I32, C.c_uint32),
     "llama_state_seq_set_data_ext": (SIZE, P, P, SIZE, I32, C.c_uint32),
+    "ggml_nbytes": (SIZE, P),
     "ggml_get_name": (C.c_char_p, P),
     "ggml_backend_tensor_get": (None, P, P, SIZE, SIZE),
     "ggml_backend_tensor_set": (None, P, P, SIZE, SIZE),

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field, replace
 from dsd_core.backends.llama_cpp.devices import CPU, Device, choose_all, devices_in
 from dsd_core.backends.llama_cpp.footprint import Footprint, require_quantisable_cache
 from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
+from dsd_core.backends.llama_cpp.self_test import check_rollback
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import UsageError
@@ -111,6 +113,8 @@ class GgufRuntime:
             if self.head is not None and layers.stop == self.shape.num_layers:
                 file = _add_head(file, self.head, leases, progress)
             span = _span_class(file)(file, self.device, deterministic=self.is_deterministic, options=self.options)
+            if not file.family.is_listed:
+                check_rollback(span, self.cutter.model.architecture)
             weakref.finalize(span, leases.pop_all().close)
         return span
 
@@ -144,6 +148,8 @@ class GgufRuntime:
 
 
 def _span_class(file: SpanFile) -> type[LlamaSpan]:
+    if file.family.is_recurrent:
+        return RecurrentSpan
     return WindowedSpan if file.window else LlamaSpan
 
 

@@ -17,6 +17,7 @@ Invariants:
 This module only plans. The caller must run each pass before requesting the next.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
@@ -64,7 +65,59 @@ class Pass:
     rows: list[Row]
 
 
-class SequenceAllocator:
+class Planner(ABC):
+    """Assigns the tokens of all sessions to `count` sequences. Recurrent layers have their own in `recurrent/planner.py`."""
+
+    count: int
+
+    @abstractmethod
+    def open(self, capacity: int) -> SessionTree: ...
+
+    @abstractmethod
+    def open_prefix(self, capacity: int, length: int) -> SessionTree:
+        """Open a session that starts with the tokens 1 to `length`. The caller restores their KV cells."""
+
+    @abstractmethod
+    def copy_prefix(self, source: SessionTree, line: Sequence[int], capacity: int) -> SessionTree:
+        """Open a session that shares the KV cells of `line`, a fully cached path in another session's tree."""
+
+    @abstractmethod
+    def close(self, branches: SessionTree) -> None: ...
+
+    @abstractmethod
+    def grow(self, count: int) -> None:
+        """Raise the number of available sequences to `count`."""
+
+    @abstractmethod
+    def free(self, branches: SessionTree, nodes: Iterable[int]) -> None:
+        """Remove the given tree tokens and their descendants. No later token may have one of them as its parent."""
+
+    @abstractmethod
+    def plan(self, arrivals: Sequence[NewTokens], *, rows: int, asked: int) -> Iterator[Pass]:
+        """Yield passes of at most `rows` rows, `asked` of them with logits, until all new tokens are computed."""
+
+    @abstractmethod
+    def take_due(self) -> list[Operation]:
+        """Return the pending KV cache operations, which the caller must apply."""
+
+    @abstractmethod
+    def settle(self) -> Pass:
+        """Return a pass without rows, after which the KV cache may be saved or restored."""
+
+    def keep(self, branches: SessionTree, line: Sequence[int]) -> None:
+        """Prune the tree to the fully cached path `line`, and renumber it as 1, 2, ..."""
+        for node, below in zip((ROOT, *line), (*line, None), strict=True):
+            others = [child.id for child in branches.nodes[node].children if child.id != below]
+            self.free(branches, others)
+        branches.rename(line)
+
+    def cut(self, branches: SessionTree, length: int) -> None:
+        """Truncate a cached prefix to `length` tokens."""
+        self.free(branches, [length + 1])
+        branches.highest = length
+
+
+class SequenceAllocator(Planner):
     """An allocator of llama.cpp sequence ids. A session needs at least one, or two with sliding-window attention."""
 
     def __init__(self, count: int, *, remembered: int, window: int = 0) -> None:
@@ -99,13 +152,12 @@ class SequenceAllocator:
         branches = self.open(capacity)
         branches.begin(length, length + self._remembered)
         if length:
-            planner = _Planner(self, [branches], 0, 0)
+            planner = _PassBuilder(self, [branches], 0, 0)
             branches.end(planner.take_for(branches), branches.nodes[length])
             self._due = planner.operations
         return branches
 
     def copy_prefix(self, source: SessionTree, line: Sequence[int], capacity: int) -> SessionTree:
-        """Open a session that shares the KV cells of `line`, a fully cached path in another session's tree."""
         branches = self.open_prefix(capacity, len(line))
         for sequence in branches.tips:
             self._due.append(Copy(sequence_through(source.nodes[line[-1]]), sequence, 0, len(line)))
@@ -113,21 +165,12 @@ class SequenceAllocator:
         return branches
 
     def keep(self, branches: SessionTree, line: Sequence[int]) -> None:
-        """Prune the tree to the fully cached path `line`, renumber it as 1, 2, ..., and invalidate its saved inputs."""
-        for node, below in zip((ROOT, *line), (*line, None), strict=True):
-            others = [child.id for child in branches.nodes[node].children if child.id != below]
-            self.free(branches, others)
-        branches.rename(line)
-        branches.number += self._remembered
-
-    def cut(self, branches: SessionTree, length: int) -> None:
-        """Truncate a cached prefix to `length` tokens."""
-        self.free(branches, [length + 1])
-        branches.highest = length
+        super().keep(branches, line)
+        branches.number += self._remembered  # invalidates the saved inputs
 
     def settle(self) -> Pass:
         """Return an empty pass that applies pending operations and updates all guards, so llama.cpp may allocate cells."""
-        return _Planner(self, [], 0, 0).plan()
+        return _PassBuilder(self, [], 0, 0).plan()
 
     def close(self, branches: SessionTree) -> None:
         for sequence in (*branches.tips, *branches.parked):
@@ -138,28 +181,23 @@ class SequenceAllocator:
         self._sessions.remove(branches)
 
     def grow(self, count: int) -> None:
-        """Raise the number of available sequences to `count`."""
         for sequence in range(self.count, count):
             heappush(self._free_guards if self.window and sequence % 2 else self._free, sequence)
         self.count = count
 
     def free(self, branches: SessionTree, nodes: Iterable[int]) -> None:
-        """Remove the given tree tokens and their descendants. No later token may have one of them as its parent."""
         for node_id in sorted(nodes):
             node = branches.nodes.get(node_id)
             if node is not None and node is not branches.root:
                 self._cut(branches, node)
 
     def plan(self, arrivals: Sequence[NewTokens], *, rows: int, asked: int) -> Iterator[Pass]:
-        """Yield passes of at most `rows` rows, `asked` of them with logits, until all new tokens are computed.
-
-        If a session's `is_lost` is set during planning, its remaining tokens are skipped.
-        """
+        """Plan the passes. If a session's `is_lost` is set meanwhile, its remaining tokens are skipped."""
         for arrival in arrivals:
             arrival.branches.add(arrival)
         sessions = [arrival.branches for arrival in arrivals]
         while any(branches.waiting for branches in sessions):
-            planned = _Planner(self, sessions, rows, asked).plan()
+            planned = _PassBuilder(self, sessions, rows, asked).plan()
             if planned.rows:
                 yield planned
             else:
@@ -214,7 +252,7 @@ class SequenceAllocator:
             branches.end(ended[0], parent)
 
 
-class _Planner:
+class _PassBuilder:
     """The builder of one forward pass, which assigns sequences to waiting tree tokens."""
 
     def __init__(self, sequences: SequenceAllocator, sessions: Sequence[SessionTree], rows: int, asked: int) -> None:

@@ -1,12 +1,12 @@
 """The inputs and outputs of one session's frame across the forward passes of a `compute` call."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.branches import NewTokens, Row
+from dsd_core.backends.llama_cpp.branches import NewTokens, Row, SessionTree
 from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache
 from dsd_core.errors import ProtocolError, UnsupportedModel
 from dsd_core.model.interface import Output, TreeRows
@@ -51,7 +51,8 @@ class SessionFrame:
 
     def __init__(self, rows: TreeRows, memory: LlamaSessionCache, inputs: Inputs, *, ends: bool) -> None:
         self.branches = memory.branches
-        self.arrival = NewTokens(memory.branches, rows.nodes.tolist(), rows.parents.tolist(), rows.asked if ends else ())
+        nodes, parents, asked = rows.nodes.tolist(), rows.parents.tolist(), rows.asked if ends else ()
+        self.arrival = NewTokens(memory.branches, nodes, parents, asked, rows.keep, wants_verdicts=len(rows.asked) > 0)
         self._memory = memory
         self._inputs = inputs
         self._ends = ends
@@ -93,3 +94,33 @@ class SessionFrame:
             return Output(None, self._output)
         rows, width = self._output.shape
         return Output(HiddenStates(DType.FLOAT32, rows, width, self._output.tobytes()), None)
+
+
+def gather_inputs(rows: Sequence[Row], frames: Mapping[SessionTree, SessionFrame]) -> Inputs:
+    """Gather the inputs of a pass from the sessions' frames, in row order."""
+    places: dict[SessionTree, list[int]] = {}
+    for place, row in enumerate(rows):
+        places.setdefault(row.branches, []).append(place)
+    parts = [frames[branches].inputs_of([rows[place] for place in indices]) for branches, indices in places.items()]
+    if len(parts) == 1:
+        return parts[0]
+    inputs: Inputs = np.empty((len(rows), *parts[0].shape[1:]), parts[0].dtype) if parts else np.empty(0, np.int32)
+    for part, indices in zip(parts, places.values(), strict=True):
+        inputs[indices] = part
+    return inputs
+
+
+def scatter_output(
+    output: NDArray[np.float32], rows: Sequence[Row], marks: Sequence[bool], frames: Mapping[SessionTree, SessionFrame]
+) -> None:
+    """Distribute `output`, which has one row per marked input row, to the frames. Recomputed rows are discarded."""
+    shares: dict[SessionTree, tuple[list[Row], list[int]]] = {}
+    place = 0
+    for row, is_marked in zip(rows, marks, strict=True):
+        if row.index is not None:
+            new_rows, places = shares.setdefault(row.branches, ([], []))
+            new_rows.append(row)
+            places += [place] * is_marked
+        place += is_marked
+    for branches, (new_rows, places) in shares.items():
+        frames[branches].take(new_rows, output if len(places) == len(output) else output[places])

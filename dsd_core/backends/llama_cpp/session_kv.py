@@ -7,6 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.branches import SessionTree
+from dsd_core.errors import PeerLost
+from dsd_core.model.interface import SessionKvCache
 
 MAX_SAVED_INPUTS = 512
 """The number of recent tokens whose inputs are saved for recomputation. A well-behaved client has far fewer in flight."""
@@ -75,3 +77,11 @@ class LlamaSessionCache:
         assert self._inputs is not None, "only what was computed is computed again"
         again: NDArray[Any] = self._inputs[number % MAX_SAVED_INPUTS]
         return again
+
+
+def require_open(memory: SessionKvCache) -> LlamaSessionCache:
+    """Return a session's KV cache as this backend's type. Raises PeerLost if it is closed."""
+    assert isinstance(memory, LlamaSessionCache), "the KV cache belongs to this backend"
+    if memory.closed:
+        raise PeerLost("the session's KV cache is gone; open it again")
+    return memory

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.branches import Row, SessionTree
+from dsd_core.backends.llama_cpp.branches import SessionTree
 from dsd_core.backends.llama_cpp.context import COPY, REMOVE, swap_block_tokens
 from dsd_core.backends.llama_cpp.cpu_turns import usable_cores
 from dsd_core.backends.llama_cpp.devices import choose_all, devices_in
@@ -27,9 +27,9 @@ from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
 from dsd_core.backends.llama_cpp.messages import Message
 from dsd_core.backends.llama_cpp.offload import Offload
 from dsd_core.backends.llama_cpp.process import WORKER_TIMEOUT_SECONDS, WorkerProcess
-from dsd_core.backends.llama_cpp.sequences import Operation, Pass, Remove, SequenceAllocator
-from dsd_core.backends.llama_cpp.session_frame import Inputs, SessionFrame, hidden_of, tokens_of
-from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
+from dsd_core.backends.llama_cpp.sequences import Operation, Pass, Planner, Remove, SequenceAllocator
+from dsd_core.backends.llama_cpp.session_frame import SessionFrame, gather_inputs, hidden_of, scatter_output, tokens_of
+from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
@@ -67,6 +67,9 @@ class LlamaSpan:
     """A range of a GGUF model's layers, run by llama.cpp in a worker process. Implements `Span`."""
 
     _max_sessions = MAX_SESSIONS
+    _initial_sequences = INITIAL_SEQUENCES
+    _cache_class = LlamaSessionCache
+    _sequences: Planner
 
     def __init__(
         self,
@@ -114,7 +117,7 @@ class LlamaSpan:
             self.close()
             self._start()
         self._ensure_capacity(nodes)
-        memory = LlamaSessionCache(self._sequences.open(nodes), self.kv_bytes(nodes), self._release)
+        memory = self._cache_class(self._sequences.open(nodes), self.kv_bytes(nodes), self._release)
         self._memories.append(memory)
         return memory
 
@@ -123,13 +126,13 @@ class LlamaSpan:
 
         Like `keep`, `resume` and `copy`, raises PeerLost if llama.cpp exits.
         """
-        own = _open(memory)
+        own = require_open(memory)
         self._ensure_capacity(nodes - own.capacity, sessions=0)
         own.resize(nodes, self.kv_bytes(nodes))
 
     def keep(self, memory: SessionKvCache, line: Sequence[int]) -> None:
         """Retain the path `line` as a cached prefix, or release the session's KV cache if part of the path was evicted."""
-        own = _open(memory)
+        own = require_open(memory)
         if not line or not _are_cached(own, line):
             return own.close()
         self._sequences.keep(own.branches, line)
@@ -137,7 +140,7 @@ class LlamaSpan:
         self._shrink()
 
     def resume(self, memory: SessionKvCache, kept: int, nodes: int) -> None:
-        own = _open(memory)
+        own = require_open(memory)
         if own.stored is None:
             self._resume_in_cache(own, kept, nodes)
             return
@@ -149,7 +152,7 @@ class LlamaSpan:
 
     def copy(self, memory: SessionKvCache, line: Sequence[int], nodes: int) -> SessionKvCache:
         """Open a session of `nodes` tokens that starts with the prefix `line`. Resident KV cells are shared, not duplicated."""
-        source = _open(memory)
+        source = require_open(memory)
         self._ensure_capacity(nodes)
         if source.closed or (source.stored is None and not _are_cached(source, line)):
             raise OutOfCapacity("part of the prefix has left the cache; prefill it again")
@@ -157,7 +160,7 @@ class LlamaSpan:
             branches = self._sequences.copy_prefix(source.branches, line, nodes)
         else:
             branches = self._swap_in(source, len(line), nodes)
-        copied = LlamaSessionCache(branches, self.kv_bytes(nodes), self._release)
+        copied = self._cache_class(branches, self.kv_bytes(nodes), self._release)
         self._memories.append(copied)
         return copied
 
@@ -197,7 +200,7 @@ class LlamaSpan:
             self._load()
             self._cells = self._allocated_bytes = 0
             self._initial_cells = INITIAL_CELLS
-            while self._initial_cells > MIN_CELLS and not self._is_affordable(self._initial_cells, 0):
+            while self._initial_cells > MIN_CELLS and not self._is_affordable(self._initial_cells, self._initial_sequences):
                 self._initial_cells //= 2
             self._empty_cache(self._initial_cells)
             if self._deterministic:
@@ -224,6 +227,9 @@ class LlamaSpan:
             entry=file.entry,
             exit=file.exit,
             ends=self.ends,
+            width=file.hidden_size,
+            recurrent=file.family.is_recurrent,
+            shares_cells=file.family.shares_cells,
             kv_cache_type=self._options.kv_cache_type,
             threads=self._threads,
             deterministic=self._deterministic,
@@ -263,11 +269,11 @@ class LlamaSpan:
             np.array([len(row.sequences) for row in rows], np.int32),
             np.array([sequence for row in rows for sequence in row.sequences], np.int32),
             np.array(marks, np.int8),
-            _inputs_of(rows, frames),
+            gather_inputs(rows, frames),
             taps=self._taps.wanted,
         )
         self._taps.take(rows, reply.arrays[1:])
-        _scatter_output(reply.arrays[0], rows, marks, frames)
+        scatter_output(reply.arrays[0], rows, marks, frames)
 
     def _results(self, frames: deque[SessionFrame | DsdError]) -> list[Output | DsdError]:
         """Pop the finished frames from the front of the queue and return their results."""
@@ -328,13 +334,17 @@ class LlamaSpan:
         free = available_bytes()
         if free is not None and memory.nbytes > free:
             return memory.close()
-        self._run(self._sequences.settle(), {})
         number = next(self._numbers)
-        reply = self._ask("put away", number=number, sequence=memory.last, length=memory.capacity)
+        nbytes = self._put_away(memory, number)
         self._memories.remove(memory)
         self._stored.append(memory)
         self._sequences.close(memory.branches)
-        memory.swap_out(number, reply.fields["nbytes"] + (self.draft_head.nbytes(memory) if self.draft_head else 0))
+        memory.swap_out(number, nbytes + (self.draft_head.nbytes(memory) if self.draft_head else 0))
+
+    def _put_away(self, memory: LlamaSessionCache, number: int) -> int:
+        """Save a cached prefix in the worker under the id `number`, and return the host bytes that it takes."""
+        self._run(self._sequences.settle(), {})
+        return int(self._ask("put away", number=number, sequence=memory.last, length=memory.capacity).fields["nbytes"])
 
     def _swap_in(self, memory: LlamaSessionCache, kept: int, nodes: int) -> SessionTree:
         """Restore the first `kept` tokens of a swapped-out prefix for a session, keeping the copy. Raises OutOfCapacity."""
@@ -421,7 +431,7 @@ class LlamaSpan:
         with suppress(DsdError):  # the next session handles a dead worker
             if self._memories and self._cells > 2 * wanted:
                 self._resize(wanted, self._sequences.count)
-            elif not self._memories and (self._cells, self._sequences.count) > (self._initial_cells, INITIAL_SEQUENCES):
+            elif not self._memories and (self._cells, self._sequences.count) > (self._initial_cells, self._initial_sequences):
                 self._empty_cache(self._initial_cells)
 
     def _empty_cache(self, cells: int) -> None:
@@ -448,14 +458,6 @@ def _threads() -> int:
     return len(usable_cores())
 
 
-def _open(memory: SessionKvCache) -> LlamaSessionCache:
-    """Return a session's KV cache as this backend's type. Raises PeerLost if it is closed."""
-    assert isinstance(memory, LlamaSessionCache), "the KV cache belongs to this backend"
-    if memory.closed:
-        raise PeerLost("the session's KV cache is gone; open it again")
-    return memory
-
-
 def _are_cached(memory: LlamaSessionCache, line: Sequence[int]) -> bool:
     nodes = memory.branches.nodes
     return all(node in nodes and nodes[node].cached for node in line)
@@ -465,33 +467,3 @@ def _packed(operation: Operation) -> tuple[int, int, int, int, int]:
     if isinstance(operation, Remove):
         return REMOVE, operation.sequence, operation.start, 0, 0
     return COPY, operation.source, operation.target, operation.start, operation.stop
-
-
-def _inputs_of(rows: Sequence[Row], frames: Mapping[SessionTree, SessionFrame]) -> Inputs:
-    """Gather the inputs of a pass from the sessions' frames, in row order."""
-    places: dict[SessionTree, list[int]] = {}
-    for place, row in enumerate(rows):
-        places.setdefault(row.branches, []).append(place)
-    parts = [frames[branches].inputs_of([rows[place] for place in indices]) for branches, indices in places.items()]
-    if len(parts) == 1:
-        return parts[0]
-    inputs: Inputs = np.empty((len(rows), *parts[0].shape[1:]), parts[0].dtype) if parts else np.empty(0, np.int32)
-    for part, indices in zip(parts, places.values(), strict=True):
-        inputs[indices] = part
-    return inputs
-
-
-def _scatter_output(
-    output: NDArray[np.float32], rows: Sequence[Row], marks: Sequence[bool], frames: Mapping[SessionTree, SessionFrame]
-) -> None:
-    """Distribute `output`, which has one row per marked input row, to the frames. Recomputed rows are discarded."""
-    shares: dict[SessionTree, tuple[list[Row], list[int]]] = {}
-    place = 0
-    for row, is_marked in zip(rows, marks, strict=True):
-        if row.index is not None:
-            new_rows, places = shares.setdefault(row.branches, ([], []))
-            new_rows.append(row)
-            places += [place] * is_marked
-        place += is_marked
-    for branches, (new_rows, places) in shares.items():
-        frames[branches].take(new_rows, output if len(places) == len(output) else output[places])

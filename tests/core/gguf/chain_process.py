@@ -39,7 +39,8 @@ class Stage:
         self._library = library
         self._ask = context.answers(library)
         self._ends = file.layers.stop == file.num_layers
-        places = {"entry": file.entry, "exit": file.exit, "ends": self._ends}
+        places = {"entry": file.entry, "exit": file.exit, "ends": self._ends, "kv_cache_type": "f16", "cpu_moe": False}
+        places |= {"width": file.hidden_size, "recurrent": file.family.is_recurrent, "shares_cells": file.family.shares_cells}
         self._ask["load"](Message("load", {"path": str(file.path), "device": "cpu", "threads": 1, **places}))
         self._ask["resize"](Message("resize", {"cells": 256, "sequences": 32, "empty": True}))
 
@@ -118,9 +119,8 @@ class Comparison:
 def whole(model: GgufModel, path: Path) -> SpanFile:
     """The model's own file, as llama.cpp itself would be given it."""
     shape = model.shape
-    return SpanFile(
-        path, range(shape.num_layers), shape.num_layers, shape.hidden_size, shape.vocab_size, shape.max_positions, 0, 0, "", ""
-    )
+    sizes = shape.num_layers, shape.hidden_size, shape.vocab_size, shape.max_positions
+    return SpanFile(path, range(shape.num_layers), *sizes, 0, 0, "", "", family=model.cutter.family)
 
 
 def main() -> None:

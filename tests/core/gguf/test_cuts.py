@@ -63,8 +63,11 @@ def test_for_older_libraries_a_model_with_sliding_layers_is_whole() -> None:
     assert cutter("llama", 4).without_cut_windows().allows(range(2))
 
 
-def test_a_model_that_is_served_whole_or_not_at_all() -> None:
-    model = cutter("exaone4", 64)
+@pytest.mark.parametrize(
+    ("architecture", "extra"), [("exaone4", {}), ("smallthinker", {}), ("gemma4", {"embedding_length_per_layer_input": 256})]
+)
+def test_a_model_that_is_served_whole_or_not_at_all(architecture: str, extra: Mapping[str, Value]) -> None:
+    model = cutter(architecture, 64, extra)
     assert refusal(model, range(32)).endswith("serve all of its layers, 0:64")
     assert len(model.cut(range(64)).tensors) == len(model.tensors)
 
@@ -111,9 +114,9 @@ def test_all_spans_have_the_ropes_of_long_contexts() -> None:
 @pytest.mark.parametrize(
     ("architecture", "extra", "message"),
     [
-        ("qwen35", {"ssm.state_size": 16}, "qwen35 keeps a recurrent state"),
-        ("gemma4", {"embedding_length_per_layer_input": 256}, "each layer of this gemma4 model needs the token ids"),
-        ("smallthinker", {}, "smallthinker is not served from GGUF files; choose a model of another architecture"),
+        ("kimi-k3", {"kda.head_dim": 16}, "kimi-k3 keeps a recurrent state"),
+        ("bert", {"attention.causal": False}, "bert does not generate text"),
+        ("eagle3", {}, "eagle3 does not generate text"),
     ],
 )
 def test_what_cannot_be_served_is_refused_by_name(architecture: str, extra: Mapping[str, Value], message: str) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dsd_core.gguf.families import FAMILIES
-from tests.core.gguf.tiny_models import TINY
+from tests.core.gguf.tiny_models import ALL, SLOW, TINY
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -53,12 +53,12 @@ def chains(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chains]:
     chains.close()
 
 
-@pytest.mark.parametrize("family", TINY)
+@pytest.mark.parametrize("family", [*TINY, "qwen35-mtp"])
 def test_a_chain_gives_the_whole_models_scores(chains: Chains, family: str) -> None:
     differences = chains.compare(family)
     assert isinstance(differences, dict), differences
-    assert max(differences.values()) <= TINY[family].deviation, differences
+    assert max(differences.values()) <= ALL[family].deviation, differences
 
 
 def test_each_family_is_tested() -> None:
-    assert {tiny.architecture or name for name, tiny in TINY.items()} == set(FAMILIES)
+    assert {tiny.architecture or name for name, tiny in {**TINY, **SLOW}.items()} == set(FAMILIES)

@@ -1,8 +1,9 @@
 """Tiny random models of each architecture: the library itself says which tensors it wants."""
 
-import ctypes as C
 import os
 import re
+import subprocess
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,10 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.library import Library
+from benchmarks.emulation.random_gguf import byte_tokenizer, wanted_tensors
+from dsd_core.backends.llama_cpp.library import Library, OnLog, find, open_library
 from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
 
-VOCABULARY, WINDOW = 96, 8
+VOCABULARY, CHAT_VOCABULARY, WINDOW = 96, 260, 8
+F32, I32 = 0, 26
 WINDOWED = {"attention.sliding_window": WINDOW, "rope.freq_base_swa": 5000.0}
 PATTERN = "attention.sliding_window_pattern"
 EXPERTS = {"expert_count": 4, "expert_used_count": 2, "expert_feed_forward_length": 32}
@@ -141,24 +144,98 @@ TINY: Mapping[str, Tiny] = {
 }
 
 
-class _TensorHead(C.Structure):
-    """The first fields of ggml_tensor."""
-
-    _fields_ = (("type", C.c_int), ("buffer", C.c_void_p), ("shape", C.c_int64 * 4))
+def under(prefix: str, **values: Value) -> dict[str, Value]:
+    return {f"{prefix}.{key}": value for key, value in values.items()}
 
 
-class _OnlyMetadata(C.Structure):
-    """gguf_init_params"""
-
-    _fields_ = (("no_alloc", C.c_bool), ("context", C.c_void_p))
+def by_layer(*period: int, layers: int = 8) -> np.ndarray[Any, np.dtype[np.int32]]:
+    return np.resize(np.array(period, np.int32), layers)
 
 
-_OnWanted = C.CFUNCTYPE(None, C.c_void_p, C.c_void_p)
+def hybrid(settings: Mapping[str, Value], layers: int = 8, architecture: str = "") -> Tiny:
+    """Mamba layers need an inner size of twice the width, and some biases."""
+    narrow = {"embedding_length": 64, "rope.dimension_count": 16, **under("attention", key_length=16, value_length=16)}
+    without = r"(?<!probs_b)(?<!ssm_dt)(?<!conv1d)(?<!k_norm)\.bias|rope_factors|^cls\."
+    if "expert_count" not in settings:
+        without += r"|_exps|gate_inp\.|ffw_norm_"
+    return Tiny({**narrow, "context_length": 4096, **settings}, layers, architecture, without)
 
 
-def make(library: Library, name: str, path: Path) -> None:
+KV_HEADS, RATIOS = "attention.head_count_kv", "attention.compress_ratios"
+QWEN_EXPERTS = {**EXPERTS, "expert_shared_feed_forward_length": 32}
+ROUTED = {key: value for key, value in SHARED.items() if key != "leading_dense_block_count"}
+DELTA = under("ssm", conv_kernel=4, inner_size=64, state_size=16, time_step_rank=4, group_count=2)
+DELTA["full_attention_interval"] = 4
+QWEN35 = {**DELTA, "rope.dimension_sections": np.array([3, 3, 2, 0], np.int32)}
+MAMBA = under("ssm", conv_kernel=4, inner_size=128, state_size=16, time_step_rank=8)
+MAMBA2 = {**MAMBA, "ssm.group_count": 2}
+NO_ATTENTION = {"attention.head_count": 0, KV_HEADS: 0, "feed_forward_length": 0}
+NEMOTRON_H = {**MAMBA2, KV_HEADS: by_layer(0, 0, 2, 0), "feed_forward_length": by_layer(0, 96)}
+LFM2 = {"shortconv.l_cache": 3, KV_HEADS: by_layer(0, 0, 2)}
+KDA = {**LATENT, KV_HEADS: by_layer(0, 0, 0, 1), "ssm.conv_kernel": 4, "kda.head_dim": 16}
+INDEXER = under("attention.indexer", head_count=32, key_length=64, top_k=16)
+STREAMS = under("hyper_connection", count=4, sinkhorn_iterations=4, epsilon=1e-6)
+QWEN4EXP = {
+    **QWEN35, **QWEN_EXPERTS, **INDEXER, **under("hyper_connection", count=4, low_rank=16),
+    **under("ple", layers=np.array([1], np.int32), ngram_size=3, heads_per_ngram=2, conv_kernel=4, eos_token_id=95),
+    "ple.layer_multipliers": np.array([1009, 2003, 3001], np.uint64),
+    "ple.head_offsets": np.array([0, 53, 112, 173], np.uint64),
+    "ple.head_vocab_sizes": np.array([53, 59, 61, 67], np.uint64), "embedding_length_per_layer_input": 16,
+    RATIOS: by_layer(0, 0, 0, 4),
+}  # fmt: skip
+DEEPSEEK4 = {
+    **ROUTED, **INDEXER, **STREAMS, "expert_gating_func": 4, "hash_layer_count": 3, "swiglu_clamp_exp": 10.0,
+    **under("attention", head_count_kv=1, key_length=128, value_length=128, q_lora_rank=32, sliding_window=WINDOW),
+    **under("attention", output_group_count=2, output_lora_rank=16, compress_rope_freq_base=4e4),
+    RATIOS: np.array([0, 0, *[4, 128] * 3, 0], np.int32),
+}  # fmt: skip
+GEMMA4_E2B = {
+    **WINDOWED, PATTERN: slides(8, 4), "embedding_length_per_layer_input": 16, "rope.dimension_count_swa": 16,
+    **under("attention", shared_kv_layers=4, key_length_swa=16, value_length_swa=16),
+}  # fmt: skip
+
+SLOW: Mapping[str, Tiny] = {
+    "qwen35": hybrid(QWEN35),
+    "qwen35-mtp": hybrid({**QWEN35, "nextn_predict_layers": 1}, 9, "qwen35"),
+    "qwen35moe": hybrid({**QWEN35, **QWEN_EXPERTS, "nextn_predict_layers": 1}, 9),
+    "qwen3next": hybrid({**DELTA, **QWEN_EXPERTS}),
+    "nemotron_h": hybrid(NEMOTRON_H),
+    "nemotron_h_moe": hybrid({**NEMOTRON_H, **ROUTED}),
+    "lfm2": hybrid(LFM2),
+    "lfm2moe": hybrid({**LFM2, **SHARED}),
+    "granitehybrid": hybrid({**MAMBA2, KV_HEADS: by_layer(0, 0, 2, 0), "embedding_scale": 2.0, "residual_scale": 0.5}),
+    "jamba": hybrid({**MAMBA, KV_HEADS: by_layer(0, 0, 2, 0)}),
+    "falcon-h1": hybrid(MAMBA2),
+    "mamba": hybrid({**MAMBA, **NO_ATTENTION}),
+    "mamba2": hybrid({**MAMBA2, **NO_ATTENTION}),
+    "kimi-linear": hybrid(KDA),
+    "qwen4exp": hybrid(QWEN4EXP),
+    "glm5-next": hybrid(
+        {**KDA, **INDEXER, **STREAMS, "attention.indexer.kpool": 4, "rope.dimension_count": 0, "attention.key_length": 32}
+    ),
+    "deepseek4": hybrid(DEEPSEEK4),
+    "glm-dsa": hybrid({**LATENT, **INDEXER, "context_length": 1 << 20}),
+    "deepseek32": hybrid({**LATENT, **INDEXER}),
+    "muse-glimmer": hybrid({**WINDOWED, "logit_scale": 1.0}),
+    "laguna": hybrid({**SHARED, **WINDOWED, "attention.head_count": by_layer(4, 6, 6, 6)}),
+    "hy_v3": hybrid(ROUTED),
+    "gemma4-e2b": hybrid(GEMMA4_E2B, architecture="gemma4"),
+}
+"""Families with unusual caches. `make faults` also runs each of them on random token trees."""
+UNLISTED: Mapping[str, Tiny] = {"olmo": Tiny(), "smallthinker": Tiny({**EXPERTS, "expert_gating_func": 1})}
+ALL = {**TINY, **SLOW, **UNLISTED}
+
+
+def write(name: str, path: Path, *, chat: bool = False) -> Path:
+    """Write a family's model in a subprocess. With `chat` it has a tokenizer, and greedy answers are endless printable text."""
+    command = [sys.executable, "-m", "tests.core.gguf.tiny_models", name, str(path), *["chat"] * chat]
+    subprocess.run(command, cwd=Path(__file__).resolve().parents[3], check=True)
+    return path
+
+
+def make(library: Library, name: str, path: Path, *, chat: bool = False) -> None:
     """Write a family's model. Only in a process that may end: the library's asserts end it."""
-    tiny = TINY[name]
+    tiny = ALL[name]
     architecture = tiny.architecture or name
     settings = {**BASE, "block_count": tiny.layers, **tiny.settings}
     values = {
@@ -167,49 +244,43 @@ def make(library: Library, name: str, path: Path) -> None:
         if value is not None
     }
     metadata = {"general.architecture": architecture, "tokenizer.ggml.model": "none", **values}
+    if chat:
+        metadata |= {**byte_tokenizer(CHAT_VOCABULARY), f"{architecture}.vocab_size": CHAT_VOCABULARY}
     stored = {key: encode(value) for key, value in metadata.items()}
     path.write_bytes(lay_out(stored, {}).header)
-    shapes = _wanted(library, path)
+    shapes = wanted_tensors(library, path)
     # Scales belong to quantised weights.
     shapes = {
         tensor: shape for tensor, shape in shapes.items() if not re.search(rf"{tiny.without}|(?<!gate_inp\.)scale$", tensor)
     }
-    layout = lay_out(stored, {tensor: TensorShape(0, shape) for tensor, shape in shapes.items()})
+    tensors = {tensor: TensorShape(I32 if "tid2eid" in tensor else F32, shape) for tensor, shape in shapes.items()}
+    layout = lay_out(stored, tensors)
     random = np.random.default_rng(0)
     with path.open("wb") as file:
         file.write(layout.header)
         for tensor, place in layout.tensors.items():
             file.seek(place.start)
-            file.write(_weights(tensor, place.shape, random).tobytes())
+            weights = _weights(tensor, place.shape, random, gain=1.0 if name in SLOW else 1.5)
+            if chat and tensor == "output.weight":
+                weights[:32] = weights[127:] = 0
+            file.write(weights.tobytes())
         file.truncate(layout.nbytes)
 
 
-def _wanted(library: Library, path: Path) -> dict[str, tuple[int, ...]]:
-    """The shapes of all tensors that a model with this metadata may have."""
-    calls = library.calls
-    calls.declare(
-        {
-            "gguf_init_from_file": (C.c_void_p, C.c_char_p, _OnlyMetadata),
-            "llama_model_init_from_user": (C.c_void_p, C.c_void_p, _OnWanted, C.c_void_p, library.release.model_params),
-            "ggml_n_dims": (C.c_int32, C.c_void_p),
-        }
-    )
-    shapes: dict[str, tuple[int, ...]] = {}
-
-    def on_wanted(tensor: int, _: None) -> None:
-        head = C.cast(tensor, C.POINTER(_TensorHead)).contents
-        shapes[calls.ggml_get_name(tensor).decode()] = tuple(head.shape[: calls.ggml_n_dims(tensor)])
-
-    metadata = calls.gguf_init_from_file(os.fsencode(path), _OnlyMetadata(True, None))
-    model = calls.llama_model_init_from_user(metadata, _OnWanted(on_wanted), None, calls.llama_model_default_params())
-    assert model, "the library refuses this metadata"
-    calls.llama_model_free(model)
-    return shapes
-
-
-def _weights(name: str, shape: tuple[int, ...], random: np.random.Generator) -> np.ndarray[Any, np.dtype[np.float32]]:
+def _weights(name: str, shape: tuple[int, ...], random: np.random.Generator, gain: float = 1.5) -> np.ndarray[Any, Any]:
     """Such that scores depend on everything, and nothing drowns."""
     weights = random.standard_normal(shape[::-1], np.float32)
+    if "tid2eid" in name:  # the experts of each token id
+        return np.argsort(random.random((shape[1], 4)))[:, : shape[0]].astype(np.int32)
+    if name.endswith("ssm_a"):  # states decay slowly, so that a wrong one shows
+        return -0.05 * abs(weights)
+    if "ssm_norm" in name:
+        return 1 + 0.2 * abs(weights)
     if len(shape) == 1:
         return 1 + 0.2 * abs(weights) if "norm" in name or "rope" in name else 0.3 * weights
-    return weights if name == "token_embd.weight" else weights * np.float32(1.5 / shape[0] ** 0.5)
+    return weights if name == "token_embd.weight" else weights * np.float32(gain / shape[0] ** 0.5)
+
+
+if __name__ == "__main__":
+    errors = OnLog(lambda level, text, _: os.write(2, text) if level == 4 else None)
+    make(open_library(find(), errors), sys.argv[1], Path(sys.argv[2]), chat="chat" in sys.argv[3:])

@@ -1,0 +1,1 @@
+"""Hybrid and recurrent models on llama.cpp: rollback by state checkpoints and replay."""

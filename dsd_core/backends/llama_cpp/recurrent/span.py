@@ -1,0 +1,141 @@
+"""A span with recurrent layers.
+
+llama.cpp allocates a state for every sequence of a context, used or not, so the number of sequences follows the sessions.
+"""
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.backends.llama_cpp.branches import SessionTree
+from dsd_core.backends.llama_cpp.recurrent.planner import StatePlanner, state_tree
+from dsd_core.backends.llama_cpp.recurrent.states import StateTree
+from dsd_core.backends.llama_cpp.session_frame import SessionFrame
+from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache, require_open
+from dsd_core.backends.llama_cpp.span import CELL_STEP, MAX_SEQUENCES, LlamaSpan
+from dsd_core.errors import OutOfCapacity
+from dsd_core.gguf.recurrent import STATES_PER_SESSION
+from dsd_core.model.interface import SessionKvCache, TreeRows
+from dsd_core.model.replay import ReplayingCache, ReplayingSpan
+
+
+class RecurrentCache(LlamaSessionCache, ReplayingCache):
+    """A session's KV cache and states. Its tree and inputs stay in place while it is swapped out."""
+
+    def to_replay(self, node: int) -> range:
+        tree = state_tree(self.branches)
+        if self.closed or (token := tree.nodes.get(node)) is None:
+            return range(0)
+        state = tree.deepest_above(token)
+        return range(state.length if state else 0, token.position + 1)
+
+    def save_inputs(self, inputs: NDArray[Any]) -> None:
+        # A view would keep the whole frame alive, with its rejected drafts.
+        state_tree(self.branches).inputs.update(enumerate((row.copy() for row in inputs), self.branches.number))
+
+    def saved_input(self, number: int) -> NDArray[Any]:
+        return state_tree(self.branches).inputs[number]
+
+    def swap_out(self, stored: int, nbytes: int) -> None:
+        self.stored, self.nbytes = stored, nbytes
+
+    def lose(self) -> None:
+        super().lose()
+        state_tree(self.branches).inputs.clear()
+
+
+class RecurrentSpan(LlamaSpan, ReplayingSpan):
+    """A `LlamaSpan` that rolls back by returning to an earlier state and replaying the tokens after it."""
+
+    _max_sessions = MAX_SEQUENCES // STATES_PER_SESSION
+    _initial_sequences = STATES_PER_SESSION
+    _cache_class = RecurrentCache
+    _sequences: StatePlanner
+
+    def kv_bytes(self, nodes: int) -> int:
+        return super().kv_bytes(nodes) + self._input_bytes(nodes)
+
+    def replay(self, memory: SessionKvCache, node: int, rows: int) -> None:
+        own = require_open(memory)
+        tree = state_tree(own.branches)
+        if node not in tree.nodes:
+            return
+        self._swap_out_prefixes()
+        tree.replay(tree.nodes[node], rows)
+        none = np.empty(0, np.int64)
+        empty_frame = SessionFrame(TreeRows(own, none, none, none, (), none, None, ()), own, none, ends=self.ends)
+        for planned in self._sequences.passes([tree], rows=self._max_rows, asked=self._max_logit_rows):
+            self._run(planned, {tree: empty_frame})
+
+    def _input_bytes(self, nodes: int) -> int:
+        return 4 * nodes * (1 if self.starts else self.hidden_size)
+
+    # -- prefix cache --------------------------------------------------------------------------------------------------
+
+    def _put_away(self, memory: LlamaSessionCache, number: int) -> int:
+        return self._save(state_tree(memory.branches), number) + self._input_bytes(memory.capacity)
+
+    def _swap_in(self, memory: LlamaSessionCache, kept: int, nodes: int) -> SessionTree:
+        assert memory.stored is not None, "the prefix is swapped out"
+        saved = state_tree(memory.branches)
+        # The checkpoints' KV cells were saved with the anchor, so restoring any state needs all of the anchor's.
+        length = max(kept, saved.anchor.length) if saved.deepest_above(saved.nodes[kept]) else kept
+        self._ensure_capacity(max(nodes, length))
+        tree = self._sequences.copy_prefix(saved, range(1, length + 1), nodes, is_resident=False)
+        self._restore(tree, memory.stored)
+        self._sequences.cut(tree, kept)
+        return tree
+
+    def _save(self, tree: StateTree, number: int) -> int:
+        """Save a session's anchor and checkpoints to host memory, and return their bytes. All other states are dropped."""
+        tree.drop_drafts(tree.drafts)
+        if not self._file.family.can_restore:
+            tree.drop_states()
+        self._run(self._sequences.settle(), {})
+        reply = self._ask("save states", number=number, sequences=[state.sequence for state in tree.states if state.length])
+        return int(reply.fields["nbytes"])
+
+    def _restore(self, tree: StateTree, number: int) -> None:
+        """Fill the empty sequences of a tree that has the same states as the saved one, or none."""
+        self._run(self._sequences.settle(), {})
+        if tree.anchor.length:
+            self._ask("restore states", number=number, states=[(state.sequence, state.length) for state in tree.states])
+
+    # -- KV cache size -------------------------------------------------------------------------------------------------
+
+    def _needs(self, nodes: int, sessions: int) -> tuple[int, int]:
+        cells, _ = super()._needs(nodes, sessions)
+        if not self._file.family.shares_cells:
+            longest = max((memory.capacity for memory in self._memories), default=0)
+            cells = -(-(max(longest, nodes) if sessions else longest + nodes) // CELL_STEP) * CELL_STEP
+        count = len(self._memories) + sessions
+        if count * STATES_PER_SESSION <= self._sequences.count:
+            return cells, self._sequences.count
+        ample = min(self._max_sessions, count + count // 4) * STATES_PER_SESSION  # not every new session should resize
+        return cells, ample if self._is_affordable(max(cells, self._cells), ample) else count * STATES_PER_SESSION
+
+    def _cache_bytes(self, cells: int, sequences: int) -> int:
+        copies = 1 if self._file.family.shares_cells else max(1, sequences // STATES_PER_SESSION)
+        return super()._cache_bytes(cells * copies, sequences)
+
+    def _require_fit(self, nodes: int, cells: int, sequences: int) -> None:
+        if sequences > self._sequences.count and not self._fits(self._cells, sequences):
+            raise OutOfCapacity(f"the recurrent states of another session ({self.kv_bytes(0)} bytes) do not fit; ask later")
+        super()._require_fit(nodes, cells, sequences)
+
+    def _empty_cache(self, cells: int) -> None:
+        self._resize(cells, STATES_PER_SESSION, empty=True)
+        self._sequences = StatePlanner(STATES_PER_SESSION, batches_sessions=self._file.family.shares_cells)
+
+    def _resize(self, cells: int, sequences: int, *, empty: bool = False, **fields: Any) -> None:
+        """Move the sessions one by one, since not every kind of cache loads into a context of another size."""
+        trees = {} if empty else {next(self._numbers): state_tree(memory.branches) for memory in self._memories}
+        for number, tree in trees.items():
+            self._save(tree, number)
+        try:
+            super()._resize(cells, sequences, empty=True, **fields)
+        finally:  # if the allocation fails, the worker has an empty cache of the old size
+            for number, tree in trees.items():
+                self._restore(tree, number)
+                self._ask("forget", number=number)

@@ -1,0 +1,63 @@
+"""The self-test for an architecture that DSD does not list: rejected drafts must leave no trace in the logits."""
+
+from collections.abc import Sequence
+from contextlib import closing
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.errors import DsdError, UnsupportedModel
+from dsd_core.model.interface import SessionKvCache, Span, TreeRows, compute_alone
+
+PROMPT_ROWS, STEP_ROWS = 12, 4
+CAPACITY = PROMPT_ROWS + 3 * STEP_ROWS
+TOLERANCE = 0.05
+"""The largest RMS error of logits, relative to their spread. Compared rows have equal batch shapes, so rounding is far less."""
+
+
+def check_rollback(span: Span, architecture: str) -> None:
+    """Close a whole model and raise UnsupportedModel unless its logits are the same with and without drafts in between."""
+    try:
+        failure = _first_failure(span)
+    except DsdError as error:
+        failure = str(error).partition("; ")[0]
+    if failure:
+        span.close()
+        raise UnsupportedModel(f"{architecture} failed the self-test of rollback ({failure}); choose another architecture")
+
+
+def _first_failure(span: Span) -> str:
+    """Return what went wrong, or ""."""
+    random = np.random.default_rng(0)
+    prompt, step, draft = (random.integers(span.vocab_size, size=rows) for rows in (PROMPT_ROWS, STEP_ROWS, STEP_ROWS))
+    first, second, third = (PROMPT_ROWS + 1 + branch * STEP_ROWS for branch in range(3))
+    with closing(span.reserve(CAPACITY)) as memory:
+        _append(span, memory, prompt, 1)
+        expected = _append(span, memory, step, first)
+    with closing(span.reserve(CAPACITY)) as memory:
+        _append(span, memory, prompt, 1)
+        found = {"before a draft": _append(span, memory, np.concatenate((step[:1], draft[1:])), first)[:1]}
+        found["beside a draft"] = _append(span, memory, step, second)
+        found["after a rejected draft"] = _append(span, memory, step, third, freed=range(first, third))
+        span.keep(memory, range(1, first))
+        with closing(span.reserve(STEP_ROWS)) as other:  # another session's pass swaps the prefix out
+            _append(span, other, draft, 1)
+        if not memory.closed:
+            span.resume(memory, PROMPT_ROWS, CAPACITY)
+            found["after a cached prefix"] = _append(span, memory, step, first)
+    for case, logits in found.items():
+        if np.std(logits - expected[: len(logits)]) > TOLERANCE * np.std(expected):
+            return f"wrong logits {case}"
+    return ""
+
+
+def _append(
+    span: Span, memory: SessionKvCache, tokens: NDArray[np.int64], first: int, freed: Sequence[int] = ()
+) -> NDArray[np.float32]:
+    """Return the logits of a chain with ids from `first` on. It starts at the root if that is 1, and else after the prompt."""
+    parent, steps = min(first - 1, PROMPT_ROWS), np.arange(len(tokens), dtype=np.int64)
+    parents = np.where(steps > 0, first + steps - 1, parent)
+    rows = TreeRows(memory, first + steps, parents, parent + steps, freed, tokens, None, range(len(tokens)))
+    logits = compute_alone(span, rows).scores
+    assert logits is not None, "an unlisted architecture is never split"
+    return logits

@@ -1,0 +1,30 @@
+"""The part of the model interface that only spans with recurrent layers have.
+
+Such a span resumes from a few checkpoints, and replays the tokens after them from saved inputs. `Span.compute` does that by
+itself. Callers use these methods to split a long replay into chunks, and to learn what was recomputed.
+"""
+
+from abc import ABC, abstractmethod
+
+from dsd_core.model.interface import SessionKvCache
+
+
+class ReplayingCache(ABC):
+    """A `SessionKvCache` with recurrent state."""
+
+    @abstractmethod
+    def to_replay(self, node: int) -> range:
+        """Return the positions to recompute before a child of tree token `node`; none if that is unknown. Thread-safe."""
+
+
+class ReplayingSpan(ABC):
+    """A `Span` whose sessions have a `ReplayingCache`."""
+
+    @abstractmethod
+    def replay(self, memory: SessionKvCache, node: int, rows: int) -> None:
+        """Recompute up to `rows` of the positions in `to_replay(node)`, treating `node` as the last committed token."""
+
+
+def to_replay(memory: SessionKvCache, node: int) -> range:
+    """Return the positions that any kind of KV cache must recompute before a child of tree token `node`."""
+    return memory.to_replay(node) if isinstance(memory, ReplayingCache) else range(0)

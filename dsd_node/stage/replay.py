@@ -1,0 +1,55 @@
+"""Replay on a stage with recurrent layers: rebuilds the state at which a new prompt leaves the cached text.
+
+An edit before the last checkpoint can need as many rows as a prefill. So a long replay runs in chunks between other sessions'
+passes. Its keepalives name the token to reach, and all stages replay at the same time, each from its own saved inputs.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from dsd_core.decoding.ids import TreeTokenId
+from dsd_core.decoding.stage_tree import StageTree
+from dsd_core.model.interface import SessionKvCache
+from dsd_core.model.replay import ReplayingSpan, to_replay
+from dsd_core.wire.codec import MAX_FRAME_ROWS
+from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage.scheduler import Scheduler
+
+MAX_INLINE_ROWS = 48
+"""The longest replay that is left to the frame's own passes. Rejected drafts need fewer rows."""
+
+
+class Replay:
+    """Runs one session's long replays, and tracks what this stage and earlier ones recomputed."""
+
+    def __init__(self, scheduler: Scheduler, memory: SessionKvCache, keepalive_seconds: float) -> None:
+        self._scheduler = scheduler
+        self._memory = memory
+        self._keepalive_seconds = keepalive_seconds
+        self._unreported: int | None = None
+
+    async def run(self, tree: StageTree, node: TreeTokenId, keep_alive: Callable[[], Awaitable[None]]) -> None:
+        """Prepare to continue after the committed token `node`."""
+        span, missing = self._scheduler.span, to_replay(self._memory, node)
+        if missing:
+            self.note(missing.start)
+        if len(missing) <= MAX_INLINE_ROWS or not isinstance(span, ReplayingSpan):
+            return
+        loop = asyncio.get_running_loop()
+        due = loop.time()
+        while node in tree and to_replay(self._memory, node):
+            if loop.time() >= due:
+                due = loop.time() + self._keepalive_seconds
+                await keep_alive()
+            rows = min(self._scheduler.chunk_tokens_for(tree), MAX_FRAME_ROWS)
+            await self._scheduler.run(partial(span.replay, self._memory, node, rows))
+
+    def note(self, position: int) -> None:
+        """Record that committed tokens are recomputed from `position` on."""
+        self._unreported = position if self._unreported is None else min(position, self._unreported)
+
+    def report(self, message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) -> None:
+        """Add what was recomputed to an outgoing message, so that the client does not count it as cached."""
+        if self._unreported is not None:
+            message.replayed_from, self._unreported = self._unreported, None

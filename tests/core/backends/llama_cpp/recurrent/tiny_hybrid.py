@@ -1,0 +1,61 @@
+"""A tiny random model of any family, usable wherever tests take a `TinyModel`."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.llama_cpp.span import LlamaSpan
+from dsd_core.gguf import span_files
+from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
+from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
+from tests.core.gguf.tiny_models import write
+
+NEAR_TIE = 0.1
+
+
+class TinyHybrid:
+    def __init__(self, path: Path) -> None:
+        self.source = find(str(path))
+        self.layers = range(self.source.shape.num_layers)
+        self.whole = self.runtime().load(self.layers)
+
+    def __str__(self) -> str:
+        return self.source.name
+
+    def runtime(self, **options: Any) -> GgufRuntime:
+        return GgufRuntime(PROCESSOR, self.source.shape, self.source.weights, self.source.cutter, **options)
+
+    @property
+    def halves(self) -> list[range]:
+        """The most even cut in two, or the whole model if it cannot be split."""
+        end, allows = self.layers.stop, self.source.cutter.allows
+        borders = [at for at in range(1, end) if allows(range(at)) and allows(range(at, end))]
+        borders.sort(key=lambda at: abs(2 * at - end))
+        return [range(*ends) for ends in pairwise([0, *borders[:1], end])]
+
+    @contextmanager
+    def chain(self, **options: Any) -> Iterator[list[LlamaSpan]]:
+        with ExitStack() as stack:
+            yield [stack.enter_context(closing(self.runtime(**options).load(layers))) for layers in self.halves]
+
+    def assert_greedy(self, prompt: Sequence[int], answer: Sequence[int]) -> None:
+        """Every token is the whole model's choice, up to near ties."""
+        logits = prefill(self.whole, [*prompt, *answer[:-1]], len(answer))
+        assert (logits.max(axis=1) - logits[np.arange(len(answer)), answer]).max() < NEAR_TIE
+
+
+@contextmanager
+def tiny_hybrid(family: str, folder: Path) -> Iterator[TinyHybrid]:
+    pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(span_files, "root", lambda: folder)
+        model = TinyHybrid(write(family, folder / f"{family}.gguf", chat=True))
+        with closing(model.whole):
+            yield model

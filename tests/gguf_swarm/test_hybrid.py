@@ -1,0 +1,84 @@
+"""A swarm that serves a hybrid model. `tests/faults/gguf/test_hybrid_swarm.py` runs more cases on more families."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+
+import numpy as np
+import pytest
+import pytest_asyncio
+
+from dsd_client import Client
+from tests.conftest import InProcessSwarm
+from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
+
+TEXT = np.random.default_rng(0).integers(32, 127, 600).tolist()
+MODES = ("off", "blocking", "streaming")
+
+
+@pytest.fixture(scope="module")
+def hybrid(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TinyHybrid]:
+    with tiny_hybrid("qwen35-mtp", tmp_path_factory.mktemp("hybrid")) as model:
+        yield model
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def halves(hybrid: TinyHybrid) -> AsyncIterator[InProcessSwarm]:
+    swarm = InProcessSwarm()
+    for layers in hybrid.halves:
+        await swarm.start(hybrid, layers, keep_seconds=600.0)
+    yield swarm
+    await swarm.stop()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def client(halves: InProcessSwarm, hybrid: TinyHybrid) -> AsyncIterator[Client]:
+    async with Client(halves.addresses, str(hybrid), "ngram", audit=None) as opened:
+        yield opened
+
+
+@pytest.fixture
+def computed(halves: InProcessSwarm, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The position of every row that a stage gives to llama.cpp."""
+    positions: list[int] = []
+    for span in (node.engine.span for node in halves.nodes):
+
+        def run(planned, frames, original=span._run):
+            positions.extend(row.position for row in planned.rows)
+            return original(planned, frames)
+
+        monkeypatch.setattr(span, "_run", run)
+    return positions
+
+
+async def test_all_modes_at_once_give_the_whole_models_text(client: Client, hybrid: TinyHybrid) -> None:
+    prompts = {mode: TEXT[start : start + 200] for start, mode in enumerate(MODES, 1)}
+    results = await asyncio.gather(*(client.generate(prompts[mode], max_new_tokens=32, speculation=mode) for mode in MODES))
+    for mode, result in zip(MODES, results, strict=True):
+        hybrid.assert_greedy(prompts[mode], result.token_ids)
+    assert sum(result.stats.drafted for result in results) > 0
+
+
+async def test_cached_tokens_are_those_that_no_stage_computed(client: Client, hybrid: TinyHybrid, computed: list[int]) -> None:
+    async def ask(prompt: list[int], cached: int) -> list[int]:
+        computed.clear()
+        result = await client.generate(prompt, max_new_tokens=4, speculation="off")
+        hybrid.assert_greedy(prompt, result.token_ids)
+        assert result.stats.cached_tokens == min(computed)
+        assert result.stats.cached_tokens == cached or not hybrid.source.cutter.family.can_restore
+        return [*prompt, *result.token_ids]
+
+    await ask(TEXT[:300], 0)
+    chat = await ask(TEXT[:300], 256)
+    await ask([*chat, *TEXT[300:340]], 303)
+    await ask([*TEXT[:150], 1, *TEXT[400:500]], 0)  # an edit before the checkpoint leaves one for the next edit
+    await ask([*TEXT[:150], 2, *TEXT[500:600]], 128)
+
+
+async def test_an_open_session_is_edited_before_its_checkpoint(client: Client, hybrid: TinyHybrid, computed: list[int]) -> None:
+    async with client.conversation(positions=400, speculation="off") as answers:
+        for prompt, cached in ((TEXT[10:310], 0), ([*TEXT[10:306], 1, 2], 256), ([*TEXT[10:210], 3], 0)):
+            computed.clear()
+            async for _ in answers.ask(prompt, max_new_tokens=4):
+                pass
+            hybrid.assert_greedy(prompt, answers.result.token_ids)
+            assert answers.result.stats.cached_tokens == min(computed) == cached

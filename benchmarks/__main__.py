@@ -11,10 +11,10 @@ from importlib import import_module
 from dsd_core.cli.command import TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
-    "overhead": ("loopback", "first_token", "footprint", "gateway", "links", "tls", "sampling"),
+    "overhead": ("loopback", "first_token", "footprint", "gateway", "links", "tls", "uplink", "sampling"),
     "speculation": ("gpu_like", "real_pair", "own_machines", "simulated", "latency", "shared_cores"),
     "papers": ("law", "table1", "communication"),
-    "acceptance": ("adaptive", "adaptive_speed", "adaptive_recall", "margins"),
+    "acceptance": ("adaptive", "adaptive_speed", "adaptive_recall", "margins", "activations"),
     "drafts": ("drafters", "second_edit", "record", "recall", "heads"),
     "serving": ("gguf", "hybrid", "passes", "structured"),
 }

@@ -100,6 +100,11 @@ def cli() -> None:
 @click.option("--insecure-loopback", is_flag=True, help="Disable TLS. Allowed only on a loopback address.")
 @click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
 @click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
+@click.option(
+    "--activations",
+    type=click.Choice(["fp32", "bf16", "int8"]),
+    help="Format of hidden states between stages. bf16 and int8 are lossy, for slow uplinks. [default: the swarm's, or fp32]",
+)
 @click.option("--deterministic", is_flag=True, help="Same logits in every mode and batch; slower prefill. GGUF on a CPU only.")
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over plain HTTP. [default: off]")
 @click.option("--json", "as_json", is_flag=True, help="Print one line of JSON when ready.")
@@ -125,6 +130,7 @@ def start(
     insecure_loopback: bool,
     device: str,
     dtype: str,
+    activations: str | None,
     deterministic: bool,
     draft_head: str,
     metrics: str | None,
@@ -172,6 +178,7 @@ def start(
         relay=RelayConfig(None if relay_nodes is None else parse_nodes(relay_nodes), relay_bandwidth, relay_port),
         metrics=watched,
         deterministic=deterministic,
+        activations=activations,
         draft_head=draft_head,
     )
     command.run(serve(node))

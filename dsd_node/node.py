@@ -32,11 +32,13 @@ from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
 from dsd_core.pipelines.needs import wanted_model
 from dsd_core.tasks import cancel_all, first_of
+from dsd_core.wire.activations import Activations
 from dsd_core.wire.v1 import drafter_pb2_grpc, peer_pb2_grpc, stage_pb2_grpc
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.draft_head import OFF, load_with_head
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.listening import addresses_of, bind
+from dsd_node.membership.activations_choice import ActivationsChoice
 from dsd_node.membership.layer_choice import wait_for_rebalance
 from dsd_node.membership.own_record import OwnRecord, joining_record, serving_record
 from dsd_node.membership.peer_service import PeerService
@@ -50,6 +52,7 @@ from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
 from dsd_node.rpc.stage import StageService, kv_budget_bytes
+from dsd_node.stage.bandwidth import successors_of
 from dsd_node.stage.calibration import calibrate, recalibrate_when_idle
 from dsd_node.stage.scheduler import Scheduler
 
@@ -98,6 +101,7 @@ class Node:
         metrics.watch(self._quotas, partial(_records, self._membership))  # not `self`: metrics outlive these layers
         self._admission = Admission(ends, self._quotas, BannedPeers(config.data_dir), metrics)
         self._late = LateServices(DRAFT_SERVICE if config.role is Role.DRAFTER else STAGE_SERVICE, HEALTH_SERVICE)
+        self._activations: Callable[[], Activations | None] = lambda: Activations(config.activations or Activations.FP32)
         self._port = 0
         self._addresses: tuple[Address, ...] = ()
         """The addresses advertised to peers, the preferred one first."""
@@ -147,6 +151,10 @@ class Node:
         plan = await asyncio.to_thread(self._plan, model, records)
         if config.deterministic:
             plan = replace(plan, runtime=plan.runtime.deterministic())
+        if membership:
+            known = partial(_records, membership)
+            choice = ActivationsChoice(config.activations, plan.source.shape, known, joins=membership.has_seeds)
+            self._activations = membership.gossiper.activations = choice.current
         claim = partial(joining_record, config.role, self._addresses, plan)
         if config.layers is not None:
             layers = parse_layers(config.layers)
@@ -199,7 +207,7 @@ class Node:
         free, limit = kv_budget_bytes(span, plan.source), self._config.memory
         self._quotas.grant(free if limit is None else max(0, min(free, limit - span.weight_bytes)))
         given = plan.source, scheduler, self._transport, self._quotas, self._metrics
-        service = StageService(*given, keep_seconds=self._config.keep_seconds)
+        service = StageService(*given, keep_seconds=self._config.keep_seconds, activations=self._activations)
         cleanup.push_async_callback(service.close)
         health = HealthService(scheduler)
         cleanup.push_async_callback(health.drain)
@@ -226,6 +234,7 @@ class Node:
                     loaded.service.trim_heap(),
                     self._admission.watch_bans(),
                     loaded.health.watch(),
+                    self._measure_links(loaded),
                 ]
                 jobs.append(recalibrate_when_idle(loaded.scheduler))
                 jobs += [_end_of(self._membership_task)] if self._membership_task else []
@@ -244,6 +253,11 @@ class Node:
         here = Address(self._config.listen.host, self._port)
         seeds = Seeds.of(self._membership.token(self._addresses[0]))
         return replace(self._config, model=loaded.plan.source.name, listen=here), seeds
+
+    async def _measure_links(self, loaded: Loaded) -> None:
+        layers, model, service = loaded.scheduler.span.layers, loaded.plan.source.shape, loaded.service
+        if not loaded.scheduler.span.ends:
+            await service.links.run(lambda: successors_of(layers, model, _records(self._membership)), service.is_idle)
 
     def _announce_serving(self, loaded: Loaded) -> JoinToken:
         """Announce to the swarm that this node is serving, and return its join token."""

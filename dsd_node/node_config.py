@@ -61,6 +61,8 @@ class NodeConfig:
     draft_head: str = "auto"
     """The last stage's draft head: a GGUF file or hub name, "auto" for the model's own MTP layer if it has one, or "off"."""
     sizing: Sizing = DEFAULT_SIZING
+    activations: str | None = None
+    """The format of hidden states between stages: "fp32", "bf16" or "int8". None adopts the swarm's."""
 
     def __post_init__(self) -> None:
         if self.recommend_drafter and self.recommend_drafter != WITHDRAWN:

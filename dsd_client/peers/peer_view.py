@@ -15,6 +15,8 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.ways import advertised_round_trips
+from dsd_core.wire.activations import Activations, activations_from_wire
+from dsd_core.wire.bandwidth import bandwidths_from_wire
 
 UNREACHABLE, SUSPECTED, REFUSED = "unreachable", "suspected", "refused"
 
@@ -55,6 +57,10 @@ class PeerView:
     """How peers reach it: "direct", "mapped", "relayed", "untested" or "unreachable"; "" if it does not say."""
     upstream_round_trips: Mapping[str, float] = field(default_factory=dict, hash=False)
     """The advertised RTT in seconds to each peer whose layers end where this one's begin, by peer id."""
+    activations: str | None = None
+    """The format that the peer advertises for hidden states between stages: "fp32" (uncompressed), "bf16" or "int8"."""
+    uplink_bytes_per_second: float | None = None
+    """The bandwidth of the slowest link that the peer has measured to a following stage."""
 
     @classmethod
     def of(
@@ -94,6 +100,8 @@ def _described(stage: Stage) -> dict[str, Any]:
         "num_layers": stage.description.num_layers,
         "dtype": stage.dtype.value,
         "round_trip_seconds": stage.round_trip,
+        "activations": activations_from_wire(stage.description.activations, Activations.FP32).value,
+        "uplink_bytes_per_second": min(bandwidths_from_wire(stage.description).values(), default=None),
     }
 
 

@@ -9,6 +9,7 @@ from typing import TypeGuard, TypeVar
 
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.stage import Stage, names_of
+from dsd_client.peers.transfer import slow_links
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused
 from dsd_core.grammar import RELEASE
@@ -133,7 +134,8 @@ def exclusion_errors(stages: Sequence[Stage], wishes: RouteConstraints) -> list[
 def _version_error(stage: Stage, wishes: RouteConstraints) -> Refused:
     description = stage.description
     if description.protocol_version < wishes.protocol:
-        return Refused(f"the peer at {stage.address} is too old for the requested sampling options; update DSD there")
+        feature = "prompt log-probabilities" if wishes.protocol == 4 else "the requested sampling options"
+        return Refused(f"the peer at {stage.address} is too old for {feature}; update DSD there")
     theirs = f"llguidance {description.llguidance}" if description.llguidance else "no llguidance"
     return Refused(f"the peer at {stage.address} has {theirs}, this side {wishes.llguidance}; install the same on both")
 
@@ -183,7 +185,7 @@ def cache_aware_pipeline(
 def links_of(stages: Sequence[Stage]) -> Links[Stage]:
     """Collect the round-trip times that this client measured to the stages, and those that they advertise between them."""
     stated = advertised_round_trips({stage: stage.record for stage in stages if stage.record is not None})
-    return _with_relays(Links({stage: stage.round_trip for stage in stages}, stated), stages)
+    return _with_relays(Links({stage: stage.round_trip for stage in stages}, stated, slow_links(stages)), stages)
 
 
 def _with_relays(links: Links[Stage], stages: Sequence[Stage]) -> Links[Stage]:

@@ -11,6 +11,7 @@ from typing import NoReturn, Self
 import grpc.aio
 
 from dsd_client.peers.stage import CALL_SECONDS, Stage
+from dsd_client.peers.transfer import activations_of
 from dsd_client.session.prune_stream import PruneStream
 from dsd_core.address import Address
 from dsd_core.decoding.choice.target import ChoiceRule
@@ -25,6 +26,7 @@ from dsd_core.network.status import error_of, errors_of
 from dsd_core.network.stubs import stage_stub
 from dsd_core.network.write_watchdog import WriteWatchdog
 from dsd_core.tasks import cancel_all, first_of
+from dsd_core.wire.activations import activations_to_wire
 from dsd_core.wire.codec import (
     SESSION_ID_BYTES,
     SESSION_TIME_BYTES,
@@ -313,6 +315,7 @@ def _request(
         downstream_peer=public_bytes_of(downstream.peer) if downstream else b"",
         sampling=None if downstream else rule_to_wire(rule),
         idle_seconds=IDLE_SECONDS,
+        activations=activations_to_wire(activations_of(stages)),
         reports_prefill=downstream is None,
         caller_tag=keeping.tag(stages[index].peer) if keeping else b"",
         keep=keeping is not None,

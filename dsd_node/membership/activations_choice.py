@@ -22,16 +22,16 @@ class ActivationsChoice:
     ) -> None:
         self._model = model
         self._records = records
-        self._adopts_until = time.monotonic() + (ADOPTION_SECONDS if joins else 0.0)
+        self._adopts_until = time.monotonic() + ADOPTION_SECONDS
         usual = self._most_common()
-        self._chosen = Activations(configured) if configured else usual
+        self._chosen = Activations(configured) if configured else usual or (None if joins else Activations.FP32)
         if usual not in (None, self._chosen):
             log.warning("the swarm uses --activations %s; a pipeline uses the most precise format among its stages", usual)
 
     def current(self) -> Activations | None:
         """Return the format, or None while no peer has named one and the node still waits for that."""
         if self._chosen is None:
-            self._chosen = self._most_common() if time.monotonic() < self._adopts_until else Activations.FP32
+            self._chosen = self._most_common() or (Activations.FP32 if time.monotonic() >= self._adopts_until else None)
         return self._chosen
 
     def _most_common(self) -> Activations | None:

@@ -67,6 +67,8 @@ class Gossiper:
         self._round_trips = RoundTrips[Handle]()
         self._tasks = TaskSet()
         self._is_closed = False
+        self.activations: Callable[[], str | None] = lambda: None
+        """Returns the activation format that every record of this node names."""
         self.has_met = asyncio.Event()
         """Set after the first successful gossip exchange that this node started."""
 
@@ -200,7 +202,7 @@ class Gossiper:
             addresses=own.addresses,
             role=own.role,
             state=own.state,
-            holding=own.holding,
+            holding=replace(own.holding, activations=self.activations() or ""),
             capacity=own.capacity,
             round_trips=dict(nearest[:MAX_ROUND_TRIPS]),
             reachability=own.reachability,

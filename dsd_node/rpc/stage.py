@@ -26,6 +26,8 @@ from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.transport import PLAINTEXT_PEER_ID, Transport
 from dsd_core.tasks import first_of
 from dsd_core.wire import VERSIONS
+from dsd_core.wire.activations import Activations, activations_from_wire, activations_to_wire
+from dsd_core.wire.bandwidth import bandwidths_to_wire
 from dsd_core.wire.codec import caller_tag_from_wire, prefix_from_wire, rule_from_wire, session_id_from_wire
 from dsd_core.wire.costs import costs_to_wire
 from dsd_core.wire.heads import head_info_to_wire
@@ -36,6 +38,7 @@ from dsd_core.wire.versions import versions_from_wire
 from dsd_node.limits.quotas import MAX_SESSIONS, Quotas
 from dsd_node.metrics import Metrics
 from dsd_node.rpc.early_streams import EarlyStreams
+from dsd_node.stage.bandwidth import BandwidthMeter
 from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.kv_allocator import KvAllocator, KvClaim, KvRequest
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
@@ -73,8 +76,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         quotas: Quotas,
         metrics: Metrics | None = None,
         keep_seconds: float = 0.0,
+        activations: Callable[[], Activations | None] = lambda: None,
     ) -> None:
         """Create the service. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
+        self.links = BandwidthMeter(transport)
+        self._activations = activations
         self._source = source
         self._scheduler = scheduler
         self._transport = transport
@@ -96,6 +102,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         VERSIONS.agree(theirs, peer="the caller")
         span, shape = self._scheduler.span, self._source.shape
         pass_rows, pass_micros = costs_to_wire(self._scheduler.costs.curve())
+        downstream_peers, downstream_bandwidths = bandwidths_to_wire(self.links.bandwidths)
         return stage_pb2.DescribeResponse(
             protocol_version=VERSIONS.newest,
             oldest_protocol_version=VERSIONS.oldest,
@@ -116,6 +123,10 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             pass_rows=pass_rows,
             pass_micros=pass_micros,
             cpu_tag=cpu_tag(request.cpu_salt) if self._scheduler.uses_cpu else b"",
+            activations=activations_to_wire(self._activations() or Activations.FP32),
+            state_width=span.hidden_size,
+            downstream_peers=downstream_peers,
+            downstream_bandwidths=downstream_bandwidths,
             accepts_prunes=True,
             prefers_chains=isinstance(span, ReplayingSpan),
             dials_relays=True,
@@ -128,6 +139,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         owner = self._transport.caller(context)
         session_id = session_id_from_wire(request.session_id)
         rule = self._rule(request)
+        activations = activations_from_wire(request.activations)
         taps = SessionTaps.of(request, self._scheduler.span, self._source.shape.num_layers)
         upstream = _peer(request.upstream_peer) if request.upstream_peer else owner
         next_stage = _next_stage(request)
@@ -152,7 +164,10 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             grow=partial(self._memories.grow, claim, memory) if wanted.max_tokens else None,
             reports_prefill=request.reports_prefill,
             taps=taps,
+            activations=activations,
         )
+        if next_stage is not None:
+            self.links.on_session(*next_stage)
         self._early_streams.notify_opened(session_id)
         await asyncio.sleep(0)  # A stream that has waited for this goes first.
         log.info("session %s opened: %d positions, %d bytes", session_id.hex()[:8], memory.capacity, memory.nbytes)
@@ -239,13 +254,17 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     def state(self) -> State:
         return State.DRAINING if self._draining else State.SERVING
 
+    def is_idle(self) -> bool:
+        """Return whether no session has had a frame lately."""
+        now = asyncio.get_running_loop().time()
+        return not any(one.frames_here or now - one.last_frame_at < QUIET_SECONDS for one in self._sessions.values())
+
     async def drain(self) -> None:
         """Refuse new sessions, ask clients to migrate the open ones, and wait until none is active."""
         self._draining = True
         self._disable_prefix_caching()
         await self._memories.drop_all()
-        now = asyncio.get_running_loop().time
-        while any(one.frames_here or now() - one.last_frame_at < QUIET_SECONDS for one in self._sessions.values()):
+        while not self.is_idle():
             for session in self._sessions.values():
                 session.draining = True
             await asyncio.sleep(DRAIN_POLL_SECONDS)
@@ -270,7 +289,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         """Build the KV cache request of a new session. Without authentication, only the tag separates callers' prefixes."""
         has_name = owner != PLAINTEXT_PEER_ID or request.caller_tag
         keeps = request.keep and has_name and not self._draining and self._memories.kept.seconds > 0
-        caller = Caller(owner, caller_tag_from_wire(request.caller_tag)) if keeps else None
+        # A KV cache that was computed from compressed activations must not serve a session with another format.
+        caller = Caller(owner, bytes([request.activations]) + caller_tag_from_wire(request.caller_tag)) if keeps else None
         return KvRequest(
             owner,
             request.capacity,

@@ -7,12 +7,17 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
-from dsd_core.address import Address
+import grpc.aio
+
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import PeerId
+from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
+from dsd_core.network.paths import Paths, advertised_paths
+from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Transport
@@ -36,7 +41,7 @@ MAX_BUSY_SECONDS = 60.0
 
 @dataclass(slots=True)
 class _Link:
-    addresses: Sequence[Address]
+    paths: Paths
     known_since: float
     used_at: float = -math.inf
     probed_at: float = -math.inf
@@ -61,7 +66,7 @@ class BandwidthMeter:
         """The measured bytes per second to each peer."""
         return {peer: link.bandwidth for peer, link in self._links.items() if link.bandwidth is not None}
 
-    def on_session(self, address: Address, peer: PeerId) -> None:
+    def on_session(self, paths: Paths, peer: PeerId) -> None:
         """Note a session's downstream stage. It may take the place of a link that has not been probed or used lately."""
         now = time.monotonic()
         if peer not in self._links and len(self._links) >= MAX_LINKS:
@@ -69,53 +74,64 @@ class BandwidthMeter:
             if now - active_at < USED_REFRESH_SECONDS:
                 return  # Callers name the peers, and must not be able to keep the uplink busy with probes.
             del self._links[oldest]
-        self._links.setdefault(peer, _Link((address,), now)).used_at = now
+        self._links.setdefault(peer, _Link(paths, now)).used_at = now
 
-    async def run(self, successors: Callable[[], Mapping[PeerId, Sequence[Address]]], is_idle: Callable[[], bool]) -> None:
+    async def run(self, successors: Callable[[], Mapping[PeerId, Paths]], is_idle: Callable[[], bool]) -> None:
         """Measure the links of sessions, and those to the swarm's `successors` of this stage, until cancelled."""
         while True:
             await asyncio.sleep(POLL_SECONDS)
             now = time.monotonic()
             self._follow(successors(), now)
-            was_idle = is_idle()
-            if due := [(peer, link) for peer, link in self._links.items() if link.is_due(now, is_idle=was_idle)]:
+            if due := [(peer, link) for peer, link in self._links.items() if link.is_due(now, is_idle=is_idle())]:
                 await self._probe(*due[0])
 
-    def _follow(self, successors: Mapping[PeerId, Sequence[Address]], now: float) -> None:
+    def _follow(self, successors: Mapping[PeerId, Paths], now: float) -> None:
         for peer, link in list(self._links.items()):
             if peer not in successors and now - max(link.used_at, link.probed_at) > USED_REFRESH_SECONDS:
                 del self._links[peer]
-        for peer, addresses in successors.items():
+        for peer, paths in successors.items():
             if peer in self._links or len(self._links) < MAX_LINKS:
-                link = self._links.setdefault(peer, _Link(addresses, now))
-                if link.addresses != addresses:  # Another path, such as a direct one in place of a relay.
-                    link.addresses, link.used_at = addresses, now
+                link = self._links.setdefault(peer, _Link(paths, now))
+                if link.paths != paths:  # Another path, such as a direct one in place of a relay.
+                    link.paths, link.used_at = paths, now
 
     async def _probe(self, peer: PeerId, link: _Link) -> None:
         link.probed_at = time.monotonic()
-        for address in link.addresses:
-            try:
-                link.bandwidth = await measure_bandwidth(self._transport, address, peer)
-            except DsdError as error:
-                log.debug("cannot measure the bandwidth to %s: %s", address, error)
-            else:
-                return log.debug("the link to %s carries %.1f Mbit/s", address, link.bandwidth * 8e-6)
+        try:
+            link.bandwidth = await measure_bandwidth(self._transport, link.paths, peer)
+        except DsdError as error:
+            log.debug("cannot measure the bandwidth to %s: %s", peer, error)
+        else:
+            log.debug("the link to %s carries %.1f Mbit/s", peer, link.bandwidth * 8e-6)
 
 
-async def measure_bandwidth(transport: Transport, address: Address, peer: PeerId) -> float:
-    """Return the bytes per second to a stage, measured on a connection of its own. Raises DsdError if a call fails."""
-    async with transport.channel(address, peer) as channel:
+def successors_of(layers: range, model: ModelIdentity, records: Iterable[PeerRecord]) -> dict[PeerId, Paths]:
+    """Return the paths to the serving stages that continue where `layers` end."""
+    return {
+        record.peer: advertised_paths(record)
+        for record in records
+        if (record.role, record.state, record.holding.span.start) == (Role.TARGET, State.SERVING, layers.stop)
+        and is_same_model(record.holding, model)
+    }
 
-        async def time_call(nbytes: int) -> float:
-            request = stage_pb2.DescribeRequest(
-                protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest, padding=bytes(nbytes)
-            )
-            began = time.perf_counter()
-            await stage_stub(channel).Describe(request, timeout=CALL_SECONDS)
-            return time.perf_counter() - began
 
-        with errors_of(f"the stage at {address}"):
-            return await estimate_bandwidth(time_call)
+async def measure_bandwidth(transport: Transport, paths: Paths, peer: PeerId) -> float:
+    """Return the bytes per second to a stage. A new connection is used, so that no frame queues behind a probe."""
+    channels = SharedChannels(transport)
+    try:
+        with await channels.shortest(paths, peer) as channel, errors_of(f"the stage at {paths[0]}"):
+            return await estimate_bandwidth(partial(_time_call, channel))
+    finally:
+        await channels.close()
+
+
+async def _time_call(channel: grpc.aio.Channel, nbytes: int) -> float:
+    request = stage_pb2.DescribeRequest(
+        protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest, padding=bytes(nbytes)
+    )
+    began = time.perf_counter()
+    await stage_stub(channel).Describe(request, timeout=CALL_SECONDS)
+    return time.perf_counter() - began
 
 
 async def estimate_bandwidth(time_call: Callable[[int], Awaitable[float]]) -> float:

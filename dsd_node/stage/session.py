@@ -25,11 +25,13 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.tasks import cancel_all, first_of
+from dsd_core.wire.activations import Activations
 from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
 from dsd_core.wire.heads import head_drafts_to_wire
-from dsd_core.wire.hidden import HiddenStates, hidden_from_wire, hidden_to_wire
+from dsd_core.wire.hidden import HiddenStates, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.metrics import Metrics
+from dsd_node.stage.compression import decode_hidden, encode_hidden
 from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.head_drafter import HeadDrafter
 from dsd_node.stage.inbox import InboundFrame, Inbox
@@ -76,6 +78,7 @@ class ServedSession:
         grow: Grow | None = None,
         reports_prefill: bool = False,
         taps: SessionTaps = NO_TAPS,
+        activations: Activations = Activations.FP32,
     ) -> None:
         """Create a session whose KV cache already contains the tokens `read`.
 
@@ -107,6 +110,7 @@ class ServedSession:
         self._matcher = matcher
         """The matcher for constrained decoding. Only the compute thread uses it."""
         self._taps = taps
+        self._activations = activations
         head = head_of(scheduler.span)
         self._drafter = HeadDrafter(head, memory, rule, matcher) if head and rule else None
         self._metrics = metrics
@@ -253,7 +257,7 @@ class ServedSession:
         if message.HasField("replayed_from"):
             self._replay.note(message.replayed_from)
         frame, taps = self._taps.read(frame_from_wire(message, vocab_size=span.vocab_size), message, span)
-        hidden = self._hidden(message, len(frame.nodes))
+        hidden = await self._hidden(message, len(frame.nodes))
         if frame.keep > self._committed_to:
             self._committed_to, self.progress_at = frame.keep, self.last_frame_at
         self._ahead.arrived(frame)
@@ -261,13 +265,13 @@ class ServedSession:
         now = time.perf_counter()  # a loop's own clock may tick in whole milliseconds
         await self._inbox.put(InboundFrame(frame, hidden, time_from_wire(message), message.draining, now, taps=taps))
 
-    def _hidden(self, message: stage_pb2.Frame, rows: int) -> HiddenStates | None:
+    async def _hidden(self, message: stage_pb2.Frame, rows: int) -> HiddenStates | None:
         span = self._scheduler.span
         if message.HasField("hidden") == span.starts:
             raise ProtocolError("the first stage takes no hidden states, and every other stage requires them")
         if span.starts:
             return None
-        return hidden_from_wire(message.hidden, rows=rows, width=span.hidden_size, dtype=span.states)
+        return await decode_hidden(message.hidden, self._activations, rows, span)
 
     # -- out -----------------------------------------------------------------------------------------------------------
 
@@ -351,7 +355,7 @@ class ServedSession:
     async def _forward(self, computed: Computed, arrived: InboundFrame, seconds: float) -> None:
         spent, draining = arrived.time.plus(seconds), arrived.draining or self.draining
         if computed.hidden is not None and self._downstream is not None:
-            hidden = hidden_to_wire(computed.hidden)
+            hidden = await encode_hidden(computed.hidden, self._activations)
             self._metrics.on_sent(len(hidden.data))  # payload only: sizing the message costs as much as serializing it
             frame = frame_to_wire(computed.frame, spent, hidden, draining=draining)
             if computed.taps is not None:

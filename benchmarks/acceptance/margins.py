@@ -33,6 +33,7 @@ from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.embedded.word_problems import Split, draw
 from dsd_core.model.interface import Model, Output, Span, TreeRows
+from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
 from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 
 TEXT_TOKENS = 512
@@ -140,9 +141,12 @@ def measure(
     beside: int = 0,
     text: str | None = None,
     context: int = TEXT_TOKENS,
+    kv_cache_type: str = "f16",
 ) -> Margins:
     """Audit about `blocks` blocks that are claimed on the first device and checked on the second."""
-    claimant, checker = (model.runtime(device, dtype).load(range(model.shape.num_layers)) for device in devices)
+    layers = range(model.shape.num_layers)
+    claimant = model.runtime(devices[0], dtype).with_memory(MemoryOptions(kv_cache_type)).load(layers)
+    checker = model.runtime(devices[1], dtype).load(layers)
     try:
         name = model.arithmetic or checker.states.value
         margins = Margins(name, " / ".join(devices), beside, AUDIT_TOLERANCE_NATS[name], NEAR_TIE_NATS[name])
@@ -254,14 +258,16 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--beside", type=int, nargs="+", default=[0], help="Other sessions in the claimant's batch.")
     parser.add_argument("--text", type=Path, help="A text file to use instead of synthetic problems.")
     parser.add_argument("--context", type=int, default=TEXT_TOKENS, help="Context length in tokens.")
+    parser.add_argument("--kv-cache-type", choices=KV_CACHE_BITS, default="f16", help="The claimant's KV cache type.")
     parser.add_argument("--out", type=Path, help="A directory for margins.json.")
     given = parser.parse_args(arguments)
     model = find_model(given.model)
     dtypes = given.dtypes or (["auto"] if model.arithmetic else ["fp32", "bf16"])
     text = given.text.read_text() if given.text else None
     found: list[Margins] = []
+    options = {"text": text, "context": given.context, "kv_cache_type": given.kv_cache_type}
     for dtype, pair, beside in product(dtypes, _pairs(model), given.beside):
-        found.append(measure(model, dtype, given.blocks, devices=pair, beside=beside, text=text, context=given.context))
+        found.append(measure(model, dtype, given.blocks, devices=pair, beside=beside, **options))
         if given.out is not None:  # after each, since some take hours
             given.out.mkdir(parents=True, exist_ok=True)
             (given.out / "margins.json").write_text(json.dumps([margins.as_json() for margins in found], indent=2) + "\n")

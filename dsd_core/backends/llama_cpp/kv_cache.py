@@ -37,15 +37,14 @@ class KvCache:
 
         No call removes cells from those layers alone, but restoring a partial state replaces a sequence's cells there.
         """
-        calls, start, stop = self._calls, positions.start, positions.stop
+        start, stop = positions.start, positions.stop
         self.copy(source, scratch, stop, stop + 1)  # an empty state would replace nothing
-        state = np.empty(calls.llama_state_seq_get_size_ext(self._context, scratch, PARTIAL_ONLY), np.uint8)
-        calls.llama_state_seq_get_data_ext(self._context, state.ctypes.data, state.nbytes, scratch, PARTIAL_ONLY)
+        state = self.save_sequence(scratch, PARTIAL_ONLY)
         self.copy(source, scratch, start, stop)
-        if not calls.llama_state_seq_set_data_ext(self._context, state.ctypes.data, state.nbytes, scratch, PARTIAL_ONLY):
+        if not self.restore_sequence(scratch, state, PARTIAL_ONLY):
             raise MemoryError("the sliding-window layers have no free cell")
         for sequence, length in lengths:
-            calls.llama_memory_seq_rm(self._memory, sequence, start, stop)
+            self._calls.llama_memory_seq_rm(self._memory, sequence, start, stop)
             self.copy(scratch, sequence, start, min(length, stop))
         self.remove(scratch, 0)
 

@@ -18,11 +18,11 @@ from weakref import WeakKeyDictionary
 
 from dsd_core.backends.llama_cpp.branches import BranchToken, SessionTree, common_ancestor, sequence_through
 from dsd_core.backends.llama_cpp.context import MAX_PASS_ROWS
-from dsd_core.backends.llama_cpp.sequences import Copy, Pass
+from dsd_core.backends.llama_cpp.sequences import Copy, Pass, SequenceAllocator
 from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache
 from dsd_core.backends.llama_cpp.span import MAX_SESSIONS, LlamaSpan
 from dsd_core.decoding.prefix_hashes import BLOCK
-from dsd_core.errors import OutOfCapacity, UnsupportedModel
+from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel
 from dsd_core.model.interface import SessionKvCache, TreeRows
 
 MAX_ROLLBACK_TOKENS = 4096
@@ -51,6 +51,7 @@ class WindowedSpan(LlamaSpan):
     """A span that evicts old tokens from its sliding-window layers. Implements `Span`."""
 
     _max_sessions = MAX_SESSIONS - 1
+    _sequences: SequenceAllocator
 
     def kv_bytes(self, nodes: int) -> int:
         return super().kv_bytes(nodes) - max(0, nodes - self._max_tokens) * self._file.window_position_bytes
@@ -92,7 +93,8 @@ class WindowedSpan(LlamaSpan):
         if not tree.root.children:
             self._floors[memory] = 0
         first = 1 + min(tree.nodes[parent].position for parent in rows.parents.tolist() if parent in tree.nodes)
-        self._require_window(memory, first)
+        if not self._can_continue(memory, first):
+            raise PeerLost(f"the sliding window before token {first} has left the KV cache; open the session again")
         floor, least = self._floors[memory], len(tree.nodes) - 1 + len(rows.nodes) - self._max_tokens
         if least <= floor:
             return

@@ -249,7 +249,7 @@ class LlamaSpan:
         try:
             inputs = tokens_of(rows, self.vocab_size) if self.starts else hidden_of(rows, self.hidden_size)
             self._admit(memory, rows)
-        except (ProtocolError, OutOfCapacity) as error:
+        except (ProtocolError, OutOfCapacity, PeerLost) as error:
             return error
         memory.save_inputs(inputs)
         self._taps.begin(memory.branches, rows.taps, inputs)

@@ -15,10 +15,11 @@ from huggingface_hub import constants
 from dsd_core.backends.llama_cpp.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
-from dsd_core.errors import StorageFull
+from dsd_core.errors import InvalidWeights, StorageFull
 from dsd_core.gguf import span_files
 from dsd_core.gguf.lease import Lease
 from dsd_core.gguf.weights import Weights
+from dsd_core.hub import checksums
 from tests.core.gguf.small_model import write_model
 
 SPAN = range(1, 3)
@@ -167,3 +168,47 @@ def test_a_lease_is_held_alone_or_together(tmp_path: Path) -> None:
     path.unlink()
     Lease.take(path, alone=True).close()  # its file was removed, so the old one guards nothing
     alone.close()
+
+
+def test_a_restart_hashes_only_a_file_that_changed(runtime: GgufRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    path, lease = make(runtime)
+    lease.close()
+    hashed, verify = [], span_files._SpanBuilder._verify
+    monkeypatch.setattr(span_files._SpanBuilder, "_verify", lambda *given: hashed.append(given) or verify(*given))
+    sums = path.with_suffix(".sums")
+    for change in (path.touch, lambda: sums.write_text(sums.read_text().partition("#")[0])):  # as earlier releases write it
+        make(runtime)[1].close()
+        assert not hashed
+        change()
+        make(runtime)[1].close()
+        assert len(hashed) == 19
+        hashed.clear()
+
+
+def test_a_moved_span_reuses_intact_cached_layers(runtime: GgufRuntime, copied: list[str]) -> None:
+    path, lease = make(runtime, range(2, 3))
+    lease.close()
+    expected = path.read_bytes()
+    span_files.remove_stale(0)
+    older, lease = make(runtime)
+    lease.close()
+    content = bytearray(older.read_bytes())
+    content[-4000] ^= 1
+    older.write_bytes(content)
+    copied.clear()
+    make(runtime, range(2, 3))[1].close()
+    assert (path.read_bytes(), copied) == (expected, ["blk.2.ffn_down.weight", "output_norm.weight"])
+
+
+def test_a_verified_source_is_hashed_again_only_after_a_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "HF_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(checksums, "MIN_REMEMBERED_BYTES", 0)
+    path = write_model(tmp_path / "model.gguf")
+    os.utime(path, (0, 0))
+    expected = checksums._sha256(path)
+    checksums.require_intact(path, expected)
+    with monkeypatch.context() as patch:
+        patch.delattr(checksums, "_sha256")
+        checksums.require_intact(path, expected)
+    with pytest.raises(InvalidWeights, match="is damaged"):
+        checksums.require_intact(write_model(path, seed=1), expected)

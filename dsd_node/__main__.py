@@ -106,6 +106,12 @@ def cli() -> None:
     help="Format of hidden states between stages. bf16 and int8 are lossy, for slow uplinks. [default: the swarm's, or fp32]",
 )
 @click.option("--deterministic", is_flag=True, help="Same logits in every mode and batch; slower prefill. GGUF on a CPU only.")
+@click.option(
+    "--draft-head",
+    default="auto",
+    metavar="NAME|auto|off",
+    help="EAGLE-3 or MTP head in GGUF for the last stage to draft with. [default: auto, the model's MTP layer if it has one]",
+)
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over plain HTTP. [default: off]")
 @click.option("--json", "as_json", is_flag=True, help="Print one line of JSON when ready.")
 @with_log_options

@@ -1,0 +1,131 @@
+"""Draft heads in virtual time: the output never changes, and the controller uses the source that pays."""
+
+import math
+import random
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from benchmarks.emulation.head_world import Head, HeadWorld
+from benchmarks.emulation.virtual_time import Cell, plain
+from dsd_core.decoding.costs import PipelineCosts
+from dsd_core.decoding.events import Ask, DraftKind, LaneOpened, Send
+from dsd_core.decoding.frames import HeadDrafts
+from dsd_core.decoding.lookahead.best_tree import TreeAtATime
+from dsd_core.decoding.lookahead.in_flight import InFlight
+from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
+from dsd_core.decoding.lookahead.policy import Plain
+from dsd_core.decoding.lookahead.streaming import Experience, Streaming
+from dsd_core.decoding.lookahead.with_head import HeadExperience, WithHead
+from dsd_core.decoding.session import Session, SessionConfig
+from tests.core.decoding.simulation import ToyDrafter, ToyTarget, World
+from tests.core.decoding.test_simulation import next_prompt, some_weather
+from tests.scale import count
+
+NEAR, FAR, DEAR_ROWS = Cell(4, 0.2, 2, 5, 0.25), Cell(4, 50, 2, 5, 0.25), Cell(4, 10, 2, 5, 2.5)
+
+
+def with_head(usual, mode="streaming"):
+    learnt = HeadExperience()
+    headed = {
+        "streaming": Streaming(experience=Experience(learnt.estimates, learnt.guard)),
+        "blocking": OneAtATime(InFlight(learnt.estimates)),
+        "fixed": TreeAtATime(5),
+    }
+    return WithHead(usual, headed[mode], learnt, fixed_depth=5 if mode == "fixed" else None)
+
+
+class UnrulyHeads(World):
+    """Two of three lanes have a head, which drafts after any verdict, asked or not, and claims any time."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self._contexts = {}
+
+    def _step(self, event):
+        if isinstance(event, LaneOpened):
+            event = replace(event, costs=PipelineCosts(has_head=event.lane % 3 != 1, prefers_chains=event.lane % 3 == 2))
+        super()._step(event)
+
+    def _verdict(self, node, context):
+        self._contexts[node.id] = context
+        return super()._verdict(node, context)
+
+    def _return(self, arrived):
+        verdict = self._chance.choice(arrived.verdicts)
+        chain = self._drafter.propose((*self._contexts[verdict.node], verdict.choice), self._chance.randint(0, 8))[0]
+        steps = tuple(((token, 0.7), ((token - 1) % 29, 0.2)) for token in chain)
+        drafts = HeadDrafts(verdict.node, steps, self._chance.choice([0.0, 0.001, 0.001, 4000.0]))
+        super()._return(replace(arrived, drafts=drafts) if arrived.lane % 3 != 1 else arrived)
+
+
+def test_the_output_is_that_of_plain_decoding_despite_faults_and_failovers():
+    brought, reroutes = Counter(), 0
+    for seed in range(count(40, 1500)):
+        chance, target = random.Random(seed), ToyTarget(seed)
+        mode = chance.choice(["streaming", "blocking", "fixed"])
+        asks = mode != "fixed" and chance.random() < 0.6
+        slack, lanes = chance.choice([0, 40]), chance.choice([1, 1, 2])
+        config = SessionConfig(64 + slack, slack, chance.choice([3, 512]), 5.0, lanes, seed % 2, asks_drafter=asks)
+        session = Session(with_head(Streaming() if asks else Plain(), mode), config)
+        drafter = ToyDrafter(target, chance.choice([0.0, 0.7, 1.0]))
+        world = UnrulyHeads(session, target, drafter, weather=some_weather(chance), seed=seed, linear=False)
+        for _ in range(2):
+            world.ask(next_prompt(tuple(session.tree.tokens), chance), chance.randint(0, 32))  # It checks the output.
+        brought, reroutes = brought + session.counts.brought, reroutes + session.counts.reroutes
+    assert min(brought[DraftKind.HEAD], brought[DraftKind.MODEL], reroutes) > 10
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_without_a_head_the_actions_are_those_of_the_usual_policy(seed):
+    logs = []
+    for policy in (Streaming(), with_head(Streaming())):
+        target, weather = ToyTarget(seed), some_weather(random.Random(seed))
+        session = Session(policy, SessionConfig(104, 40, round_seconds=5.0))
+        world = World(session, target, ToyDrafter(target, 0.7, 3), weather=weather, seed=seed, linear=False)
+        world.ask((1, 2, 3), 20)
+        logs.append((world.log, session.report()))
+    assert logs[0] == logs[1]
+
+
+@pytest.mark.parametrize(("cell", "winner"), [(DEAR_ROWS, DraftKind.MODEL), (replace(NEAR, draft=20), DraftKind.HEAD)])
+def test_the_default_is_about_as_fast_as_the_better_source(cell, winner):
+    head, drafter, both = (HeadWorld(cell, *each).run(1000) for each in ((Head(), None), (None, 0.7), (Head(), 0.7)))
+    assert min(head.milliseconds, drafter.milliseconds) / both.milliseconds >= 0.95
+    assert both.session.counts.brought.most_common(1)[0][0] is winner
+
+
+@pytest.mark.parametrize("cell", [NEAR, FAR, DEAR_ROWS])
+def test_a_head_that_is_always_wrong_is_paused(cell):
+    world = HeadWorld(cell, Head(wrong_until=math.inf), None)
+    assert plain(cell) / world.run(256).milliseconds >= 0.97
+    assert sum(frame.head_depth != 0 for frame in world.frames[-128:]) <= 8
+
+
+def test_a_paused_head_is_used_again_once_it_is_right():
+    world = HeadWorld(FAR, Head(wrong_until=80), None)
+    world.run(400)
+    assert any(frame.head_depth == 0 for frame in world.frames)
+    assert 1000 * (world.committed_at[-1] - world.committed_at[-101]) / 100 < plain(FAR) / 2
+
+
+def test_a_head_that_is_slower_than_the_target_is_paused():
+    session = HeadWorld(NEAR, Head(step=30), None).run(100).session
+    assert session.counts.brought[DraftKind.HEAD] < 20
+
+
+def test_on_a_slow_link_only_the_end_of_a_prompt_is_tapped():
+    session = Session(with_head(Plain()), SessionConfig(1000, chunk=100, asks_drafter=False))
+    session.step(LaneOpened(1, costs=PipelineCosts(has_head=True, tapped_link_row_seconds=(0.008,))), 0.0)
+    sent = [action.frame for action in session.step(Ask((7,) * 500, 10), 0.0) if isinstance(action, Send)]
+    assert [frame.head_depth for frame in sent] == [0, 0, 0, 3, 3]
+
+
+@pytest.mark.parametrize("chains", [True, False])
+@pytest.mark.parametrize("sources", [(Head(), None), (None, 0.7)], ids=["head", "drafter"])
+def test_stages_that_prefer_chains_get_no_branches(sources, chains):
+    world = HeadWorld(FAR, *sources, chains=chains)
+    assert world.run(40).milliseconds < plain(FAR) / 1.5
+    parents = [row.parent for frame in world.frames for row in frame.nodes if row.id != frame.keep]
+    assert (len(set(parents)) == len(parents)) == chains

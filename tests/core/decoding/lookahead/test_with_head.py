@@ -24,6 +24,7 @@ from tests.core.decoding.test_simulation import next_prompt, some_weather
 from tests.scale import count
 
 NEAR, FAR, DEAR_ROWS = Cell(4, 0.2, 2, 5, 0.25), Cell(4, 50, 2, 5, 0.25), Cell(4, 10, 2, 5, 2.5)
+CONTESTS = [(replace(NEAR, draft=20), DraftKind.HEAD), (DEAR_ROWS, DraftKind.MODEL)]
 
 
 def with_head(usual, mode="streaming"):
@@ -89,7 +90,7 @@ def test_without_a_head_the_actions_are_those_of_the_usual_policy(seed):
     assert logs[0] == logs[1]
 
 
-@pytest.mark.parametrize(("cell", "winner"), [(DEAR_ROWS, DraftKind.MODEL), (replace(NEAR, draft=20), DraftKind.HEAD)])
+@pytest.mark.parametrize(("cell", "winner"), CONTESTS[: count(1, 2)])
 def test_the_default_is_about_as_fast_as_the_better_source(cell, winner):
     head, drafter, both = (HeadWorld(cell, *each).run(1000) for each in ((Head(), None), (None, 0.7), (Head(), 0.7)))
     assert min(head.milliseconds, drafter.milliseconds) / both.milliseconds >= 0.95

@@ -15,6 +15,8 @@ GIB = 1 << 30
 MEMORY_HELP = "Memory budget for weights and KV cache. [default: the free memory]"
 BANDWIDTH_HELP = "Cap on the traffic relayed for other nodes, in Mbit/s."
 DEVICE_HELP = "Device to compute on: cpu, cuda, cuda:1, ...; for GGUF also cuda:0,cuda:1, or all for every GPU."
+LISTEN_DEFAULT = "[default: 0.0.0.0:4100 if --join names another machine, or else 127.0.0.1:4100]"
+NO_PORT_MAPPING = click.option("--no-port-mapping", is_flag=True, help="Never ask the router to open a port by UPnP.")
 DTYPES = click.Choice(["auto", "fp32", "bf16", "fp16"])
 
 
@@ -53,9 +55,7 @@ def cli() -> None:
 @click.option(
     "--listen",
     metavar="HOST:PORT",
-    default="127.0.0.1:4100",
-    show_default=True,
-    help="Address to listen on. Use 0.0.0.0:PORT to accept other machines, or port 0 for any free port.",
+    help=f"Address to listen on. Use 0.0.0.0:PORT to accept other machines, or port 0 for any free port. {LISTEN_DEFAULT}",
 )
 @click.option("--announce", metavar="HOST:PORT", help="Address to advertise to peers. [default: the --listen address]")
 @click.option("--join", multiple=True, metavar="ADDRESS|TOKEN", help="A peer of the swarm to join. [default: the last swarm]")
@@ -73,6 +73,7 @@ def cli() -> None:
     metavar="PORT",
     help="Port for relayed connections. [default: the --listen port + 1000, or else any free port]",
 )
+@NO_PORT_MAPPING
 @click.option("--no-lan", is_flag=True, help="Disable mDNS discovery and announcements on the LAN.")
 @click.option(
     "--data-dir",
@@ -121,7 +122,7 @@ def start(
     memory: float | None,
     sizing: Sizing,
     role: str,
-    listen: str,
+    listen: str | None,
     announce: str | None,
     join: tuple[str, ...],
     recommend_drafter: str | None,
@@ -129,6 +130,7 @@ def start(
     relay_nodes: str | None,
     relay_bandwidth: float,
     relay_port: int | None,
+    no_port_mapping: bool,
     no_lan: bool,
     data_dir: Path | None,
     peer_share: float,
@@ -152,8 +154,9 @@ def start(
     from dsd_core.cli import command
     from dsd_core.hub.names import expand_short_name, strip_hub_url
     from dsd_core.membership.record import Role
+    from dsd_node.reachability.hosts import default_listen
 
-    here = Address.parse(listen)
+    here = Address.parse(listen) if listen is not None else default_listen(() if insecure_loopback else join)
     if insecure_loopback:
         here.require_loopback()
     there = Address.parse(announce) if announce else None
@@ -181,6 +184,7 @@ def start(
         recommend_drafter=recommend_drafter and expand_short_name(strip_hub_url(recommend_drafter)),
         private=private,
         lan=not no_lan,
+        port_mapping=not no_port_mapping,
         relay=RelayConfig(None if relay_nodes is None else parse_nodes(relay_nodes), relay_bandwidth, relay_port),
         metrics=watched,
         deterministic=deterministic,
@@ -245,7 +249,8 @@ def relay(
 @click.option("--layers", metavar="A:B|auto", help="Layers to check, from A up to but excluding B. [default: auto]")
 @click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help=MEMORY_HELP)
 @with_sizing_options
-@click.option("--listen", metavar="HOST:PORT", default="127.0.0.1:4100", show_default=True, help="Listen address to check.")
+@click.option("--listen", metavar="HOST:PORT", help=f"Listen address to check. {LISTEN_DEFAULT}")
+@NO_PORT_MAPPING
 @click.option("--announce", metavar="HOST:PORT", help="Address to advertise to peers. [default: the --listen address]")
 @click.option("--join", multiple=True, metavar="ADDRESS|TOKEN", help="Peer to test the network with. [default: the last swarm]")
 @click.option("--data-dir", type=UserPath(), metavar="DIR", help="Directory with the node's key and known peers.")
@@ -260,7 +265,8 @@ def doctor(
     layers: str | None,
     memory: float | None,
     sizing: Sizing,
-    listen: str,
+    listen: str | None,
+    no_port_mapping: bool,
     announce: str | None,
     join: tuple[str, ...],
     data_dir: Path | None,
@@ -270,13 +276,15 @@ def doctor(
 ) -> None:
     """Check whether `start` would work with the same options, and suggest fixes.
 
-    Known peers are asked to dial this machine back. Exits with 1 if a check fails.
+    Known peers are asked to dial this machine back. If they cannot, port mapping and relays are tried, and then undone.
+    Exits with 1 if a check fails.
     """
     from dsd_core import data_dirs
     from dsd_core.address import Address
     from dsd_core.cli import command
+    from dsd_node.reachability.hosts import default_listen
 
-    here = Address.parse(listen)
+    here = Address.parse(listen) if listen is not None else default_listen(join)
     there = Address.parse(announce) if announce else None
     from dsd_node.commands.doctor import doctor  # importing torch, transformers and grpc takes seconds
     from dsd_node.node_config import NodeConfig
@@ -293,6 +301,7 @@ def doctor(
         json=as_json,
         data_dir=data_dir or data_dirs.of_node(here.port),
         join=join,
+        port_mapping=not no_port_mapping,
     )
     if not command.run(doctor(node)):
         ctx.exit(1)
@@ -323,7 +332,8 @@ def plan(
 @cli.command()
 @click.argument("peer", metavar="[ADDRESS|TOKEN]", default="127.0.0.1:4100")
 @click.option("--insecure-loopback", is_flag=True, help="Connect without TLS, to a node that was started with this flag.")
-def health(peer: str, insecure_loopback: bool) -> None:
+@click.option("--join", multiple=True, metavar="TOKEN", help="Join token of the private swarm that the node belongs to.")
+def health(peer: str, insecure_loopback: bool, join: tuple[str, ...]) -> None:
     """Check whether a node is serving, and exit with 0 if it is.
 
     The default address is 127.0.0.1:4100. A node of a private swarm requires its join token.
@@ -331,7 +341,7 @@ def health(peer: str, insecure_loopback: bool) -> None:
     from dsd_core.cli import command
     from dsd_node.commands.health import require_healthy
 
-    command.run(require_healthy(peer, insecure_loopback=insecure_loopback))
+    command.run(require_healthy(peer, insecure_loopback=insecure_loopback, join=join))
 
 
 cli.add_command(config)

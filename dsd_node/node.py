@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import json
 import logging
 import os
 import signal
@@ -21,10 +20,8 @@ from dsd_core.address import Address
 from dsd_core.backends.find import pinnable
 from dsd_core.backends.llama_cpp.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.errors import InvalidSpan, NoPeers
-from dsd_core.membership.ids import PeerId
-from dsd_core.membership.record import PeerRecord, Role
-from dsd_core.model.draft_head import head_of
-from dsd_core.model.interface import Model, Span
+from dsd_core.membership.record import PeerRecord, Reachability, Role
+from dsd_core.model.interface import Span
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.join_token import JoinToken
@@ -39,6 +36,7 @@ from dsd_node.draft_head import OFF, load_with_head
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.listening import addresses_of, bind
 from dsd_node.membership.activations_choice import ActivationsChoice
+from dsd_node.membership.endpoints import Endpoints
 from dsd_node.membership.layer_choice import wait_for_rebalance
 from dsd_node.membership.own_record import OwnRecord, joining_record, serving_record
 from dsd_node.membership.peer_service import PeerService
@@ -47,6 +45,9 @@ from dsd_node.membership.serving_plan import ServingPlan, plan_serving
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig, parse_layers
+from dsd_node.reachability.monitor import ReachabilityMonitor
+from dsd_node.ready_message import print_ready
+from dsd_node.relay.server import Relay
 from dsd_node.rpc.drafter import DraftService
 from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.interceptor import Admission
@@ -103,15 +104,25 @@ class Node:
         self._late = LateServices(DRAFT_SERVICE if config.role is Role.DRAFTER else STAGE_SERVICE, HEALTH_SERVICE)
         self._activations: Callable[[], Activations | None] = lambda: Activations(config.activations or Activations.FP32)
         self._port = 0
-        self._addresses: tuple[Address, ...] = ()
-        """The addresses advertised to peers, the preferred one first."""
+        self._reachability: ReachabilityMonitor | None = None
         self._membership_task: asyncio.Task[None] | None = None
-        """The background task that runs gossip and peer discovery."""
+        """The background task that runs gossip, peer discovery and the reachability tests."""
+
+    @property
+    def _endpoints(self) -> Endpoints:
+        if self._reachability is None:
+            return Endpoints(Reachability.UNTESTED, addresses_of(self._config, self._port))
+        return self._reachability.endpoints
+
+    @property
+    def _addresses(self) -> tuple[Address, ...]:
+        return self._endpoints.addresses
 
     async def run(self, load: Load, lock: DirectoryLock) -> StartSettings | None:
         """Load and serve one span. Return the settings to restart with for rebalancing, or None after a stop signal."""
         async with AsyncExitStack() as cleanup:
             await self._listen(lock, cleanup)
+            await self._require_reachable()  # An unreachable node should neither claim layers nor download them.
             plan, layers = await self._choose()
             head = self._config.draft_head if self._config.role is Role.TARGET else OFF
             span = await asyncio.to_thread(load_with_head, load, plan, layers, head)
@@ -126,16 +137,32 @@ class Node:
         os.environ.setdefault(SPIN_VARIABLE, SPIN_SHARED if self._config.listen.is_loopback else SPIN_ALONE)
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=[self._admission])
         server.add_generic_rpc_handlers((self._late,))
-        if self._membership:
-            peer_pb2_grpc.add_PeerServiceServicer_to_server(PeerService(self._membership.gossiper), server)
-        self._port = bind(server, self._transport, self._config.listen)
+        config, membership, transport = self._config, self._membership, self._transport
+        self._port = bind(server, transport, config.listen)
         lock.take()
-        self._addresses = addresses_of(self._config, self._port)
+        if membership and isinstance(transport, Secure):
+            peer_pb2_grpc.add_PeerServiceServicer_to_server(PeerService(membership.gossiper), server)
+            relay = Relay(transport, membership.swarm, config.relay, self._metrics, membership.is_diallable)
+            relay.add_to(server)
+            self._reachability = ReachabilityMonitor(config, transport, membership, self._port, relay)
         await server.start()
         cleanup.push_async_callback(server.stop, GRACE_SECONDS)
-        if self._membership:
-            self._membership_task = asyncio.create_task(self._membership.run(self._addresses[0], on_lan=self._config.lan))
+        if config.listen.is_unspecified:
+            log.info("listening on all addresses of this machine, port %d; --listen restricts this", self._port)
+        if self._reachability:
+            await cleanup.enter_async_context(relay.beside(Address(config.listen.host, self._port)))
+            self._membership_task = asyncio.create_task(self._stay_in_swarm())
             cleanup.push_async_callback(cancel_all, [self._membership_task])
+
+    async def _stay_in_swarm(self) -> None:
+        assert self._membership
+        assert self._reachability
+        await first_of(self._membership.run(self._addresses[0], on_lan=self._config.lan), self._reachability.run())
+
+    async def _require_reachable(self) -> None:
+        """Wait for a path by which peers can reach this node. Raises NoPeers if there is none."""
+        if self._reachability:
+            await self._reachability.require_reachable()
 
     # -- choose --------------------------------------------------------------------------------------------------------
 
@@ -148,6 +175,8 @@ class Node:
         model = config.model or (membership.model if membership and wanted_model(records) is None else None)
         if config.join and model is None and not records:
             raise NoPeers("no peer given by --join responded with a model; check that they are running, or pass --model")
+        if model is None and records and all(record.role is Role.RELAY for record in records):
+            raise NoPeers("this swarm has only relays so far; pass --model to choose what it serves")
         plan = await asyncio.to_thread(self._plan, model, records)
         if config.deterministic:
             plan = replace(plan, runtime=plan.runtime.deterministic())
@@ -209,7 +238,7 @@ class Node:
         given = plan.source, scheduler, self._transport, self._quotas, self._metrics
         service = StageService(*given, keep_seconds=self._config.keep_seconds, activations=self._activations)
         cleanup.push_async_callback(service.close)
-        health = HealthService(scheduler)
+        health = HealthService(scheduler, partial(_is_reachable, self._reachability))
         cleanup.push_async_callback(health.drain)
         if self._config.role is Role.DRAFTER:
             drafts = await asyncio.to_thread(DraftService, *given)
@@ -225,9 +254,10 @@ class Node:
         """Serve until a stop signal or rebalancing, and then drain. Return the settings to restart with, or None to exit."""
         needed: range | None = None
         try:
+            await self._require_reachable()
             token = self._announce_serving(loaded)
             peer = self._transport.peer_id
-            _print_ready(self._config, loaded.plan.source, loaded.scheduler.span, self._addresses[0], peer, token)
+            print_ready(self._config, loaded.plan.source, loaded.scheduler.span, self._endpoints, peer, token)
             async with asyncio.TaskGroup() as tasks:
                 jobs = [
                     loaded.service.close_idle(),
@@ -302,26 +332,12 @@ def _records(membership: SwarmMembership | None) -> list[PeerRecord]:
     return [signed.record for signed in membership.gossiper.records] if membership else []
 
 
+def _is_reachable(monitor: ReachabilityMonitor | None) -> bool:
+    return monitor is None or monitor.endpoints.reachability is not Reachability.UNREACHABLE
+
+
 async def _end_of(task: "asyncio.Task[None]") -> None:
     await task
-
-
-def _print_ready(
-    config: NodeConfig, source: Model, span: Span, address: Address, peer: PeerId, join: JoinToken
-) -> None:
-    """Print the ready message, with the node's address and a join token that pins its key."""
-    token = join.encode()
-    layers = [span.layers.start, span.layers.stop]
-    if config.json:
-        says = {"address": str(address), "peer_id": peer, "join": token, "model": source.name, "layers": layers}
-        print(json.dumps({"event": "ready", **says}), flush=True)
-    else:
-        what = "drafting with" if config.role is Role.DRAFTER else f"layers {layers[0]}:{layers[1]} of"
-        quantisation = f" ({source.shape.quantisation})" if source.shape.quantisation else ""
-        print(f"ready: {what} {source.name}{quantisation} on {address}", file=sys.stderr)
-        if head := head_of(span):
-            print(f"drafting with its {head.info.kind} head", file=sys.stderr)
-        print(f"join with --join {token}", file=sys.stderr, flush=True)
 
 
 def stop_signal() -> asyncio.Event:

@@ -63,6 +63,8 @@ class NodeConfig:
     sizing: Sizing = DEFAULT_SIZING
     activations: str | None = None
     """The format of hidden states between stages: "fp32", "bf16" or "int8". None adopts the swarm's."""
+    port_mapping: bool = False
+    """Whether a node that peers cannot dial may ask its router for a port. The command line enables it by default."""
 
     def __post_init__(self) -> None:
         if self.recommend_drafter and self.recommend_drafter != WITHDRAWN:

@@ -43,6 +43,7 @@ from dsd_node.stage.scheduler import Scheduler
 from tests import zygote
 
 os.environ["OMP_NUM_THREADS"] = "1"  # of whatever tests start: processes are not to take the cores from each other
+os.environ["DSD_NO_PORT_MAPPING"] = "1"  # Only faults/nat may talk to a router, inside its own network namespaces.
 
 LAYERS = 4
 POSITIONS = 512

@@ -106,7 +106,7 @@ class LocalSwarm:
             stderr=log,
             stdin=asyncio.subprocess.DEVNULL,
             # Benchmarks repeat prompts and must prefill each time, so prefix caching is off unless `options` enables it.
-            env=os.environ | self._thread_limit | {"DSD_KEEP": "0"},
+            env=os.environ | self._thread_limit | {"DSD_KEEP": "0", "DSD_NO_PORT_MAPPING": "1"},
             start_new_session=True,  # Ctrl-C in the terminal reaches us alone; we stop the nodes.
         )  # fmt: skip
         try:

@@ -1,10 +1,9 @@
-"""`dsd-node doctor`: diagnose problems that would keep this machine from serving. It contacts only named or saved peers."""
+"""`dsd-node doctor`: diagnose problems that would keep this machine from serving."""
 
 import asyncio
 import json
 import os
 import shutil
-import socket
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -26,9 +25,11 @@ from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import AddressInUse, DsdError, Fault, InvalidSpan
 from dsd_core.hub.repository import one_line
 from dsd_core.membership.ids import PeerId
+from dsd_core.membership.record import Reachability
 from dsd_core.model.interface import Runtime
 from dsd_core.network.certificates import peer_id_at
 from dsd_core.network.channels import SERVER_OPTIONS
+from dsd_core.network.seeds import Seeds
 from dsd_core.network.status import error_of
 from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
@@ -42,6 +43,8 @@ from dsd_node.membership.revision_pin import read_pin
 from dsd_node.membership.serving_plan import ServingPlan, plan_serving
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.node_config import NodeConfig, parse_layers
+from dsd_node.reachability.hosts import resolve
+from dsd_node.reachability.trial import ask_running_node, try_paths
 from dsd_node.stage.scheduler import Scheduler
 
 CALL_SECONDS = 5.0
@@ -273,9 +276,33 @@ async def _network(config: NodeConfig) -> list[Finding]:
         others = [(address, peer) for address, peer in seeds.peers if peer != secure.peer_id]
         if not others:
             return [*found, Finding("reachable", Level.WARNING, "not checked; name a peer with --join")]
+        # A fixed address is right or wrong. Otherwise the node would look for a path itself.
+        is_fixed = config.announce is not None or all(address.is_loopback for address, _ in others)
         for address, peer in others[:MAX_PEERS_CHECKED]:
-            found += await _peer(config, secure, address, peer, port)
+            found += await _peer(config, secure, address, peer, port, dial_back=is_fixed)
+        if not is_fixed:
+            found.append(await _path(config, secure, seeds, port, is_running=bool(problem)))
     return found
+
+
+async def _path(config: NodeConfig, secure: Secure, seeds: Seeds, port: int, *, is_running: bool) -> Finding:
+    """Report whether peers reach this node directly, through a mapped port or through a relay."""
+    try:
+        if is_running:
+            endpoints, obstacle = await ask_running_node(secure, _local_address(config, port)), ""
+        else:
+            endpoints, obstacle = await try_paths(config, secure, seeds, port)
+    except DsdError as error:
+        return Finding("reachable", Level.WRONG, str(error))
+    match endpoints.reachability:
+        case Reachability.DIRECT | Reachability.MAPPED:
+            return Finding("reachable", Level.OK, f"{endpoints.describe()}, on {endpoints.addresses[0]}")
+        case Reachability.RELAYED:
+            return Finding("reachable", Level.OK, endpoints.describe() + (f": {obstacle}" if obstacle else ""))
+        case Reachability.UNREACHABLE:
+            return Finding("reachable", Level.WRONG, "your node is unreachable; its log says why")
+        case _:
+            return Finding("reachable", Level.WARNING, "untested: no peer has answered a dial-back request")
 
 
 @asynccontextmanager
@@ -319,8 +346,10 @@ async def _tls(config: NodeConfig, secure: Secure, port: int) -> Finding:
     return Finding("TLS", Level.OK, "1.3, with our key")
 
 
-async def _peer(config: NodeConfig, secure: Secure, address: Address, known: PeerId | None, port: int) -> list[Finding]:
-    """Check the RTT and the clock skew to one peer, and whether it can dial this machine back."""
+async def _peer(
+    config: NodeConfig, secure: Secure, address: Address, known: PeerId | None, port: int, *, dial_back: bool
+) -> list[Finding]:
+    """Check the RTT and the clock skew to one peer, and optionally whether it can dial this machine back."""
     announced = config.announce or Address(config.listen.host, port)
     try:
         peer = known or await secure.meet(address)
@@ -330,14 +359,15 @@ async def _peer(config: NodeConfig, secure: Secure, address: Address, known: Pee
             empty = peer_pb2.ListPeersRequest(manifest_hash=b"\0" * 32)
             await peer_stub(channel).ListPeers(empty, timeout=CALL_SECONDS)
             round_trip = time.monotonic() - asked_at
-            response = await _call(channel, address, announced.port)
+            response = await _call(channel, address, announced.port if dial_back else 0)
     except grpc.aio.AioRpcError as failure:
         error = error_of(failure, f"the peer at {address}")
         return [Finding("peer", Level.WARNING if error.fault is Fault.LOAD else Level.WRONG, str(error))]
     except DsdError as error:
         return [Finding("peer", Level.WRONG, str(error))]
     far = Finding("round trip", Level.OK, f"{round_trip * 1000:.1f} ms to {address}")
-    return [far, _clock(response, address), await _reached(response, announced, address)]
+    found = [far, _clock(response, address)]
+    return [*found, await _reached(response, announced, address)] if dial_back else found
 
 
 async def _call(channel: grpc.aio.Channel, address: Address, port: int) -> peer_pb2.DialBackResponse:
@@ -359,7 +389,7 @@ async def _reached(response: peer_pb2.DialBackResponse, announced: Address, addr
         if announced.is_loopback and not address.is_loopback:
             says = f"{announced} is a loopback address; listen on 0.0.0.0:{announced.port}"
         else:
-            says = f"{address} does not reach us ({response.reason}); open the port, or forward it in the router"
+            says = f"{address} does not reach us at {seen}; open the port, or forward it in the router"
         return Finding("reachable", Level.WRONG, says)
     if response.host not in await _hosts(announced):
         says = f"at {seen}, but others would dial {announced}; start the node with --announce {seen}"
@@ -371,8 +401,4 @@ async def _hosts(announced: Address) -> set[str]:
     """Resolve the announced host to its IP addresses."""
     if announced.is_unspecified:
         return {address.host for address in addresses_of_this_machine(announced.port)} | {"127.0.0.1"}
-    try:
-        found = await asyncio.get_running_loop().getaddrinfo(announced.host, announced.port, type=socket.SOCK_STREAM)
-    except OSError:
-        return set()
-    return {str(where[4][0]) for where in found}
+    return set(await resolve(announced))

@@ -1,5 +1,7 @@
 """`dsd-node health`: query a node's standard gRPC health service over DSD's TLS transport."""
 
+from collections.abc import Sequence
+
 import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
@@ -12,12 +14,12 @@ SECONDS = 5.0
 """The timeout of a health check, in seconds."""
 
 
-async def require_healthy(peer: str, *, insecure_loopback: bool) -> None:
+async def require_healthy(peer: str, *, insecure_loopback: bool, join: Sequence[str] = ()) -> None:
     """Check that the node `peer`, an address or a join token, is serving. Raises NoPeers, Refused or TimedOut if not."""
     seeds = Seeds.parse([peer])
     address, expected = seeds.peers[0]
     # Use a throwaway identity, so that frequent checks do not use up a real peer's quota.
-    ends = transport(None, insecure_loopback=insecure_loopback, secret=seeds.secret)
+    ends = transport(None, insecure_loopback=insecure_loopback, secret=seeds.secret or Seeds.parse(join).secret)
     met = expected or await ends.meet(address)
     async with ends.channel(address, met) as channel:
         try:
@@ -25,4 +27,4 @@ async def require_healthy(peer: str, *, insecure_loopback: bool) -> None:
         except grpc.aio.AioRpcError as failure:
             raise unreachable(error_of(failure, f"the node at {address}")) from None
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
-        raise Refused(f"the node at {address} is not serving: it is draining, or its backend has failed; see its log")
+        raise Refused(f"the node at {address} is not serving: it is draining, unreachable or failing; see its log")

@@ -43,6 +43,7 @@ from dsd_core.wire import VERSIONS
 from dsd_core.wire.gossip import request_to_wire, response_from_wire
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from dsd_core.wire.v1 import peer_pb2
+from dsd_node.membership.endpoints import Endpoints
 from dsd_node.membership.own_record import OwnRecord
 
 log = logging.getLogger(__name__)
@@ -62,6 +63,7 @@ class Gossiper:
         self._config = config
         self._membership = Membership(transport.peer_id, random.SystemRandom().randrange, config)
         self._own_record: Callable[[], OwnRecord] | None = None
+        self._endpoints: Endpoints | None = None
         self._sequence = 0
         self._channels = SharedChannels(transport.for_gossip())
         self._round_trips = RoundTrips[Handle]()
@@ -86,6 +88,12 @@ class Gossiper:
         """Publish this node's record now, and call `own_record` again whenever the record is renewed."""
         self._own_record = own_record
         self._publish(Publish(self._sequence, self._config.ttl_seconds(len(self._membership.table) + 1)))
+
+    def advertise(self, endpoints: Endpoints) -> None:
+        """Override the addresses and reachability of this node's record, and publish it again if there is one."""
+        self._endpoints = endpoints
+        if self._own_record is not None:
+            self.announce(self._own_record)
 
     async def leave(self) -> None:
         """Announce that this node is draining, so that peers need not wait for failure detection."""
@@ -192,6 +200,7 @@ class Gossiper:
         self._handle(Published(sign(self._transport.identity, record)))
 
     def _record(self, own: OwnRecord, ttl_seconds: int) -> PeerRecord:
+        endpoints = self._endpoints or own
         nearest = sorted(self._round_trips.seconds().items(), key=lambda measured: measured[1])
         return PeerRecord(
             peer=self._transport.peer_id,
@@ -199,15 +208,15 @@ class Gossiper:
             sequence=self._sequence,
             ttl_seconds=ttl_seconds,
             protocol_versions=tuple(range(VERSIONS.oldest, VERSIONS.newest + 1)),
-            addresses=own.addresses,
+            addresses=endpoints.addresses,
             role=own.role,
             state=own.state,
             holding=replace(own.holding, activations=self.activations() or ""),
             capacity=own.capacity,
             round_trips=dict(nearest[:MAX_ROUND_TRIPS]),
-            reachability=own.reachability,
-            relays=own.relays,
-            relay_round_trip=own.relay_round_trip,
+            reachability=endpoints.reachability,
+            relays=endpoints.relays,
+            relay_round_trip=endpoints.relay_round_trip,
         )
 
     # -- calls ---------------------------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 
 from grpc_health.v1._async import HealthServicer
 from grpc_health.v1.health_pb2 import HealthCheckResponse
@@ -22,9 +23,10 @@ CANARY_RETRY_SECONDS = 1.0
 class HealthService:
     """Reports SERVING while canary passes succeed. An open socket alone does not prove that the compute thread works."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: Scheduler, is_reachable: Callable[[], bool] = lambda: True) -> None:
         self.servicer = HealthServicer()
         self._scheduler = scheduler
+        self._is_reachable = is_reachable
 
     async def watch(self, *, every: float = CANARY_SECONDS, limit: float = CANARY_TIMEOUT_SECONDS) -> None:
         """Run a canary pass every `every` seconds and update the health status, until cancelled."""
@@ -34,9 +36,10 @@ class HealthService:
             canary = asyncio.create_task(self._scheduler.canary(unless_within=every))
             try:
                 await asyncio.wait([canary], timeout=limit)
-                await self._set_status(HealthCheckResponse.SERVING if _passed(canary) else HealthCheckResponse.NOT_SERVING)
+                is_serving = _passed(canary) and self._is_reachable()
+                await self._set_status(HealthCheckResponse.SERVING if is_serving else HealthCheckResponse.NOT_SERVING)
                 await asyncio.wait([canary])
-                has_passed = canary.exception() is None
+                has_passed = canary.exception() is None and is_serving
             finally:
                 canary.cancel()
             await asyncio.sleep(every if has_passed else min(every, CANARY_RETRY_SECONDS))

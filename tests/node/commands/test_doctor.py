@@ -176,7 +176,7 @@ async def test_a_model_that_is_not_in_the_cache_is_not_fetched(
 async def test_for_people(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
     assert await doctor(replace(config, json=False))
     shown = capsys.readouterr().out.splitlines()
-    assert len(shown) == 12
+    assert len(shown) == 13
     assert all(line.startswith("ok ") for line in shown)
 
 

@@ -109,6 +109,7 @@ async def test_a_node_says_that_it_is_ready_and_stops_when_cancelled(
     said = json.loads("".join(output))
     peer = parse_peer_id(said.pop("peer_id"))
     assert JoinToken.decode(said.pop("join")).seeds == ((announce, peer),)
+    assert (said.pop("reachability"), said.pop("relays")) == ("untested", [])
     assert said == {"event": "ready", "address": "127.0.0.2:9", "model": str(target), "layers": [1, 3]}
     node.cancel()
     await asyncio.wait([node])

@@ -1,0 +1,254 @@
+"""Keeps a node reachable: directly if peers can dial it, else through a mapped port, else through a relay."""
+
+import asyncio
+import logging
+import time
+from contextlib import suppress
+
+from dsd_core.address import Address
+from dsd_core.errors import DsdError, NoPeers, OutOfCapacity
+from dsd_core.membership.ids import PeerId
+from dsd_core.membership.record import Reachability
+from dsd_core.network.transport import Secure
+from dsd_core.tasks import TaskSet, cancel_all, first_of, run_shielded
+from dsd_core.wire.records import MAX_ADDRESSES
+from dsd_node.membership.endpoints import NOT_DIALLABLE, Endpoints
+from dsd_node.membership.swarm_membership import SwarmMembership
+from dsd_node.node_config import NodeConfig
+from dsd_node.reachability.dial_back import DialBackClient, Report
+from dsd_node.reachability.hosts import Scope, local_addresses, resolve, scope_of
+from dsd_node.reachability.port_mapping import PortMapper
+from dsd_node.relay.client import RelayClient
+from dsd_node.relay.server import Relay
+
+log = logging.getLogger(__name__)
+
+RETEST_ROUNDS = 60.0
+"""Gossip rounds between tests. Only a test reveals a new public address or a restarted router. It also renews mappings."""
+RETRY_ROUNDS = 2.0
+"""Gossip rounds before a test that no peer answered is repeated. The pause doubles up to RETEST_ROUNDS."""
+MAX_UNANSWERED = 3
+"""The number of tests that live peers may leave unanswered before a starting node settles for being untested."""
+TEST_ROUNDS = 90.0
+"""Gossip rounds that a starting node waits for the result of its first test."""
+RELAY_ROUNDS = 20.0
+"""Gossip rounds that a starting node then waits for a relay."""
+SLEEP_SECONDS = 10.0
+"""A jump of the wall clock by this much means that the machine was suspended, and that its connections are probably dead."""
+
+
+class ReachabilityMonitor:
+    """Tests how peers can reach this node, arranges the best path, and publishes it through `membership`."""
+
+    def __init__(
+        self, config: NodeConfig, transport: Secure, membership: SwarmMembership, port: int, relay: Relay | None = None
+    ) -> None:
+        """Watch the server on `port`. The port of the node's own `relay` is mapped whenever the server's is."""
+        self._config = config
+        self._membership = membership
+        self._bound = Address(config.listen.host, port)
+        self._local = local_addresses(self._bound)
+        self._relay = relay
+        self._dial_back = DialBackClient(transport, membership.diallable_peers)
+        self._mapper = PortMapper(transport.peer_id, "0.0.0.0" if self._bound.is_unspecified else self._bound.host)
+        self._relay_client = RelayClient(
+            transport, membership.swarm, self._bound, lambda: (one.record for one in membership.gossiper.records), self._publish
+        )
+        self._relaying = TaskSet()
+        self._path = Reachability.UNTESTED
+        """The path that the last test chose. RELAYED does not imply that a relay has been found."""
+        self._public: Address | None = None
+        self.obstacle = "the peers are too busy to dial back"
+        """Why the last test found no direct path."""
+        self._is_conclusive = False
+        """Whether a peer answered the last test."""
+        self._unanswered = 0
+        self._tested = asyncio.Event()
+        self._usable = asyncio.Event()
+        self._published: Endpoints | None = None
+
+    @property
+    def endpoints(self) -> Endpoints:
+        if self._config.announce:
+            addresses: tuple[Address, ...] = (self._config.announce,)
+        else:
+            addresses = tuple(dict.fromkeys(filter(None, (self._public, *self._local))))[:MAX_ADDRESSES]
+        if self._path is not Reachability.RELAYED:
+            return Endpoints(self._path, addresses)
+        if not self._relay_client.relays:
+            return Endpoints(Reachability.UNREACHABLE, addresses)
+        return Endpoints(Reachability.RELAYED, addresses, self._relay_client.relays, self._relay_client.round_trip)
+
+    async def require_reachable(self) -> Endpoints:
+        """Wait until the node is reachable, or known to be untestable. Raises NoPeers if it stays unreachable."""
+        try:
+            async with asyncio.timeout(TEST_ROUNDS * self._config.round_seconds):
+                await self._tested.wait()
+                # A seed that was down during the first test may have appeared since.
+                while not self._is_conclusive and self._remote_members() and self._unanswered < MAX_UNANSWERED:  # noqa: ASYNC110
+                    await asyncio.sleep(self._config.round_seconds)
+            async with asyncio.timeout(RELAY_ROUNDS * self._config.round_seconds):
+                while not self._usable.is_set():
+                    await self._usable.wait()
+        except TimeoutError:
+            raise NoPeers(self._diagnosis()) from None
+        return self.endpoints
+
+    async def run(self) -> None:
+        """Test now, periodically, and after each network change. When cancelled, remove the port mappings."""
+        try:
+            while True:
+                await first_of(self._test_periodically(), self._wait_for_network_change())
+                log.info("the network has changed; testing reachability again")
+                before, self._local = self._local, local_addresses(self._bound)
+                if not set(before) < set(self._local):  # An additional interface breaks no connection.
+                    await self._reconnect()
+                self._publish()
+        finally:
+            await run_shielded(self._close())
+
+    async def _wait_for_network_change(self) -> None:
+        """Return when the local addresses change or the machine wakes up."""
+        while local_addresses(self._bound) == self._local:
+            due = time.time() + self._config.round_seconds  # The monotonic clock stops during a suspension.
+            await asyncio.sleep(self._config.round_seconds)
+            if time.time() > due + SLEEP_SECONDS:
+                return
+
+    async def _reconnect(self) -> None:
+        """Replace what belongs to the previous network, without waiting for its timeouts."""
+        await cancel_all(self._relaying)
+        if self._path is Reachability.RELAYED:
+            self._relaying.start(self._relay_client.run())
+        elif self._path is Reachability.DIRECT:
+            self._path, self._public = Reachability.UNTESTED, None
+
+    async def _close(self) -> None:
+        self._tested.clear()  # Nothing more is published.
+        await cancel_all(self._relaying)
+        await self._mapper.unmap()
+
+    # -- tests ---------------------------------------------------------------------------------------------------------
+
+    async def _test_periodically(self) -> None:
+        retry = RETRY_ROUNDS
+        while True:
+            members = self._remote_members()
+            with suppress(OutOfCapacity):
+                self._is_conclusive = await self._test()
+                self._unanswered += bool(members) and not self._is_conclusive
+                self._tested.set()
+                self._publish()
+            if self._is_conclusive:
+                retry = RETRY_ROUNDS
+                await asyncio.sleep(RETEST_ROUNDS * self._config.round_seconds)
+                continue
+            rounds, retry = retry, min(2 * retry, RETEST_ROUNDS)
+            for _ in range(int(rounds)):
+                await asyncio.sleep(self._config.round_seconds)
+                if self._remote_members() - members:
+                    retry = RETRY_ROUNDS
+                    break
+
+    def _remote_members(self) -> set[PeerId]:
+        """Return the live members that can test this node."""
+        records = (record for record in self._membership.peer_records() if record.reachability not in NOT_DIALLABLE)
+        return {record.peer for record in records if scope_of(record.addresses[0].host) > Scope.MACHINE}
+
+    async def _test(self) -> bool:
+        """Choose the best path. Return False, and keep the current one, if no peer answers."""
+        if self._path is Reachability.MAPPED and await self._renew_mapping():
+            return True
+        port = (self._config.announce or self._bound).port
+        report = await self._dial_back.test(port)
+        if report is None:
+            return False
+        seen = Address(report.host, port)
+        if self._config.announce:
+            await self._check_announced(self._config.announce, report)
+        elif report.reached:
+            await self._use(Reachability.DIRECT, seen)
+        else:
+            try:
+                await self._use(Reachability.MAPPED, await self._map())
+            except DsdError as error:
+                self.obstacle = f"peers cannot dial {seen}, and {error}"
+                await self._use(Reachability.RELAYED)
+        return True
+
+    async def _check_announced(self, announced: Address, report: Report) -> None:
+        hosts = await resolve(announced)
+        if report.host in hosts and report.reached:
+            await self._use(Reachability.DIRECT)
+        elif report.host not in hosts and any(scope_of(host) >= scope_of(report.host) for host in hosts or [announced.host]):
+            # A tunnel or a load balancer, perhaps. Peers dial only the source of our calls, so they cannot test it.
+            await self._use(Reachability.UNTESTED)
+        else:
+            self.obstacle = f"peers cannot dial the --announce address {announced}"
+            await self._use(Reachability.RELAYED)
+
+    async def _map(self) -> Address:
+        """Map the node's port, and return the public address at which peers then reach it. Raises DsdError otherwise."""
+        if self._bound.is_loopback:
+            raise NoPeers("the node listens on loopback only")
+        if not self._config.port_mapping:
+            raise NoPeers("port mapping is off")
+        await self._mapper.unmap()  # The router may be another one by now.
+        port = await self._mapper.map(self._bound.port)
+        report = await self._dial_back.test(port)
+        if report is None or not report.reached:
+            raise NoPeers(f"port {port}, which the router reported as mapped, is closed too")
+        return Address(report.host, port)
+
+    async def _renew_mapping(self) -> bool:
+        """Renew the mapping, and return False if it has stopped working."""
+        try:
+            port = await self._mapper.map(self._bound.port)
+        except DsdError as error:
+            log.info("the port mapping was not renewed: %s", error)
+            return False
+        report = await self._dial_back.test(port)
+        if report is not None and not report.reached:
+            return False
+        await self._use(Reachability.MAPPED, Address(report.host, port) if report else self._public)
+        return True
+
+    # -- results -------------------------------------------------------------------------------------------------------
+
+    async def _use(self, path: Reachability, public: Address | None = None) -> None:
+        """Switch to `path`, and release the relays and mappings that it does not need."""
+        before, self._path, self._public = self._path, path, public
+        if path is Reachability.RELAYED and not self._relaying:
+            log.info("%s; looking for a relay", self.obstacle)
+            self._relaying.start(self._relay_client.run())
+        elif Reachability.RELAYED not in (before, path):
+            await cancel_all(self._relaying)  # One test later, so that relayed requests can finish.
+        if path is not Reachability.MAPPED:
+            await self._mapper.unmap()
+        if self._relay and self._relay.port:
+            port = self._relay.port
+            if path is Reachability.MAPPED:
+                with suppress(DsdError):  # Nodes test a relay before they advertise it.
+                    port = await self._mapper.map(port)
+            self._relay.public_port = port
+
+    def _publish(self) -> None:
+        endpoints, before = self.endpoints, self._published
+        if not self._tested.is_set() or endpoints == before:
+            return
+        self._published = endpoints
+        self._membership.advertise(endpoints, self._config.announce or self._local[0])
+        if endpoints.reachability is Reachability.UNREACHABLE:
+            if self._usable.is_set():
+                log.warning("%s", self._diagnosis())
+            self._usable.clear()
+            return
+        self._usable.set()
+        if before and before.describe() != endpoints.describe():
+            log.info("now %s, on %s", endpoints.describe(), endpoints.addresses[0])
+
+    def _diagnosis(self) -> str:
+        return (
+            f"this node is unreachable: {self.obstacle}; {self._relay_client.problem}; "
+            f"forward TCP port {self._bound.port} to it, or run dsd-node relay on a reachable machine"
+        )

@@ -1,6 +1,7 @@
 """A UPnP Internet Gateway Device (IGD), through async-upnp-client. Only this module needs the `upnp` extra."""
 
 import logging
+from typing import Any
 from urllib.parse import urlsplit
 
 from async_upnp_client.aiohttp import AiohttpRequester
@@ -72,7 +73,7 @@ class UpnpRouter:
         if code := await self._call("DeletePortMapping", NewExternalPort=external):
             raise Refused(f"the router refused to remove a port mapping with UPnP error {code}")
 
-    async def _call(self, action: str, **arguments: object) -> int:
+    async def _call(self, action: str, **arguments: Any) -> int:
         """Invoke an action on a TCP mapping, and return its UPnP error code, or 0. Raises Refused without a valid reply."""
         try:
             await self._service.action(action).async_call(NewRemoteHost="", NewProtocol="TCP", **arguments)

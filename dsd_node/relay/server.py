@@ -199,7 +199,8 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         if callers.qsize() >= MAX_CONNECTIONS_PER_NODE:
             raise OutOfCapacity("the node has stopped reading")
         ticket = secrets.token_bytes(TICKET_BYTES)
-        answer = self._tickets[ticket] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
+        self._tickets[ticket] = answer
         callers.put_nowait(relay_pb2.RegisterResponse(ticket=ticket, caller_host=caller_host))
         try:
             await asyncio.wait([answer], timeout=CONNECT_SECONDS)

@@ -196,4 +196,4 @@ class HeadContext:
 
 def _floats(address: int, count: int) -> Array:
     """Return a view of a buffer of llama.cpp, valid until the next pass."""
-    return np.frombuffer((C.c_float * count).from_address(address), np.float32)
+    return np.frombuffer(memoryview((C.c_float * count).from_address(address)), np.float32)

@@ -139,7 +139,8 @@ class StateTree(SessionTree):
         self.drop_drafts(
             state
             for state in self.drafts
-            if state is not best and (best not in state.sources() or ancestor_at(state.node, tip.position + 1) is not tip)
+            if state is not best
+            and (best is None or best not in state.sources() or ancestor_at(state.node, tip.position + 1) is not tip)
         )
         for kind in [kind for kind, state in self.checkpoints.items() if state.length > length]:
             self._pool.release(self.checkpoints.pop(kind).sequence)

@@ -69,10 +69,19 @@ class Introduced:
 
 
 @dataclass(frozen=True, slots=True)
+class Sender:
+    """An authenticated caller, and the quota key of the host that it called from."""
+
+    peer: PeerId
+    host: str
+
+
+@dataclass(frozen=True, slots=True)
 class GossipReceived:
-    """A gossip request arrived, and its signatures have been verified."""
+    """A gossip request arrived, and its signatures have been verified. Without a `sender`, no quota applies."""
 
     gossip: Gossip
+    sender: Sender | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +160,7 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """A peer was removed from the membership table, because it failed (`is_dead`) or its record expired."""
+    """A peer was removed from the membership table, because it failed (`is_dead`), expired or was evicted."""
 
     peer: PeerId
     is_dead: bool

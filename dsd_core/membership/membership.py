@@ -14,7 +14,7 @@ its own suspicion timer, so no message ever declares a peer dead.
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 
 from dsd_core.address import Address
@@ -38,8 +38,10 @@ from dsd_core.membership.events import (
     Publish,
     Published,
     Reply,
+    Sender,
     Tick,
 )
+from dsd_core.membership.host_quotas import Source
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.record import PeerRecord, SignedRecord
 from dsd_core.membership.table import Member, Table
@@ -107,8 +109,12 @@ class Membership:
         self._outsiders: dict[PeerId, tuple[Address, ...]] = {}
 
     def records(self, now: float) -> list[SignedRecord]:
-        """Return the unexpired records of all members that are not suspected, including this peer."""
-        members = (member for handle, member in self.table.items() if handle not in self.table.suspected)
+        """Return the unexpired records of all members that are not suspected, including this peer.
+
+        Confirmed members come first, so that a truncated list keeps them.
+        """
+        handles = sorted(self.table, key=self.table.hosts.is_confirmed, reverse=True)
+        members = (self.table[handle] for handle in handles if handle not in self.table.suspected)
         return [member.signed for member in members if not member.is_expired(now)]
 
     def suspected(self, now: float) -> list[SignedRecord]:
@@ -124,8 +130,8 @@ class Membership:
                 return self._on_published(signed, now)
             case Introduced(peer, addresses):
                 return self._on_introduced(peer, addresses)
-            case GossipReceived(gossip):
-                return [*self._learn(gossip, now), Reply(self._answer(gossip, now))]
+            case GossipReceived(gossip, sender):
+                return self._on_request(gossip, sender, now)
             case ExchangeSucceeded(peer, gossip):
                 return self._on_answered(peer, gossip, now)
             case ExchangeFailed(peer):
@@ -197,7 +203,7 @@ class Membership:
     def _on_published(self, signed: SignedRecord, now: float) -> list[Action]:
         """Store this peer's new record and push it to a few members without waiting for the next round."""
         passed = ForwardedRecord(signed, 0.0)
-        self._admit(passed, now)
+        self._admit(passed, None, now)
         gossip = Gossip(records=(passed,))
         return [Exchange(other.peer, other.addresses, gossip) for other in self._sample_members(PUSH_FANOUT)]
 
@@ -209,8 +215,21 @@ class Membership:
         self._add_outsider(peer, addresses)
         return [self._exchange(peer, addresses)]
 
+    def _on_request(self, gossip: Gossip, sender: Sender | None, now: float) -> list[Action]:
+        if sender is None:
+            return [*self._learn(gossip, None, now), Reply(self._answer(gossip, now))]
+        handle = handle_of(sender.peer)
+        self.table.hosts.confirm(handle, sender.host)
+        actions = self._learn(gossip, sender.host, now, caller=sender.peer)
+        answer = self._answer(gossip, now)
+        # A peer whose clock was corrected signs lower numbers than its tombstone's. Its old record makes it exceed them.
+        if gossip.held is not None and (gone := self.table.gone(handle)) and gone.signed:
+            answer = replace(answer, records=(ForwardedRecord(gone.signed, 0.0), *answer.records[: MAX_RECORDS - 1]))
+        return [*actions, Reply(answer)]
+
     def _on_answered(self, peer: PeerId, gossip: Gossip, now: float) -> list[Action]:
-        actions = self._learn(gossip, now)
+        # The dialled address may be one of many names for a host, so the responder's own quota is charged.
+        actions = self._learn(gossip, self.table.hosts.host_of(handle_of(peer)) or peer, now)
         wanted = [member for handle in gossip.wanted if (member := self.table.get(handle)) is not None]
         if wanted and (addresses := self._addresses(peer)):
             actions.append(Exchange(peer, addresses, Gossip(records=tuple(_passed(member, now) for member in wanted))))
@@ -220,28 +239,36 @@ class Membership:
         member = self.table.get(handle_of(peer))
         return member.record.addresses if member else self._outsiders.get(peer, ())
 
-    def _learn(self, gossip: Gossip, now: float) -> list[Action]:
-        actions = [action for passed in gossip.records for action in self._receive_record(passed, now)]
+    def _learn(self, gossip: Gossip, host: str | None, now: float, caller: PeerId | None = None) -> list[Action]:
+        """Merge gossip, and charge its new members to `host`. The record of the `caller` itself is confirmed."""
+        actions: list[Action] = []
+        for passed in gossip.records:
+            source = None if host is None else Source(host, is_confirmed=passed.signed.record.peer == caller)
+            actions += self._receive_record(passed, source, now)
         for handle, sequence in gossip.suspected.items():
             actions += self._suspect(handle, sequence, now)
         return actions
 
-    def _receive_record(self, passed: ForwardedRecord, now: float) -> list[Action]:
+    def _receive_record(self, passed: ForwardedRecord, source: Source | None, now: float) -> list[Action]:
         record = passed.signed.record
         if record.peer == self._myself:
             return self._on_own_record(record)
         is_new = self.table.get(record.handle) is None
         try:
-            self._admit(passed, now)
-        except DsdError:  # It passed the check on arrival, but another exchange has updated the table since.
+            lost = self._admit(passed, source, now)
+        except DsdError:  # Its source is over quota, or another exchange has updated the table since the check on arrival.
             return []
-        return [Found(record.peer)] if is_new else []
+        return [*lost, Found(record.peer)] if is_new else []
 
-    def _admit(self, passed: ForwardedRecord, now: float) -> None:
+    def _admit(self, passed: ForwardedRecord, source: Source | None, now: float) -> list[Lost]:
         record = passed.signed.record
-        self.table.admit(passed.signed, passed.age_seconds, now)
+        evicted = self.table.admit(passed.signed, passed.age_seconds, now, source)
         self._news[record.handle] = now - passed.age_seconds
         self._outsiders.pop(record.peer, None)
+        if evicted is None:
+            return []
+        self._news.pop(evicted.record.handle, None)
+        return [Lost(evicted.record.peer, is_dead=False)]
 
     def _on_own_record(self, record: PeerRecord) -> list[Action]:
         """Supersede a newer record under our own key, which arises if the clock was set back or two nodes share the key."""

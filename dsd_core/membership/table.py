@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, Refused
+from dsd_core.membership.host_quotas import HostQuotas, Source
 from dsd_core.membership.ids import Handle
 from dsd_core.membership.record import PeerRecord, SignedRecord
 
@@ -48,6 +49,8 @@ class Tombstone:
     sequence: int
     is_dead: bool
     """True if the peer was detected as failed, and False if its record expired."""
+    signed: SignedRecord | None = None
+    """A confirmed peer's last record. It proves to that peer which sequence number it has to exceed."""
 
 
 class Table:
@@ -61,6 +64,7 @@ class Table:
         self._swarm = swarm
         self._members: dict[Handle, Member] = {}
         self._order: list[Handle] = []
+        self.hosts = HostQuotas()
         self.suspected: dict[Handle, float] = {}
         """The unresponsive members, each with its deadline for refuting the suspicion."""
         self._gone: dict[Handle, Tombstone] = {}
@@ -103,24 +107,38 @@ class Table:
         if _moves_back(member, record, now):
             raise Refused(f"{record.peer} is running at two addresses; give each node a --data-dir of its own")
 
-    def admit(self, signed: SignedRecord, age_seconds: float, now: float) -> None:
-        """Store a record whose signature has been verified. Raise the same errors as `check`."""
+    def admit(self, signed: SignedRecord, age_seconds: float, now: float, source: Source | None = None) -> Member | None:
+        """Store a record whose signature has been verified, and return the member that was evicted for it, if any.
+
+        Raise the same errors as `check`, and OutOfCapacity if `source` has used up its quota.
+        """
         self.check(signed, now)
         record, old = signed.record, self._members.get(signed.record.handle)
+        evicted = None
         if old is None:
+            if source is not None and (handle := self.hosts.charge(record.handle, source)) is not None:
+                # It has not failed, so its current record may come back.
+                evicted = self._bury(handle, Tombstone(self._members[handle].sequence - 1, is_dead=False))
             insort(self._order, record.handle)
         left, moved_at = _last_move(old, record, now)
         signed_at = now - min(max(age_seconds, 0.0), record.ttl_seconds)
         self._members[record.handle] = Member(signed, now, signed_at, left, moved_at)
         self._gone.pop(record.handle, None)
         self.suspected.pop(record.handle, None)
+        return evicted
 
     def remove(self, handle: Handle, *, is_dead: bool) -> Member:
         """Remove and return a member, leaving a tombstone with its highest sequence number."""
+        member = self._members[handle]
+        proof = member.signed if self.hosts.is_confirmed(handle) else None
+        return self._bury(handle, Tombstone(member.sequence, is_dead, proof))
+
+    def _bury(self, handle: Handle, tombstone: Tombstone) -> Member:
         member = self._members.pop(handle)
+        self.hosts.release(handle)
         self.suspected.pop(handle, None)
         del self._order[bisect_left(self._order, handle)]
-        self._gone[handle] = Tombstone(member.sequence, is_dead)
+        self._gone[handle] = tombstone
         if len(self._gone) > MAX_GONE:
             del self._gone[next(iter(self._gone))]
         return member

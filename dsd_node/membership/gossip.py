@@ -26,6 +26,7 @@ from dsd_core.membership.events import (
     Publish,
     Published,
     Reply,
+    Sender,
     Tick,
 )
 from dsd_core.membership.ids import Handle, PeerId, handle_of, public_bytes_of
@@ -116,9 +117,9 @@ class Gossiper:
         finally:
             await self._close()
 
-    async def answer(self, gossip: Gossip) -> Gossip:
+    async def answer(self, gossip: Gossip, sender: Sender | None = None) -> Gossip:
         """Merge a peer's gossip and return the reply. A bad signature raises ProtocolError, and nothing is merged."""
-        *actions, reply = self._membership.step(GossipReceived(await self._verified(gossip)), _now())
+        *actions, reply = self._membership.step(GossipReceived(await self._verified(gossip), sender), _now())
         for action in actions:
             self._perform(action)
         assert isinstance(reply, Reply)

@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, Refused, UsageError
+from dsd_core.membership.events import Sender
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.membership.membership import MAX_RECORDS
 from dsd_core.membership.record import Role, SignedRecord
@@ -33,7 +34,8 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
         self._dial_back = DialBack()
 
     async def Exchange(self, request: peer_pb2.ExchangeRequest, context: Context) -> peer_pb2.ExchangeResponse:
-        return response_to_wire(await self._gossiper.answer(request_from_wire(request)))
+        sender = Sender(caller(context), origin_of(context.peer()).quota_key)
+        return response_to_wire(await self._gossiper.answer(request_from_wire(request), sender))
 
     async def Probe(self, request: peer_pb2.ProbeRequest, context: Context) -> peer_pb2.ProbeResponse:
         try:

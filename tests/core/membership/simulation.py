@@ -27,8 +27,10 @@ from dsd_core.membership.events import (
     Publish,
     Published,
     Reply,
+    Sender,
     Tick,
 )
+from dsd_core.membership.host_quotas import HostQuotas
 from dsd_core.membership.ids import HANDLE_BYTES, Handle, PeerId, handle_of
 from dsd_core.membership.membership import Membership, MembershipConfig
 from dsd_core.membership.record import SignedRecord
@@ -113,6 +115,7 @@ class SimulatedSwarm:
         for peer, membership in self.peers.items():
             membership.table = copy(table)
             membership.table._members = table._members | {handle_of(peer): table[handle_of(peer)]}
+            membership.table.hosts = HostQuotas()
             membership.table._order = list(table._order)
             membership.table.suspected, membership.table._gone = {}, {}
 
@@ -135,7 +138,7 @@ class SimulatedSwarm:
 
     def _exchange(self, peer: PeerId, exchange: Exchange) -> None:
         def ask() -> None:
-            *actions, reply = self.peers[exchange.peer].step(GossipReceived(exchange.gossip), self.now)
+            *actions, reply = self.peers[exchange.peer].step(GossipReceived(exchange.gossip, Sender(peer, peer)), self.now)
             for action in actions:
                 self._perform(exchange.peer, action)
             assert isinstance(reply, Reply)

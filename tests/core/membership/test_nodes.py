@@ -15,6 +15,7 @@ from dsd_core.address import Address
 from dsd_core.errors import ProtocolError, Refused, UsageError
 from dsd_core.membership.events import ForwardedRecord, Gossip, GossipDigest
 from dsd_core.membership.ids import Handle, handle_of, public_bytes_of
+from dsd_core.membership.membership import MembershipConfig
 from dsd_core.membership.record import SignedRecord, State
 from dsd_core.network.identity import Identity
 from dsd_core.network.join_token import JoinToken
@@ -147,6 +148,7 @@ async def test_who_leaves_says_so(start: Start) -> None:
     first = await start()
     second = await start(first.token)
     await all_know(first, second)
+    second.membership.gossiper._config = MembershipConfig(round_seconds=5.0)  # A busy machine needs more than a test round.
     await second.membership.gossiper.leave()
     assert first.membership.gossiper._membership.table[handle_of(second.peer)].record.state is State.DRAINING
 

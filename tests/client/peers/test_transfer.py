@@ -1,0 +1,90 @@
+"""A pipeline's activation format, and the use of measured bandwidth by routing, deadlines and the controller."""
+
+from dataclasses import replace
+
+import pytest
+
+from dsd_client.peers.pipeline_choice import links_of
+from dsd_client.peers.pipeline_costs import pipeline_costs
+from dsd_client.peers.transfer import activations_of
+from dsd_core.decoding.choice.audit import tolerance_nats
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.lookahead.estimates import Estimates
+from dsd_core.decoding.lookahead.plan import best_blocking
+from dsd_core.decoding.round_clock import MAX_TRANSFER_SECONDS, RoundClock
+from dsd_core.membership.ids import public_bytes_of
+from dsd_core.network.identity import Identity
+from dsd_core.pipelines.routing import fastest_pipeline
+from dsd_core.wire.activations import Activations, activations_to_wire
+from dsd_core.wire.v1 import stage_pb2
+from tests.client.peers.test_routes import record, stage
+from tests.core.decoding.lookahead.cpu_world import curve
+
+TEN_MBITS = 1_250_000
+
+
+def wide_stage(layers, activations="fp32", uplink=None):
+    """Return a stage of width 4,096. `uplink` maps the following stages to bytes per second."""
+    identity = Identity.ephemeral()
+    found = replace(stage(layers, record(identity)), peer=identity.peer_id, round_trip=0.02)
+    found.description.MergeFrom(
+        stage_pb2.DescribeResponse(
+            hidden_size=4096,
+            dtype=stage_pb2.DATA_TYPE_FLOAT32,
+            activations=activations_to_wire(Activations(activations)),
+            downstream_peers=[public_bytes_of(other.peer) for other in uplink or {}],
+            downstream_bandwidths=(uplink or {}).values(),
+        )
+    )
+    return found
+
+
+def costs_at(bandwidth, activations="fp32"):
+    last = wide_stage(range(2, 4), activations)
+    return pipeline_costs([wide_stage(range(2), activations, {last: bandwidth}), last], drafts_locally=False)
+
+
+@pytest.mark.parametrize(
+    ("formats", "agreed"),
+    [(["int8", "int8"], "int8"), (["int8", "bf16"], "bf16"), (["int8", "fp32"], "fp32"), (["int8"], "fp32")],
+)
+def test_a_pipeline_uses_the_most_precise_format_of_its_stages(formats, agreed):
+    assert activations_of([wide_stage(range(index, index + 1), each) for index, each in enumerate(formats)]) == agreed
+
+
+def test_the_transfer_time_follows_bandwidth_and_format():
+    assert costs_at(TEN_MBITS).transfer_seconds(1000) == pytest.approx(13.1, abs=0.05)
+    assert costs_at(TEN_MBITS, "int8").transfer_seconds(1000) == pytest.approx(3.48, abs=0.01)
+    assert costs_at(100 * TEN_MBITS).transfer_seconds(1000) == 0
+
+
+def test_routing_avoids_a_slow_uplink_although_it_is_nearer():
+    last = wide_stage(range(2, 4))
+    slow = wide_stage(range(2), uplink={last: TEN_MBITS})
+    fast = replace(wide_stage(range(2), uplink={last: 20 * TEN_MBITS}), round_trip=0.05)
+    stages = [slow, fast, last]
+    offers, links = {each: each.offer for each in stages}, links_of(stages)
+    assert fastest_pipeline(offers, 4, links) == (fast, last)
+    assert fastest_pipeline(offers, 4, replace(links, row_seconds={})) == (slow, last)
+
+
+@pytest.mark.parametrize(("bandwidth", "extra"), [(TEN_MBITS, 26.2), (1, MAX_TRANSFER_SECONDS)], ids=["slow", "false"])
+def test_a_deadline_allows_a_bounded_time_for_transfer(bandwidth, extra):
+    clock = RoundClock(5.0, row_seconds=costs_at(bandwidth).transfer_seconds(1))
+    clock.allow_transfer(1000)
+    clock.wait(0.0)
+    assert clock.deadline == pytest.approx(5.0 + extra, abs=0.05)
+
+
+def test_the_controller_drafts_less_on_a_slow_link():
+    lengths = []
+    for bandwidth in (100 * TEN_MBITS, TEN_MBITS // 5):
+        estimates = Estimates()
+        estimates.assume(replace(costs_at(bandwidth), stages=(curve(5, 5, 5, 6, 7),) * 2, network_seconds=0.1))
+        lengths.append(best_blocking(estimates.measurements()).lookahead)
+    assert lengths[1] <= 1 < 3 <= lengths[0]
+
+
+def test_audits_allow_for_the_coarsest_format():
+    tolerances = [tolerance_nats(["float32"], SamplingParams(), ["fp32", each]) for each in Activations]
+    assert tolerances == [0.01, 0.25, 2.0]

@@ -1,0 +1,69 @@
+"""Both releases reject a whole gossip reply over one unusual record, so today's records must never be unusual to them."""
+
+import subprocess
+import sys
+from dataclasses import replace
+
+from dsd_core.address import Address
+from dsd_core.membership.events import ForwardedRecord, Gossip
+from dsd_core.membership.record import NO_HOLDING, Capacity, Reachability, Role
+from dsd_core.network.identity import Identity
+from dsd_core.wire import VERSIONS
+from dsd_core.wire.gossip import response_to_wire
+from dsd_core.wire.records import MAX_ADDRESSES, MAX_RELAYS
+from tests.core.membership.conftest import HOLDING, signed_by
+from tests.faults.test_releases import environment, released  # noqa: F401
+
+DECODE = """
+import sys
+from dsd_core.errors import ProtocolError
+from dsd_core.wire.gossip import response_from_wire
+from dsd_core.wire.v1 import peer_pb2
+try:
+    print(len(response_from_wire(peer_pb2.ExchangeResponse.FromString(sys.stdin.buffer.read())).records))
+except ProtocolError:
+    print("rejected")
+"""
+
+
+def decoded_by(release, **changes):
+    """Return how many records a release takes from a reply with an ordinary record and a changed one, or "rejected"."""
+    records = signed_by(Identity.ephemeral()), signed_by(Identity.ephemeral(), **changes)
+    reply = response_to_wire(Gossip(records=tuple(ForwardedRecord(signed, 0.0) for signed in records)))
+    done = subprocess.run(
+        [sys.executable, "-s", "-c", DECODE],
+        cwd=release,
+        env=environment(release),
+        input=reply.SerializeToString(),
+        capture_output=True,
+        check=True,
+    )
+    return done.stdout.decode().strip()
+
+
+def addresses(count):
+    return tuple(Address("127.0.0.1", 4100 + number) for number in range(count))
+
+
+def test_a_release_takes_a_record_with_every_new_field(released):  # noqa: F811
+    found = decoded_by(
+        released,
+        protocol_versions=tuple(range(VERSIONS.oldest, VERSIONS.newest + 1)),
+        addresses=addresses(MAX_ADDRESSES),
+        holding=replace(HOLDING, activations="int8", fingerprint="cd" * 32, drafter="some/drafter"),
+        reachability=Reachability.RELAYED,
+        relays=addresses(MAX_RELAYS),
+        relay_round_trip=0.02,
+    )
+    assert found == "2"
+
+
+def test_a_release_skips_the_record_of_a_relay(released):  # noqa: F811
+    assert decoded_by(released, role=Role.RELAY, holding=NO_HOLDING, capacity=Capacity(0, 0)) == "1"
+
+
+def test_the_limits_that_records_must_keep(released):  # noqa: F811
+    assert decoded_by(released, addresses=addresses(4)) == "rejected"
+    assert decoded_by(released, addresses=("relay/peer",)) == "rejected"
+    assert decoded_by(released, holding=replace(HOLDING, span=range(0))) == "rejected"
+    assert decoded_by(released, protocol_versions=tuple(range(1, 10))) == "rejected"

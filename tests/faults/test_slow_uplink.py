@@ -1,0 +1,45 @@
+"""Node processes on a link of 10 Mbit/s, and compressed activations beside released peers."""
+
+import pytest
+
+from benchmarks.overhead.uplink import measured_bandwidth, save_wide_model, slow_swarm
+from dsd_client import Client
+from dsd_core.wire.activations import Activations
+from tests.faults.test_releases import ROOT, answer, node, released  # noqa: F401
+
+TEN_MBITS = 1.25e6
+
+
+@pytest.mark.usefixtures("quiet")
+async def test_a_swarm_measures_its_link_and_gives_the_same_text_in_every_mode(tmp_path):
+    model, prompt = str(tmp_path), [100 + index % 50 for index in range(300)]
+    save_wide_model(model, 1024)
+    async with slow_swarm(model, Activations.INT8, TEN_MBITS) as swarm, Client(swarm.joins, model, "ngram") as client:
+        assert await measured_bandwidth(client) == pytest.approx(TEN_MBITS, rel=0.5)
+        assert [peer.activations for peer in await client.peers()] == ["int8", "int8"], "the second node adopts the format"
+        modes = ("off", "blocking", "streaming")
+        texts = [(await client.generate(prompt, max_new_tokens=24, speculation=mode)).token_ids for mode in modes]
+    assert len(texts[0]) == 24
+    assert texts[0] == texts[1] == texts[2]
+
+
+@pytest.mark.parametrize("is_new_first", [True, False], ids=["released last stage", "released first stage"])
+def test_a_released_stage_gets_uncompressed_activations(released, tmp_path, is_new_first):  # noqa: F811
+    def start(is_new, *options):
+        flags = ("--activations", "int8") if is_new else ()
+        return node(ROOT if is_new else released, tmp_path / str(is_new), *flags, *options)
+
+    with node(released, tmp_path / "whole") as whole:
+        expected = answer(released, tmp_path / "reference", whole)["token_ids"]
+    with start(is_new_first, "--layers", "0:4") as seed, start(not is_new_first, "--layers", "4:8", "--join", seed):
+        assert [answer(source, tmp_path / source.name, seed)["token_ids"] for source in (released, ROOT)] == [expected] * 2
+
+
+def test_a_released_client_uses_a_swarm_that_compresses(released, tmp_path):  # noqa: F811
+    with node(released, tmp_path / "whole") as whole:
+        expected = answer(released, tmp_path / "reference", whole)["token_ids"]
+    with (
+        node(ROOT, tmp_path / "first", "--layers", "0:4", "--activations", "int8") as seed,
+        node(ROOT, tmp_path / "second", "--layers", "4:8", "--join", seed),
+    ):
+        assert answer(released, tmp_path / "client", seed)["token_ids"] == expected

@@ -64,7 +64,7 @@ class Detokenizer:
         self, tokenizer: Tokenizer, prompt: Sequence[int], stop: Sequence[str] | StopScanner = (), marks: Collection[int] = ()
     ) -> None:
         self._tokenizer = tokenizer
-        self._hidden = frozenset(special_ids(tokenizer)).difference(marks) if marks else frozenset[int]()
+        self._hidden = frozenset(special_ids(tokenizer)).difference(marks) if marks else None
         self._scanner = stop if isinstance(stop, StopScanner) else StopScanner(stop)
         self._window = self._context(list(prompt))
         self._shown = self._whole_characters(self._window)
@@ -116,7 +116,7 @@ class Detokenizer:
         return max((self._decode(beginning).rstrip(_INCOMPLETE) for beginning in beginnings), key=len)
 
     def _decode(self, tokens: list[int]) -> str:
-        if not self._hidden:
+        if self._hidden is None:
             return self._tokenizer.decode(tokens, skip_special_tokens=True)
         return self._tokenizer.decode([token for token in tokens if token not in self._hidden], skip_special_tokens=False)
 

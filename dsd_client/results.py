@@ -1,7 +1,7 @@
 """The SDK's result types: tokens, streamed chunks, statistics and completions."""
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
 from dsd_core.decoding.events import FinishReason, Origin
@@ -158,6 +158,13 @@ class PromptScores:
     def log_likelihood(self) -> float:
         """The sum of the scored tokens' log-probabilities, in nats."""
         return sum(token.log_prob or 0.0 for token in self.tokens)
+
+    def as_result(self) -> Result:
+        """Return the scoring run as a completion without tokens."""
+        values: dict[str, Any] = {each.name: each.type() for each in fields(Stats) if each.type in (int, float, str)}  # type: ignore[operator]
+        values |= {"prompt_tokens": len(self.tokens), "cached_tokens": self.cached_tokens, "reroutes": self.reroutes}
+        values |= {"seconds": self.seconds, "seconds_to_first_token": self.seconds, "acceptance_mode": "exact"}
+        return Result((), "", FinishReason.LENGTH, Stats(**values, drift_budget=None, policy={}))
 
 
 def _logprobs_json(tokens: tuple[Token, ...]) -> dict[str, Any]:

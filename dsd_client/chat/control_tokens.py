@@ -36,9 +36,9 @@ class ControlTokens:
     """Matches a quoted control token, or a stray quote left where the template split a message."""
 
     @classmethod
-    def of(cls, tokenizer: Any) -> "ControlTokens":
-        """Return a tokenizer's control tokens, which are cached per tokenizer and template."""
-        return _control_tokens(tokenizer, template_source(tokenizer))
+    def of(cls, tokenizer: Any, template: str | None = None) -> "ControlTokens":
+        """Return the control tokens of a tokenizer and a template, by default its chat template. They are cached."""
+        return _control_tokens(tokenizer, template_source(tokenizer) if template is None else template)
 
     def quote(self, said: Any) -> Any:
         """Quote every control token in a string, or recursively in a message. Raises UsageError for invalid Unicode."""

@@ -157,7 +157,7 @@ class ChatHistory:
 
 def _with_one_bos(tokens: list[int], tokenizer: Any) -> list[int]:
     """Start a prompt with exactly one BOS if the tokenizer adds one, however many the template wrote."""
-    bos = list(_added_prefix(tokenizer))
+    bos = list(added_prefix(tokenizer))
     if not bos:
         return tokens
     start = place = 0
@@ -172,7 +172,7 @@ def _with_one_bos(tokens: list[int], tokenizer: Any) -> list[int]:
 
 
 @lru_cache(maxsize=8)
-def _added_prefix(tokenizer: Any) -> tuple[int, ...]:
+def added_prefix(tokenizer: Any) -> tuple[int, ...]:
     """Return the tokens that the tokenizer puts before every text: none, BOS, or GLM's two."""
     bare, whole = (list(tokenizer.encode("a", add_special_tokens=added)) for added in (False, True))
     return tuple(whole[: whole.index(bare[0])]) if bare and bare[0] in whole else ()

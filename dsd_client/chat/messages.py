@@ -1,7 +1,7 @@
 """Chat messages and tool definitions, with the field names of OpenAI's API."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Literal
 
 from pydantic import (
@@ -40,14 +40,28 @@ Text = Annotated[str, Field(strict=True), AfterValidator(_reject_surrogates)]
 ToolName = Annotated[str, Field(strict=True, pattern=r"^[a-zA-Z0-9_.-]{1,128}$")]
 
 
-MEDIA = frozenset({"image_url", "input_image", "input_audio", "video_url", "file", "input_file"})
-"""The multimodal content part types of OpenAI-compatible APIs, none of which is supported."""
+IMAGES = frozenset({"image", "image_url", "input_image", "computer_screenshot"})
+MEDIA = IMAGES | {"input_audio", "video_url", "file", "input_file", "document"}
+"""The multimodal content part types of OpenAI's and Anthropic's APIs, none of which is supported."""
 
 
 class Body(BaseModel):
     """The base of request bodies. Validation is strict: a string is never coerced to a number."""
 
     model_config = ConfigDict(strict=True, frozen=True, allow_inf_nan=False, extra="ignore")
+
+
+def by_type(choose: Callable[[str], type[Body]]) -> Discriminator:
+    """Select a union's member by an object's `type`, so that validation errors refer to that member alone.
+
+    `choose` gets "" for an object without one. Each member must be tagged with its class name.
+    """
+
+    def member(value: Any) -> str:
+        kind = value.get("type") if isinstance(value, dict) else getattr(value, "type", None)
+        return choose(kind if isinstance(kind, str) else "").__name__
+
+    return Discriminator(member)
 
 
 # -- messages ------------------------------------------------------------------------------------------------------------
@@ -61,6 +75,19 @@ def _reject_media(kind: Any) -> Any:
 
 TextOnly = BeforeValidator(_reject_media)
 """Validates a content part's type, so that the error for an image or other media names the unsupported type."""
+
+
+def media_as_notes(parts: Any) -> Any:
+    """Replace the media in a tool's result by notes. A refusal would end the session: an agent cannot edit its history."""
+
+    def noted(part: Any) -> Any:
+        kind = part.get("type") if isinstance(part, dict) else None
+        if not isinstance(kind, str) or kind not in MEDIA:
+            return part
+        what = "an image" if kind in IMAGES else "a file"
+        return {"type": "text", "text": f"[The tool returned {what}, which cannot be shown: this model reads only text.]"}
+
+    return [noted(part) for part in parts] if isinstance(parts, list) else parts
 
 
 class TextPart(Body):
@@ -79,14 +106,9 @@ class RefusalPart(Body):
         return self.refusal
 
 
-def _kind_of_part(part: Any) -> str:
-    """Select the model for a content part, so that validation errors refer to that type alone."""
-    kind = part.get("type") if isinstance(part, dict) else getattr(part, "type", None)
-    return "RefusalPart" if kind == "refusal" else "TextPart"
-
-
 Part = Annotated[
-    Annotated[TextPart, Tag("TextPart")] | Annotated[RefusalPart, Tag("RefusalPart")], Discriminator(_kind_of_part)
+    Annotated[TextPart, Tag("TextPart")] | Annotated[RefusalPart, Tag("RefusalPart")],
+    by_type(lambda kind: RefusalPart if kind == "refusal" else TextPart),
 ]
 
 
@@ -113,6 +135,11 @@ class Message(Body):
         None, validate_default=True, description="Required, except in assistant and tool messages."
     )
 
+    @field_validator("content", mode="before")
+    @classmethod
+    def _note_a_tools_media(cls, content: Any, others: ValidationInfo) -> Any:
+        return media_as_notes(content) if others.data.get("role") == "tool" else content
+
     @field_validator("content")
     @classmethod
     def _require_content(cls, content: Any, others: ValidationInfo) -> Any:
@@ -133,7 +160,7 @@ def to_template_messages(messages: Sequence[Message]) -> list[dict[str, Any]]:
     for place, message in enumerate(messages):
         if message.role == "tool" and message.tool_call_id not in called:
             param = f"messages.{place}.tool_call_id"
-            raise InvalidRequest("a tool message matches no earlier tool call; send the call too", param)
+            raise InvalidRequest("a tool result matches no earlier tool call; send the call too", param)
         called |= {call.id for call in message.tool_calls or ()}
         converted.append(_message(message))
     return converted

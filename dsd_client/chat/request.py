@@ -137,7 +137,7 @@ def _require_continuable(last: Message, *, is_constrained: bool) -> None:
     if last.role != "assistant" or last.tool_calls:
         raise InvalidRequest(f"{param} needs an assistant's text as the last message; end with one", param)
     if is_constrained:
-        raise InvalidRequest(f"{param} cannot be combined with a schema or a required call; leave out one of them", param)
+        raise InvalidRequest("a message cannot be continued under a schema or a required call; leave out one of them", param)
 
 
 async def _grammar_of_answer(client: TextGenerator, form: OutputFormat, answer: Schema) -> str:

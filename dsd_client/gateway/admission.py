@@ -13,6 +13,8 @@ INITIAL_ESTIMATE_SECONDS = 2.0
 """Assumed duration of a completion before any has been measured, in seconds."""
 EMA_WEIGHT = 0.2
 """Weight of the latest completion in the exponential moving average of their durations."""
+MAX_REQUEST_CONCURRENCY = 16
+"""Maximum number of one request's completions that run at a time. The rest of a batch follow as these finish."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +26,7 @@ class AdmissionConfig:
 
 
 class Admission:
-    """Admits all completions of a request together, then queues each for a concurrency slot."""
+    """Admits the concurrent completions of a request together, then queues each for a concurrency slot."""
 
     def __init__(self, config: AdmissionConfig) -> None:
         self._config = config
@@ -36,6 +38,11 @@ class Admission:
     @property
     def waiting(self) -> int:
         return self._admitted - self.running
+
+    def concurrency_for(self, completions: int) -> int:
+        """Return how many of a new request's completions to admit. A batch needs only one free place in the queue."""
+        free = self._config.running + self._config.waiting - self._admitted
+        return max(1, min(completions, free, self._config.running, MAX_REQUEST_CONCURRENCY))
 
     @contextmanager
     def admitted(self, answers: int) -> Iterator[None]:

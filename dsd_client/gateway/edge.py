@@ -16,6 +16,7 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from dsd_client.gateway.anthropic.errors import error_body, is_anthropic_request
 from dsd_client.gateway.errors import Failure, failure
 from dsd_client.gateway.metrics import Metrics
 
@@ -71,13 +72,15 @@ class Edge:
         return None
 
 
-API = re.compile(r"/(chat/completions|completions|responses|models)(/|$)")
+API = re.compile(r"/(chat/completions|completions|responses|messages|models)(/|$)")
 """API paths that are also served without the /v1 prefix, which some base URLs lack."""
+NEEDLESS_PREFIX = re.compile(r"^/v1(?=/(v1|completion|infill|tokenize|detokenize|tokenizer_info|ready)(/|$))")
+"""The /v1 of a base URL before a path that has its own, as Anthropic's clients write it, or that has none."""
 
 
 def _normalised(scope: Scope) -> Scope:
-    """Return the scope with duplicate and trailing slashes removed, a missing /v1 added, and HEAD mapped to GET."""
-    path = re.sub("/+", "/", scope["path"])
+    """Return the scope with duplicate and trailing slashes removed, /v1 added or removed, and HEAD mapped to GET."""
+    path = NEEDLESS_PREFIX.sub("", re.sub("/+", "/", scope["path"]))
     path = f"/v1{path}" if API.match(path) else path
     method = "GET" if scope["method"] == "HEAD" else scope["method"]
     return {**scope, "path": path.rstrip("/") or "/", "method": method}
@@ -123,7 +126,8 @@ class _Sender:
             await self._body.drop_rest()
             self._metrics.requests.labels(_path(self._scope), message["status"]).inc()
             headers = MutableHeaders(scope=message)
-            headers.setdefault("X-Request-Id", uuid.uuid4().hex)
+            request_id = headers.setdefault("X-Request-Id", uuid.uuid4().hex)
+            headers.setdefault("Request-Id", request_id)  # the name in Anthropic's API
             for name, value in SECURITY_HEADERS.items():
                 headers.setdefault(name, value)
         await self._send(message)
@@ -148,7 +152,7 @@ def _host(header: str) -> str:
 
 
 class Refusal(JSONResponse):
-    """An error response that also logs the rejection, without any of the request body."""
+    """An error response in the format of the request's API. It also logs the rejection, without any of the request body."""
 
     def __init__(self, failure: Failure) -> None:
         super().__init__(failure.body, failure.status, dict(failure.headers))
@@ -158,6 +162,9 @@ class Refusal(JSONResponse):
         caller = (scope.get("client") or ("an unknown address",))[0]
         level = logging.INFO if self.status_code < 500 else logging.WARNING
         log.log(level, "refused %s %s from %s: %s", scope["method"], quote(scope["path"]), caller, self._failure.reason)
+        if is_anthropic_request(_normalised(scope)):
+            self.body = self.render(error_body(self._failure))
+            self.headers["Content-Length"] = str(len(self.body))
         await super().__call__(scope, receive, send)
 
 

@@ -1,4 +1,4 @@
-"""Maps DSD errors to OpenAI's error format: an HTTP status, a type, and the offending field if there is one."""
+"""Maps DSD errors to an HTTP status, a type, and the offending field if there is one."""
 
 import re
 from collections.abc import Mapping
@@ -6,12 +6,24 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Any
 
+from typing_extensions import TypedDict
+
 from dsd_client.chat.messages import InvalidRequest
-from dsd_client.gateway.responses import ErrorBody
 from dsd_core.errors import DsdError, Fault, ModelNotFound, OutOfCapacity, PromptTooLong, Refused, TimedOut, UsageError
 
 RETRY_SECONDS = 2
 """The Retry-After value of a 503 response, in seconds: the swarm may have recovered by then."""
+
+
+class ErrorDetail(TypedDict):
+    message: str
+    type: str
+    param: str | None
+    code: str | None
+
+
+class ErrorBody(TypedDict):
+    error: ErrorDetail
 
 
 class Unauthorised(Refused):
@@ -26,7 +38,7 @@ class NotRemembered(InvalidRequest):
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """An error in OpenAI's format, ready to be sent as a response or as a stream event."""
+    """An error, ready to be sent as a response or as a stream event. `body` has OpenAI's format, from which others derive."""
 
     status: int
     body: ErrorBody
@@ -141,4 +153,4 @@ def _relevance(error: Any) -> tuple[bool, int]:
 
 def _is_a_type(part: object) -> bool:
     """Return whether a part of a pydantic error path names a union member rather than a field."""
-    return (isinstance(part, str) and not re.fullmatch(r"[a-z_0-9]+", part)) or part in ("str", "TextPart")
+    return (isinstance(part, str) and not re.fullmatch(r"[a-z_0-9]+", part)) or part == "str"

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
 from dsd_client.gateway.admission import Admission
-from dsd_client.gateway.answers import ChunkEvent, CompletionEvent, Finished
+from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Finished
 from dsd_client.results import Result
 from dsd_core.decoding.events import Origin
 

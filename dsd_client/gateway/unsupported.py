@@ -20,6 +20,7 @@ NEUTRAL_VALUES: Mapping[str, tuple[Any, ...]] = {
     "reasoning": ({},),
     "reasoning_effort": ("none",),
     "response_format": ({"type": "text"},),
+    "suffix": ("",),
     "tool_choice": ("none", "auto"),
     "tools": ([],),
     "top_logprobs": (0,),
@@ -30,7 +31,6 @@ NEUTRAL_VALUES: Mapping[str, tuple[Any, ...]] = {
     "function_call": ("none", "auto"),
     "functions": ([],),
     "modalities": (["text"], []),
-    "suffix": ("",),
     "web_search_options": (),
     # vLLM
     "allowed_token_ids": (),

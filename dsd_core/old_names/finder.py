@@ -113,14 +113,19 @@ def _old_names_in(module: str) -> list[str]:
 
 
 class _RetiredMember:
-    """A class constant or read-only property whose definition, at `module:name`, is imported on first use."""
+    """A member whose definition, at `module:name`, is imported on first use.
+
+    A function of one argument becomes a read-only property, one of several a method, and anything else a class constant.
+    """
 
     def __init__(self, path: str) -> None:
         self._module, _, self._name = path.partition(":")
 
     def __get__(self, instance: object, owner: type) -> Any:
         found = getattr(import_module(self._module), self._name)
-        return property(found).__get__(instance, owner) if callable(found) else found
+        if not callable(found):
+            return found
+        return (property(found) if found.__code__.co_argcount == 1 else found).__get__(instance, owner)
 
 
 def _member(owner: type, new: str) -> object:

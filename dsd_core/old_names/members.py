@@ -11,10 +11,19 @@ MEMBERS: Final[dict[str, dict[str, str]]] = {
         "answered": "add_completion",
     },
     "dsd_client.client:Client": {"answer_room": "default_max_tokens", "require_obeyable": "compile_constraint"},
+    "dsd_client.gateway.gateway:Gateway": {
+        "chat": "dsd_core.old_names.retired.gateway:chat",
+        "completion": "dsd_core.old_names.retired.gateway:completion",
+        "response": "dsd_core.old_names.retired.gateway:response",
+    },
     "dsd_client.gateway.metrics:Metrics": {"said": "record_tokens"},
-    "dsd_client.gateway.requests:Asked": {"obeyed": "dsd_core.old_names.retired.constants:OBEYED"},
-    "dsd_client.gateway.requests:ChatRequest": {"obeyed": "dsd_core.old_names.retired.constants:OBEYED_IN_CHAT"},
-    "dsd_client.gateway.response_store:ResponseStore": {"keep": "put"},
+    "dsd_client.gateway.openai.requests:Asked": {"obeyed": "dsd_core.old_names.retired.constants:OBEYED"},
+    "dsd_client.gateway.openai.requests:ChatRequest": {"obeyed": "dsd_core.old_names.retired.constants:OBEYED_IN_CHAT"},
+    "dsd_client.gateway.openai_responses.requests:ResponseRequest": {
+        "as_chat": "dsd_core.old_names.retired.gateway:as_chat",
+        "name_of": "dsd_core.old_names.retired.gateway:name_of",
+    },
+    "dsd_client.gateway.openai_responses.store:ResponseStore": {"keep": "put"},
     "dsd_client.peers.directory:Directory": {"everybody": "all_contacts", "lasting": "seeds_to_save", "hear": "update_from"},
     "dsd_client.peers.pipeline_choice:RouteConstraints": {
         "are_lasting": "are_cacheable",

@@ -6,7 +6,7 @@ import pytest
 from schemathesis.generation import GenerationMode
 
 from tests.client.gateway.conftest import ServedGateway, client, served_gateway  # noqa: F401
-from tests.client.gateway.fuzzing import GATEWAY_DRAWS, OPERATIONS, fuzz
+from tests.client.gateway.fuzzing import GATEWAY_DRAWS, MORE_OPERATIONS, OPERATIONS, fuzz
 
 CASES = {"POST": 500, "GET": 1000, "DELETE": 1000}
 """Of each mode: a POST has two of them."""
@@ -16,7 +16,12 @@ pytestmark = GATEWAY_DRAWS
 @pytest.mark.parametrize(
     ("path", "method", "mode"),
     # A path without parameters allows nothing to be wrong with it.
-    [(*one, mode) for one in OPERATIONS for mode in GenerationMode if one[1] == "POST" or mode is GenerationMode.POSITIVE],
+    [
+        (path, method, mode)
+        for path, method in (*OPERATIONS, *MORE_OPERATIONS)
+        for mode in GenerationMode
+        if method == "POST" or mode is GenerationMode.POSITIVE
+    ],
 )
 async def test_a_thousand_cases(
     served_gateway: ServedGateway,  # noqa: F811

@@ -3,8 +3,11 @@
 import re
 import secrets
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
+
+from pydantic_core import from_json
 
 from dsd_client.chat.tools.argument_schema import ArgumentSchema
 from dsd_client.chat.tools.arguments import Arguments, argument_parser
@@ -12,6 +15,7 @@ from dsd_client.chat.tools.formats import CallFormat
 from dsd_client.detokenizer import overlap
 
 NAME = re.compile(r"[a-zA-Z0-9_.-]+")
+MAX_ESCAPE_LENGTH = len(r"\ud83d\ude42")
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +29,15 @@ class ToolCallFragment:
 
 
 Part = str | ToolCallFragment
+
+
+def partial_arguments(arguments: str) -> dict[str, Any]:
+    """Parse a call's JSON arguments as far as they go, including the start of an unfinished string."""
+    for end in range(len(arguments), max(0, len(arguments) - MAX_ESCAPE_LENGTH), -1):
+        with suppress(ValueError):  # The text ends within an escape sequence.
+            parsed = from_json(arguments[:end], allow_partial="trailing-strings")
+            return parsed if isinstance(parsed, dict) else {}
+    return {}
 
 
 class ToolCallParser:

@@ -100,6 +100,10 @@ class Vocabulary:
         return sorted(self._tokens.special)
 
     @property
+    def bos_token_id(self) -> int | None:
+        return self._named.get("bos_token")
+
+    @property
     def eos_token_id(self) -> int | None:
         return self._named.get("eos_token")
 

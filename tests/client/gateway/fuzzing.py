@@ -23,14 +23,32 @@ OPERATIONS = [
     ("/health", "GET"),
     ("/ready", "GET"),
 ]
+MORE_OPERATIONS = [
+    ("/v1/responses/input_tokens", "POST"),
+    ("/v1/messages", "POST"),
+    ("/v1/messages/count_tokens", "POST"),
+    ("/completion", "POST"),
+    ("/infill", "POST"),
+    ("/tokenize", "POST"),
+    ("/detokenize", "POST"),
+    ("/tokenizer_info", "GET"),
+]
+"""The operations that only the fault tests fuzz, to keep the others short."""
 FEW_TOKENS = 3
 PLAIN = {
     "/v1/chat/completions": {"messages": [{"role": "user", "content": "hi"}]},
     "/v1/completions": {"prompt": "hi"},
     "/v1/responses": {"input": "hi"},
+    "/v1/responses/input_tokens": {"input": "hi"},
+    "/v1/messages": {"messages": [{"role": "user", "content": "hi"}]},
+    "/v1/messages/count_tokens": {"messages": [{"role": "user", "content": "hi"}]},
+    "/completion": {"prompt": "hi"},
+    "/infill": {"input_prefix": "hi", "input_suffix": ""},
+    "/tokenize": {"content": "hi"},
+    "/detokenize": {"tokens": [1]},
 }
-NAMES_NOTHING = ("/v1/models/{name}", "/v1/responses/{response_id}")
-"""Of what is there."""
+NEVER_OK = ("/v1/models/{name}", "/v1/responses/{response_id}", "/infill")
+"""The operations whose random ids name nothing, or that the test model lacks the tokens for."""
 GATEWAY_DRAWS = pytest.mark.filterwarnings("ignore:Do not use the `random` module")
 """The strategies do not: the gateway, in the same process, draws which peers to ask while they run."""
 
@@ -54,6 +72,8 @@ def fuzz(gateway: ServedGateway, path: str, method: str, mode: GenerationMode, c
             stream = sum(statuses.values()) % 2 == 0
             limits = {"max_tokens": FEW_TOKENS, "max_completion_tokens": None, "max_output_tokens": FEW_TOKENS}
             case.body |= {"model": gateway.model, "stream": stream, **limits}
+            if isinstance(case.body.get("n"), int):
+                case.body["n"] = min(case.body["n"], FEW_TOKENS)
             if sum(statuses.values()) % 5 == 0:  # a plain question, so that answers are looked at too
                 case.body = {name: case.body[name] for name in ("model", "stream", *limits)} | PLAIN[path]
         # That top_logprobs needs logprobs, say, or how long a prompt may be, no schema says.

@@ -10,7 +10,7 @@ from openai.types.chat import ChatCompletionChunk
 from dsd_client import Client, SamplingParams
 from dsd_client.chat.history import ChatHistory
 from dsd_client.gateway.admission import AdmissionConfig
-from dsd_client.gateway.forms import _json_safe
+from dsd_client.gateway.telemetry import _json_safe
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.conftest import END, LAYERS, POSITIONS, InProcessSwarm, TinyModel
 

@@ -7,8 +7,10 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client
-from dsd_client.gateway.requests import ChatRequest, CompletionRequest
-from dsd_client.gateway.response_requests import ResponseRequest
+from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest
+from dsd_client.gateway.openai.routes import translate_chat, translate_completion
+from dsd_client.gateway.openai_responses.requests import ResponseRequest
+from dsd_client.gateway.openai_responses.routes import translate_response
 from dsd_client.gateway.unsupported import NEUTRAL_VALUES
 from tests.client.gateway.conftest import served
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
@@ -45,8 +47,8 @@ class Api:
 
     async def question(self, path, **fields):
         """Return what the gateway would ask of the swarm."""
-        ask = {CHAT: self.gateway.chat, COMPLETIONS: self.gateway.completion, RESPONSES: self.gateway.response}[path]
-        return (await ask(REQUESTS[path].model_validate(BODIES[path] | fields)))[0]
+        translate = {CHAT: translate_chat, COMPLETIONS: translate_completion, RESPONSES: translate_response}[path]
+        return (await translate(self.gateway, REQUESTS[path].model_validate(BODIES[path] | fields)))[0]
 
     async def prompt(self, path, messages=HELLO, **fields):
         question = await self.question(path, **{"messages" if path == CHAT else "input": messages}, **fields)

@@ -14,9 +14,9 @@ import pytest_asyncio
 from openai import AsyncOpenAI
 
 from dsd_client import Client
-from dsd_client.gateway import answers, readiness
+from dsd_client.gateway import generation, readiness
 from dsd_client.gateway.admission import Admission, AdmissionConfig
-from dsd_client.gateway.answers import CompletionGroup, GenerationRequest
+from dsd_client.gateway.generation import CompletionGroup, GenerationRequest
 from dsd_node.limits.quotas import Limits
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
@@ -93,8 +93,6 @@ async def test_overload_says_when_to_come_back(client: Client, two_stages: InPro
             with pytest.raises(sdk.RateLimitError, match="try again later") as refused:
                 await openai.completions.create(model=gateway.model, stream=stream, **LONG)
             assert 1 <= int(refused.value.response.headers["Retry-After"]) <= 60
-        with pytest.raises(sdk.BadRequestError, match="ask for fewer"):
-            await openai.completions.create(model=gateway.model, n=3, **LONG)
         await running.close()
         assert (await waiting).usage.completion_tokens == 4
     await two_stages.is_free()
@@ -116,7 +114,7 @@ async def test_a_node_without_room_is_overload_too(target: TinyModel, new_swarm:
 
 
 async def test_a_stream_that_waits_is_kept_alive(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answers, "KEEP_ALIVE_SECONDS", 0.05)
+    monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 0.05)
     async with served(client, admission=AdmissionConfig(running=1)) as gateway, gateway.openai() as openai:
         running = await begun(openai, gateway.model)
         body = {"model": gateway.model, "stream": True, **LONG, "max_tokens": 2}

@@ -3,7 +3,7 @@
 import pytest
 
 from dsd_client import Client
-from dsd_client.gateway import answers
+from dsd_client.gateway import generation
 from tests.client.gateway.conftest import served
 from tests.client.session.test_long_prompts import PROMPT, caching, slow_down  # noqa: F401  # a fixture
 
@@ -18,7 +18,7 @@ async def test_four_choices_prefill_once(caching, target, max_tokens):  # noqa: 
 
 
 async def test_a_response_is_created_before_the_prefill_and_reports_progress(caching, target, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(answers, "PROGRESS_SECONDS", 0.0)
+    monkeypatch.setattr(generation, "PROGRESS_SECONDS", 0.0)
     async with Client(caching.addresses, str(target), "none") as client, served(client) as gateway, gateway.openai() as openai:
         stream = await openai.responses.create(model=gateway.model, input="0123456789" * 8, max_output_tokens=16, stream=True)
         events = [event async for event in stream]

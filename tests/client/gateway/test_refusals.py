@@ -54,7 +54,7 @@ def error_of(response: httpx.Response, status: int) -> dict[str, Any]:
         ("top_p", -0.1),
         ("top_k", -2),
         ("n", 0),
-        ("n", 17),
+        ("n", 129),
         ("seed", 2**64),
         ("stop", ["a"] * 65),
         ("stop", 5),
@@ -74,7 +74,7 @@ async def test_an_invalid_field_is_named(http: httpx.AsyncClient, model: str, fi
 
 
 async def test_too_many_are_not_called_of_the_wrong_type(http: httpx.AsyncClient, model: str) -> None:
-    for field, value in (("stop", ["a"] * 65), ("prompt", ["a"] * 17)):
+    for field, value in (("stop", ["a"] * 65), ("prompt", ["a"] * 1025)):
         body = {"model": model, "prompt": "the", field: value}
         error = error_of(await http.post("/v1/completions", json=body), 400)
         assert error["param"] == field
@@ -117,7 +117,7 @@ async def test_an_unknown_field_is_ignored(http: httpx.AsyncClient, model: str) 
 
 
 async def test_too_many_answers(http: httpx.AsyncClient, model: str) -> None:
-    body = {"model": model, "prompt": ["a", "b"], "n": 9, "max_tokens": 1}
+    body = {"model": model, "prompt": ["a"] * 9, "n": 128, "max_tokens": 1}
     assert error_of(await http.post("/v1/completions", json=body), 400)["param"] == "n"
 
 
@@ -204,7 +204,7 @@ async def test_a_page_elsewhere_may_ask_if_it_is_named(client: Client, http: htt
 
 
 async def test_paths_and_methods(http: httpx.AsyncClient, model: str) -> None:
-    assert "ends in /v1" in error_of(await http.post("/chat", json={}), 404)["message"]
+    assert "does not offer POST /chat" in error_of(await http.post("/chat", json={}), 404)["message"]
     refused = await http.get("/v1/completions")
     error_of(refused, 405)
     assert refused.headers["Allow"] == "POST"
@@ -235,7 +235,7 @@ async def test_a_refusal_leaves_a_line_without_what_was_asked(
     caplog.set_level("INFO", "dsd_client")
     await http.post("/v1/completions", json={"model": model, "prompt": "secret", "max_tokens": "secret"})
     await http.post("/v1/completions", json={"model": "secret", "prompt": "secret"})
-    await http.post("/v1/completions", json={"model": model, "prompt": ["secret"] * 17, "secret": 5})
+    await http.post("/v1/completions", json={"model": model, "prompt": ["secret"] * 1025, "secret": 5})
     await http.get("/completions%0Aforged")
     assert caplog.messages == [
         "refused POST /v1/completions from 127.0.0.1: 400, invalid_value, max_tokens",

@@ -12,12 +12,13 @@ from openai import AsyncOpenAI
 from dsd_client import Client
 from dsd_client.chat.output_format import OutputFormat, ReasoningTags
 from dsd_client.chat.output_parser import OutputParser
-from dsd_client.gateway import response_store
-from dsd_client.gateway.answers import ChunkEvent
-from dsd_client.gateway.log_probabilities import LogProbabilities
-from dsd_client.gateway.response_form import OutputItemsWriter
-from dsd_client.gateway.response_requests import LOGPROBS, Item, MessageItem, ResponseRequest
-from dsd_client.gateway.response_store import ResponseStore
+from dsd_client.gateway.events import ChunkEvent
+from dsd_client.gateway.openai.log_probabilities import LogProbabilities
+from dsd_client.gateway.openai_responses import store as response_store
+from dsd_client.gateway.openai_responses.items import Item, MessageItem
+from dsd_client.gateway.openai_responses.requests import LOGPROBS, ResponseRequest
+from dsd_client.gateway.openai_responses.store import ResponseStore
+from dsd_client.gateway.openai_responses.writer import OutputItemsWriter
 from dsd_client.results import Chunk, Token
 from dsd_core.decoding.events import Origin
 from tests.client.gateway.conftest import ServedGateway, served
@@ -170,10 +171,10 @@ def test_only_so_much_is_remembered_for_so_long(monkeypatch: pytest.MonkeyPatch)
         ({"input": []}, "input"),
         ({"input": [{"type": "reasoning"}], "instructions": "Count."}, "input"),
         ({"input": [{"role": "user", "content": [{"type": "input_image", "image_url": "x"}]}]}, "input.0.content.0.type"),
-        ({"tools": [{"type": "web_search"}]}, "tools.0.type"),
+        ({"tools": [{"type": "web_search"}], "tool_choice": {"type": "web_search"}}, "tool_choice"),
         ({"background": True}, "background"),
         ({"top_logprobs": 21}, "top_logprobs"),
-        ({"input": [{"type": "function_call_output", "call_id": "x", "output": "7"}]}, "input"),
+        ({"input": [{"type": "function_call_output", "call_id": "x", "output": "7"}]}, "input.0.call_id"),
     ],
 )
 async def test_what_it_cannot_do_is_named(openai: AsyncOpenAI, model: str, asked: Any, param: str) -> None:

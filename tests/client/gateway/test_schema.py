@@ -6,7 +6,7 @@ import pytest
 from schemathesis.generation import GenerationMode
 
 from tests.client.gateway.conftest import ServedGateway
-from tests.client.gateway.fuzzing import GATEWAY_DRAWS, NAMES_NOTHING, OPERATIONS, fuzz
+from tests.client.gateway.fuzzing import GATEWAY_DRAWS, NEVER_OK, OPERATIONS, fuzz
 
 CASES = 15
 pytestmark = GATEWAY_DRAWS
@@ -15,7 +15,7 @@ pytestmark = GATEWAY_DRAWS
 @pytest.mark.parametrize(("path", "method"), OPERATIONS)
 async def test_answers_are_as_the_schema_says(served_gateway: ServedGateway, path: str, method: str) -> None:
     statuses = await asyncio.to_thread(fuzz, served_gateway, path, method, GenerationMode.POSITIVE, CASES)
-    assert statuses.get(200) or path in NAMES_NOTHING
+    assert statuses.get(200) or path in NEVER_OK
 
 
 @pytest.mark.parametrize(("path", "method"), [operation for operation in OPERATIONS if operation[1] == "POST"])

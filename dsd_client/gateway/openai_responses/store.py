@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from dsd_client.gateway.errors import NotRemembered
-from dsd_client.gateway.response_requests import Item, Reference
+from dsd_client.gateway.openai_responses.items import Item, Reference
 
 RESPONSE_TTL_SECONDS = 3600.0
 """Lifetime of a stored response, in seconds."""
@@ -36,7 +36,7 @@ class ResponseStore:
         self._stored: OrderedDict[tuple[str, str], StoredResponse] = OrderedDict()
 
     def put(self, caller: str, body: dict[str, Any], items: Sequence[Item]) -> None:
-        characters = len(json.dumps(body)) + sum(len(item.model_dump_json()) for item in items)
+        characters = len(json.dumps(body)) + sum(len(json.dumps(item.model_dump())) for item in items)
         self._stored[caller, body["id"]] = StoredResponse(body, items, self._now() + RESPONSE_TTL_SECONDS, characters)
         own = list(self._entries(caller))
         while len(own) > MAX_RESPONSES or sum(one.characters for _, one in own) > MAX_CHARACTERS_PER_CALLER:

@@ -81,8 +81,8 @@ class ChatCompletion(Answer):
 
 class CompletionLogprobs(TypedDict):
     tokens: list[str]
-    token_logprobs: list[float]
-    top_logprobs: list[dict[str, float]]
+    token_logprobs: list[float | None]
+    top_logprobs: list[dict[str, float] | None]
     text_offset: list[int]
 
 
@@ -98,65 +98,28 @@ class Completion(Answer):
     choices: list[CompletionChoice]
 
 
-class OutputText(TypedDict):
-    type: Literal["output_text", "reasoning_text"]
-    text: str
-
-
-class OutputItem(TypedDict):
-    """An output item of /v1/responses: a message, reasoning or a tool call."""
-
-    id: str
-    type: Literal["message", "reasoning", "function_call"]
-    status: Literal["in_progress", "completed", "incomplete"]
-    content: NotRequired[list[OutputText]]
-    call_id: NotRequired[str]
-    name: NotRequired[str]
-    arguments: NotRequired[str]
-
-
-class ResponseUsage(TypedDict):
-    input_tokens: int
-    output_tokens: int
-    total_tokens: int
-
-
-class ResponseBody(TypedDict):
-    id: str
-    object: Literal["response"]
-    created_at: int
-    status: Literal["in_progress", "completed", "incomplete"]
-    model: str
-    output: list[OutputItem]
-    usage: ResponseUsage | None
-    dsd: NotRequired[dict[str, Any]]
-
-
-class ForgottenResponse(TypedDict):
-    id: str
-    object: Literal["response"]
-    deleted: bool
+class ModelMeta(TypedDict):
+    n_ctx: int
+    n_ctx_train: int
 
 
 class Model(TypedDict):
+    """A model, with its context length under each name that clients look for, and the fields of Anthropic's API."""
+
     id: str
     object: Literal["model"]
     created: int
     owned_by: str
     max_model_len: int
+    context_length: int
+    meta: ModelMeta
+    type: Literal["model"]
+    display_name: str
+    created_at: str
+    max_input_tokens: int
 
 
 class Models(TypedDict):
     object: Literal["list"]
     data: list[Model]
-
-
-class ErrorDetail(TypedDict):
-    message: str
-    type: str
-    param: str | None
-    code: str | None
-
-
-class ErrorBody(TypedDict):
-    error: ErrorDetail
+    has_more: bool

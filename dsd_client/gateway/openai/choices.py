@@ -1,27 +1,25 @@
 """Formats output as OpenAI chat completions or legacy text completions, either complete or as streamed chunks."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
-from math import isfinite
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Any, Protocol
 
 from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
 from dsd_client.chat.tools.parser import ToolCallFragment
-from dsd_client.gateway.answers import ChunkEvent, Finished
-from dsd_client.gateway.log_probabilities import LogProbabilities, finite, likeliest, text_of
-from dsd_client.gateway.responses import (
+from dsd_client.gateway.events import ChunkEvent, Finished
+from dsd_client.gateway.openai.log_probabilities import LogProbabilities, prompt_offsets
+from dsd_client.gateway.openai.schemas import (
     AssistantMessage,
     ChatChoice,
     ChatCompletion,
     ChatLogprobs,
     Completion,
-    CompletionChoice,
-    CompletionLogprobs,
     FinishReason,
     Usage,
 )
-from dsd_client.results import Token
+from dsd_client.results import PromptScores, Token
 from dsd_core.decoding import events
 
 Json = dict[str, Any]
@@ -128,7 +126,6 @@ class CompletionFormatter:
     echoed: Sequence[str] = ()
     _offsets: dict[int, int] = field(default_factory=dict)
     """Number of characters emitted so far, by choice index."""
-    _begun: set[int] = field(default_factory=set)
 
     thinking_tokens = 0
 
@@ -136,45 +133,30 @@ class CompletionFormatter:
         return self.about.of("text_completion")
 
     def part(self, said: ChunkEvent) -> Json:
-        logprobs = self._logprobs(said.index, said.chunk.tokens)
-        text = said.chunk.text if said.index in self._begun else self._prompt(said.index) + said.chunk.text
-        self._begun.add(said.index)
-        return {"index": said.index, "text": text, "logprobs": logprobs, "finish_reason": None}
+        return {**self._choice(said.index, said.chunk.text, said.chunk.tokens, said.scores), "finish_reason": None}
 
     def end(self, finished: Finished) -> Json:
         return {"index": finished.index, "text": "", "logprobs": None, "finish_reason": _reason(finished)}
 
     def whole(self, answers: Sequence[Finished]) -> Completion:
-        return {**self.about.of("text_completion"), "choices": [self._choice(answer) for answer in answers]}  # type: ignore[typeddict-item]
+        choices = [
+            {**self._choice(one.index, one.result.text, one.result.tokens, one.scores), "finish_reason": _reason(one)}
+            for one in answers
+        ]
+        return {**self.about.of("text_completion"), "choices": choices}  # type: ignore[typeddict-item]
 
-    def _choice(self, finished: Finished) -> CompletionChoice:
-        return {
-            "index": finished.index,
-            "text": self._prompt(finished.index) + finished.result.text,
-            "logprobs": self._logprobs(finished.index, finished.result.tokens),
-            "finish_reason": _reason(finished),
-        }
-
-    def _logprobs(self, index: int, tokens: Sequence[Token]) -> CompletionLogprobs | None:
-        if self.logprobs is None or not tokens:
-            return None
-        return {
-            "tokens": [text_of(self.tokenizer, token.id) for token in tokens],
-            "token_logprobs": [finite(token.log_prob) for token in tokens],
-            "top_logprobs": [self._top(token, self.logprobs) for token in tokens],
-            "text_offset": [self._offset(index, token) for token in tokens],
-        }
-
-    def _prompt(self, index: int) -> str:
-        return self.echoed[index] if self.echoed else ""
-
-    def _top(self, token: Token, count: int) -> dict[str, float]:
-        return {text_of(self.tokenizer, one.token): finite(one.log_prob) for one in likeliest(token.top)[:count]}
-
-    def _offset(self, index: int, token: Token) -> int:
-        start = self._offsets.get(index, 0)
-        self._offsets[index] = start + len(token.text)
-        return start
+    def _choice(self, index: int, text: str, tokens: Sequence[Token], scores: PromptScores | None) -> Json:
+        """Format the next output of a choice. The first begins with any echoed prompt."""
+        prompt = self.echoed[index] if self.echoed and index not in self._offsets else ""
+        start = self._offsets.get(index, len(prompt))
+        self._offsets[index] = start + len(text)
+        logprobs = None
+        if self.logprobs is not None and (tokens or scores):
+            scored = scores.tokens if scores else ()
+            offsets = prompt_offsets(self.tokenizer, [token.id for token in scored], prompt) if scored else []
+            offsets += list(accumulate((len(token.text) for token in tokens), initial=start))[:-1]
+            logprobs = LogProbabilities(self.tokenizer, self.logprobs).columns([*scored, *tokens], offsets)
+        return {"index": index, "text": prompt + text, "logprobs": logprobs}
 
 
 def usage(answers: Sequence[Finished], choices: int, thinking_tokens: int = 0) -> Usage:
@@ -189,47 +171,6 @@ def usage(answers: Sequence[Finished], choices: int, thinking_tokens: int = 0) -
         "prompt_tokens_details": {"cached_tokens": cached},
         "completion_tokens_details": {"reasoning_tokens": thinking_tokens},
     }
-
-
-def telemetry(answers: Sequence[Finished]) -> Json:
-    """Return a response's `dsd` object: the SDK's `Stats` and the addresses of the stages that served it.
-
-    Across several completions, counts are summed and durations take the maximum.
-    """
-    stats = [finished.result.stats for finished in answers]
-    totals = {name: _aggregate(name, [getattr(one, name) for one in stats]) for name in asdict(stats[0])}
-    seconds = totals["seconds"]
-    judged = totals["accepted"] + totals["rejections"]
-    return {
-        **totals,
-        "tokens_per_second": totals["new_tokens"] / seconds if seconds > 0 else 0.0,
-        "acceptance": totals["accepted"] / judged if judged else None,
-        "route": list(dict.fromkeys(address for finished in answers for address in finished.route)),
-    }
-
-
-def origins(tokens: Sequence[Token]) -> Json:
-    """Return the id, text and origin of each token, for a response's `dsd` object."""
-    return {"tokens": [{"id": token.id, "text": token.text, "origin": token.origin.value} for token in tokens]}
-
-
-_NOT_SUMMED = {"seed", "lanes"}
-"""Statistics that are taken from a request's first completion instead of being summed."""
-_SUMS = {"drift_nats"}
-"""Floating-point statistics that are summed over a request's completions instead of taking the maximum."""
-
-
-def _aggregate(name: str, values: Sequence[Any]) -> Any:
-    if name in _NOT_SUMMED or not all(type(value) in (int, float) for value in values):
-        return _json_safe(values[0])
-    return sum(values) if name in _SUMS or all(isinstance(value, int) for value in values) else _json_safe(max(values))
-
-
-def _json_safe(value: Any) -> Any:
-    """Replace non-finite floats, which JSON cannot represent, with None. Some statistics are infinite until measured."""
-    if isinstance(value, Mapping):
-        return {name: _json_safe(each) for name, each in value.items()}
-    return None if isinstance(value, float) and not isfinite(value) else value
 
 
 def _reason(finished: Finished, *, has_called: bool = False) -> FinishReason:

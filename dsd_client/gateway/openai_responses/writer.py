@@ -7,18 +7,20 @@ from copy import deepcopy
 from typing import Any
 
 from dsd_client.chat.output_parser import OutputParser, OutputPart, ReasoningDelta
-from dsd_client.chat.tools.parser import ToolCallFragment
-from dsd_client.gateway.answers import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling
-from dsd_client.gateway.chunks import KEEP_ALIVE, encode_event
+from dsd_client.chat.tools.parser import ToolCallFragment, partial_arguments
 from dsd_client.gateway.errors import Failure
-from dsd_client.gateway.forms import Json, telemetry, usage
-from dsd_client.gateway.log_probabilities import LogProbabilities
-from dsd_client.gateway.response_requests import ResponseRequest
-from dsd_client.gateway.responses import TokenLogprob
+from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling
+from dsd_client.gateway.openai.choices import usage
+from dsd_client.gateway.openai.log_probabilities import LogProbabilities
+from dsd_client.gateway.openai.schemas import TokenLogprob
+from dsd_client.gateway.openai_responses.requests import ResponseRequest
+from dsd_client.gateway.openai_responses.tools import CUSTOM_INPUT, DeclaredTool
+from dsd_client.gateway.sse import encode_typed_event
+from dsd_client.gateway.telemetry import Json, telemetry
 from dsd_client.results import Token
 from dsd_core.decoding.events import FinishReason
 
-PREFIXES = {"message": "msg", "function_call": "fc", "reasoning": "rs"}
+PREFIXES = {"message": "msg", "function_call": "fc", "custom_tool_call": "ctc", "reasoning": "rs"}
 TEXTS = {"message": "output_text", "reasoning": "reasoning_text"}
 """The type of an item's text parts and of their events, by the item's type."""
 
@@ -27,6 +29,7 @@ class OutputItemsWriter:
     """Serialises one /v1/responses result.
 
     `on_end` is called with the final body. If `logprobs` is given, text parts include their tokens' log-probabilities.
+    `tools` tell which calls belong to a namespace or to a custom tool.
     """
 
     def __init__(
@@ -36,7 +39,11 @@ class OutputItemsWriter:
         reader: OutputParser,
         on_end: Callable[[Json], None],
         logprobs: LogProbabilities | None = None,
+        tools: Sequence[DeclaredTool] = (),
     ) -> None:
+        self._tools = {tool.function.name: tool for tool in tools}
+        self._arguments = ""
+        """The JSON so far of the open call of a custom tool."""
         self._reader = reader
         self._on_end = on_end
         self._logprobs = logprobs
@@ -60,8 +67,6 @@ class OutputItemsWriter:
             self._emit("response.created", response=self._snapshot())
             self._emit("response.in_progress", response=self._snapshot())
         match event:
-            case IdleEvent() | Prefilling() if self._items:
-                return KEEP_ALIVE
             case IdleEvent():  # Some clients ignore comments, and time out without real events.
                 self._emit("response.in_progress", response=self._snapshot())
             case Prefilling():
@@ -78,7 +83,11 @@ class OutputItemsWriter:
         return b""
 
     def fail(self, failure: Failure) -> bytes:
-        self._emit("error", **failure.body)
+        error = failure.body["error"]
+        # OpenAI's SDK raises on the first event's `error`, and Codex reads only the second.
+        self._emit("error", code=error["code"], message=error["message"], param=error["param"], error=error)
+        failed = {"status": "failed", "error": {"code": error["code"] or error["type"], "message": error["message"]}}
+        self._emit("response.failed", response={**self._body, **failed})
         return self._flush_events()
 
     # -- items ---------------------------------------------------------------------------------------------------------------
@@ -132,9 +141,20 @@ class OutputItemsWriter:
 
     def _add_call(self, part: ToolCallFragment) -> None:
         if part.name:
-            self._begin("function_call", {"call_id": part.id, "name": part.name, "arguments": ""})
-        if part.arguments:
-            self._items[-1]["arguments"] += part.arguments
+            tool = self._tools.get(part.name)
+            call = {"call_id": part.id, "name": tool.name if tool else part.name}
+            call |= {"namespace": tool.namespace} if tool and tool.namespace else {}
+            kind, text = ("custom_tool_call", "input") if tool and tool.is_custom else ("function_call", "arguments")
+            self._begin(kind, {**call, text: ""})
+            self._arguments = ""
+        item = self._items[-1]
+        if item["type"] == "custom_tool_call":
+            self._arguments += part.arguments
+            if delta := str(partial_arguments(self._arguments).get(CUSTOM_INPUT, ""))[len(item["input"]) :]:
+                item["input"] += delta
+                self._emit_item("response.custom_tool_call_input.delta", delta=delta)
+        elif part.arguments:
+            item["arguments"] += part.arguments
             self._emit_item("response.function_call_arguments.delta", delta=part.arguments)
 
     def _begin(self, kind: str, more: Json) -> None:
@@ -150,6 +170,8 @@ class OutputItemsWriter:
         item["status"], kind = status, item["type"]
         if kind == "function_call":
             self._emit_item("response.function_call_arguments.done", name=item["name"], arguments=item["arguments"])
+        elif kind == "custom_tool_call":
+            self._emit_item("response.custom_tool_call_input.done", input=item["input"])
         else:
             [part] = item["content"]
             more: Json = {"logprobs": part["logprobs"]} if kind == "message" else {}
@@ -185,20 +207,14 @@ class OutputItemsWriter:
         self._emit_item(event, content_index=0, **more)
 
     def _snapshot(self) -> Json:
-        return {**self._body, "output": []}
+        return {**self._body, "output": deepcopy(self._items)}
 
     def _flush_events(self) -> bytes:
-        """Encode and clear the pending events.
-
-        The type is in both the `event:` line and the JSON, because clients differ in which they read.
-        """
-        written = b""
-        for event in self._events:
-            numbered = {**event, "sequence_number": self._sent}
-            written += f"event: {event['type']}\n".encode() + encode_event(numbered)
-            self._sent += 1
+        """Number, encode and clear the pending events."""
+        numbered = [{**event, "sequence_number": number} for number, event in enumerate(self._events, self._sent)]
+        self._sent += len(numbered)
         self._events.clear()
-        return written
+        return b"".join(map(encode_typed_event, numbered))
 
 
 def _text(kind: str, text: str) -> Json:
@@ -226,7 +242,7 @@ def _body(request: ResponseRequest, model: str) -> Json:
         "store": request.store is not False,
         "temperature": request.temperature,
         "text": {"format": form.model_dump(by_alias=True, exclude_none=True) if form else {"type": "text"}},
-        "tool_choice": request.model_dump(include={"tool_choice"})["tool_choice"] or "auto",
+        "tool_choice": request.model_dump(include={"tool_choice"}, exclude_none=True).get("tool_choice", "auto"),
         "tools": [tool.model_dump() for tool in request.tools or ()],
         "top_logprobs": request.best_tokens or 0,
         "top_p": request.top_p,

@@ -1,47 +1,29 @@
-"""Request bodies of the OpenAI-compatible API.
+"""The request fields that OpenAI's APIs share, with the extensions of vLLM and llama.cpp.
 
 Unknown fields are ignored. A known but unsupported field is rejected by name, never silently ignored.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field, StrictBool, field_validator, model_validator
 
-from dsd_client.chat.messages import Body, FunctionTool, Message, Text, ToolName
+from dsd_client.chat.messages import Body, Message, Text
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
+from dsd_client.gateway.inference import MAX_STOPS, Chat, InferenceRequest, Infill, RawPrompts, reasoning_variables
 from dsd_client.gateway.unsupported import refusal, refuse_unsupported, refused
-from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import ANY_OBJECT, Schema
 from dsd_core.wire.codec import MAX_BIASES
-
-MAX_CHOICES = 16
-"""Maximum number of completions per request, over all of its prompts."""
-MAX_TOOLS = 128
-"""Maximum number of tools per request. Open WebUI sends 36."""
-MAX_STOPS = 64
-"""Maximum number of stop strings per request. OpenAI allows 4; code completion plugins send 14."""
 
 TokenIds = Annotated[list[Annotated[int, Field(strict=True, ge=0)]], Field(min_length=1)]
 TokenNumber = Annotated[str, Field(pattern=r"^[0-9]{1,9}$")]
 Bias = Annotated[float, Field(ge=-100, le=100)]
 TokenLimit = Annotated[int, Field(ge=1, le=2**31 - 1)] | Literal[-1]
+TokenLimitOrZero = Annotated[int, Field(ge=-1, le=2**31 - 1)]
 
 Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
-
-
-class StreamOptions(Body):
-    include_usage: StrictBool | None = None
-
-
-class TelemetryOptions(Body):
-    """The `dsd` field of a request, an extension to OpenAI's API."""
-
-    tokens: StrictBool = False
-    """Whether to report the origin of each token, such as an accepted draft."""
-
 
 WRAPPER_FIELDS = frozenset({"name", "description", "schema", "strict"})
 """The fields of OpenAI's object around a schema."""
@@ -108,7 +90,7 @@ class Reasoning(Body):
 
 
 class GenerationFields(Body):
-    """The generation fields shared by /v1/chat/completions, /v1/completions and /v1/responses."""
+    """The generation fields shared by /v1/chat/completions, /v1/completions, /v1/responses and llama.cpp's routes."""
 
     model: Text | None = Field(None, description="Defaults to the served model.")
     max_tokens: TokenLimit | None = Field(None, description="Maximum number of tokens to generate; -1 for no limit.")
@@ -149,8 +131,16 @@ class GenerationFields(Body):
     @property
     def token_limit(self) -> int | None:
         """Maximum number of tokens to generate: -1 for no limit, None for the gateway's default."""
-        limits = [limit for limit in (self.max_completion_tokens or self.max_tokens, self.n_predict) if limit]
-        return min((limit for limit in limits if limit > 0), default=-1 if limits else None)
+        limits = [limit for limit in self._token_limits() if limit is not None]
+        return min((limit for limit in limits if limit >= 0), default=-1 if limits else None)
+
+    def _token_limits(self) -> tuple[int | None, ...]:
+        return self.max_completion_tokens or self.max_tokens, self.n_predict
+
+    @property
+    def stops(self) -> tuple[str, ...]:
+        """The request's stop strings, without the empty ones that UIs send for blank form fields."""
+        return tuple(filter(None, [self.stop] if isinstance(self.stop, str) else self.stop or ()))
 
     @property
     def schema_field(self) -> str:
@@ -162,6 +152,31 @@ class GenerationFields(Body):
     def schema_wanted(self) -> Schema | None:
         """The JSON schema that constrains the output, or None for unconstrained text."""
         return self._schemas().get(self.schema_field)
+
+    def _inference(self, prompt: Chat | RawPrompts | Infill, field_names: Mapping[str, str]) -> InferenceRequest:
+        """Return the internal request for `prompt` with these fields' settings."""
+        return InferenceRequest(
+            prompt,
+            model=self.model,
+            max_tokens=self.token_limit,
+            sampling=self._sampling(),
+            stop=self.stops,
+            schema=self.schema_wanted,
+            field_names={"response_format": self.schema_field, **field_names},
+        )
+
+    def _sampling(self) -> dict[str, Any]:
+        names = ("temperature", "top_p", "top_k", "repetition_penalty", "min_p", "frequency_penalty", "presence_penalty")
+        sampling = {name: value for name in names if (value := getattr(self, name)) is not None}
+        if self.repeat_penalty is not None and self.repetition_penalty in (None, 1):
+            sampling["repetition_penalty"] = self.repeat_penalty
+        if self.logit_bias:
+            sampling["logit_bias"] = tuple(sorted((int(token), bias) for token, bias in self.logit_bias.items()))
+        if self.top_k == -1:
+            sampling["top_k"] = 0
+        if self.seed is not None:
+            sampling["seed"] = None if self.seed == -1 else self.seed % 2**64
+        return sampling
 
     def _schemas(self) -> dict[str, Schema]:
         """Return every output schema in the request, keyed by field name."""
@@ -214,94 +229,7 @@ class TemplateFields(Body):
         effort = self.reasoning_effort or reasoning.effort
         switches = (self.enable_thinking, reasoning.enabled, effort != "none" if effort else None)
         enabled = next((switch for switch in switches if switch is not None), None)
-        variables: dict[str, Any] = {"reasoning_effort": effort} if effort else {}
-        if enabled is not None:
-            variables |= {"enable_thinking": enabled, "thinking": enabled}
-        if enabled is False:
-            variables |= {"thinking_budget": 0, "reasoning": False}  # Seed-OSS, Cohere
-        return variables | (self.chat_template_kwargs or {})
+        return reasoning_variables(enabled, effort) | (self.chat_template_kwargs or {})
 
-
-class Asked(GenerationFields):
-    """The request fields shared by /v1/chat/completions and /v1/completions."""
-
-    n: int | None = Field(None, ge=1, le=MAX_CHOICES)
-    response_format: ResponseFormat | None = None
-    stream: StrictBool | None = None
-    stream_options: StreamOptions | None = None
-    dsd: TelemetryOptions = Field(default_factory=TelemetryOptions, description="Extension. Selects extra telemetry.")
-
-    @property
-    def stops(self) -> tuple[str, ...]:
-        """The request's stop strings, without the empty ones that UIs send for blank form fields."""
-        return tuple(filter(None, [self.stop] if isinstance(self.stop, str) else self.stop or ()))
-
-    def _schemas(self) -> dict[str, Schema]:
-        wanted = self.response_format.wanted if self.response_format else None
-        return ({} if wanted is None else {"response_format": wanted}) | super()._schemas()
-
-    @property
-    def include_usage(self) -> bool:
-        return bool(self.stream_options and self.stream_options.include_usage)
-
-
-class NamedFunction(Body):
-    name: ToolName
-
-
-class NamedTool(Body):
-    type: Literal["function"]
-    function: NamedFunction
-
-
-class AllowedTools(Body):
-    mode: Literal["auto", "required"]
-    tools: Annotated[list[NamedTool], Field(max_length=MAX_TOOLS)]
-
-
-class AllowedToolChoice(Body):
-    """A `tool_choice` that restricts calls to a subset of the tools. The prompt still lists all of them."""
-
-    type: Literal["allowed_tools"]
-    allowed_tools: AllowedTools
-
-
-class ChatRequest(Asked, TemplateFields):
-    messages: list[Message] = Field(min_length=1)
-    logprobs: StrictBool | None = None
-    top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
-    tools: Annotated[list[FunctionTool], Field(max_length=MAX_TOOLS)] | None = None
-    tool_choice: Literal["none", "auto", "required"] | NamedTool | AllowedToolChoice | None = None
-    parallel_tool_calls: StrictBool | None = None
-
-    @property
-    def best_tokens(self) -> int | None:
-        """Number of top log-probabilities to report per token, or None if log-probabilities were not requested."""
-        return (self.top_logprobs or 0) if self.logprobs else None
-
-    @property
-    def chosen_tools(self) -> ToolChoice:
-        tools, parallel = self.tools or [], self.parallel_tool_calls
-        match self.tool_choice:
-            case NamedTool() as named:
-                return ToolChoice.of(tools, named.function.name, parallel)
-            case AllowedToolChoice(allowed_tools=allowed):
-                return ToolChoice.of(tools, allowed.mode, parallel).only([tool.function.name for tool in allowed.tools])
-            case choice:
-                return ToolChoice.of(tools, choice, parallel)
-
-
-class CompletionRequest(Asked):
-    prompt: Text | Annotated[list[Text], Field(min_length=1, max_length=MAX_CHOICES)] | TokenIds | Annotated[
-        list[TokenIds], Field(min_length=1, max_length=MAX_CHOICES)
-    ]
-    logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
-    echo: StrictBool | None = Field(None, description="Prepend the prompt to each completion. Incompatible with logprobs.")
-
-    unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {"add_special_tokens": (True,)}
-
-    @property
-    def prompts(self) -> list[str | list[int]]:
-        """The request's prompts as a list, each either text or token ids."""
-        prompt: Any = self.prompt
-        return [prompt] if isinstance(prompt, str) or isinstance(prompt[0], int) else prompt
+    def _chat(self, messages: Sequence[Message], tools: ToolChoice) -> Chat:
+        return Chat(messages, tools, self.template_variables, self.ending, truncate=self.truncation == "auto")

@@ -1,31 +1,18 @@
-"""Server-sent event encoding, and the streamed chunks of the chat and text completion routes."""
+"""Serialises /v1/chat/completions and /v1/completions, as one body or as streamed chunks."""
 
-import json
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any
 
-from dsd_client.gateway.answers import ChunkEvent, CompletionEvent, Finished, GenerationRequest, IdleEvent, Prefilling, Started
 from dsd_client.gateway.errors import Failure
-from dsd_client.gateway.forms import ChoiceFormatter, origins, telemetry, usage
-from dsd_client.gateway.requests import Asked
-from dsd_client.gateway.responses import Usage
+from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Started
+from dsd_client.gateway.generation import GenerationRequest
+from dsd_client.gateway.openai.choices import ChoiceFormatter, usage
+from dsd_client.gateway.openai.requests import Asked
+from dsd_client.gateway.openai.schemas import Usage
+from dsd_client.gateway.sse import KEEP_ALIVE, encode_event
+from dsd_client.gateway.telemetry import origins, telemetry
 
 DONE = b"data: [DONE]\n\n"
-KEEP_ALIVE = b": keep-alive\n\n"
-
-
-class ResponseWriter(Protocol):
-    """Serialises the completions of one request, as a single body or as server-sent events."""
-
-    def whole(self, answers: Sequence[Finished]) -> Any: ...
-
-    def write(self, event: CompletionEvent) -> bytes: ...
-
-    def end(self) -> bytes: ...
-
-    def fail(self, failure: Failure) -> bytes:
-        """Encode the error event that ends a stream which has already started."""
-        ...
 
 
 class ChoicesWriter:
@@ -51,7 +38,8 @@ class ChoicesWriter:
             case Prefilling():  # A comment, because clients expect a choice in every chunk.
                 return f": prefill {event.done}/{event.total}\n\n".encode()
             case ChunkEvent():
-                return self._chunk(self._form.part(event), origins(event.chunk.tokens) if self._request.dsd.tokens else None)
+                about = {**origins(event.chunk.tokens), "route": event.chunk.route} if self._request.dsd.tokens else None
+                return self._chunk(self._form.part(event), about)
             case Finished():
                 self._finished.append(event)
                 is_last = len(self._finished) == self._question.answers
@@ -72,8 +60,3 @@ class ChoicesWriter:
         # With include_usage, OpenAI specifies a null usage in every chunk but the last.
         usage = {"usage": None} if self._request.include_usage else {}
         return encode_event({**self._form.envelope(), "choices": [choice], **usage, **({"dsd": dsd} if dsd else {})})
-
-
-def encode_event(content: Any) -> bytes:
-    """Encode `content` as a server-sent event. The JSON is ASCII, because some clients treat U+2028 as a line break."""
-    return b"data: " + json.dumps(content, separators=(",", ":")).encode() + b"\n\n"

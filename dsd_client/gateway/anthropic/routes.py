@@ -1,0 +1,27 @@
+"""The routes /v1/messages and /v1/messages/count_tokens."""
+
+from fastapi import APIRouter, Request, Response
+
+from dsd_client.gateway.anthropic.errors import AnthropicError
+from dsd_client.gateway.anthropic.requests import CountTokensRequest, MessagesRequest
+from dsd_client.gateway.anthropic.schemas import MessageBody, TokenCount
+from dsd_client.gateway.anthropic.writer import MessageWriter
+from dsd_client.gateway.endpoint import STREAM, caller_of, error_responses, generate
+from dsd_client.gateway.gateway import Gateway
+
+
+def anthropic_routes(gateway: Gateway) -> APIRouter:
+    routes = APIRouter(responses=error_responses(AnthropicError))
+
+    @routes.post("/v1/messages", response_model=MessageBody, responses=STREAM)
+    async def messages(body: MessagesRequest, request: Request) -> Response:
+        generation = await gateway.prepare(body.as_inference(), caller_of(request))
+        writer = MessageWriter(body, generation, gateway.model, gateway.client.target.shape.max_positions)
+        return await generate(gateway, request, generation, writer, is_stream=body.stream)
+
+    @routes.post("/v1/messages/count_tokens")
+    async def count_tokens(body: CountTokensRequest) -> TokenCount:
+        """Count the tokens of the prompt that /v1/messages would build."""
+        return {"input_tokens": len(await gateway.tokenize(body.as_inference()))}
+
+    return routes

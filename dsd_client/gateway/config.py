@@ -1,0 +1,36 @@
+"""The settings of a gateway."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from dsd_client.client import ConversationOptions
+from dsd_client.gateway.admission import AdmissionConfig
+from dsd_client.gateway.keys import Keys
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayConfig:
+    """A gateway's access settings, capacity limits and request defaults."""
+
+    api_key: str | None = None
+    """The API key that requests must send. If no key is set here or in `api_keys`, there is no authentication."""
+    api_keys: Sequence[str] = ()
+    """Additional API keys. Each is a separate caller, whose draft cache is not shared with the others."""
+    aliases: Sequence[str] = ()
+    """Additional names for the served model, for clients that hard-code a model name."""
+    cors_origins: Sequence[str] = ()
+    """Origins allowed to make cross-origin requests, such as https://chat.example.org; "*" allows all."""
+    max_new_tokens: int | None = None
+    """Default token limit of a completion. None means no limit for chats, and MAX_NEW_TOKENS for text completions."""
+    stop: Sequence[str] = ()
+    sampling: Mapping[str, Any] = field(default_factory=dict)
+    """Default sampling parameters, which override the model's generation settings."""
+    options: ConversationOptions = field(default_factory=lambda: ConversationOptions())
+    """Conversation options applied to every request."""
+    admission: AdmissionConfig = field(default_factory=AdmissionConfig)
+
+    @property
+    def keys(self) -> Keys:
+        """All configured API keys; empty if authentication is off."""
+        return Keys([*self.api_keys, *([] if self.api_key is None else [self.api_key])])

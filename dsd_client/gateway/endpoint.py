@@ -1,0 +1,76 @@
+"""What the generating routes of all APIs share: the caller's identity, and the JSON or streamed response."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from typing import Any
+
+from fastapi import Request, Response
+from fastapi.responses import JSONResponse
+from starlette.requests import ClientDisconnect
+from starlette.types import Receive, Scope, Send
+
+from dsd_client.gateway.edge import while_connected
+from dsd_client.gateway.events import ResponseWriter
+from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.generation import GenerationRequest
+
+EVENT = {"type": "object", "properties": {"data": {"type": "string"}}, "required": ["data"]}
+STREAM: dict[int | str, dict[str, Any]] = {200: {"content": {"text/event-stream": {"itemSchema": EVENT}}}}
+"""The OpenAPI description of a response that may be streamed."""
+
+
+def error_responses(model: type) -> dict[int | str, dict[str, Any]]:
+    """Return the OpenAPI description of an API's errors, whose body is a `model`."""
+    return {
+        "4XX": {"model": model, "description": "The request is invalid, unauthorised or over capacity."},
+        "5XX": {"model": model, "description": "The swarm cannot serve the request."},
+    }
+
+
+def caller_of(request: Request) -> str:
+    """Return the caller id of the request's API key. Without keys, all requests share the id ""."""
+    return getattr(request.state, "caller", "")
+
+
+async def generate(
+    gateway: Gateway, request: Request, generation: GenerationRequest, writer: ResponseWriter, *, is_stream: bool | None
+) -> Response:
+    """Return a JSON response or an event stream.
+
+    A stream's first event is awaited here, so that an early error still gets its own HTTP status.
+    """
+    now = asyncio.get_running_loop().time()
+    if not is_stream:
+        return JSONResponse(await while_connected(request.receive, gateway.whole(generation, writer, now)))
+    events = gateway.stream(generation, writer, now)
+    try:
+        first = await while_connected(request.receive, anext(events))
+    except BaseException:
+        await events.aclose()
+        raise
+    return EventStream(first, events)
+
+
+class EventStream(Response):
+    """A response of server-sent events. Its completions are cancelled as soon as it ends for any reason."""
+
+    media_type = "text/event-stream"
+
+    def __init__(self, first: bytes, events: AsyncGenerator[bytes, None]) -> None:
+        super().__init__(headers={"Cache-Control": "no-store", "X-Accel-Buffering": "no"})
+        del self.headers["Content-Length"]
+        self._first = first
+        self._events = events
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        with suppress(ClientDisconnect):
+            await while_connected(receive, self._send(send))
+
+    async def _send(self, send: Send) -> None:
+        async with aclosing(self._events):
+            await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+            await send({"type": "http.response.body", "body": self._first, "more_body": True})
+            async for event in self._events:
+                await send({"type": "http.response.body", "body": event, "more_body": True})
+            await send({"type": "http.response.body", "body": b"", "more_body": False})

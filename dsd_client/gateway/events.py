@@ -1,0 +1,62 @@
+"""The internal event stream of a request, and the interface of the writers that translate it for an API."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from dsd_client.gateway.errors import Failure
+from dsd_client.results import Chunk, PromptScores, Result
+
+
+@dataclass(frozen=True, slots=True)
+class Started:
+    """The stages have accepted the request."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prefilling:
+    """`done` of a prompt's `total` tokens have been prefilled."""
+
+    done: int
+    total: int
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkEvent:
+    """A new chunk of the completion with this index. If the prompt was scored, the first chunk has its `scores`."""
+
+    index: int
+    chunk: Chunk
+    scores: PromptScores | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Finished:
+    """The final result of the completion with this index, the stages that served it, and any scores of its prompt."""
+
+    index: int
+    result: Result
+    route: Sequence[str]
+    scores: PromptScores | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class IdleEvent:
+    """No event arrived for `KEEP_ALIVE_SECONDS`, so a stream should send a keep-alive."""
+
+
+CompletionEvent = ChunkEvent | Finished | IdleEvent | Started | Prefilling
+
+
+class ResponseWriter(Protocol):
+    """Serialises the completions of one request, as a single body or as server-sent events."""
+
+    def whole(self, answers: Sequence[Finished]) -> Any: ...
+
+    def write(self, event: CompletionEvent) -> bytes: ...
+
+    def end(self) -> bytes: ...
+
+    def fail(self, failure: Failure) -> bytes:
+        """Encode the error event that ends a stream which has already started."""
+        ...

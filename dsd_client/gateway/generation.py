@@ -1,0 +1,228 @@
+"""Runs the completions of one request, one swarm session per choice, and merges their events in order of arrival."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from dsd_client.capacity import reduced_capacity
+from dsd_client.chat.output_format import OutputFormat
+from dsd_client.chat.output_parser import OutputParser
+from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.client import Client, ConversationOptions
+from dsd_client.gateway.admission import Admission
+from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Started
+from dsd_client.results import Chunk, PromptScores, Result
+from dsd_core.decoding.events import FinishReason
+from dsd_core.errors import DsdError, OutOfCapacity
+
+MAX_QUEUED_EVENTS = 64
+"""Capacity of a request's event queue. A slow reader applies backpressure to the sessions."""
+KEEP_ALIVE_SECONDS = 10.0
+"""Seconds without an event after which a keep-alive is sent."""
+PROGRESS_SECONDS = 1.0
+"""The shortest interval between two reports of prefill progress."""
+MIN_SHARED_PREFILL = 16
+"""The shortest prompt whose further choices wait to reuse the first one's prefill. Waiting costs them a round trip."""
+
+
+@dataclass(frozen=True, slots=True)
+class GenerationRequest:
+    """A tokenised request: the prompts and the settings that all choices share. The seed is in `options["sampling"]`."""
+
+    prompts: Sequence[Sequence[int]]
+    choices: int
+    """Number of completions per prompt."""
+    max_new_tokens: int
+    """Maximum number of tokens per completion. With 0, the prompts are only prefilled."""
+    stop: Sequence[str]
+    options: ConversationOptions
+    enough_tokens: int | None = None
+    """The lowest value to which `max_new_tokens` may be reduced if the stages lack KV capacity. None forbids reducing it."""
+    marks: frozenset[int] = frozenset()
+    """Ids of the special tokens that are kept in the output text."""
+    structure: OutputStructure | None = None
+    prompt_logprobs: int | None = None
+    """Number of top log-probabilities to report per prompt token, or None if the prompts are not scored."""
+
+    @property
+    def answers(self) -> int:
+        return len(self.prompts) * self.choices
+
+    @property
+    def output_format(self) -> OutputFormat:
+        return self.structure.form if self.structure else OutputFormat()
+
+    def parser(self) -> OutputParser:
+        """Return a new parser that splits one completion into reasoning, content and tool calls."""
+        return OutputParser(self.output_format, self.structure.tools if self.structure else None)
+
+
+class CompletionGroup:
+    """The completions of one request, of which `concurrency` run at a time; None runs all at once.
+
+    Leaving its `async with` block cancels unfinished ones on every stage.
+    """
+
+    def __init__(
+        self, client: Client, admission: Admission, question: GenerationRequest, concurrency: int | None = None
+    ) -> None:
+        self._client = client
+        self._admission = admission
+        self._request = question
+        self._concurrency = concurrency or question.answers
+        self._events: asyncio.Queue[CompletionEvent | Exception] = asyncio.Queue(MAX_QUEUED_EVENTS)
+        self._tasks: list[asyncio.Task[None]] = []
+        self._is_cancelled = False
+        self._prefilled = [asyncio.Event() for _ in question.prompts]
+        self._scores: dict[int, PromptScores] = {}
+        """The scores of each prompt, by its index."""
+        self._running: set[int] = set()
+        self._has_output: set[int] = set()
+        self._one_finished = asyncio.Event()
+        self._reported_at: float | None = None
+
+    async def __aenter__(self) -> "CompletionGroup":
+        indices = iter(range(self._request.answers))
+        self._tasks = [asyncio.create_task(self._work(indices)) for _ in range(self._concurrency)]
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._cancel()
+        await asyncio.wait(self._tasks)
+
+    async def events(self) -> AsyncGenerator[CompletionEvent, None]:
+        """Yield events until all completions have finished. Raises the error of the first one that fails."""
+        unfinished = self._request.answers
+        while unfinished:
+            event = await self._next_event()
+            if isinstance(event, Exception):
+                raise event
+            unfinished -= isinstance(event, Finished)
+            yield event
+
+    def interrupt(self, error: DsdError) -> None:
+        """Cancel all completions, discard pending events, and make `events` raise `error`."""
+        self._cancel()
+        while not self._events.empty():
+            self._events.get_nowait()
+        self._events.put_nowait(error)
+
+    def _cancel(self) -> None:
+        """Cancel the tasks at most once, because a second cancellation would interrupt the closing of their sessions.
+
+        A task's own cancellation state cannot replace the flag: a timeout that has just expired inside the task also sets it,
+        and the task then continues.
+        """
+        if not self._is_cancelled:
+            self._is_cancelled = True
+            for task in self._tasks:
+                task.cancel()
+
+    async def _next_event(self) -> CompletionEvent | Exception:
+        try:
+            async with asyncio.timeout(KEEP_ALIVE_SECONDS):
+                return await self._events.get()
+        except TimeoutError:
+            return IdleEvent()
+
+    def _report_prefill(self, done: int, total: int) -> None:
+        now, before = asyncio.get_running_loop().time(), self._reported_at
+        if (before is None or now - before >= PROGRESS_SECONDS) and not self._events.full():
+            self._reported_at = now
+            self._events.put_nowait(Started() if before is None else Prefilling(done, total))
+
+    async def _work(self, indices: Iterator[int]) -> None:
+        """Run one completion after another, taking them from an iterator that all workers share."""
+        try:
+            for index in indices:
+                prompt, choice = divmod(index, self._request.choices)
+                is_scored = self._request.prompt_logprobs is not None
+                if choice > 0 and (is_scored or len(self._request.prompts[prompt]) >= MIN_SHARED_PREFILL):
+                    await self._prefilled[prompt].wait()  # If the first choice fails instead, the whole request ends.
+                await self._events.put(await self._complete_in_turn(index))
+        except Exception as error:  # Unexpected errors must reach the reader too, or it would wait forever.
+            await self._events.put(error)
+
+    async def _complete_in_turn(self, index: int) -> Finished:
+        """Run a completion. If the stages are full while others of this request run, retry once one of those has finished."""
+        while True:
+            one_finished = self._one_finished
+            async with self._admission.turn():
+                self._running.add(index)
+                try:
+                    finished = await self._complete(index)
+                    break
+                except OutOfCapacity as full:
+                    is_alone = self._running == {index} and not one_finished.is_set()
+                    if is_alone or full.retry_after is None or index in self._has_output:
+                        raise
+                finally:
+                    self._running.remove(index)
+            await one_finished.wait()
+        self._one_finished.set()
+        self._one_finished = asyncio.Event()
+        return finished
+
+    async def _complete(self, index: int) -> Finished:
+        request, prompt = self._request, index // self._request.choices
+        if request.prompt_logprobs is None:
+            return await self._generate(index)
+        if prompt not in self._scores:
+            self._scores[prompt] = await self._client.score(
+                request.prompts[prompt],
+                logprobs=request.prompt_logprobs,
+                caller=request.options.get("caller", ""),
+                on_prefill=self._report_prefill,
+            )
+        scores = self._scores[prompt]
+        if request.max_new_tokens == 0:
+            await self._emit(index, Chunk((), scores.route))
+            return Finished(index, scores.as_result(), scores.route, scores)
+        finished = await self._generate(index)
+        # Generation finds the prompt in the prefix cache only because scoring has just put it there.
+        stats = replace(finished.result.stats, cached_tokens=scores.cached_tokens)
+        return replace(finished, result=replace(finished.result, stats=stats), scores=scores)
+
+    async def _generate(self, index: int) -> Finished:
+        """Generate one completion, lowering its token limit if the stages could never provide enough KV capacity."""
+        limit = self._request.max_new_tokens
+        enough = self._request.enough_tokens or limit
+        prompt_tokens = max(map(len, self._request.prompts))
+        if limit > enough and prompt_tokens + limit >= self._client.target.shape.max_positions:  # effectively unlimited
+            limit = max(enough, await self._client.default_max_tokens(prompt_tokens))
+        while True:
+            try:
+                return await self._generate_up_to(index, limit)
+            except OutOfCapacity as full:
+                limit = reduced_capacity(full, limit, enough)
+
+    async def _generate_up_to(self, index: int, max_new_tokens: int) -> Finished:
+        request = self._request
+        options: ConversationOptions = {**request.options, "choice_index": index % request.choices}
+        options["on_prefill"] = self._report_prefill
+        route: Sequence[str] = ()
+        async with self._client.question(
+            request.prompts[index // request.choices],
+            max_new_tokens=max_new_tokens or 1,  # A prefill always yields a token.
+            stop=request.stop,
+            marks=request.marks,
+            structure=request.structure,
+            **options,
+        ) as (chunks, answers):
+            async for chunk in chunks:
+                route = chunk.route
+                await self._emit(index, chunk if max_new_tokens else Chunk((), chunk.route))
+            return Finished(index, answers.result if max_new_tokens else _without_tokens(answers.result), route)
+
+    async def _emit(self, index: int, chunk: Chunk) -> None:
+        """Queue a chunk. A completion's first one carries the prompt's scores, and releases the prompt's other choices."""
+        prompt = index // self._request.choices
+        scores = None if index in self._has_output else self._scores.get(prompt)
+        self._has_output.add(index)
+        self._prefilled[prompt].set()
+        await self._events.put(ChunkEvent(index, chunk, scores))
+
+
+def _without_tokens(result: Result) -> Result:
+    stats = replace(result.stats, new_tokens=0, accepted=0, recovered=0, bonus=0, rejections=0, tokens_per_second=0.0)
+    return Result((), "", FinishReason.LENGTH, stats)

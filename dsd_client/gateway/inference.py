@@ -1,0 +1,88 @@
+"""The internal request that every API is translated to, before tokenization."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from dsd_client.chat.messages import Message
+from dsd_client.chat.rendering import Ending
+from dsd_client.chat.request import ToolChoice
+from dsd_core.grammar.schema import Schema
+
+MAX_BATCH = 1024
+"""Maximum number of completions per request, over all of its prompts."""
+MAX_TOOLS = 128
+"""Maximum number of tools per request. Open WebUI sends 36."""
+MAX_STOPS = 64
+"""Maximum number of stop strings per request. OpenAI allows 4; code completion plugins send 14."""
+
+
+@dataclass(frozen=True, slots=True)
+class Chat:
+    """A prompt that the model's chat template renders."""
+
+    messages: Sequence[Message]
+    tools: ToolChoice = field(default_factory=ToolChoice)
+    template_variables: Mapping[str, Any] = field(default_factory=dict)
+    ending: Ending = Ending.NEW_TURN
+    truncate: bool = False
+    """Whether to drop the oldest turns if the prompt does not fit the context."""
+
+
+@dataclass(frozen=True, slots=True)
+class RawPrompts:
+    """A batch of prompts, each text or token ids, that are completed as they are."""
+
+    prompts: Sequence[str | Sequence[int]]
+
+
+@dataclass(frozen=True, slots=True)
+class Infill:
+    """A batch of fill-in-the-middle prompts: each completion goes between one of `prefixes` and `suffix`."""
+
+    prefixes: Sequence[str]
+    suffix: str
+    files: Sequence[tuple[str, str]] = ()
+    """The name and text of further files for context. The first ones are dropped if the prompt does not fit."""
+
+
+@dataclass(frozen=True, slots=True)
+class InferenceRequest:
+    """What a caller asks of the model, in terms that belong to no API."""
+
+    prompt: Chat | RawPrompts | Infill
+    model: str | None = None
+    max_tokens: int | None = None
+    """Maximum number of tokens to generate: 0 only prefills, -1 sets no limit, and None uses the gateway's default."""
+    sampling: Mapping[str, Any] = field(default_factory=dict)
+    """Fields of `SamplingParams` that override the defaults. A seed of None draws a random one."""
+    stop: Sequence[str] = ()
+    schema: Schema | None = None
+    choices: int = 1
+    """Number of completions per prompt."""
+    logprobs: int | None = None
+    """Number of top log-probabilities to report per token, or None to report no log-probabilities."""
+    prompt_logprobs: bool = False
+    """Whether to report log-probabilities for the prompt's tokens too."""
+    min_indent: int = 0
+    """A raw or infill completion ends at a new line that is indented by fewer characters."""
+    line_deadline_seconds: float | None = None
+    """A raw or infill completion ends at the first line end that comes this long after its first token."""
+    field_names: Mapping[str, str] = field(default_factory=dict)
+    """The API's names for the fields that errors name, such as `messages` or `messages.2.tool_call_id`, where they differ."""
+
+    def field_name(self, param: str | None) -> str | None:
+        """Translate the `param` of an InvalidRequest to the API's name for that field, or for the one around it."""
+        if param is None:
+            return None
+        return self.field_names.get(param) or self.field_names.get(param.partition(".")[0], param)
+
+
+def reasoning_variables(enabled: bool | None, effort: str | None) -> dict[str, Any]:
+    """Return reasoning settings under the names that chat templates use. None leaves a setting to the template."""
+    variables: dict[str, Any] = {"reasoning_effort": effort} if effort else {}
+    if enabled is not None:
+        variables |= {"enable_thinking": enabled, "thinking": enabled}
+    if enabled is False:
+        variables |= {"thinking_budget": 0, "reasoning": False}  # Seed-OSS, Cohere
+    return variables

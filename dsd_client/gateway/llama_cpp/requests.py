@@ -1,0 +1,57 @@
+"""The request bodies of /completion and /infill, and their translation to the internal request."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Annotated, Any, ClassVar
+
+from pydantic import Field, StrictBool
+
+from dsd_client.chat.messages import Body, Text
+from dsd_client.gateway.inference import InferenceRequest, Infill, RawPrompts
+from dsd_client.gateway.openai.fields import GenerationFields, TokenIds, TokenLimitOrZero
+
+MAX_FILES = 1024
+"""Maximum number of entries in `input_extra`."""
+
+
+class NativeFields(GenerationFields):
+    """The fields that /completion and /infill share."""
+
+    n_predict: TokenLimitOrZero | None = Field(None, description="Maximum number of tokens to generate; -1 for no limit.")
+    stream: StrictBool | None = None
+    n_indent: int | None = Field(None, ge=0, description="Stop at a new line with less indentation, in characters.")
+    t_max_predict_ms: float | None = Field(None, description="Stop at the first line end this long after the first token.")
+    response_fields: Annotated[list[Text], Field(max_length=64)] | None = Field(
+        None, description="Return only these fields; `timings/prompt_n` names a nested one."
+    )
+
+    unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {}
+
+    def _native(self, prompt: RawPrompts | Infill, field_names: Mapping[str, str]) -> InferenceRequest:
+        seconds = self.t_max_predict_ms / 1000 if self.t_max_predict_ms and self.t_max_predict_ms > 0 else None
+        return replace(self._inference(prompt, field_names), min_indent=self.n_indent or 0, line_deadline_seconds=seconds)
+
+
+class NativeCompletionRequest(NativeFields):
+    prompt: Text | TokenIds
+
+    def as_inference(self) -> InferenceRequest:
+        return self._native(RawPrompts([self.prompt]), {})
+
+
+class ContextFile(Body):
+    filename: Text = ""
+    text: Text
+
+
+class InfillRequest(NativeFields):
+    input_prefix: Text
+    input_suffix: Text
+    prompt: Text | None = Field(None, description="Text that is appended to input_prefix.")
+    input_extra: Annotated[list[ContextFile], Field(max_length=MAX_FILES)] | None = None
+    samplers: list[Text] | None = Field(None, description="Has no effect. Editor plugins always send it.")
+
+    def as_inference(self) -> InferenceRequest:
+        files = [(file.filename, file.text) for file in self.input_extra or ()]
+        prompt = Infill([self.input_prefix + (self.prompt or "")], self.input_suffix, files)
+        return self._native(prompt, {"prompt": "input_prefix", "suffix": "input_suffix"})

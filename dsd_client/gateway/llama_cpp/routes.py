@@ -1,0 +1,29 @@
+"""The routes /completion and /infill."""
+
+from typing import Any
+
+from fastapi import APIRouter, Request, Response
+
+from dsd_client.gateway.endpoint import STREAM, caller_of, generate
+from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.llama_cpp.requests import InfillRequest, NativeCompletionRequest
+from dsd_client.gateway.llama_cpp.writer import NativeWriter
+
+
+def llama_cpp_routes(gateway: Gateway) -> APIRouter:
+    routes = APIRouter()
+
+    async def complete(body: NativeCompletionRequest | InfillRequest, request: Request) -> Response:
+        generation = await gateway.prepare(body.as_inference(), caller_of(request))
+        return await generate(gateway, request, generation, NativeWriter(body, gateway.model), is_stream=body.stream)
+
+    @routes.post("/completion", response_model=dict[str, Any], responses=STREAM)
+    async def completion(body: NativeCompletionRequest, request: Request) -> Response:
+        return await complete(body, request)
+
+    @routes.post("/infill", response_model=dict[str, Any], responses=STREAM)
+    async def infill(body: InfillRequest, request: Request) -> Response:
+        """Generate the text between a prefix and a suffix, if the model has fill-in-the-middle tokens."""
+        return await complete(body, request)
+
+    return routes

@@ -1,0 +1,118 @@
+"""The routes /tokenize, /detokenize and /tokenizer_info. They take the fields of both llama.cpp and vLLM."""
+
+import asyncio
+from typing import Annotated, Any
+
+from fastapi import APIRouter, Response
+from fastapi.responses import JSONResponse
+from pydantic import Field, StrictBool
+from typing_extensions import TypedDict
+
+from dsd_client.chat.control_tokens import ControlTokens
+from dsd_client.chat.messages import Body, FunctionTool, InvalidRequest, Message, Text
+from dsd_client.chat.request import ToolChoice
+from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.inference import MAX_TOOLS, InferenceRequest
+from dsd_client.gateway.openai.fields import TemplateFields
+from dsd_client.gateway.openai.log_probabilities import text_of
+from dsd_client.target_model import TargetModel
+
+
+class TokenizeRequest(TemplateFields):
+    """One of `content`, `prompt` and `messages` is required."""
+
+    model: Text | None = None
+    content: Text | None = Field(None, description="llama.cpp's field. No BOS is added by default.")
+    prompt: Text | None = Field(None, description="vLLM's field. A BOS is added by default, if the tokenizer has one.")
+    messages: Annotated[list[Message], Field(min_length=1)] | None = None
+    tools: Annotated[list[FunctionTool], Field(max_length=MAX_TOOLS)] | None = None
+    add_special: StrictBool | None = None
+    add_special_tokens: StrictBool | None = None
+    parse_special: StrictBool = Field(True, description="With false, the spelling of a control token is ordinary text.")
+    with_pieces: StrictBool | None = Field(None, description="Return each token as an object with its id and text.")
+    return_token_strs: StrictBool | None = None
+
+    def as_inference(self) -> InferenceRequest:
+        return InferenceRequest(self._chat(self.messages or (), ToolChoice.of(self.tools or (), "none")), self.model)
+
+    def encode(self, target: TargetModel) -> list[int]:
+        """Tokenize `content` or `prompt`."""
+        text = self.content or self.prompt or ""
+        wishes = (self.add_special, self.add_special_tokens, self.prompt is not None)
+        adds_special = next(wish for wish in wishes if wish is not None)
+        if self.parse_special:
+            return target.encode(text, add_special_tokens=adds_special)
+        control = ControlTokens.of(target.tokenizer)
+        return control.encode(control.quote(text), target, add_special_tokens=adds_special)
+
+
+class DetokenizeRequest(Body):
+    model: Text | None = None
+    tokens: list[Annotated[int, Field(ge=0)]]
+
+
+class Piece(TypedDict):
+    id: int
+    piece: str
+
+
+class Tokenized(TypedDict):
+    tokens: list[int] | list[Piece]
+    count: int
+    max_model_len: int
+    token_strs: list[str] | None
+
+
+class Detokenized(TypedDict):
+    """The text, under llama.cpp's name and under vLLM's."""
+
+    content: str
+    prompt: str
+
+
+class TokenizerInfo(TypedDict):
+    bos_token: str | None
+    eos_token: str | None
+    pad_token: str | None
+    chat_template: Any
+
+
+def tokenization_routes(gateway: Gateway) -> APIRouter:
+    routes = APIRouter()
+    target = gateway.client.target
+
+    @routes.post("/tokenize", response_model=Tokenized)
+    async def tokenize(body: TokenizeRequest) -> Response:
+        gateway.require_model(body.model)
+        if sum(given is not None for given in (body.content, body.prompt, body.messages)) != 1:
+            raise InvalidRequest("send exactly one of content, prompt and messages", "content")
+        ids = await (gateway.tokenize(body.as_inference()) if body.messages else asyncio.to_thread(body.encode, target))
+        return await asyncio.to_thread(lambda: JSONResponse(_tokenized(body, list(ids), target)))
+
+    @routes.post("/detokenize")
+    async def detokenize(body: DetokenizeRequest) -> Detokenized:
+        gateway.require_model(body.model)
+        if max(body.tokens, default=0) >= target.shape.vocab_size:
+            raise InvalidRequest(f"tokens has ids outside the vocabulary of {target.shape.vocab_size}", "tokens")
+        text = await asyncio.to_thread(target.tokenizer.decode, body.tokens, skip_special_tokens=False)
+        return {"content": text, "prompt": text}
+
+    @routes.get("/tokenizer_info")
+    async def tokenizer_info() -> TokenizerInfo:
+        """Return the special tokens and the chat template, with which lm-eval needs no tokenizer of its own."""
+        bos, eos, pad = (getattr(target.tokenizer, f"{name}_token_id", None) for name in ("bos", "eos", "pad"))
+        bos, eos, pad = (None if token is None else text_of(target.tokenizer, token) for token in (bos, eos, pad))
+        return {"bos_token": bos, "eos_token": eos, "pad_token": pad, "chat_template": target.tokenizer.chat_template}
+
+    return routes
+
+
+def _tokenized(body: TokenizeRequest, ids: list[int], target: TargetModel) -> Tokenized:
+    texts = [text_of(target.tokenizer, token) for token in ids] if body.with_pieces or body.return_token_strs else []
+    pieces = [Piece(id=token, piece=text) for token, text in zip(ids, texts, strict=False)]
+    return {
+        "tokens": pieces if body.with_pieces else ids,
+        "count": len(ids),
+        "max_model_len": target.shape.max_positions,
+        "token_strs": texts if body.return_token_strs else None,
+    }

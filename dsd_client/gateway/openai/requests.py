@@ -1,0 +1,126 @@
+"""The request bodies of /v1/chat/completions and /v1/completions, and their translation to the internal request."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Annotated, Any, ClassVar, Literal
+
+from pydantic import Field, StrictBool
+
+from dsd_client.chat.messages import Body, FunctionTool, InvalidRequest, Message, Text, ToolName
+from dsd_client.chat.request import ToolChoice
+from dsd_client.gateway.inference import MAX_BATCH, MAX_TOOLS, InferenceRequest, Infill, RawPrompts
+from dsd_client.gateway.openai.fields import GenerationFields, ResponseFormat, TemplateFields, TokenIds, TokenLimitOrZero
+from dsd_core.decoding.frames import MAX_TOP_COUNT
+from dsd_core.grammar.schema import Schema
+
+MAX_CHOICES = 128
+"""Maximum number of completions per prompt, as in OpenAI's API."""
+
+
+class StreamOptions(Body):
+    include_usage: StrictBool | None = None
+
+
+class TelemetryOptions(Body):
+    """The `dsd` field of a request, an extension to OpenAI's API."""
+
+    tokens: StrictBool = False
+    """Whether to report the origin of each token, such as an accepted draft."""
+
+
+class Asked(GenerationFields):
+    """The request fields shared by /v1/chat/completions and /v1/completions."""
+
+    n: int | None = Field(None, ge=1, le=MAX_CHOICES)
+    response_format: ResponseFormat | None = None
+    stream: StrictBool | None = None
+    stream_options: StreamOptions | None = None
+    dsd: TelemetryOptions = Field(default_factory=TelemetryOptions, description="Extension. Selects extra telemetry.")
+
+    def _schemas(self) -> dict[str, Schema]:
+        wanted = self.response_format.wanted if self.response_format else None
+        return ({} if wanted is None else {"response_format": wanted}) | super()._schemas()
+
+    @property
+    def include_usage(self) -> bool:
+        return bool(self.stream_options and self.stream_options.include_usage)
+
+
+class NamedFunction(Body):
+    name: ToolName
+
+
+class NamedTool(Body):
+    type: Literal["function"]
+    function: NamedFunction
+
+
+class AllowedTools(Body):
+    mode: Literal["auto", "required"]
+    tools: Annotated[list[NamedTool], Field(max_length=MAX_TOOLS)]
+
+
+class AllowedToolChoice(Body):
+    """A `tool_choice` that restricts calls to a subset of the tools. The prompt still lists all of them."""
+
+    type: Literal["allowed_tools"]
+    allowed_tools: AllowedTools
+
+
+class ChatRequest(Asked, TemplateFields):
+    messages: list[Message] = Field(min_length=1)
+    logprobs: StrictBool | None = None
+    top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
+    tools: Annotated[list[FunctionTool], Field(max_length=MAX_TOOLS)] | None = None
+    tool_choice: Literal["none", "auto", "required"] | NamedTool | AllowedToolChoice | None = None
+    parallel_tool_calls: StrictBool | None = None
+
+    @property
+    def best_tokens(self) -> int | None:
+        """Number of top log-probabilities to report per token, or None if log-probabilities were not requested."""
+        return (self.top_logprobs or 0) if self.logprobs else None
+
+    @property
+    def chosen_tools(self) -> ToolChoice:
+        tools, parallel = self.tools or [], self.parallel_tool_calls
+        match self.tool_choice:
+            case NamedTool() as named:
+                return ToolChoice.of(tools, named.function.name, parallel)
+            case AllowedToolChoice(allowed_tools=allowed):
+                return ToolChoice.of(tools, allowed.mode, parallel).only([tool.function.name for tool in allowed.tools])
+            case choice:
+                return ToolChoice.of(tools, choice, parallel)
+
+    def as_inference(self) -> InferenceRequest:
+        """Return the internal request. Raises InvalidRequest for contradictory fields."""
+        if self.top_logprobs and not self.logprobs:
+            raise InvalidRequest("top_logprobs needs logprobs to be true", "top_logprobs")
+        request = self._inference(self._chat(self.messages, self.chosen_tools), {})
+        return replace(request, choices=self.n or 1, logprobs=self.best_tokens)
+
+
+class CompletionRequest(Asked):
+    prompt: Text | Annotated[list[Text], Field(min_length=1, max_length=MAX_BATCH)] | TokenIds | Annotated[
+        list[TokenIds], Field(min_length=1, max_length=MAX_BATCH)
+    ]
+    suffix: Text | None = Field(None, description="The text after the completion, for models with fill-in-the-middle tokens.")
+    max_tokens: TokenLimitOrZero | None = Field(None, description="Maximum number of tokens to generate; -1 for no limit.")
+    logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
+    echo: StrictBool | None = Field(None, description="Prepend the prompt to each completion, with its logprobs if asked for.")
+
+    unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {"add_special_tokens": (True,)}
+
+    @property
+    def prompts(self) -> list[str | list[int]]:
+        """The request's prompts as a list, each either text or token ids."""
+        prompt: Any = self.prompt
+        return [prompt] if isinstance(prompt, str) or isinstance(prompt[0], int) else prompt
+
+    def as_inference(self) -> InferenceRequest:
+        """Return the internal request. Raises InvalidRequest for contradictory fields."""
+        texts = [prompt for prompt in self.prompts if isinstance(prompt, str)]
+        if self.suffix and (self.echo or not texts):
+            raise InvalidRequest("suffix needs a text prompt, and no echo; leave out one of them", "suffix")
+        request = self._inference(Infill(texts, self.suffix) if self.suffix else RawPrompts(self.prompts), {})
+        is_scored = bool(self.echo) and self.logprobs is not None
+        return replace(request, choices=self.n or 1, logprobs=self.logprobs, prompt_logprobs=is_scored)

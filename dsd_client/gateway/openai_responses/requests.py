@@ -1,0 +1,107 @@
+"""The request body of /v1/responses, and its translation to the internal request."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Annotated, Any, ClassVar, Literal
+
+from pydantic import Field, StrictBool, ValidationError, model_validator
+
+from dsd_client.chat.messages import Body, InvalidRequest, Message, Text
+from dsd_client.gateway.inference import MAX_TOOLS, InferenceRequest
+from dsd_client.gateway.openai.fields import GenerationFields, JsonSchema, TemplateFields, TokenLimit
+from dsd_client.gateway.openai_responses.items import InputItem, Item, MessageItem, Reference, ToolsItem, as_messages, is_result
+from dsd_client.gateway.openai_responses.tools import DeclaredTool, NamedChoice, Tool, choose_tools, declared_tools
+from dsd_core.decoding.frames import MAX_TOP_COUNT
+from dsd_core.grammar.schema import ANY_OBJECT, Schema
+
+LOGPROBS = "message.output_text.logprobs"
+
+
+class TextFormat(JsonSchema):
+    type: Literal["text", "json_object", "json_schema"]
+
+    @model_validator(mode="after")
+    def _require_a_schema(self) -> "TextFormat":
+        if self.type == "json_schema" and self.definition is None:
+            raise ValueError("a format of type json_schema needs a schema")
+        return self
+
+
+class TextOptions(Body):
+    format: TextFormat | None = None
+
+
+class ResponseRequest(GenerationFields, TemplateFields):
+    input: Text | list[InputItem] = Field(default_factory=list)
+    instructions: Text | None = None
+    previous_response_id: Text | None = Field(None, description="Response to continue; `input` holds only the new items.")
+    store: StrictBool | None = Field(None, description="Whether to store the response for an hour. Defaults to true.")
+    tools: Annotated[list[Tool], Field(max_length=MAX_TOOLS)] | None = None
+    tool_choice: Literal["none", "auto", "required"] | NamedChoice | None = None
+    parallel_tool_calls: StrictBool | None = None
+    text: TextOptions | None = None
+    max_output_tokens: TokenLimit | None = Field(None, description="Maximum number of tokens to generate; -1 for no limit.")
+    metadata: dict[Text, Text] | None = None
+    include: list[Text] | None = Field(None, description=f"{LOGPROBS} adds log-probabilities; other values are ignored.")
+    top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
+    stream: StrictBool | None = None
+
+    unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {
+        **GenerationFields.unsupported,
+        "background": (False,),
+        "conversation": (),
+        "prompt": (),
+    }
+
+    def _schemas(self) -> dict[str, Schema]:
+        form = self.text.format if self.text else None
+        if form is None or form.type == "text":
+            return super()._schemas()
+        return {"text.format": ANY_OBJECT if form.definition is None else form.definition} | super()._schemas()
+
+    def _token_limits(self) -> tuple[int | None, ...]:
+        return self.max_output_tokens or self.max_completion_tokens or self.max_tokens, self.n_predict
+
+    @property
+    def best_tokens(self) -> int | None:
+        """Number of top log-probabilities to report per token, or None if log-probabilities were not requested."""
+        return self.top_logprobs or 0 if self.top_logprobs or LOGPROBS in (self.include or ()) else None
+
+    @property
+    def items(self) -> Sequence[Item | Reference]:
+        return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else self.input
+
+    def callable_tools(self, items: Sequence[Item] = ()) -> list[DeclaredTool]:
+        """Return the request's tools, followed by any others that the conversation `items` added."""
+        declared = list(declared_tools(self.tools or ()))
+        added = declared_tools([tool for item in items if isinstance(item, ToolsItem) for tool in item.tools])
+        names = {tool.function.name for tool in declared}
+        return declared + list({tool.function.name: tool for tool in added if tool.function.name not in names}.values())
+
+    def messages(self, items: Sequence[Item]) -> list[Message]:
+        """Return the chat for `instructions` and the whole conversation `items`. Raises InvalidRequest if it is empty."""
+        messages = as_messages(items)
+        if not messages:
+            raise InvalidRequest("there is nothing to answer; send some input", "input")
+        if self.instructions:
+            # Many templates take a single system message.
+            has_system = messages[0]["role"] in ("system", "developer")
+            system_text = f"\n\n{messages.pop(0)['content']}" if has_system else ""
+            messages.insert(0, {"role": "developer", "content": f"{self.instructions}{system_text}"})
+        try:
+            return [Message.model_validate(message) for message in messages]
+        except ValidationError:  # Only the free-form output of a hosted tool has not been validated yet.
+            raise InvalidRequest("a hosted tool's output is not valid Unicode; leave it out", "input") from None
+
+    def as_inference(self, items: Sequence[Item]) -> InferenceRequest:
+        """Return the internal request for the conversation `items`, which ends with `input`. Raises InvalidRequest."""
+        messages = self.messages(items)
+        tools = choose_tools(self.callable_tools(items), self.tool_choice, self.parallel_tool_calls)
+        results = [place for place, item in enumerate(items, len(self.items) - len(items)) if is_result(item)]
+        tool_messages = [index for index, message in enumerate(messages) if message.role == "tool"]
+        names = {
+            f"messages.{index}.tool_call_id": f"input.{place}.call_id"
+            for index, place in zip(tool_messages, results, strict=True)
+        }
+        request = self._inference(self._chat(messages, tools), {"messages": "input", **names})
+        return replace(request, logprobs=self.best_tokens)

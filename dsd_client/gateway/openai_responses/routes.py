@@ -1,0 +1,66 @@
+"""The routes under /v1/responses."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from fastapi import APIRouter, Request, Response
+from fastapi.responses import JSONResponse
+
+from dsd_client.gateway.endpoint import STREAM, caller_of, generate
+from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.generation import GenerationRequest
+from dsd_client.gateway.openai.log_probabilities import LogProbabilities
+from dsd_client.gateway.openai_responses.items import Item, read_items
+from dsd_client.gateway.openai_responses.requests import ResponseRequest
+from dsd_client.gateway.openai_responses.schemas import ForgottenResponse, InputTokens, ResponseBody
+from dsd_client.gateway.openai_responses.writer import OutputItemsWriter
+
+
+def responses_routes(gateway: Gateway) -> APIRouter:
+    routes = APIRouter()
+
+    @routes.post("/v1/responses", response_model=ResponseBody, responses=STREAM)
+    async def responses(body: ResponseRequest, request: Request) -> Response:
+        generation, writer = await translate_response(gateway, body, caller_of(request))
+        return await generate(gateway, request, generation, writer, is_stream=body.stream)
+
+    @routes.post("/v1/responses/input_tokens")
+    async def input_tokens(body: ResponseRequest, request: Request) -> InputTokens:
+        """Count the tokens of the prompt that /v1/responses would build."""
+        prompt = await gateway.tokenize(body.as_inference(_conversation(gateway, body, caller_of(request))))
+        return {"object": "response.input_tokens", "input_tokens": len(prompt)}
+
+    @routes.get("/v1/responses/{response_id}", response_model=ResponseBody)
+    async def one_response(response_id: str, request: Request) -> Response:
+        return JSONResponse(gateway.remembered.find(caller_of(request), response_id).body)
+
+    @routes.delete("/v1/responses/{response_id}")
+    async def forget_response(response_id: str, request: Request) -> ForgottenResponse:
+        gateway.remembered.drop(caller_of(request), response_id)
+        return {"id": response_id, "object": "response", "deleted": True}
+
+    return routes
+
+
+async def translate_response(
+    gateway: Gateway, body: ResponseRequest, caller: str = ""
+) -> tuple[GenerationRequest, OutputItemsWriter]:
+    """Return a response's tokenised request and its writer. Raises DsdError if the request is invalid."""
+    items = _conversation(gateway, body, caller)
+    generation = await gateway.prepare(body.as_inference(items), caller)
+
+    def store(response: dict[str, Any]) -> None:
+        if body.store is not False:
+            gateway.remembered.put(caller, response, [*items, *read_items(response["output"])])
+
+    best = body.best_tokens
+    logprobs = None if best is None else LogProbabilities(gateway.client.target.tokenizer, best)
+    return generation, OutputItemsWriter(body, gateway.model, generation.parser(), store, logprobs, body.callable_tools(items))
+
+
+def _conversation(gateway: Gateway, body: ResponseRequest, caller: str) -> list[Item]:
+    """Return the items of the previous response, then the request's with references resolved. Raises NotRemembered."""
+    before: Sequence[Item] = ()
+    if body.previous_response_id:
+        before = gateway.remembered.find(caller, body.previous_response_id, "previous_response_id").items
+    return [*before, *gateway.remembered.resolved(caller, body.items)]

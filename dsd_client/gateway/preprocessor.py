@@ -1,0 +1,166 @@
+"""Turns an InferenceRequest into a GenerationRequest: renders and tokenises the prompts, and applies defaults and limits."""
+
+import asyncio
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+from dsd_client.chat.messages import InvalidRequest
+from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
+from dsd_client.client import MAX_NEW_TOKENS, Client, ConversationOptions, SamplingParams
+from dsd_client.gateway.config import GatewayConfig
+from dsd_client.gateway.fim import detect_fim_tokens
+from dsd_client.gateway.generation import GenerationRequest
+from dsd_client.gateway.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
+from dsd_client.gateway.line_stops import LineStops
+from dsd_core.errors import PromptTooLong, UsageError
+
+TRUNCATION_DIVISOR = 8
+"""Prompt truncation reserves at most the context length divided by this number for the completion."""
+MAX_BATCH_SCORED_TOKENS = 1 << 18
+"""Maximum number of prompt tokens with log-probabilities in one response, which is held in RAM."""
+
+
+class Preprocessor:
+    """Prepares requests for one model. Tokenization runs in worker threads, because a long text would block the event loop."""
+
+    def __init__(self, client: Client, config: GatewayConfig) -> None:
+        self._client = client
+        self._config = config
+        self._context = client.target.shape.max_positions
+
+    async def prepare(self, request: InferenceRequest, caller: str) -> GenerationRequest:
+        """Validate and tokenise a request. Raises InvalidRequest, which names the field at fault, or PromptTooLong."""
+        with _in_api_terms(request):
+            match request.prompt:
+                case Chat() as chat:
+                    return await self._chat(request, chat, caller)
+                case RawPrompts() as raw:
+                    return await self._raw(request, raw, caller)
+                case Infill() as infill:
+                    return await self._infill(request, infill, caller)
+
+    async def tokenize(self, request: InferenceRequest) -> Sequence[int]:
+        """Return the token ids of a chat's prompt without compiling its grammar. Raises InvalidRequest."""
+        chat = request.prompt
+        assert isinstance(chat, Chat)
+        with _in_api_terms(request):
+            rendered = await self._render(replace(request, schema=None), replace(chat, tools=ToolChoice(told=chat.tools.told)))
+        return rendered.prompt
+
+    async def _chat(self, request: InferenceRequest, chat: Chat, caller: str) -> GenerationRequest:
+        if request.max_tokens is None:
+            request = replace(request, max_tokens=self._config.max_new_tokens or -1)
+        rendered = await self._render(request, chat)
+        generation = self._generation(request, [rendered.prompt], caller)
+        generation.options["grammar"] = rendered.grammar
+        return replace(generation, stop=(*generation.stop, *rendered.stop), marks=rendered.marks, structure=rendered.structure)
+
+    async def _render(self, request: InferenceRequest, chat: Chat) -> PreparedChat:
+        return await prepare_chat(
+            self._client,
+            chat.messages,
+            chat.tools,
+            request.schema,
+            chat.template_variables,
+            ending=chat.ending,
+            truncate_to=self._truncated_length(request) if chat.truncate else None,
+        )
+
+    async def _raw(self, request: InferenceRequest, raw: RawPrompts, caller: str) -> GenerationRequest:
+        _require_batch_size(len(raw.prompts), request.choices)
+        with _blaming("prompt"):
+            prompts = await asyncio.to_thread(lambda: [self._client.target.tokens(prompt) for prompt in raw.prompts])
+        if request.prompt_logprobs and (tokens := sum(map(len, prompts)) * request.choices) > MAX_BATCH_SCORED_TOKENS:
+            message = f"prompt has {tokens} tokens to score, but the limit is {MAX_BATCH_SCORED_TOKENS}; send a smaller batch"
+            raise InvalidRequest(message, "prompt")
+        return await self._with_constraints(request, self._generation(request, prompts, caller))
+
+    async def _infill(self, request: InferenceRequest, infill: Infill, caller: str) -> GenerationRequest:
+        _require_batch_size(len(infill.prefixes), request.choices)
+        target, length = self._client.target, self._truncated_length(request)
+        fim = await asyncio.to_thread(detect_fim_tokens, target.tokenizer)
+        if fim is None:
+            raise InvalidRequest("this model has no fill-in-the-middle tokens; serve a code model, or send no suffix", "suffix")
+        with _blaming("prompt"):
+            prompts = await asyncio.to_thread(
+                lambda: [fim.prompt(target, prefix, infill.suffix, infill.files, length) for prefix in infill.prefixes]
+            )
+        generation = await self._with_constraints(request, self._generation(request, prompts, caller))
+        return replace(generation, stop=(*generation.stop, *fim.stop), marks=frozenset(fim.ids.values()) - target.end_tokens)
+
+    async def _with_constraints(self, request: InferenceRequest, generation: GenerationRequest) -> GenerationRequest:
+        """Add the request's schema, validated before any KV capacity is reserved, or else its line limits."""
+        if request.schema is None:
+            has_limits = request.min_indent or request.line_deadline_seconds is not None
+            stops = LineStops(min_indent=request.min_indent, deadline_seconds=request.line_deadline_seconds)
+            return replace(generation, structure=stops) if has_limits else generation
+        with _blaming("response_format"):
+            await self._client.compile_constraint(schema=request.schema)
+        return replace(generation, options={**generation.options, "schema": request.schema})
+
+    def _generation(self, request: InferenceRequest, prompts: Sequence[Sequence[int]], caller: str) -> GenerationRequest:
+        options = ConversationOptions(**self._config.options)
+        options["caller"] = caller
+        options["sampling"] = self._sampling(request)
+        # Reporting the sampled token's log-probability needs at least one top candidate.
+        options["logprobs"] = 0 if request.logprobs is None else max(1, request.logprobs)
+        longest = max(map(len, prompts))
+        remaining = self._context - longest
+        if remaining < (0 if request.prompt_logprobs and request.max_tokens == 0 else 1):
+            # Clients that truncate the prompt or fall back to another model match on the start of this message.
+            raise PromptTooLong(
+                f"this model's maximum context length is {self._context} tokens, but the prompt has {longest}; cut it"
+            )
+        default_limit = min(self._config.max_new_tokens or MAX_NEW_TOKENS, remaining)
+        limit = default_limit if request.max_tokens is None else request.max_tokens
+        max_tokens = remaining if limit < 0 else min(limit, remaining)
+        return GenerationRequest(
+            prompts=prompts,
+            choices=request.choices,
+            max_new_tokens=max_tokens,
+            enough_tokens=min(default_limit, max_tokens),
+            stop=(*self._config.stop, *request.stop),
+            options=options,
+            prompt_logprobs=request.logprobs if request.prompt_logprobs else None,
+        )
+
+    def _sampling(self, request: InferenceRequest) -> SamplingParams:
+        """Merge the sampling parameters: the request overrides the gateway, which overrides the model.
+
+        A missing seed is drawn here, so that all choices share it.
+        """
+        overrides = {**self._config.sampling, **request.sampling}
+        if overrides.get("top_p") == 0:
+            overrides |= {"top_p": 1.0, "top_k": 1}  # greedy
+        params = replace(self._client.target.sampling, **overrides)
+        return replace(params, seed=secrets.randbits(64)) if params.seed is None else params
+
+    def _truncated_length(self, request: InferenceRequest) -> int:
+        """Return the number of tokens to which a prompt is cut if the request allows that."""
+        limit = request.max_tokens if request.max_tokens is not None and request.max_tokens >= 0 else self._context
+        return self._context - min(max(1, limit), self._context // TRUNCATION_DIVISOR)
+
+
+def _require_batch_size(prompts: int, choices: int) -> None:
+    if prompts * choices > MAX_BATCH:
+        raise InvalidRequest(f"n asks for {prompts * choices} completions, but the limit is {MAX_BATCH}; ask for fewer", "n")
+
+
+@contextmanager
+def _blaming(param: str) -> Iterator[None]:
+    """Turn a UsageError into an InvalidRequest for the field `param`."""
+    try:
+        yield
+    except UsageError as error:
+        raise InvalidRequest(str(error), param) from None
+
+
+@contextmanager
+def _in_api_terms(request: InferenceRequest) -> Iterator[None]:
+    """Make an InvalidRequest name its field as the request's API does."""
+    try:
+        yield
+    except InvalidRequest as error:
+        raise InvalidRequest(str(error), request.field_name(error.param)) from None

@@ -1,0 +1,52 @@
+"""The `dsd` object of a response: decoding statistics, the route, and the origin of each token."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from math import isfinite
+from typing import Any
+
+from dsd_client.gateway.events import Finished
+from dsd_client.results import Token
+
+Json = dict[str, Any]
+
+
+def telemetry(answers: Sequence[Finished]) -> Json:
+    """Return a response's `dsd` object: the SDK's `Stats` and the addresses of the stages that served it.
+
+    Across several completions, counts are summed and durations take the maximum.
+    """
+    stats = [finished.result.stats for finished in answers]
+    totals = {name: _aggregate(name, [getattr(one, name) for one in stats]) for name in asdict(stats[0])}
+    seconds = totals["seconds"]
+    judged = totals["accepted"] + totals["rejections"]
+    return {
+        **totals,
+        "tokens_per_second": totals["new_tokens"] / seconds if seconds > 0 else 0.0,
+        "acceptance": totals["accepted"] / judged if judged else None,
+        "route": list(dict.fromkeys(address for finished in answers for address in finished.route)),
+    }
+
+
+def origins(tokens: Sequence[Token]) -> Json:
+    """Return the id, text and origin of each token, for a response's `dsd` object."""
+    return {"tokens": [{"id": token.id, "text": token.text, "origin": token.origin.value} for token in tokens]}
+
+
+_NOT_SUMMED = {"seed", "lanes"}
+"""Statistics that are taken from a request's first completion instead of being summed."""
+_SUMS = {"drift_nats"}
+"""Floating-point statistics that are summed over a request's completions instead of taking the maximum."""
+
+
+def _aggregate(name: str, values: Sequence[Any]) -> Any:
+    if name in _NOT_SUMMED or not all(type(value) in (int, float) for value in values):
+        return _json_safe(values[0])
+    return sum(values) if name in _SUMS or all(isinstance(value, int) for value in values) else _json_safe(max(values))
+
+
+def _json_safe(value: Any) -> Any:
+    """Replace non-finite floats, which JSON cannot represent, with None. Some statistics are infinite until measured."""
+    if isinstance(value, Mapping):
+        return {name: _json_safe(each) for name, each in value.items()}
+    return None if isinstance(value, float) and not isfinite(value) else value

@@ -7,7 +7,7 @@ from dataclasses import replace
 from dsd_core.backends.llama_cpp.heads.source import find_head
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.errors import DsdError, InvalidSpan, OutOfCapacity, UsageError
+from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.model.interface import Span
 from dsd_node.membership.serving_plan import SESSION_POSITIONS, ServingPlan
 
@@ -18,20 +18,28 @@ AUTO, OFF = "auto", "off"
 
 def load_with_head(load: Callable[[ServingPlan, range], Span], plan: ServingPlan, layers: range, name: str) -> Span:
     """Load a span and, if it is the model's last, the head that --draft-head selects. Runs in a thread."""
-    ends = layers.stop == plan.all_layers.stop
-    if name not in (AUTO, OFF):
-        if ends:
-            return load(_with_head(plan, layers, name) or plan, layers)
-        log.warning("--draft-head is unused, because only the stage with the model's last layer runs a head")
-    elif name == AUTO and ends:
-        try:
-            if with_head := _with_head(plan, layers, None):
-                return load(with_head, layers)
-        except InvalidSpan:
+    is_named = name not in (AUTO, OFF)
+    if name == OFF or layers.stop != plan.all_layers.stop:
+        if is_named:
+            log.warning("--draft-head is unused, because only the stage with the model's last layer runs a head")
+        return load(plan, layers)
+    try:
+        if with_head := _with_head(plan, layers, name if is_named else None):
+            return _load_both(load, with_head, layers)
+    except DsdError as error:
+        if is_named or isinstance(error, InvalidSpan):
             raise
-        except DsdError as error:
-            log.warning("serving without the draft head: %s", error)
+        log.warning("serving without the draft head: %s", error)
     return load(plan, layers)
+
+
+def _load_both(load: Callable[[ServingPlan, range], Span], plan: ServingPlan, layers: range) -> Span:
+    """Load a span with its head. llama.cpp's errors blame the model, although the head is the likelier cause."""
+    try:
+        return load(plan, layers)
+    except (InvalidWeights, UnsupportedModel) as error:
+        cause = str(error).rpartition("; ")[0] or str(error)
+        raise type(error)(f"with the draft head, {cause}; choose another head, or pass --draft-head off") from error
 
 
 def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPlan | None:

@@ -11,7 +11,7 @@ import numpy as np
 
 from dsd_core.errors import UnsupportedModel
 from dsd_core.gguf.cuts import DRAFT_LAYERS, Cut, Cutter, Piece, position_bytes
-from dsd_core.gguf.format import decode, encode
+from dsd_core.gguf.format import damaged, decode, encode
 from dsd_core.gguf.hyperparameters import Hyperparameters
 from dsd_core.gguf.weights import Weights
 
@@ -20,6 +20,8 @@ MTP_ARCHITECTURES = ("qwen35", "qwen35moe", "qwen3next", "glm4moe", "deepseek2",
 """The architectures whose MTP layer llama.cpp can run behind a span. Each is tested with a tiny model."""
 MTP_SHAPE_KEYS = ("embedding_length", "attention.key_length", "expert_count", "expert_feed_forward_length")
 """Hyperparameters in which an MTP file must equal its model."""
+MAX_MTP_LAYERS = 16
+"""The most MTP layers that a file may declare. Only the first is used, for every draft step."""
 MAX_VOCABULARY_DIFFERENCE = 0.01
 """The fraction of tokens that may differ between a head and its model. Fine-tunes rename reserved tokens."""
 EMBEDDING, TOKENS = "token_embd.weight", "tokenizer.ggml.tokens"
@@ -75,6 +77,8 @@ def _plan_mtp(model: Hyperparameters, head: Weights, target: Weights, cutter: Cu
     base, layer = cutter.model, cutter.num_layers
     if (model.architecture, model.num_layers) != (base.architecture, layer):
         raise _mismatch(head, "model", f"{model.architecture[:100]} with {model.num_layers} layers")
+    if not 0 < (count := model.stored_layers - layer) <= MAX_MTP_LAYERS:
+        raise damaged(str(head.file), f"it has an MTP layer, and its {model.key(DRAFT_LAYERS)} is {count}")
     for key in MTP_SHAPE_KEYS:
         if model.stored.get(model.key(key)) != base.stored.get(base.key(key)):
             raise _mismatch(head, "model", f"its {key} differs")

@@ -50,7 +50,7 @@ class LlamaHead:
         session = _Session(next(self._ids))
         states = np.ones((2, len(self._order) * self._hidden_size), np.float32)
         if self._decode(session, 0, np.zeros(2, np.int32), states, drafts=True) is None:
-            raise UnsupportedModel("llama.cpp cannot run the draft head; choose another, or pass --draft-head off")
+            raise UnsupportedModel("a trial draft gave no finite logits; choose another head, or pass --draft-head off")
         self._ask("head release", closed=[session.id], idle=[])
 
     def truncate(self, memory: SessionKvCache, position: int) -> None:

@@ -1,5 +1,6 @@
 """Finds a model's draft head: the one that the user names, the model's own MTP layer, or an `mtp-` file beside it."""
 
+import os
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from pathlib import PurePosixPath
@@ -9,7 +10,7 @@ from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.process import WorkerProcess
 from dsd_core.backends.llama_cpp.source import find_files
 from dsd_core.errors import ModelNotFound
-from dsd_core.gguf.choice import matching, models_among, names_quantisation, part_names_of, quantisation
+from dsd_core.gguf.choice import choose, matching, models_among, names_quantisation, part_names_of, quantisation
 from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.draft_heads import MTP_ARCHITECTURES, HeadPlan, has_mtp_layer, plan_head
 from dsd_core.gguf.format import StoredFile
@@ -17,7 +18,9 @@ from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
 from dsd_core.hub.names import HubName, expand_short_name, strip_hub_url
 
-MTP_PREFIX = "mtp-"
+MTP_PREFIX, EAGLE3_PREFIX = "mtp-", "eagle3-"
+HEAD_QUANTISATION = "Q8_0"
+"""The quantisation of a head when there is a choice. Heads are small, so a coarser one saves little."""
 
 
 def find_head(name: str | None, model: GgufModel, cutter: Cutter) -> HeadPlan | None:
@@ -26,10 +29,7 @@ def find_head(name: str | None, model: GgufModel, cutter: Cutter) -> HeadPlan | 
     Raises ModelNotFound, InvalidWeights or UnsupportedModel.
     """
     if name is not None:
-        files, _ = find_files(str(embedded.HEAD) if name == embedded.HEAD_NAME else strip_hub_url(name))
-        if not files:
-            raise ModelNotFound(f"there is no GGUF draft head {name[:200]!r}; name a file, or OWNER/NAME:FILE on the hub")
-        head = Weights.of(files)
+        head = Weights.of(_named(str(embedded.HEAD) if name == embedded.HEAD_NAME else strip_hub_url(name)))
     elif has_mtp_layer(model.weights, cutter.num_layers):
         head = model.weights
     elif cutter.model.architecture in MTP_ARCHITECTURES and (files := _beside(model)):
@@ -42,6 +42,25 @@ def find_head(name: str | None, model: GgufModel, cutter: Cutter) -> HeadPlan | 
     return plan
 
 
+def _named(name: str) -> Sequence[StoredFile]:
+    """Open the parts of a head in a local file or directory, or on the hub. Raises ModelNotFound."""
+    hub = HubName.parse(name) if "/" in name and not os.path.exists(name.partition(":")[0]) else None
+    if hub is None or hub.repository_id.lower().endswith(".gguf"):
+        files, _ = find_files(name)
+        if not files:
+            raise ModelNotFound(f"there is no GGUF draft head {name[:200]!r}; name a file, or OWNER/NAME on the hub")
+        return files
+
+    from dsd_core.gguf.hub import HubFiles
+
+    listing = HubFiles.find(hub.repository_id, hub.revision or "main")
+    # Heads are often published beside their models, which `choose` would prefer.
+    heads = [file for file in listing.sizes if PurePosixPath(file).name.lower().startswith((MTP_PREFIX, EAGLE3_PREFIX))]
+    candidates = heads if matching(heads, hub.quantisation) else list(listing.sizes)
+    wanted = hub.quantisation or (HEAD_QUANTISATION if matching(candidates, HEAD_QUANTISATION) else "")
+    return [listing.open(part) for part in choose(candidates, wanted, hub.repository_id)]
+
+
 def mtp_file_for(model: str, files: Iterable[str]) -> str | None:
     """Choose the `mtp-` file for the file `model` among the files of a directory or repository.
 
@@ -51,7 +70,7 @@ def mtp_file_for(model: str, files: Iterable[str]) -> str | None:
     heads = [name for name in everything if PurePosixPath(name).name.lower().startswith(MTP_PREFIX) and name != model]
     named = [name for name in heads if _title(name) == MTP_PREFIX + _title(model)]
     is_alone = len({_title(name) for name in everything if name not in heads}) == 1
-    preference = {"Q8_0": 1, quantisation(model).upper(): 2}
+    preference = {HEAD_QUANTISATION: 1, quantisation(model).upper(): 2}
     return max(named or heads * is_alone, key=lambda name: preference.get(quantisation(name).upper(), 0), default=None)
 
 

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.branches import Row, SessionTree
+from dsd_core.gguf.families import PLAIN
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.interface import Output, Taps
 from dsd_core.wire.heads import TAP_DTYPE
@@ -27,8 +28,15 @@ class BatchTaps:
         self._file = file
         self._frames: dict[SessionTree, dict[int, NDArray[np.uint16]]] = {}
         """For each tapped frame, the states [rows, hidden_size] by layer, counted from the span's first."""
-        self.wanted: list[int] = []
+        self._layers: list[int] = []
         """The layers that the worker must tap, counted from the span's first."""
+
+    @property
+    def wanted(self) -> list[str]:
+        """The names of the graph tensors that the worker must tap. A layer's input is the output of the one before."""
+        exit_ = self._file.family.exit
+        layer_output = exit_ if "{last}" in exit_ else PLAIN.exit
+        return [layer_output.format(last=layer - 1) for layer in self._layers]
 
     def begin(self, owner: SessionTree, taps: Taps | None, inputs: NDArray[Any]) -> None:
         """Add a frame. In a later span, its `inputs` are the tap of the first layer."""
@@ -42,13 +50,13 @@ class BatchTaps:
             states.update(zip(layers, earlier.swapaxes(0, 1), strict=False))
         if 0 in states:
             states[0] = to_bfloat16(inputs)
-        self.wanted = sorted({*self.wanted, *(layer for layer in layers if layer > 0)})
+        self._layers = sorted({*self._layers, *(layer for layer in layers if layer > 0)})
 
     def take(self, rows: Sequence[Row], tapped: Sequence[NDArray[np.float32]]) -> None:
         """Distribute the states [rows, hidden_size] of each wanted layer to the frames. Recomputed rows are discarded."""
         for owner, states in self._frames.items():
             places = {row.index: place for place, row in enumerate(rows) if row.branches is owner and row.index is not None}
-            for layer, values in zip(self.wanted, tapped, strict=False):  # a pass without rows has none
+            for layer, values in zip(self._layers, tapped, strict=False):  # a pass without rows has none
                 if layer in states:
                     states[layer][list(places)] = to_bfloat16(values[list(places.values())])
 
@@ -60,7 +68,7 @@ class BatchTaps:
         return replace(output, taps=HiddenStates(TAP_DTYPE, len(joined), joined.shape[1], joined.tobytes()))
 
     def clear(self) -> None:
-        self._frames, self.wanted = {}, []
+        self._frames, self._layers = {}, []
 
 
 def to_bfloat16(values: NDArray[np.float32]) -> NDArray[np.uint16]:

@@ -1,0 +1,86 @@
+"""Failovers, faulty stages and `bench` with draft heads, besides `tests/gguf_swarm/test_heads.py` on more heads."""
+
+import json
+
+import pytest
+
+from dsd_client import Client
+from dsd_client.commands.bench import Bench, bench
+from dsd_client.commands.options import GenerationOptions
+from dsd_core.errors import DsdError
+from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage import session as stage_session
+from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, SPANS, TEXT, headed_model
+from tests.gguf_swarm.test_heads import *  # noqa: F403
+from tests.gguf_swarm.test_heads import FIXED, REQUESTS
+
+PROMPT = TEXT[800:830]
+
+
+@pytest.fixture(scope="module", params=["mtp-qwen35", "beside-qwen35moe", "mtp-deepseek2", "eagle3-llama", "eagle3-qwen35"])
+def headed(request, tmp_path_factory):
+    with headed_model(request.param, tmp_path_factory.mktemp("headed")) as model:
+        yield model
+
+
+def hide(monkeypatch, client, node):
+    """Keep a node out of the client's pipelines until another stage has failed."""
+    pipeline = client._swarm.pipeline
+
+    async def without(model, wishes, **options):
+        while not wishes.failed and str((chosen := await pipeline(model, wishes, **options))[-1].address) == node.address:
+            wishes = type(wishes)(failed=frozenset([chosen[-1].name]))
+        return await pipeline(model, wishes, **options)
+
+    monkeypatch.setattr(client._swarm, "pipeline", without)
+
+
+async def test_tokens_per_round_are_those_of_the_unsplit_model(client, headed, new_swarm):
+    whole = await new_swarm.start(headed, range(LAYERS), head=True)
+    async with Client([whole.address], str(headed), audit=None) as unsplit:
+        one, three = [await each.generate(PROMPT, max_new_tokens=64, **FIXED) for each in (unsplit, client)]
+    assert (one.token_ids, one.stats.frames, one.stats.drafts) == (three.token_ids, three.stats.frames, three.stats.drafts)
+
+
+@pytest.mark.parametrize(("has_head", "mode", "kind"), [(True, FIXED, "schema"), (True, {}, "sampled"), (False, FIXED, "greedy")])
+async def test_failover_between_stages_with_and_without_a_head(
+    client, stages, headed, new_swarm, drafted, monkeypatch, has_head, mode, kind
+):
+    plain = await client.generate(PROMPT, max_new_tokens=64, speculation="off", **REQUESTS[kind])
+    first, spare = [await new_swarm.start(headed, SPANS[-1], head=head) for head in (has_head, not has_head)]
+    async with Client([*stages.addresses[:2], *new_swarm.addresses], str(headed), audit=None) as failing:
+        hide(monkeypatch, failing, spare)
+        async with failing.question(PROMPT, max_new_tokens=64, **mode, **REQUESTS[kind]) as (chunks, answers):
+            for _ in range(2):
+                assert (await anext(chunks)).route[-1] == first.address
+            await first.kill()
+            before = len(drafted)
+            routes = [chunk.route[-1] async for chunk in chunks]
+    assert answers.result.token_ids == plain.token_ids
+    assert (routes[-1], answers.result.stats.reroutes) == (spare.address, 1)
+    assert (before > 0, len(drafted) > before) == (has_head, not has_head)
+
+
+async def test_a_stage_that_sends_malformed_drafts_is_left(client, stages, headed, new_swarm, monkeypatch):
+    plain = await client.generate(PROMPT, max_new_tokens=16, speculation="off")
+    oversized = stage_pb2.HeadDrafts(widths=[1] * 10_000, tokens=[5] * 10_000, confidences=[1.0] * 10_000)
+    monkeypatch.setattr(stage_session, "head_drafts_to_wire", lambda drafts: oversized)
+    spare = await new_swarm.start(headed, SPANS[-1])
+    async with Client([*stages.addresses, spare.address], str(headed), audit=None) as failing:
+        hide(monkeypatch, failing, spare)
+        result = await failing.generate(PROMPT, max_new_tokens=16, **FIXED)
+    assert (result.token_ids, result.stats.drafted) == (plain.token_ids, 0)
+    async with Client(stages.addresses, str(headed), audit=None, timeout=2) as alone:
+        with pytest.raises(DsdError, match="a head drafts at most 8 steps") as raised:
+            await alone.generate(PROMPT, max_new_tokens=16, **FIXED)
+    assert "\n" not in str(raised.value)
+
+
+async def test_bench_compares_with_and_without_the_head(stages, headed, capsys):
+    options = GenerationOptions({"join": stages.addresses, "model": str(headed)}, {"lookahead": 3}, {}, 16, ())
+    await bench(options, Bench(None, 1, 1, None, as_json=True))
+    figures = json.loads(capsys.readouterr().out)["cells"][""]["figures"]
+    assert all(figure["same_text"] for figure in figures.values())
+    assert "head" in figures["blocking"]["drafts"]
+    assert "head" not in figures["no head"]["drafts"]
+    assert set(figures["head alone"]["drafts"]) <= {"head"}

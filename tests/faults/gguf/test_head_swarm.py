@@ -42,7 +42,9 @@ async def test_tokens_per_round_are_those_of_the_unsplit_model(client, headed, n
     assert (one.token_ids, one.stats.frames, one.stats.drafts) == (three.token_ids, three.stats.frames, three.stats.drafts)
 
 
-@pytest.mark.parametrize(("has_head", "mode", "kind"), [(True, FIXED, "schema"), (True, {}, "sampled"), (False, FIXED, "greedy")])
+@pytest.mark.parametrize(
+    ("has_head", "mode", "kind"), [(True, FIXED, "schema"), (True, {}, "sampled"), (False, FIXED, "greedy")]
+)
 async def test_failover_between_stages_with_and_without_a_head(
     client, stages, headed, new_swarm, drafted, monkeypatch, has_head, mode, kind
 ):
@@ -51,8 +53,9 @@ async def test_failover_between_stages_with_and_without_a_head(
     async with Client([*stages.addresses[:2], *new_swarm.addresses], str(headed), audit=None) as failing:
         hide(monkeypatch, failing, spare)
         async with failing.question(PROMPT, max_new_tokens=64, **mode, **REQUESTS[kind]) as (chunks, answers):
-            for _ in range(2):
-                assert (await anext(chunks)).route[-1] == first.address
+            assert (await anext(chunks)).route[-1] == first.address
+            while has_head and not drafted:
+                await anext(chunks)
             await first.kill()
             before = len(drafted)
             routes = [chunk.route[-1] async for chunk in chunks]

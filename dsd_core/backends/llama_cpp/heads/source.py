@@ -10,7 +10,7 @@ from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.process import WorkerProcess
 from dsd_core.backends.llama_cpp.source import find_files
 from dsd_core.errors import ModelNotFound
-from dsd_core.gguf.choice import choose, matching, models_among, names_quantisation, part_names_of, quantisation
+from dsd_core.gguf.choice import DRAFT_HEADS, choose, matching, models_among, names_quantisation, part_names_of, quantisation
 from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.draft_heads import MTP_ARCHITECTURES, HeadPlan, has_mtp_layer, plan_head
 from dsd_core.gguf.format import StoredFile
@@ -69,7 +69,8 @@ def mtp_file_for(model: str, files: Iterable[str]) -> str | None:
     everything = models_among(files)
     heads = [name for name in everything if PurePosixPath(name).name.lower().startswith(MTP_PREFIX) and name != model]
     named = [name for name in heads if _title(name) == MTP_PREFIX + _title(model)]
-    is_alone = len({_title(name) for name in everything if name not in heads}) == 1
+    titles = {_title(name) for name in everything}
+    is_alone = sum(title.partition("-")[0] not in DRAFT_HEADS for title in titles) == 1
     preference = {HEAD_QUANTISATION: 1, quantisation(model).upper(): 2}
     return max(named or heads * is_alone, key=lambda name: preference.get(quantisation(name).upper(), 0), default=None)
 

@@ -55,7 +55,8 @@ def test_three_spans_tap_what_the_unsplit_model_taps_and_keep_its_logits(headed)
     with ExitStack() as stack:
         *earlier, headless = (stack.enter_context(closing(headed.runtime().load(span))) for span in SPANS)
         last = stack.enter_context(closing(headed.runtime(head=True).load(SPANS[-1])))
-        split, untapped, plain = through([*earlier, last], layers), through([*earlier, last], ()), through([*earlier, headless], ())
+        split, untapped = through([*earlier, last], layers), through([*earlier, last], ())
+        plain = through([*earlier, headless], ())
         with closing(last.reserve(40)) as memory, closing(headed.whole.reserve(40)) as other:
             last.draft_head.extend(memory, inputs_of(headed.whole, other, TEXT[:40]))
             assert distance(last.draft_head.logits(memory), headed.head_logits(TEXT[:40])[0]) == 0

@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from benchmarks.emulation.random_gguf import byte_tokenizer
 from dsd_core.backends.llama_cpp import library
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
@@ -125,7 +126,16 @@ def tiny_target(family: str, folder: Path, mtp_layers: int = 1) -> Gguf:
     return Gguf(model.metadata, {name: each for name, each in tensors.items() if not re.search("embed_tokens|head_head", name)})
 
 
-def eagle3_for(target: Gguf, *, seed: int = 0) -> Gguf:
+def header_only_target(architecture: str = "glm4moe") -> Gguf:
+    """Build a model with an MTP layer that can be found and planned, but lacks most of its tensors."""
+    settings = {**tiny_models.BASE, "vocab_size": 260, "block_count": LAYERS + 1, NEXTN: 1}
+    shapes = {f"blk.{layer}.attn_q": (96, 96) for layer in range(LAYERS + 1)}
+    shapes |= {"token_embd": (260, 96), "output": (260, 96), f"blk.{LAYERS}.nextn.eh_proj": (96, 192)}
+    tensors = {f"{name}.weight": np.zeros(shape) for name, shape in shapes.items()}
+    return Gguf({"general.architecture": architecture, **byte_tokenizer(260)}, tensors).changed(settings)
+
+
+def eagle3_for(target: Gguf) -> Gguf:
     """Build a random EAGLE-3 head that knows every second token, and borrows the embedding."""
     width, vocabulary = target.setting("embedding_length"), target.setting("vocab_size")
     settings = {
@@ -139,7 +149,7 @@ def eagle3_for(target: Gguf, *, seed: int = 0) -> Gguf:
     }  # fmt: skip
     shapes = {"fc": (width, 3 * width), "output_norm": (width,), "output": (vocabulary // 2, width)}
     shapes |= {f"blk.0.{name}": shape for name, shape in layer.items()}
-    random, tensors = np.random.default_rng(seed), {"d2t": np.arange(1, vocabulary, 2)}
+    random, tensors = np.random.default_rng(0), {"d2t": np.arange(1, vocabulary, 2)}
     for name, shape in shapes.items():
         gain = {"fc": 1 / EMBEDDING_GAIN, "output": OUTPUT_GAIN}.get(name, 1.5)
         tensors[f"{name}.weight"] = random.standard_normal(shape) * gain / shape[1] ** 0.5 if shape[1:] else np.ones(shape)

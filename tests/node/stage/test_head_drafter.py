@@ -1,0 +1,125 @@
+"""What the last stage feeds to its head, and how it ranks the head's logits."""
+
+import random
+
+import numpy as np
+import pytest
+
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.choice.target import ChoiceRule, verdict
+from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame, FrameRow, Verdict
+from dsd_core.decoding.stage_tree import StageTree
+from dsd_core.model.interface import TreeRows
+from dsd_core.wire.heads import head_drafts_from_wire, head_drafts_to_wire
+from dsd_core.wire.hidden import DType, HiddenStates
+from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage.head_drafter import MAX_TAPPED_ROWS, HeadDrafter
+from tests.scale import count
+
+VOCABULARY = 40
+GREEDY = ChoiceRule(SamplingParams(temperature=0.0, seed=0))
+CONFIDENT = np.arange(VOCABULARY, dtype=np.float32) * 5
+
+
+class RecordingHead:
+    def __init__(self, logits):
+        self.inputs, self._logits = [], logits
+
+    def truncate(self, memory, position):
+        self.inputs = [row for row in self.inputs if row.position < position]
+
+    def extend(self, memory, inputs):
+        self.truncate(memory, inputs[0].position)
+        self.inputs += inputs
+
+    def logits(self, memory, draft=None):
+        return self._logits
+
+
+class LastStage:
+    """Computes frames with a target that chooses 0 or 1. The tap of a tree token is its id."""
+
+    def __init__(self, logits=CONFIDENT, rule=GREEDY):
+        self.head, self.tree = RecordingHead(logits), StageTree(10_000)
+        self.drafter = HeadDrafter(self.head, None, rule, None)
+
+    def choice(self, node):
+        return int(self.tree.path(node).sum()) % 2
+
+    def compute(self, rows, keep, depth=3):
+        frame = Frame(tuple(FrameRow(*row) for row in rows), keep, depth)
+        self.tree.register(frame)
+        placement = self.tree.place(frame)
+        taps = HiddenStates(DType.BFLOAT16, len(rows), 1, placement.nodes.astype("<u2").tobytes()) if depth else None
+        asked = [row.id for row in frame.nodes if row.wants_verdict]
+        verdicts = [Verdict(node, self.choice(node), 1.0) for node in asked]
+        return self.drafter.advance(frame, TreeRows.placed(None, frame, placement), taps, verdicts, self.tree.paths(asked))
+
+    @property
+    def fed(self):
+        return [(int.from_bytes(row.taps, "little"), row.next_token) for row in self.head.inputs]
+
+
+@pytest.mark.parametrize("seed", range(count(10, 300)))
+def test_the_head_holds_the_path_that_it_drafts_after(seed):
+    """Random trees, of which the client commits any branch, early or late."""
+    chance, stage = random.Random(seed), LastStage()
+    stage.compute([(1, 0, 1, False), (2, 1, 1, False)], keep=2)
+    paths, keep, fresh, drafted = {2: (1, 2)}, 2, 3, 0
+    for _ in range(40):
+        rows, keep = [], chance.choice([keep, *paths])
+        paths = {node: path for node, path in paths.items() if keep in path}
+        for node in range(fresh, fresh + chance.randint(1, 4)):
+            parent = chance.choice(list(paths))
+            paths[node], fresh = (*paths[parent], node), node + 1
+            rows.append((node, parent, chance.randint(0, 1), True))
+        if chance.random() < 0.4:
+            keep = node
+            rows = [row for row in rows if row[0] in paths[keep]]
+            paths = {keep: paths[keep]}
+        drafts = stage.compute(rows, keep)
+        if drafts.steps:
+            following = [*stage.tree.path(drafts.node).tolist()[1:], stage.choice(drafts.node)]
+            assert stage.fed == list(zip(paths[drafts.node], following, strict=True))
+            assert len(drafts.steps) == 3
+            drafted += 1
+        assert drafts.steps or keep != node
+    assert drafted > 5
+
+
+def test_a_paused_head_skips_positions_and_forgets_replaced_ones():
+    stage = LastStage()
+    stage.compute([(1, 0, 1, False), (2, 1, 1, False), (3, 2, 1, True)], keep=3)
+    assert stage.compute([(4, 2, 0, True)], keep=4, depth=0) is None
+    assert stage.compute([(5, 4, 0, True)], keep=5).node == 5
+    assert [node for node, _ in stage.fed] == [1, 2, 5]
+
+
+def test_the_taps_of_a_client_that_never_commits_are_bounded():
+    stage = LastStage()
+    stage.compute([(1, 0, 1, True)], keep=1)
+    for first in range(2, 3 * MAX_TAPPED_ROWS, 256):
+        stage.compute([(node, 1, 5, False) for node in range(first, first + 256)], keep=1)
+        assert len(stage.drafter._rows) <= MAX_TAPPED_ROWS + 256
+
+
+@pytest.mark.parametrize("seed", range(count(20, 500)))
+def test_a_perfect_head_drafts_the_targets_samples_and_the_codec_accepts_them(seed):
+    numbers = np.random.default_rng(seed)
+    logits = (numbers.standard_normal(VOCABULARY) * numbers.choice([0.01, 3, 10_000])).astype(np.float32)
+    logits[numbers.permutation(VOCABULARY)[: numbers.choice([0, 20, VOCABULARY - 1])]] = -np.inf
+    temperature, top_k = float(numbers.choice([0, 0.01, 1, 2])), int(numbers.choice([0, 1, 5]))
+    rule = ChoiceRule(SamplingParams(temperature=temperature, top_k=top_k, repetition_penalty=1.3, seed=seed))
+    stage = LastStage(logits, rule)
+    drafts = stage.compute([(1, 0, 7, False), (2, 1, 8, True)], keep=2, depth=MAX_HEAD_DEPTH)
+    history = [7, 8, stage.choice(2)]
+    for step in drafts.steps:
+        history.append(verdict(0, logits, rule, position=len(history), history=np.array(history)).choice)
+        assert step[0][0] == history[-1]
+    message = stage_pb2.StreamVerdictsResponse(nodes=[2], drafts=head_drafts_to_wire(drafts))
+    assert len(head_drafts_from_wire(message, VOCABULARY).steps) == len(drafts.steps) > 0
+
+
+def test_an_unsure_or_failed_head_stops_early():
+    for logits, steps in ((CONFIDENT, 8), (np.zeros(VOCABULARY, np.float32), 1), (None, 0)):
+        assert len(LastStage(logits).compute([(1, 0, 7, True)], keep=1, depth=8).steps) == steps

@@ -1,0 +1,64 @@
+"""Which frames a stage taps, and which taps it accepts from the stage before it."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame, FrameRow, HeadInfo
+from dsd_core.errors import ProtocolError
+from dsd_core.model.interface import Taps
+from dsd_core.network.channels import MAX_MESSAGE_BYTES
+from dsd_core.wire.codec import MAX_FRAME_ROWS
+from dsd_core.wire.hidden import DType, HiddenStates, hidden_to_wire
+from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage.session_taps import NO_TAPS, SessionTaps
+
+LAYERS, TAPS = 8, (2, 4, 7)
+EAGLE3 = SimpleNamespace(info=HeadInfo("eagle3", TAPS), layers=TAPS)
+MTP = SimpleNamespace(info=HeadInfo("mtp"), layers=(LAYERS,))
+ROWS = (FrameRow(1, 0, 5), FrameRow(2, 1, 6))
+
+
+def span(start, stop, head=None, width=4):
+    layers = range(start, stop)
+    return SimpleNamespace(layers=layers, ends=stop == LAYERS, draft_head=head, hidden_size=width, states=DType.FLOAT32)
+
+
+def read(stage, *, depth=3, taps=TAPS, frame_depth=None, tensor=None):
+    session = SessionTaps.of(stage_pb2.OpenSessionRequest(head_depth=depth, taps=taps), stage, LAYERS)
+    frame, found = session.read(Frame(ROWS, 1, frame_depth), stage_pb2.Frame(taps=tensor and hidden_to_wire(tensor)), stage)
+    return found and (frame.head_depth, found)
+
+
+def test_a_frame_is_tapped_only_if_its_session_and_the_frame_ask_for_it():
+    assert read(span(0, 3), frame_depth=5) == (5, Taps(TAPS))
+    assert read(span(0, 3), frame_depth=0) is None
+    assert read(span(0, 3), frame_depth=5, depth=0) is None
+    assert read(span(0, 3), frame_depth=5, taps=()) is None
+    assert read(span(0, 3), depth=2**32 - 1) == (MAX_HEAD_DEPTH, Taps(TAPS))
+
+
+def test_a_request_for_another_head_is_ignored():
+    assert read(span(0, 8, EAGLE3)) == (3, Taps(TAPS))
+    assert read(span(0, 8, EAGLE3), taps=(2, 4, 6)) is read(span(0, 8, MTP)) is read(span(0, 8)) is None
+
+
+def test_behind_an_older_stage_only_mtp_drafts():
+    assert read(span(3, 8, MTP), taps=()) == (3, Taps((LAYERS,)))
+    assert read(span(3, 8, EAGLE3)) is None
+
+
+def test_incoming_taps_must_have_the_agreed_shape():
+    tensor = HiddenStates(DType.BFLOAT16, 2, 8, bytes(32))
+    assert read(span(5, 8, EAGLE3), tensor=tensor) == (3, Taps(TAPS, tensor))
+    for wrong in ((DType.FLOAT16, 2, 8, bytes(32)), (DType.BFLOAT16, 1, 16, bytes(32)), (DType.BFLOAT16, 2, 8, bytes(1 << 20))):
+        with pytest.raises(ProtocolError):
+            read(span(5, 8, EAGLE3), tensor=HiddenStates(*wrong))
+    with pytest.raises(ProtocolError, match="taps at most 3 layers"):
+        read(span(0, 3), taps=range(1, 7))
+
+
+def test_a_tapped_chunk_fits_in_a_message():
+    wide = span(0, 5, width=16384)
+    assert 0.9 * MAX_MESSAGE_BYTES < SessionTaps(3, TAPS).max_rows(wide) * 16384 * (4 + 2 * 2) < MAX_MESSAGE_BYTES
+    assert NO_TAPS.max_rows(wide) == MAX_FRAME_ROWS

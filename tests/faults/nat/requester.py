@@ -1,0 +1,41 @@
+"""A long-lived client for a namespace. It reads one JSON request per line, and reports its first token and its result."""
+
+import asyncio
+import json
+import sys
+import time
+
+from dsd_client import Client
+from dsd_core.cli import command
+from dsd_core.errors import DsdError
+
+
+def report(**message):
+    print(json.dumps(message), flush=True)
+
+
+async def complete(client, prompt, tokens):
+    began_at = heard_at = time.monotonic()
+    stall, route = 0.0, ()
+    async with client.conversation(positions=len(prompt) + tokens, speculation="off") as answers:
+        async for chunk in answers.ask(prompt, max_new_tokens=tokens):
+            if not route:
+                report(event="first token")
+            stall, heard_at, route = max(stall, time.monotonic() - heard_at), time.monotonic(), chunk.route
+        result = answers.result
+    seconds = time.monotonic() - began_at
+    report(event="done", tokens=result.token_ids, route=route, reroutes=result.stats.reroutes, stall=stall, seconds=seconds)
+
+
+async def main(join, timeout):
+    async with Client([join], drafter="none", audit=None, keep=False, timeout=float(timeout)) as client:
+        report(event="ready")
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            try:
+                await complete(client, **json.loads(line))
+            except DsdError as error:
+                report(event="failed", error=f"{type(error).__name__}: {error}")
+
+
+if __name__ == "__main__":
+    command.run(main(*sys.argv[1:]))

@@ -21,6 +21,8 @@ class Directory:
         self.serving: Records = {}
         self.aside: Records = {}
         """Peers that are loading, draining or suspected. They are probed only for status listings or as a last resort."""
+        self.relays: list[Contact] = []
+        """The dedicated relays of the last peer list."""
         self._earlier: Mapping[PeerId, tuple[PeerRecord, float]] = {}
         """Serving peers from earlier lists, with the time last listed. A node that has just restarted lists no others yet."""
         self._suspected: Mapping[PeerId, Address] = {}
@@ -33,6 +35,7 @@ class Directory:
         earlier = {**self._earlier, **{peer: (record, self._heard_at) for peer, record in self.serving.items()}}
         self._earlier = {peer: (record, at) for peer, (record, at) in earlier.items() if now - at <= record.ttl_seconds}
         self._heard_at = now
+        self.relays = list(map(Contact.of, found.relays))
         others = [record for record in found.alive if record.state is not State.SERVING]
         self.serving = _by_peer(sample_per_span(record for record in found.alive if record.state is State.SERVING))
         self.aside = _by_peer(sample_per_span([*others, *found.suspected]))
@@ -68,7 +71,7 @@ class Directory:
         return peer in self._suspected or peer in self._suspected.values()
 
     def seeds_to_save(self, answered: Collection[Contact]) -> list[Contact]:
-        """Return the serving contacts to save as seeds for the next run.
+        """Return the serving peers and dedicated relays to save as seeds for the next run.
 
         These are the contacts in `answered` and, at an address where no peer responded, the seed peer or the only peer claiming
         it. A relayed peer is no seed unless it was named, because its address works only in its own network.
@@ -76,10 +79,10 @@ class Directory:
         held = {contact.address for contact in answered}
         named = {contact.address for contact in self.named if contact.peer}
         given = {contact.address for contact in self.named}
-        dialable = [record for record in self.serving.values() if not record.relays or given & set(record.addresses)]
+        diallable = [record for record in self.serving.values() if not record.relays or given & set(record.addresses)]
         return [
             contact
-            for contact in map(Contact.of, dialable)
+            for contact in (*map(Contact.of, diallable), *self.relays)
             if contact in answered
             or (contact.address not in held and (contact in self.named or contact.address not in named | self._disputed))
         ]

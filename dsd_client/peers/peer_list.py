@@ -27,6 +27,7 @@ MAX_PEERS_PER_SPAN = 8
 """The maximum number of peers with the same span that are probed."""
 MAX_PROBED_PEERS = MAX_CHANNELS // 2
 """The maximum number of peers probed in total. Each needs a channel, and half of the channels are left for sessions."""
+MAX_LISTED_RELAYS = 3
 MAX_DRAFTERS = 32
 """The maximum number of drafters probed.
 
@@ -41,12 +42,15 @@ class PeerList:
     alive: tuple[PeerRecord, ...] = ()
     suspected: tuple[PeerRecord, ...] = ()
     """Peers reported as unresponsive. A direct response from such a peer overrides the report."""
+    relays: tuple[PeerRecord, ...] = ()
+    """Dedicated relays, which serve no model but list peers."""
 
     def __bool__(self) -> bool:
         return bool(self.alive)
 
     def of(self, wanted: Callable[[PeerRecord], bool]) -> "PeerList":
-        return PeerList(tuple(filter(wanted, self.alive)), tuple(filter(wanted, self.suspected)))
+        """Keep only the wanted nodes, and all relays."""
+        return PeerList(tuple(filter(wanted, self.alive)), tuple(filter(wanted, self.suspected)), self.relays)
 
 
 async def list_stages(channel: grpc.aio.Channel, manifest_hash: str, swarm: bytes) -> PeerList:
@@ -73,8 +77,7 @@ async def _list(channel: grpc.aio.Channel, manifest_hash: bytes, swarm: bytes) -
     request = peer_pb2.ListPeersRequest(manifest_hash=manifest_hash)
     with errors_of("a peer queried for its peer list"):
         answer = await peer_stub(channel).ListPeers(request, timeout=CALL_SECONDS)
-    peers = await asyncio.to_thread(_signed_peers, answer)
-    return peers.of(lambda record: record.swarm == swarm)
+    return await asyncio.to_thread(_signed_peers, answer, swarm)
 
 
 def sample_per_span(records: Iterable[PeerRecord]) -> list[PeerRecord]:
@@ -97,8 +100,9 @@ def require_matching_record(record: PeerRecord, said: stage_pb2.DescribeResponse
         raise ProtocolError(f"the peer at {record.addresses[0]} does not match its advertised record; it is left out")
 
 
-def _signed_peers(answer: peer_pb2.ListPeersResponse) -> PeerList:
-    return PeerList(tuple(_signed_records(answer.records)), tuple(_signed_records(answer.suspected)))
+def _signed_peers(answer: peer_pb2.ListPeersResponse, swarm: bytes) -> PeerList:
+    lists = answer.records, answer.suspected, answer.relays[:MAX_LISTED_RELAYS]
+    return PeerList(*(tuple(record for record in _signed_records(listed) if record.swarm == swarm) for listed in lists))
 
 
 def _signed_records(messages: Sequence[peer_pb2.SignedRecord]) -> list[PeerRecord]:

@@ -429,6 +429,7 @@ class ListPeersResponse(google.protobuf.message.Message):
 
     RECORDS_FIELD_NUMBER: builtins.int
     SUSPECTED_FIELD_NUMBER: builtins.int
+    RELAYS_FIELD_NUMBER: builtins.int
     @property
     def records(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]: ...
     @property
@@ -437,13 +438,18 @@ class ListPeersResponse(google.protobuf.message.Message):
         them.
         """
 
+    @property
+    def relays(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]:
+        """A few dedicated relays. They list peers too, and may be the only members that a client can keep as seeds."""
+
     def __init__(
         self,
         *,
         records: collections.abc.Iterable[global___SignedRecord] | None = ...,
         suspected: collections.abc.Iterable[global___SignedRecord] | None = ...,
+        relays: collections.abc.Iterable[global___SignedRecord] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["records", b"records", "suspected", b"suspected"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["records", b"records", "relays", b"relays", "suspected", b"suspected"]) -> None: ...
 
 global___ListPeersResponse = ListPeersResponse
 

@@ -183,7 +183,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
             self._handshakes.pop(connection, None)
 
     async def _connect(self, caller: Connection, origin: Origin, name: str) -> None:
-        host = origin.quota_key
+        host = caller.caller = origin.quota_key
         with self._connections.hold(), self._per_caller.hold(host), self._per_pair.hold(host, name):
             if name == SERVER_NAME and self._own_server:
                 await self._forwarder.deliver(caller, self._own_server, origin)

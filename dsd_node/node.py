@@ -171,7 +171,10 @@ class Node:
         config, membership = self._config, self._membership
         if config.role is Role.DRAFTER:
             return await self._choose_drafter()
-        records = await membership.layer_choice.wait_for_peers(self._discovery_rounds(membership)) if membership else []
+        records: list[PeerRecord] = []
+        if membership:
+            lacks_model = not (config.model or membership.model)
+            records = await membership.layer_choice.wait_for_peers(self._discovery_rounds(membership), with_model=lacks_model)
         model = config.model or (membership.model if membership and wanted_model(records) is None else None)
         if config.join and model is None and not records:
             raise NoPeers("no peer given by --join responded with a model; check that they are running, or pass --model")

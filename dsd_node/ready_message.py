@@ -39,6 +39,16 @@ def print_ready(config: NodeConfig, source: Model, span: Span, endpoints: Endpoi
     print(f"try: {client_command(config, source.name, join)}", file=sys.stderr, flush=True)
 
 
+def print_relay_ready(config: NodeConfig, endpoints: Endpoints, peer: PeerId, join: JoinToken) -> None:
+    """Print a dedicated relay's reachability, address and join token."""
+    address, token = str(endpoints.addresses[0]), join.encode()
+    if config.json:
+        message = {"event": "ready", "address": address, "peer_id": peer, "join": token, "reachability": endpoints.reachability}
+        print(json.dumps(message), flush=True)
+    else:
+        print(f"ready: relaying, {endpoints.describe()}, on {address}\njoin with --join {token}", file=sys.stderr, flush=True)
+
+
 def client_command(config: NodeConfig, model: str, join: JoinToken) -> str:
     """Return a shell command that chats with the swarm. A private swarm's token is a secret, so it stays a placeholder."""
     words = ["dsd-client", "chat", "--join", "TOKEN" if join.swarm else str(join.seeds[0][0])]

@@ -1,7 +1,6 @@
 """`dsd-node relay`: bootstrap a swarm and relay for its nodes, on one port and without a model."""
 
-import json
-import sys
+import asyncio
 from contextlib import AsyncExitStack
 
 import grpc.aio
@@ -9,20 +8,26 @@ from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 
 from dsd_core.address import Address
-from dsd_core.membership.record import NO_HOLDING, Capacity, Role, State
+from dsd_core.errors import NoPeers, OutOfCapacity
+from dsd_core.membership.record import NO_HOLDING, Capacity, Reachability, Role, State
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
+from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import first_of
+from dsd_core.wire.records import MAX_ADDRESSES
 from dsd_core.wire.v1 import peer_pb2_grpc
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.limits.quotas import MAX_CALLS, Limits, Quotas
 from dsd_node.listening import addresses_of, bind
+from dsd_node.membership.endpoints import Endpoints
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.membership.swarm_membership import SwarmMembership, find_seeds
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig
+from dsd_node.reachability.dial_back import DialBackClient
+from dsd_node.reachability.hosts import resolve
+from dsd_node.ready_message import print_relay_ready
 from dsd_node.relay.server import Relay
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import NoModel
@@ -53,13 +58,32 @@ async def serve_relay(config: NodeConfig) -> None:
             await cleanup.enter_async_context(metrics.served(config.metrics))
 
         addresses = addresses_of(config, relay.port)
-        address = addresses[0]
-        relay.public_port = address.port
+        relay.public_port = addresses[0].port
         membership.gossiper.announce(lambda: OwnRecord(addresses, Role.RELAY, State.SERVING, NO_HOLDING, Capacity(0, 0)))
-        token = membership.token(address).encode()
-        if config.json:
-            ready = {"event": "ready", "address": str(address), "peer_id": transport.peer_id, "join": token}
-            print(json.dumps(ready), flush=True)
-        else:
-            print(f"ready: relaying on {address}\njoin with --join {token}", file=sys.stderr, flush=True)
-        await first_of(membership.run(address, on_lan=False), admission.watch_bans())
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(membership.run(addresses[0], on_lan=False))
+            tasks.create_task(admission.watch_bans())
+            endpoints = await _test_reachability(config, transport, addresses)
+            membership.advertise(endpoints, addresses[0])
+            print_relay_ready(config, endpoints, transport.peer_id, membership.token(endpoints.addresses[0]))
+
+
+async def _test_reachability(config: NodeConfig, transport: Secure, addresses: tuple[Address, ...]) -> Endpoints:
+    """Ask the peers of `--join` to dial back. Raises NoPeers if they cannot.
+
+    Other members are never asked: a relay has no fallback, so a stranger's lie would cut off all nodes behind it.
+    """
+    port, untested = addresses[0].port, Endpoints(Reachability.UNTESTED, addresses)
+    others = [seed for seed in Seeds.parse(config.join).peers if seed[1] != transport.peer_id]
+    try:
+        report = await DialBackClient(transport, lambda: others).test(port)
+    except OutOfCapacity:
+        return untested
+    if report is None or (config.announce and report.host not in await resolve(config.announce)):
+        return untested  # Peers dial only the source of our calls.
+    seen = Address(report.host, port)
+    if not report.reached:
+        raise NoPeers(f"this relay is unreachable: peers cannot dial {seen}; open that TCP port in the firewall")
+    if not config.announce:
+        addresses = tuple(dict.fromkeys((seen, *addresses)))[:MAX_ADDRESSES]
+    return Endpoints(Reachability.DIRECT, addresses)

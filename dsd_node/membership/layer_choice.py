@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from dsd_core.membership.ids import PeerId
-from dsd_core.membership.record import PeerRecord
+from dsd_core.membership.record import PeerRecord, Role
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.serving_plan import ServingPlan
@@ -38,12 +38,16 @@ class LayerChoice:
         records = (signed.record for signed in self._gossiper.records)
         return [record for record in records if record.peer != self.peer]
 
-    async def wait_for_peers(self, rounds: float) -> list[PeerRecord]:
-        """Wait up to `rounds` gossip rounds to learn of other peers, and return their records, if any."""
+    async def wait_for_peers(self, rounds: float, *, with_model: bool = False) -> list[PeerRecord]:
+        """Wait up to `rounds` gossip rounds to learn of other peers, and return their records, if any.
+
+        With `with_model`, dedicated relays do not end the wait.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(rounds * self.round_seconds):
                 await self._gossiper.has_met.wait()
-                while not self.records:  # noqa: ASYNC110 - a peer that has just started may have no record yet
+                # A peer that has just started may have no record yet.
+                while all(with_model and record.role is Role.RELAY for record in self.records):  # noqa: ASYNC110
                     await asyncio.sleep(self.round_seconds / 2)
         return self.records
 

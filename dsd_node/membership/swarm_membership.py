@@ -40,7 +40,7 @@ def find_seeds(join: Sequence[str], *, private: bool, data_dir: Path | None) -> 
     last = LastSwarm(data_dir)
     seeds = last.seeds(join)
     if join:
-        with suppress(UsageError):  # --join is the remedy for a damaged file of saved peers, so it must still work ----
+        with suppress(UsageError):  # --join is the remedy for a damaged file of saved peers, so it must still work.
             seeds = seeds.merged_with(last.seeds(()))
     if not private or seeds.secret is not None:
         return seeds
@@ -89,6 +89,12 @@ class SwarmMembership:
         """Use `endpoints` in this node's record and join token from now on, and `lan_address` in mDNS."""
         self._endpoints, self._lan_address = endpoints, lan_address
         self.gossiper.advertise(endpoints)
+
+    async def wait_for_gossip(self, rounds: float) -> None:
+        """Wait up to `rounds` gossip rounds for the first exchange, which brings the whole member list."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(rounds * self._round_seconds):
+                await self.gossiper.has_met.wait()
 
     def is_diallable(self) -> bool:
         """Return False if this node is known to need a relay."""

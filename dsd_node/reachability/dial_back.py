@@ -11,12 +11,13 @@ from ipaddress import ip_address
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.membership.ids import PeerId
+from dsd_core.network.scopes import Scope, scope_of
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.membership.peer_service import DIAL_SECONDS, PAUSE_SECONDS
-from dsd_node.reachability.hosts import Scope, resolve, scope_of
+from dsd_node.reachability.hosts import resolve
 
 log = logging.getLogger(__name__)
 

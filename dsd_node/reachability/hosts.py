@@ -1,38 +1,15 @@
-"""Resolve hosts, classify them by how far they are routed, and choose a node's local addresses."""
+"""Resolve hosts, and choose a node's local addresses."""
 
 import asyncio
 import socket
 from collections.abc import Sequence
-from enum import IntEnum
-from ipaddress import ip_address, ip_network
 
 from dsd_core.address import Address
+from dsd_core.network.scopes import Scope, scope_of
 from dsd_core.network.seeds import Seeds
 
 DEFAULT_PORT = 4100
 RESOLVE_SECONDS = 3.0
-
-_PRIVATE = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16", "fc00::/7", "fe80::/10")
-"""The ranges of LANs, VPNs and carrier-grade NAT. `ipaddress.is_private` omits the last, which Tailscale also uses."""
-
-
-class Scope(IntEnum):
-    """How far an IP address is routed."""
-
-    MACHINE = 0
-    PRIVATE = 1
-    INTERNET = 2
-
-
-def scope_of(host: str) -> Scope:
-    """Classify an IP address. A host name counts as public."""
-    try:
-        ip = ip_address(host)
-    except ValueError:
-        return Scope.MACHINE if host.lower() == "localhost" else Scope.INTERNET
-    if ip.is_loopback or ip.is_unspecified:
-        return Scope.MACHINE
-    return Scope.PRIVATE if any(ip in ip_network(network) for network in _PRIVATE) else Scope.INTERNET
 
 
 async def resolve(address: Address) -> list[str]:

@@ -9,6 +9,7 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, OutOfCapacity
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Reachability
+from dsd_core.network.scopes import Scope, scope_of
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import TaskSet, cancel_all, first_of, run_shielded
 from dsd_core.wire.records import MAX_ADDRESSES
@@ -16,7 +17,7 @@ from dsd_node.membership.endpoints import NOT_DIALLABLE, Endpoints
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig
 from dsd_node.reachability.dial_back import DialBackClient, Report
-from dsd_node.reachability.hosts import Scope, local_addresses, resolve, scope_of
+from dsd_node.reachability.hosts import local_addresses, resolve
 from dsd_node.reachability.port_mapping import PortMapper
 from dsd_node.relay.client import RelayClient
 from dsd_node.relay.server import Relay
@@ -29,6 +30,8 @@ RETRY_ROUNDS = 2.0
 """Gossip rounds before a test that no peer answered is repeated. The pause doubles up to RETEST_ROUNDS."""
 MAX_UNANSWERED = 3
 """The number of tests that live peers may leave unanswered before a starting node settles for being untested."""
+GOSSIP_ROUNDS = 3.0
+"""Gossip rounds that a starting node waits for the member list from a peer that has just tested it."""
 TEST_ROUNDS = 90.0
 """Gossip rounds that a starting node waits for the result of its first test."""
 RELAY_ROUNDS = 20.0
@@ -62,6 +65,10 @@ class ReachabilityMonitor:
         """Why the last test found no direct path."""
         self._is_conclusive = False
         """Whether a peer answered the last test."""
+        self._scope = Scope.MACHINE
+        """How far away the peers were that last answered in this network."""
+        self._known: set[PeerId] = set()
+        """The members that were known when the last test began."""
         self._unanswered = 0
         self._tested = asyncio.Event()
         self._usable = asyncio.Event()
@@ -84,8 +91,9 @@ class ReachabilityMonitor:
         try:
             async with asyncio.timeout(TEST_ROUNDS * self._config.round_seconds):
                 await self._tested.wait()
-                # A seed that was down during the first test may have appeared since.
-                while not self._is_conclusive and self._remote_members() and self._unanswered < MAX_UNANSWERED:  # noqa: ASYNC110
+                if self._scope is Scope.PRIVATE:  # A seed on the LAN cannot tell, but it may know peers that can.
+                    await self._membership.wait_for_gossip(GOSSIP_ROUNDS)
+                while self._awaits_better_test():  # noqa: ASYNC110
                     await asyncio.sleep(self._config.round_seconds)
             async with asyncio.timeout(RELAY_ROUNDS * self._config.round_seconds):
                 while not self._usable.is_set():
@@ -101,8 +109,12 @@ class ReachabilityMonitor:
                 await first_of(self._test_periodically(), self._wait_for_network_change())
                 log.info("the network has changed; testing reachability again")
                 before, self._local = self._local, local_addresses(self._bound)
-                if not set(before) < set(self._local):  # An additional interface breaks no connection.
-                    await self._reconnect()
+                self._scope = Scope.MACHINE
+                # The old tunnels are dead, unless an interface was only added. The public address stays until a test
+                # contradicts it, because peers ignore a node that soon returns to its previous addresses.
+                if self._relaying and not set(before) < set(self._local):
+                    await cancel_all(self._relaying)
+                    self._relaying.start(self._relay_client.run())
                 self._publish()
         finally:
             await run_shielded(self._close())
@@ -115,14 +127,6 @@ class ReachabilityMonitor:
             if time.time() > due + SLEEP_SECONDS:
                 return
 
-    async def _reconnect(self) -> None:
-        """Replace what belongs to the previous network, without waiting for its timeouts."""
-        await cancel_all(self._relaying)
-        if self._path is Reachability.RELAYED:
-            self._relaying.start(self._relay_client.run())
-        elif self._path is Reachability.DIRECT:
-            self._path, self._public = Reachability.UNTESTED, None
-
     async def _close(self) -> None:
         self._tested.clear()  # Nothing more is published.
         await cancel_all(self._relaying)
@@ -133,27 +137,35 @@ class ReachabilityMonitor:
     async def _test_periodically(self) -> None:
         retry = RETRY_ROUNDS
         while True:
-            members = self._remote_members()
+            testers = self._testers()
             with suppress(OutOfCapacity):
                 self._is_conclusive = await self._test()
-                self._unanswered += bool(members) and not self._is_conclusive
+                self._unanswered += bool(testers) and not self._is_conclusive
                 self._tested.set()
                 self._publish()
-            if self._is_conclusive:
-                retry = RETRY_ROUNDS
-                await asyncio.sleep(RETEST_ROUNDS * self._config.round_seconds)
-                continue
-            rounds, retry = retry, min(2 * retry, RETEST_ROUNDS)
+            self._known = set(testers)
+            rounds, retry = (RETEST_ROUNDS, RETRY_ROUNDS) if self._is_conclusive else (retry, min(2 * retry, RETEST_ROUNDS))
             for _ in range(int(rounds)):
                 await asyncio.sleep(self._config.round_seconds)
-                if self._remote_members() - members:
+                if self._has_new_tester():
                     retry = RETRY_ROUNDS
                     break
 
-    def _remote_members(self) -> set[PeerId]:
-        """Return the live members that can test this node."""
+    def _testers(self) -> dict[PeerId, Scope]:
+        """Return the live members that can test this node, and how far away each is."""
         records = (record for record in self._membership.peer_records() if record.reachability not in NOT_DIALLABLE)
-        return {record.peer for record in records if scope_of(record.addresses[0].host) > Scope.MACHINE}
+        scopes = {record.peer: scope_of(record.addresses[0].host) for record in records}
+        return {peer: scope for peer, scope in scopes.items() if scope > Scope.MACHINE}
+
+    def _has_new_tester(self) -> bool:
+        """Return whether a member has appeared that is farther away than any that answered the last test."""
+        answered = self._scope if self._is_conclusive else Scope.MACHINE
+        return any(scope > answered for peer, scope in self._testers().items() if peer not in self._known)
+
+    def _awaits_better_test(self) -> bool:
+        """Return whether a starting node should wait for the next test. Its seed may have been down during the first."""
+        may_answer = not self._is_conclusive and bool(self._testers()) and self._unanswered < MAX_UNANSWERED
+        return may_answer or self._has_new_tester()
 
     async def _test(self) -> bool:
         """Choose the best path. Return False, and keep the current one, if no peer answers."""
@@ -161,8 +173,9 @@ class ReachabilityMonitor:
             return True
         port = (self._config.announce or self._bound).port
         report = await self._dial_back.test(port)
-        if report is None:
+        if report is None or scope_of(report.host) < self._scope:  # A neighbour cannot overrule peers outside.
             return False
+        self._scope = scope_of(report.host)
         seen = Address(report.host, port)
         if self._config.announce:
             await self._check_announced(self._config.announce, report)
@@ -208,9 +221,11 @@ class ReachabilityMonitor:
             log.info("the port mapping was not renewed: %s", error)
             return False
         report = await self._dial_back.test(port)
-        if report is not None and not report.reached:
+        if report is None or scope_of(report.host) < self._scope:
+            return True  # Nobody outside has contradicted it.
+        if not report.reached:
             return False
-        await self._use(Reachability.MAPPED, Address(report.host, port) if report else self._public)
+        await self._use(Reachability.MAPPED, Address(report.host, port))
         return True
 
     # -- results -------------------------------------------------------------------------------------------------------
@@ -240,7 +255,7 @@ class ReachabilityMonitor:
         self._membership.advertise(endpoints, self._config.announce or self._local[0])
         if endpoints.reachability is Reachability.UNREACHABLE:
             if self._usable.is_set():
-                log.warning("%s", self._diagnosis())
+                log.warning("this node is unreachable until it finds a relay")
             self._usable.clear()
             return
         self._usable.set()

@@ -1,5 +1,6 @@
 """A UPnP Internet Gateway Device (IGD), through async-upnp-client. Only this module needs the `upnp` extra."""
 
+import asyncio
 import logging
 from typing import Any
 from urllib.parse import urlsplit
@@ -8,7 +9,7 @@ from async_upnp_client.aiohttp import AiohttpRequester
 from async_upnp_client.client import UpnpService
 from async_upnp_client.client_factory import UpnpFactory
 from async_upnp_client.exceptions import UpnpActionError
-from async_upnp_client.search import async_search
+from async_upnp_client.search import SsdpSearchListener
 from async_upnp_client.utils import CaseInsensitiveDict, get_local_ip
 
 from dsd_core.errors import AddressInUse, Refused
@@ -18,7 +19,8 @@ log = logging.getLogger(__name__)
 GATEWAY = "urn:schemas-upnp-org:device:InternetGatewayDevice:1"
 """The SSDP search target. Later versions of the device answer to it too."""
 CONNECTIONS = ("urn:schemas-upnp-org:service:WANIPConnection:", "urn:schemas-upnp-org:service:WANPPPConnection:")
-SEARCH_SECONDS = 2
+SEARCHES, SEARCH_SECONDS = 2, 1.2
+"""Devices answer a search within a second. It is repeated, because Wi-Fi loses multicast packets."""
 MAX_DEVICES = 4
 LEASE_SECONDS = 1200
 """The lifetime of a mapping that is not renewed, as after a crash."""
@@ -88,15 +90,23 @@ async def _search(host: str) -> list[str]:
     """Return the description URLs of the gateways that answer an SSDP search."""
     locations: list[str] = []
 
-    async def on_response(headers: CaseInsensitiveDict) -> None:
+    def on_response(headers: CaseInsensitiveDict) -> None:
         location = headers.get("location", "")
         if len(locations) < MAX_DEVICES and location not in locations and _is_on(location, headers.get("_host")):
             locations.append(location)
 
+    listener = SsdpSearchListener(callback=on_response, source=(host, 0), timeout=1, search_target=GATEWAY)
     try:
-        await async_search(on_response, timeout=SEARCH_SECONDS, search_target=GATEWAY, source=(host, 0))
+        await listener.async_start()
+        for _ in range(SEARCHES):
+            listener.async_search()
+            await asyncio.sleep(SEARCH_SECONDS)
+            if locations:
+                break
     except Exception as error:
         log.debug("the SSDP search failed: %r", error)
+    finally:
+        listener.async_stop()
     return locations
 
 

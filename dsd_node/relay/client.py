@@ -1,7 +1,6 @@
 """The relayed node's side: stays registered with two relays, and dials back for each caller that they announce."""
 
 import asyncio
-import ipaddress
 import logging
 import math
 import random
@@ -16,6 +15,7 @@ from dsd_core.network.certificates import peer_id_at
 from dsd_core.network.channels import settled
 from dsd_core.network.leaf import relayed_name
 from dsd_core.network.origins import Origin
+from dsd_core.network.scopes import Scope, scope_of
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import relay_stub
 from dsd_core.network.transport import Secure
@@ -35,7 +35,6 @@ CHECK_SECONDS = 20.0
 """The interval at which a node dials itself through each relay. A relay may keep the registration but not forward."""
 
 _PREFERENCE = (Reachability.DIRECT, Reachability.MAPPED, Reachability.UNTESTED)
-_LOCAL_NETWORKS = [ipaddress.ip_network(each) for each in ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")]
 
 
 class RelayClient:
@@ -169,7 +168,7 @@ def rank_relays(records: Iterable[PeerRecord], myself: PeerId) -> list[PeerRecor
     round_trips = own.round_trips if (own := by_peer.pop(myself, None)) else {}
     able = [record for record in by_peer.values() if record.reachability in _PREFERENCE and record.state is not State.DRAINING]
     # A relay in this node's own home would pass the check, although nobody outside can reach it.
-    able = [record for record in able if not _is_local(record.addresses[0])] or able
+    able = [record for record in able if scope_of(record.addresses[0].host) is Scope.INTERNET] or able
     random.shuffle(able)
     return sorted(
         able,
@@ -179,9 +178,3 @@ def rank_relays(records: Iterable[PeerRecord], myself: PeerId) -> list[PeerRecor
             round_trips.get(record.handle, math.inf),
         ),
     )
-
-
-def _is_local(address: Address) -> bool:
-    with suppress(ValueError):
-        return any(ipaddress.ip_address(address.host) in network for network in _LOCAL_NETWORKS)
-    return False

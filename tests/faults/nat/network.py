@@ -61,6 +61,10 @@ class Host:
         """Run `ip` commands."""
         self.run("ip", "-batch", "-", stdin="\n".join(commands))
 
+    def filter(self, rule):
+        """Apply an nftables rule to all packets that leave this host."""
+        self.run("nft", f"table inet faults {{ chain output {{ type filter hook output priority filter; {rule}; }}; }}")
+
     def plug(self, interface, ip, switch):
         """Connect a new interface with the address `ip` to the bridge of `switch`."""
         port = f"p{secrets.token_hex(4)}"

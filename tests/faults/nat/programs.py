@@ -3,6 +3,7 @@
 import json
 import os
 import queue
+import signal
 import subprocess
 import sys
 import threading
@@ -14,6 +15,7 @@ ROOT = Path(__file__).parents[3]
 SECONDS = 120
 """The deadline for anything that is expected to happen, on a loaded machine."""
 PROMPT = [5, 6, 7, 40, 41]
+MODEL = ("--model", "dsd-embedded")
 
 
 def wait_until(holds, seconds=SECONDS):
@@ -28,19 +30,22 @@ def wait_until(holds, seconds=SECONDS):
 class Program:
     """A process that prints lines of JSON. Its data and its log outlive a `restart`."""
 
-    def __init__(self, host, directory, arguments):
+    def __init__(self, host, directory, arguments, source):
         self.host = host
         self._directory = directory
         self._arguments = arguments
-        directory.mkdir()
+        self._source = source
+        directory.mkdir(exist_ok=True)
         self.restart()
 
     def restart(self):
-        command = [sys.executable, "-m", "tests.faults.nat.enter", self.host.namespace, *self._arguments]
-        environment = os.environ | {"XDG_DATA_HOME": str(self._directory), "HF_HUB_OFFLINE": "1"}
+        # The second form starts a new interpreter, which has imported none of today's code.
+        enter = ("-m", "tests.faults.nat.enter") if self._source == ROOT else ("-P", str(Path(__file__).with_name("enter.py")))
+        command = [sys.executable, *enter, self.host.namespace, *self._arguments]
+        environment = os.environ | {"XDG_DATA_HOME": str(self._directory), "PYTHONPATH": str(self._source)}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         with open(self._directory / "log", "a") as log:
-            self.process = subprocess.Popen(command, cwd=ROOT, env=environment, stderr=log, text=True, **pipes)
+            self.process = subprocess.Popen(command, cwd=self._source, env=environment, stderr=log, text=True, **pipes)
         self._lines = queue.Queue()
         self._reader = threading.Thread(target=self._read, args=(self.process.stdout, self._lines))
         self._reader.start()
@@ -70,8 +75,8 @@ class Program:
     def ready(self):
         return self.next_message()
 
-    def end(self, signal=9):
-        self.process.send_signal(signal)
+    def end(self, how=signal.SIGKILL):
+        self.process.send_signal(how)
         self.process.stdin.close()
         self._reader.join()
         return self.process.wait()
@@ -102,23 +107,27 @@ class Programs:
         self._directory = directory
         self._started = []
 
-    def start(self, host, *arguments):
-        self._started.append(Program(host, self._directory / f"{len(self._started)}-{arguments[0]}", arguments))
+    def start(self, host, *arguments, source=ROOT, user=None):
+        """Run a module of the release in `source`. Programs of the same `user` share their data directory."""
+        directory = self._directory / (user or f"{len(self._started)}-{arguments[0]}")
+        self._started.append(Program(host, directory, arguments, source))
         return self._started[-1]
 
     def relay(self, host, *options):
         return self.start(host, "dsd_node", "relay", "--json", *options)
 
-    def node(self, host, *options):
-        return self.start(host, "dsd_node", "start", "--json", *options)
+    def node(self, host, *options, source=ROOT):
+        return self.start(host, "dsd_node", "start", "--json", *options, source=source)
 
     def client(self, host, join, timeout=60):
         return self.start(host, "tests.faults.nat.requester", join, str(timeout))
 
-    def output(self, host, *arguments):
-        """Run a command to its end, and return what it printed."""
-        program = self.start(host, *arguments)
-        return "".join(iter(program.next_line, ""))
+    def run(self, host, *arguments, **options):
+        """Run a command to its end, and return its exit code, stdout and stderr."""
+        program = self.start(host, *arguments, **options)
+        program.process.stdin.close()
+        stdout = "".join(iter(program.next_line, ""))
+        return subprocess.CompletedProcess(arguments, program.process.wait(), stdout, program.log)
 
     def close(self):
         for program in self._started:

@@ -5,9 +5,12 @@ import json
 import sys
 import time
 
-from dsd_client import Client
+from dsd_client import Client, SamplingParams
 from dsd_core.cli import command
 from dsd_core.errors import DsdError
+
+SAMPLING = SamplingParams(temperature=3.0, seed=1)
+"""Hot, so that the toy model neither repeats itself nor stops early."""
 
 
 def report(**message):
@@ -17,7 +20,7 @@ def report(**message):
 async def complete(client, prompt, tokens):
     began_at = heard_at = time.monotonic()
     stall, route = 0.0, ()
-    async with client.conversation(positions=len(prompt) + tokens, speculation="off") as answers:
+    async with client.conversation(positions=len(prompt) + tokens, speculation="off", sampling=SAMPLING) as answers:
         async for chunk in answers.ask(prompt, max_new_tokens=tokens):
             if not route:
                 report(event="first token")
@@ -27,8 +30,8 @@ async def complete(client, prompt, tokens):
     report(event="done", tokens=result.token_ids, route=route, reroutes=result.stats.reroutes, stall=stall, seconds=seconds)
 
 
-async def main(join, timeout):
-    async with Client([join], drafter="none", audit=None, keep=False, timeout=float(timeout)) as client:
+async def main(join, patience):
+    async with Client([join], drafter="none", audit=None, keep=False, timeout=float(patience)) as client:
         report(event="ready")
         while line := await asyncio.to_thread(sys.stdin.readline):
             try:

@@ -1,0 +1,49 @@
+import heapq
+from collections import Counter
+
+import pytest
+
+from dsd_core.errors import UsageError
+from dsd_node.relay.limits import Bandwidth, RelayConfig, parse_nodes
+
+SECONDS = 20
+
+
+def simulate(bandwidth, connections):
+    """Run (caller, bytes per read, seconds between reads) in virtual time. Return bytes/s and longest pause per caller."""
+    due, sent, longest = [(0.0, index) for index in range(len(connections))], Counter(), Counter()
+    while due[0][0] < SECONDS:
+        now, index = heapq.heappop(due)
+        caller, nbytes, interval = connections[index]
+        pause = bandwidth.spend(caller, nbytes, now)
+        sent[caller] += nbytes / SECONDS
+        longest[caller] = max(longest[caller], pause)
+        heapq.heappush(due, (now + max(pause, interval), index))
+    return sent, longest
+
+
+def test_one_caller_gets_the_cap():
+    sent, _ = simulate(Bandwidth(8), [("a", 10_000, 1e-4)])
+    assert sent["a"] == pytest.approx(1e6, rel=0.02)
+
+
+def test_a_caller_with_many_connections_takes_only_what_the_others_leave():
+    sent, longest = simulate(Bandwidth(8), [("greedy", 10_000, 1e-4)] * 32 + [("busy", 10_000, 1e-4), ("light", 1000, 0.02)])
+    assert sent.total() == pytest.approx(1e6, rel=0.05)
+    assert sent["busy"] > 0.3e6
+    assert longest["light"] == 0
+
+
+def test_many_callers_stay_within_the_cap():
+    sent, _ = simulate(Bandwidth(8), [(str(caller), 10_000, 0.01 * caller + 1e-4) for caller in range(200)])
+    assert sent.total() == pytest.approx(1e6, rel=0.15)
+
+
+def test_options():
+    assert (parse_nodes("off"), parse_nodes("12")) == (0, 12)
+    for text in ("", "-1", "on", "1.5", "9" * 30):
+        with pytest.raises(UsageError, match="--relay takes"):
+            parse_nodes(text)
+    for megabits in (0, -1, float("nan")):
+        with pytest.raises(UsageError, match="--relay off"):
+            RelayConfig(megabits=megabits)

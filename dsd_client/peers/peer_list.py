@@ -16,7 +16,7 @@ from dsd_core.network.shared_channels import MAX_CHANNELS
 from dsd_core.network.signed_record import require_signature
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import peer_stub
-from dsd_core.wire.records import signed_from_wire
+from dsd_core.wire.records import MAX_LISTED_RELAYS, signed_from_wire
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 
 log = logging.getLogger(__name__)
@@ -27,7 +27,6 @@ MAX_PEERS_PER_SPAN = 8
 """The maximum number of peers with the same span that are probed."""
 MAX_PROBED_PEERS = MAX_CHANNELS // 2
 """The maximum number of peers probed in total. Each needs a channel, and half of the channels are left for sessions."""
-MAX_LISTED_RELAYS = 3
 MAX_DRAFTERS = 32
 """The maximum number of drafters probed.
 

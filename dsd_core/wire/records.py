@@ -25,6 +25,9 @@ HASH_BYTES = 32
 COMMIT_BYTES = 20
 SIGNATURE_BYTES = 64
 
+MAX_LISTED_RELAYS = 3
+"""The maximum number of dedicated relays in a peer list for clients."""
+
 _ROLE_TO_WIRE = {Role.TARGET: peer_pb2.ROLE_TARGET, Role.DRAFTER: peer_pb2.ROLE_DRAFTER, Role.RELAY: peer_pb2.ROLE_RELAY}
 _ROLE_FROM_WIRE = {number: role for role, number in _ROLE_TO_WIRE.items()}
 _STATE_TO_WIRE = {

@@ -16,7 +16,7 @@ from dsd_core.membership.record import Role, SignedRecord
 from dsd_core.network.certificates import caller, peer_id_at
 from dsd_core.network.origins import origin_of
 from dsd_core.wire.gossip import request_from_wire, response_to_wire
-from dsd_core.wire.records import signed_to_wire
+from dsd_core.wire.records import MAX_LISTED_RELAYS, signed_to_wire
 from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc
 from dsd_node.membership.gossip import Gossiper
 
@@ -46,8 +46,12 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
 
     async def ListPeers(self, request: peer_pb2.ListPeersRequest, context: Context) -> peer_pb2.ListPeersResponse:
         wanted = request.manifest_hash.hex()
+        alive = self._gossiper.records
+        relays = [signed for signed in alive if signed.record.role is Role.RELAY][:MAX_LISTED_RELAYS]
         return peer_pb2.ListPeersResponse(
-            records=_holders(self._gossiper.records, wanted), suspected=_holders(self._gossiper.suspected, wanted)
+            records=_holders(alive, wanted),
+            suspected=_holders(self._gossiper.suspected, wanted),
+            relays=[signed_to_wire(signed, 0.0) for signed in relays],
         )
 
     async def DialBack(self, request: peer_pb2.DialBackRequest, context: Context) -> peer_pb2.DialBackResponse:

@@ -175,7 +175,6 @@ class ReachabilityMonitor:
         report = await self._dial_back.test(port)
         if report is None or scope_of(report.host) < self._scope:  # A neighbour cannot overrule peers outside.
             return False
-        self._scope = scope_of(report.host)
         seen = Address(report.host, port)
         if self._config.announce:
             await self._check_announced(self._config.announce, report)
@@ -187,6 +186,7 @@ class ReachabilityMonitor:
             except DsdError as error:
                 self.obstacle = f"peers cannot dial {seen}, and {error}"
                 await self._use(Reachability.RELAYED)
+        self._scope = scope_of(report.host)
         return True
 
     async def _check_announced(self, announced: Address, report: Report) -> None:

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.acceptance import adaptive_recall, adaptive_speed
 from benchmarks.drafts import drafters, record
 from benchmarks.emulation.recorded import read_recording
-from benchmarks.overhead import first_token, gateway, tls
+from benchmarks.overhead import first_token, gateway, relay, tls
 from benchmarks.papers import communication, law, table1
 from benchmarks.serving import conversations, gguf, structured
 from benchmarks.speculation import gpu_like, own_machines, real_pair
@@ -31,6 +31,13 @@ def table_rows(printed: str) -> dict[str, list[float]]:
     """Parse the numbers of a printed table, by the label in the first column."""
     rows = [line.split("│")[1:-1] for line in printed.splitlines() if line.startswith("│")]
     return {label.strip(): [float(cell.strip(" %")) for cell in row] for label, *row in rows}
+
+
+async def test_relay(capsys: pytest.CaptureFixture[str]) -> None:
+    await relay.main(["--calls", "20", "--megabytes", "20", "--repeats", "1", "--nodes", "12", "--idle", "0"])
+    rows = table_rows(capsys.readouterr().out)
+    assert rows["relay / plain copy"][0] > 0
+    assert rows["added by 12 idle nodes, MB"][0] > 0
 
 
 async def test_gpu_like(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -23,7 +23,7 @@ from dsd_core.errors import InvalidSpan, NoPeers
 from dsd_core.membership.record import PeerRecord, Reachability, Role
 from dsd_core.model.interface import Span
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.channels import SERVER_OPTIONS
+from dsd_core.network.channels import RELAYED_SERVER_OPTIONS, SERVER_OPTIONS
 from dsd_core.network.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
@@ -92,7 +92,7 @@ class Node:
 
     def __init__(self, config: NodeConfig, seeds: Seeds, ends: Transport, metrics: Metrics) -> None:
         self._config = config
-        self._transport = ends
+        self._transport = ends.for_stage() if isinstance(ends, Secure) else ends
         self._metrics = metrics
         # Without TLS peers have no identity, so there are no signed records and no gossip.
         self._membership = (
@@ -135,24 +135,32 @@ class Node:
         """Start the gRPC server and gossip. This precedes loading, so that peers learn which layers the node will serve."""
         # On loopback the whole swarm is on this machine.
         os.environ.setdefault(SPIN_VARIABLE, SPIN_SHARED if self._config.listen.is_loopback else SPIN_ALONE)
-        server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=[self._admission])
-        server.add_generic_rpc_handlers((self._late,))
         config, membership, transport = self._config, self._membership, self._transport
+        server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=[self._admission], handlers=[self._late])
         self._port = bind(server, transport, config.listen)
         lock.take()
-        if membership and isinstance(transport, Secure):
-            peer_pb2_grpc.add_PeerServiceServicer_to_server(PeerService(membership.gossiper), server)
-            relay = Relay(transport, membership.swarm, config.relay, self._metrics, membership.is_diallable)
-            relay.add_to(server)
-            self._reachability = ReachabilityMonitor(config, transport, membership, self._port, relay)
         await server.start()
         cleanup.push_async_callback(server.stop, GRACE_SECONDS)
         if config.listen.is_unspecified:
             log.info("listening on all addresses of this machine, port %d; --listen restricts this", self._port)
-        if self._reachability:
-            await cleanup.enter_async_context(relay.beside(Address(config.listen.host, self._port)))
-            self._membership_task = asyncio.create_task(self._stay_in_swarm())
-            cleanup.push_async_callback(cancel_all, [self._membership_task])
+        if membership and isinstance(transport, Secure):
+            await self._join(membership, transport, cleanup)
+
+    async def _join(self, membership: SwarmMembership, transport: Secure, cleanup: AsyncExitStack) -> None:
+        """Start gossip, this node's relay, and the tests of its reachability."""
+        config = self._config
+        relay = Relay(transport, membership.swarm, config.relay, self._metrics, membership.is_diallable)
+        relay.add_to(self._late)  # type: ignore[arg-type]
+        peer_pb2_grpc.add_PeerServiceServicer_to_server(PeerService(membership.gossiper), self._late)  # type: ignore[arg-type]
+        # Relayed connections need other timeouts, which gRPC sets per server.
+        server = grpc.aio.server(options=RELAYED_SERVER_OPTIONS, interceptors=[self._admission], handlers=[self._late])
+        relayed = Address("127.0.0.1", bind(server, transport, Address("127.0.0.1", 0)))
+        await server.start()
+        cleanup.push_async_callback(server.stop, None)  # Its tunnels have ended by then.
+        await cleanup.enter_async_context(relay.beside(Address(config.listen.host, self._port)))
+        self._reachability = ReachabilityMonitor(config, transport, membership, self._port, relay, relayed)
+        self._membership_task = asyncio.create_task(self._stay_in_swarm())
+        cleanup.push_async_callback(cancel_all, [self._membership_task])
 
     async def _stay_in_swarm(self) -> None:
         assert self._membership

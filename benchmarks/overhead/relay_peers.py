@@ -13,7 +13,7 @@ from dsd_core.address import Address
 from dsd_core.cli import command
 from dsd_core.membership.ids import PeerId, parse_peer_id
 from dsd_core.membership.record import NO_HOLDING, Capacity, PeerRecord, Reachability, Role, State
-from dsd_core.network.channels import SERVER_OPTIONS
+from dsd_core.network.channels import RELAYED_SERVER_OPTIONS
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import cancel_all
 from dsd_node.commands.relay import serve_relay
@@ -38,7 +38,7 @@ async def relayed_echo(transport: Secure, relay: Address, relay_id: PeerId) -> A
         return request
 
     handler = grpc.method_handlers_generic_handler("Bench", {"Echo": grpc.unary_unary_rpc_method_handler(echo)})
-    server = grpc.aio.server(options=SERVER_OPTIONS, handlers=[handler])
+    server = grpc.aio.server(options=RELAYED_SERVER_OPTIONS, handlers=[handler])
     local = Address(ANY_PORT.host, transport.listen(server, ANY_PORT))
     await server.start()
     offer = Role.RELAY, State.SERVING, NO_HOLDING, Capacity(0, 0)
@@ -57,7 +57,8 @@ async def node(relay: str, relay_id: str) -> None:
     """Echo directly, through the relay, and on a port that it shares with a relay of its own."""
     transport = Secure.from_data_dir(None)
     own = Relay(transport, b"", UNLIMITED, Metrics())
-    async with relayed_echo(transport, Address.parse(relay), parse_peer_id(relay_id)) as local, own.in_front_of(local, ANY_PORT):
+    echo = relayed_echo(transport, Address.parse(relay), parse_peer_id(relay_id))
+    async with echo as local, own.in_front_of(local, ANY_PORT):
         await _stay_ready(address=str(local), shared=f"{local.host}:{own.port}", peer_id=transport.peer_id)
 
 

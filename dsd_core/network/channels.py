@@ -62,6 +62,11 @@ RELAYED_OPTIONS: Options = [
     # This is also the handshake's deadline, and a relayed handshake takes about seven round trips to the relay.
     ("grpc.min_reconnect_backoff_ms", 4_000),
 ]
+# A sender queues megabytes of hidden states in its socket, and pings wait behind them while a busy relay drains it. The
+# receiving node still notices a dead relay in seconds, by its registration, and so does the client.
+_BEHIND_HIDDEN_STATES: Options = [("grpc.http2.ping_timeout_ms", 40_000)]
+RELAYED_STAGE_OPTIONS: Options = [*RELAYED_OPTIONS, *_BEHIND_HIDDEN_STATES]
+RELAYED_SERVER_OPTIONS: Options = list(dict([*SERVER_OPTIONS, *_BEHIND_HIDDEN_STATES]).items())
 RELAYED_GOSSIP_OPTIONS: Options = [
     *RELAYED_OPTIONS,
     # Otherwise a relay would hold a connection for every pair of members.

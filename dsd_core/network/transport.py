@@ -12,7 +12,14 @@ from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.network.certificates import CHANNEL_OPTIONS, caller, channel_credentials, peer_id_at, server_credentials
-from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, RELAYED_GOSSIP_OPTIONS, RELAYED_OPTIONS, Options
+from dsd_core.network.channels import (
+    CLIENT_OPTIONS,
+    GOSSIP_OPTIONS,
+    RELAYED_GOSSIP_OPTIONS,
+    RELAYED_OPTIONS,
+    RELAYED_STAGE_OPTIONS,
+    Options,
+)
 from dsd_core.network.identity import Identity
 from dsd_core.network.known_peers import KnownPeers
 from dsd_core.network.leaf import relayed_name
@@ -51,13 +58,20 @@ class Secure:
     """Mutual TLS between peers that are known by their keys (certificates.py). Trust on first use is kept in `known`."""
 
     def __init__(
-        self, identity: Identity, known: KnownPeers, secret: bytes | None = None, options: Options = CLIENT_OPTIONS
+        self,
+        identity: Identity,
+        known: KnownPeers,
+        secret: bytes | None = None,
+        options: Options = CLIENT_OPTIONS,
+        relayed_options: Options = RELAYED_OPTIONS,
     ) -> None:
         self.identity = identity
         self._known = known
         self._secret = secret
         """A private swarm's secret. Callers that cannot prove it are refused (swarm_secret.py)."""
         self._options = options
+        self._relayed_options = relayed_options
+        """The options that override `options` on a channel through a relay."""
 
     @classmethod
     def from_data_dir(cls, data_dir: Path | None, secret: bytes | None = None) -> "Secure":
@@ -67,7 +81,11 @@ class Secure:
 
     def for_gossip(self) -> "Secure":
         """Return a transport with the same identity that uses the gossip channel options."""
-        return Secure(self.identity, self._known, self._secret, GOSSIP_OPTIONS)
+        return Secure(self.identity, self._known, self._secret, GOSSIP_OPTIONS, RELAYED_GOSSIP_OPTIONS)
+
+    def for_stage(self) -> "Secure":
+        """Return a transport with the same identity whose channels may carry hidden states through a slow relay."""
+        return Secure(self.identity, self._known, self._secret, CLIENT_OPTIONS, RELAYED_STAGE_OPTIONS)
 
     @property
     def peer_id(self) -> PeerId:
@@ -89,7 +107,7 @@ class Secure:
             credentials = grpc.composite_channel_credentials(credentials, shown)
         options: dict[str, int | str] = dict([*self._options, *CHANNEL_OPTIONS])
         if isinstance(address, RelayAddress):
-            options.update(RELAYED_GOSSIP_OPTIONS if self._options is GOSSIP_OPTIONS else RELAYED_OPTIONS)
+            options.update(self._relayed_options)
             options["grpc.ssl_target_name_override"] = relayed_name(peer)
         return grpc.aio.secure_channel(str(address), credentials, options=list(options.items()))
 

@@ -44,9 +44,18 @@ class ReachabilityMonitor:
     """Tests how peers can reach this node, arranges the best path, and publishes it through `membership`."""
 
     def __init__(
-        self, config: NodeConfig, transport: Secure, membership: SwarmMembership, port: int, relay: Relay | None = None
+        self,
+        config: NodeConfig,
+        transport: Secure,
+        membership: SwarmMembership,
+        port: int,
+        relay: Relay | None = None,
+        relayed_server: Address | None = None,
     ) -> None:
-        """Watch the server on `port`. The port of the node's own `relay` is mapped whenever the server's is."""
+        """Watch the server on `port`, which also gets the relayed connections unless there is a `relayed_server`.
+
+        The port of the node's own `relay` is mapped whenever the server's is.
+        """
         self._config = config
         self._membership = membership
         self._bound = Address(config.listen.host, port)
@@ -55,7 +64,11 @@ class ReachabilityMonitor:
         self._dial_back = DialBackClient(transport, membership.diallable_peers)
         self._mapper = PortMapper(transport.peer_id, "0.0.0.0" if self._bound.is_unspecified else self._bound.host)
         self._relay_client = RelayClient(
-            transport, membership.swarm, self._bound, lambda: (one.record for one in membership.gossiper.records), self._publish
+            transport,
+            membership.swarm,
+            relayed_server or self._bound,
+            lambda: (signed.record for signed in membership.gossiper.records),
+            self._publish,
         )
         self._relaying = TaskSet()
         self._path = Reachability.UNTESTED

@@ -114,6 +114,15 @@ def test_a_request_moves_to_the_other_relay_if_one(internet, programs, fault):
     assert result["stall"] < MAX_STALL_SECONDS
 
 
+def test_a_long_prefill_passes_a_slow_relay(internet, programs):
+    token = programs.relay(internet.public_host(), "--relay-bandwidth", "1").ready["join"]
+    nodes = [programs.node(internet.home().host(), "--join", token, *MODEL, "--layers", span) for span in ("0:4", "4:8")]
+    assert all(node.ready for node in nodes)
+    result = programs.client(internet.public_host(), token).complete(2, [5 + index % 300 for index in range(3000)])
+    assert result["reroutes"] == 0
+    assert result["seconds"] > 20, "3 MB of hidden states at 1 Mbit/s"
+
+
 def test_a_request_outlasts_a_restart_of_the_only_relay(internet, programs):
     swarm = start_swarm(internet, programs, relays=1)
 

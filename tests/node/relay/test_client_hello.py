@@ -85,7 +85,7 @@ def test_a_hello_that_never_ends_is_refused_within_a_bounded_size():
             server_name(endless[: MAX_HELLO_BYTES + 5 * MAX_RECORDS])
 
 
-@pytest.mark.parametrize("received", [b"G", b"PRI * HTTP/2.0", b"SSH-2.0", b"\x16\x02", b"\x17\x03\x03", records(b"\x02\0\0\0")])
+@pytest.mark.parametrize("received", [b"G", b"PRI * HTTP", b"SSH-2.0", b"\x16\x02", b"\x17\x03\x03", records(b"\x02\0\0\0")])
 def test_other_protocols_are_refused_at_once(received):
     with pytest.raises(ProtocolError, match="does not begin with"):
         server_name(received)

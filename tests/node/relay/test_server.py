@@ -257,8 +257,8 @@ async def test_a_dead_relay_is_replaced_and_a_direct_path_replaces_both(monkeypa
             first.cut()
             await second.mend()
             async with asyncio.timeout(15):
-                while await path_used() != "relayed":
+                while await path_used() != "relayed":  # noqa: ASYNC110
                     await asyncio.sleep(0.02)
                 await direct.mend()
-                while await path_used() != "direct":
+                while await path_used() != "direct":  # noqa: ASYNC110
                     await asyncio.sleep(0.02)

@@ -8,25 +8,27 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Console
-from rich.table import Table
 
 from dsd_client.peers.model_choice import find_target
-from dsd_client.peers.peer_view import PeerView, Survey, survey
+from dsd_client.peers.peer_view import Survey, survey
 from dsd_client.peers.swarm import Swarm
+from dsd_client.terminal import status_table
 from dsd_core.membership.record import PeerRecord
 from dsd_core.model.interface import Model
+from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.network.transport import transport
 
-MAX_TABLE_WIDTH = 400
-"""Maximum width of the status table, in characters."""
+MAX_TABLE_WIDTH = 80
+"""Maximum width of the status table, in terminal columns."""
 
 
 async def status(join: Sequence[str], model: str | None, data_dir: Path, *, insecure_loopback: bool, as_json: bool) -> None:
     """Print the swarm's status as a table or JSON, then raise any error that prevents a session, such as NotCovered."""
     last = LastSwarm(data_dir)
     seeds = last.seeds(join)
-    swarm = Swarm(seeds, transport(data_dir, insecure_loopback=insecure_loopback, secret=seeds.secret), last)
+    connections = transport(data_dir, insecure_loopback=insecure_loopback, secret=seeds.secret)
+    swarm = Swarm(seeds, connections, last, BannedPeers(data_dir))
     try:
         source = await find_target(model, swarm)
         found, drafters = await asyncio.gather(survey(swarm, source.shape), swarm.known_drafters())
@@ -35,7 +37,8 @@ async def status(join: Sequence[str], model: str | None, data_dir: Path, *, inse
     if as_json:
         print(json.dumps(_as_json(source, found, drafters)), flush=True)
     else:
-        _show(source, found, drafters)
+        lines = status_table.render(source.name, source.shape.num_layers, found, drafters, MAX_TABLE_WIDTH)
+        Console().print(*lines, sep="\n", soft_wrap=True)
     if found.problem is not None:
         raise found.problem
 
@@ -50,34 +53,5 @@ def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> di
         "drafters": [
             {"address": str(each.addresses[0]), "peer_id": each.peer, "model": each.holding.model} for each in drafters
         ],
+        "relays": [{"address": address, "relayed_peers": count} for address, count in found.relays.items()],
     }
-
-
-def _show(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> None:
-    console = Console()
-    table = Table(box=None, header_style="bold", pad_edge=False)
-    for name in ("layers", "address", "state", "round trip", "frame", "free KV tokens", "weights", "peer"):
-        table.add_column(name, no_wrap=True)
-    for peer in found.peers:
-        table.add_row(*_row(peer), style=None if peer.state == "serving" else "dim")
-    # Never truncate to the terminal's width: a partial peer id is useless.
-    console.width = max(
-        console.width, console.measure(table, options=console.options.update(max_width=MAX_TABLE_WIDTH)).maximum
-    )
-    console.print(table)
-    for each in drafters:
-        console.print(f"drafting with {each.holding.model}: {each.addresses[0]}", soft_wrap=True)
-    if found.problem is None:
-        names = " -> ".join(peer.address for peer in found.peers if peer.in_route)
-        console.print(f"all {source.shape.num_layers} layers of {source.name} are covered: {names}", soft_wrap=True)
-
-
-def _row(peer: PeerView) -> tuple[str, ...]:
-    layers = f"{peer.layers[0]}:{peer.layers[1]}" if peer.layers else "?"
-    capacity = f"{peer.free_positions} of {peer.total_positions}" if peer.total_positions else ""
-    times = (_milliseconds(peer.round_trip_seconds), _milliseconds(peer.frame_seconds))
-    return (layers, peer.address, peer.state, *times, capacity, peer.weights or "", peer.peer_id or "")
-
-
-def _milliseconds(seconds: float | None) -> str:
-    return "" if seconds is None else f"{seconds * 1000:.1f} ms"

@@ -1,6 +1,7 @@
 """The status of a swarm's peers as seen from this client, for display."""
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -17,8 +18,9 @@ from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.ways import advertised_round_trips
 from dsd_core.wire.activations import Activations, activations_from_wire
 from dsd_core.wire.bandwidth import bandwidths_from_wire
+from dsd_core.wire.heads import HEAD_KINDS
 
-UNREACHABLE, SUSPECTED, REFUSED = "unreachable", "suspected", "refused"
+UNREACHABLE, SUSPECTED, REFUSED, BANNED = "unreachable", "suspected", "refused", "banned"
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +31,8 @@ class PeerView:
     state: str
     """The peer's own state ("serving", "joining" or "draining"), or the reason why it is unavailable.
 
-    It is "unreachable" if it does not respond to this client, "suspected" if it does not respond to other peers either, and
-    "refused" if this client cannot use it.
+    It is "unreachable" if it does not respond to this client, "suspected" if it does not respond to other peers either,
+    "refused" if this client cannot use it, and "banned" if it is on this client's ban list.
     """
     peer_id: str | None = None
     model: str | None = None
@@ -61,6 +63,10 @@ class PeerView:
     """The format that the peer advertises for hidden states between stages: "fp32" (uncompressed), "bf16" or "int8"."""
     uplink_bytes_per_second: float | None = None
     """The bandwidth of the slowest link that the peer has measured to a following stage."""
+    relays: tuple[str, ...] = ()
+    """The addresses of the relays that forward connections to the peer."""
+    draft_head: str | None = None
+    """The kind of the peer's draft head: "mtp" or "eagle3"."""
 
     @classmethod
     def of(
@@ -102,6 +108,7 @@ def _described(stage: Stage) -> dict[str, Any]:
         "round_trip_seconds": stage.round_trip,
         "activations": activations_from_wire(stage.description.activations, Activations.FP32).value,
         "uplink_bytes_per_second": min(bandwidths_from_wire(stage.description).values(), default=None),
+        "draft_head": kind if (kind := stage.description.head.kind) in HEAD_KINDS else None,
     }
 
 
@@ -119,6 +126,7 @@ def _stated(record: PeerRecord) -> dict[str, Any]:
         "free_positions": capacity.free_positions,
         "total_positions": capacity.total_positions,
         "reachability": record.reachability.value,
+        "relays": tuple(map(str, record.relays)),
     }
 
 
@@ -142,14 +150,21 @@ class Survey:
 
     peers: Sequence[PeerView]
     problem: DsdError | None
+    relays: Mapping[str, int] = field(default_factory=dict, hash=False)
+    """The number of these peers that each relay forwards to, by address. A relay-only seed peer is listed even with none."""
 
 
 async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     """Refresh the peer list and probe each peer of the model. Raises NoPeers if no seed peer was given or saved."""
-    records, answers = await swarm.probe_all(model)
-    route, problem = _route([answer for answer in answers.values() if isinstance(answer, Stage)], answers)
-    seen = [
-        PeerView.of(
+    records, probed = await swarm.probe_all(model)
+    relay_only = {contact: answer for contact, answer in probed.items() if isinstance(answer, Refused) and answer.is_relay}
+    answers = {contact: answer for contact, answer in probed.items() if contact not in relay_only}
+    bans = {contact: ban for contact, stage in answers.items() if isinstance(stage, Stage) and (ban := swarm.ban_error(stage))}
+    route, problem = _route([*(answers | bans).values(), *relay_only.values()])
+    upstream = _upstream_round_trips(records)
+    peers = []
+    for contact, answer in answers.items():
+        peer = PeerView.of(
             contact.address,
             answer,
             records.get(contact.peer) if contact.peer else None,
@@ -158,11 +173,12 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
             is_suspected=swarm.is_suspected(contact.peer),
             quantisation=model.quantisation,
         )
-        for contact, answer in answers.items()
-    ]
-    upstream = _upstream_round_trips(records)
-    seen = [replace(peer, upstream_round_trips=upstream.get(peer.peer_id or "", {})) for peer in seen]
-    return Survey(sorted(seen, key=lambda peer: (peer.layers or (math.inf, math.inf), peer.address)), problem)
+        if contact in bans:
+            peer = replace(peer, state=BANNED, problem=str(bans[contact]))
+        peers.append(replace(peer, upstream_round_trips=upstream.get(peer.peer_id or "", {})))
+    peers.sort(key=lambda peer: (peer.layers or (math.inf, math.inf), peer.address))
+    relayed = Counter(relay for peer in peers for relay in peer.relays)
+    return Survey(peers, problem, {str(contact.address): 0 for contact in relay_only} | relayed)
 
 
 def _upstream_round_trips(records: Mapping[PeerId, PeerRecord]) -> dict[str, dict[str, float]]:
@@ -175,12 +191,12 @@ def _upstream_round_trips(records: Mapping[PeerId, PeerRecord]) -> dict[str, dic
     return found
 
 
-def _route(
-    stages: Sequence[Stage], answers: Mapping[Contact, Stage | DsdError]
-) -> tuple[frozenset[Contact], DsdError | None]:
+def _route(answers: Sequence[Stage | DsdError]) -> tuple[frozenset[Contact], DsdError | None]:
+    """Return the stages of the pipeline that a new session would use, or else the reason why there is none."""
     try:
-        return frozenset(stage.contact for stage in select_pipeline(stages)), None
+        stages = select_pipeline([answer for answer in answers if isinstance(answer, Stage)])
     except NoPeers as error:
-        return frozenset(), next((answer for answer in answers.values() if isinstance(answer, DsdError)), error)
+        return frozenset(), next((answer for answer in answers if isinstance(answer, DsdError)), error)
     except DsdError as error:
         return frozenset(), error
+    return frozenset(stage.contact for stage in stages), None

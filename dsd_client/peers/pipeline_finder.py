@@ -80,7 +80,7 @@ class PipelineFinder:
         stages = [stage for stage in described if stage.peer not in self._banned]
         self._described = {stage.name: stage for stage in stages}
         failures = failures_of(answers)
-        failures += [_ban(stage, self._banned.reason(stage.peer)) for stage in described if stage.peer in self._banned]
+        failures += [error for stage in described if (error := ban_error(stage, self._banned))]
         failures += exclusion_errors(stages, wishes)
         route = select_pipeline(stages, failures, wishes)
         for failure in failures:
@@ -128,10 +128,12 @@ class PipelineFinder:
     # -- probing -------------------------------------------------------------------------------------------------------
 
     async def answers(self, contacts: Iterable[Contact], model: ModelShape) -> dict[Contact, Stage | DsdError]:
-        """Probe all contacts concurrently, and return each peer's stage description or error."""
+        """Probe all contacts concurrently, and return each peer's stage description or error, relay-only peers included."""
         contacts = self._dialler.known(contacts)
-        answers = await asyncio.gather(*(self._probe_result(contact, model) for contact in contacts))
-        return one_per_peer(dict(zip(contacts, answers, strict=True)))
+        results = await asyncio.gather(*(self._probe_result(contact, model) for contact in contacts))
+        answers = dict(zip(contacts, results, strict=True))
+        relays = {contact: answer for contact, answer in answers.items() if isinstance(answer, Refused) and answer.is_relay}
+        return one_per_peer(answers) | relays
 
     async def _probe_result(self, contact: Contact, model: ModelShape) -> Stage | DsdError:
         try:
@@ -176,8 +178,11 @@ def _answers(probes: "Mapping[Contact, asyncio.Task[Stage]]", otherwise: DsdErro
     return answers
 
 
-def _ban(stage: Stage, why: str) -> Refused:
-    because = f" ({why})" if why else ""
+def ban_error(stage: Stage, banned: BannedPeers) -> Refused | None:
+    """Return the error that excludes a banned stage, or None if it is not banned."""
+    if stage.peer not in banned:
+        return None
+    because = f" ({why})" if (why := banned.reason(stage.peer)) else ""
     return Refused(
         f"the peer at {stage.address} is banned here{because}; see {stage.peer} in banned_peers of the data directory"
     )

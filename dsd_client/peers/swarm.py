@@ -11,7 +11,7 @@ from dsd_client.peers.directory import Directory
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.informants import PeerDiscovery
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
-from dsd_client.peers.pipeline_finder import PipelineFinder
+from dsd_client.peers.pipeline_finder import PipelineFinder, ban_error
 from dsd_client.peers.stage import Stage
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, UsageError
@@ -173,6 +173,10 @@ class Swarm:
         if refreshed:
             await self._save_seeds()
         return self._directory.records, answers
+
+    def ban_error(self, stage: Stage) -> Refused | None:
+        """Return the error that excludes a banned stage, or None if it is not banned."""
+        return ban_error(stage, self._banned)
 
     def is_suspected(self, peer: PeerId | Address | None) -> bool:
         """Test whether other peers report a peer, or any peer at an address, as unresponsive.

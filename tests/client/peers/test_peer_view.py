@@ -1,11 +1,13 @@
 """How a peer looks from here: by what it says itself, by its record, and when it says nothing."""
 
+from dataclasses import replace
+
 from dsd_client.peers.peer_view import PeerView, coverage
 from dsd_client.peers.stage import Stage
 from dsd_core.address import Address
 from dsd_core.errors import PeerLost, ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
+from dsd_core.membership.record import Capacity, Holding, PeerRecord, Reachability, Role, State
 from dsd_core.wire.v1 import stage_pb2
 
 HERE = Address("127.0.0.1", 4100)
@@ -47,6 +49,19 @@ def test_weights_are_named_by_their_quantisation() -> None:
     assert PeerView.of(HERE, stage(), None).weights == "float32"
     for answer in (stage(), PeerLost("it is gone")):
         assert PeerView.of(HERE, answer, record(), quantisation="Q8_0").weights == "Q8_0"
+
+
+def test_reachability_and_relays_come_from_the_record() -> None:
+    relayed = replace(record(), reachability=Reachability.RELAYED, relays=(Address("2001:db8::1", 4100),))
+    for answer in (stage(), PeerLost("it is gone")):
+        seen = PeerView.of(HERE, answer, relayed)
+        assert (seen.reachability, seen.relays) == ("relayed", ("[2001:db8::1]:4100",))
+
+
+def test_only_known_draft_heads_are_shown() -> None:
+    for kind, shown in (("eagle3", "eagle3"), ("mtp", "mtp"), ("", None), ("\x1b[2J", None)):
+        said = stage_pb2.DescribeResponse(dtype=SAID.dtype, head=stage_pb2.DraftHead(kind=kind))
+        assert PeerView.of(HERE, Stage(HERE, PEER, None, said, 0.02), None).draft_head == shown
 
 
 def test_peers_that_do_not_answer() -> None:

@@ -13,6 +13,7 @@ from dsd_client.peers.swarm import PEER_CACHE_SECONDS
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, NotCovered, Refused
 from dsd_core.membership.ids import handle_of
+from dsd_core.network.banned_peers import BannedPeers
 from tests.client.peers.test_discovery import Members, members
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
 from tests.ports import free_port
@@ -85,6 +86,26 @@ async def test_who_is_suspected(
         others[1].address: ("serving", (2, LAYERS)),
     }
     assert next(peer for peer in found["peers"] if peer["state"] == "suspected")["problem"]
+
+
+async def test_a_banned_peer_is_not_in_the_route(
+    members: Members, target: TinyModel, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    whole = await members.start(range(LAYERS))
+    halves = [await members.start(layers, [whole.address]) for layers in (range(2), range(2, LAYERS))]
+    BannedPeers(tmp_path).ban(whole.peer, "false verdicts")
+    peers = (await seen(target, [whole.address], capsys, tmp_path))["peers"]
+    assert [peer["address"] for peer in peers if peer["in_route"]] == [half.address for half in halves]
+    [banned] = [peer for peer in peers if peer["state"] == "banned"]
+    assert (banned["peer_id"], banned["layers"]) == (whole.peer, [0, LAYERS])
+    assert "false verdicts" in banned["problem"]
+    async with Client([whole.address], str(target), "none", data_dir=tmp_path) as client:
+        assert [peer.address for peer in await client.peers() if peer.in_route] == [half.address for half in halves]
+
+    BannedPeers(tmp_path).ban(halves[1].peer, "")
+    assert "layer 2" in (await seen(target, [whole.address], capsys, tmp_path))["problem"]
+    BannedPeers(tmp_path).ban(halves[0].peer, "")
+    assert "is banned here" in (await seen(target, [whole.address], capsys, tmp_path))["problem"]
 
 
 async def test_the_gateways_page_is_told_the_same(members: Members, target: TinyModel) -> None:

@@ -1,0 +1,90 @@
+"""The table that `dsd-client status` prints. Addresses and peer ids are never truncated, since users copy them."""
+
+from collections.abc import Iterator, Sequence
+
+from rich.console import Console
+from rich.text import Text
+
+from dsd_client.peers.peer_view import PeerView, Survey
+from dsd_client.terminal.colors import strip_controls
+from dsd_core.membership.record import PeerRecord, Reachability, State
+
+LAYERS_WIDTH = 8
+ADDRESS_WIDTH = len("255.255.255.255:65535")
+"""A longer address gets a line of its own, as a long device name does in `df`."""
+ROW = f"{{:<{LAYERS_WIDTH}}}{{:<{ADDRESS_WIDTH}}} {{:<11}} {{:>8}}  {{:>9}}  {{:>16}}"
+HEADER = ROW.format("layers", "address", "state", "RTT", "per token", "free KV tokens")
+REACHABILITY: dict[str, str] = {
+    Reachability.DIRECT: "direct",
+    Reachability.MAPPED: "port mapping",
+    Reachability.RELAYED: "relayed",
+    Reachability.UNTESTED: "reachability untested",
+    Reachability.UNREACHABLE: "not reachable from outside its network",
+}
+
+
+def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRecord], width: int) -> list[Text]:
+    """Return the lines of the table, each at most `width` columns wide."""
+    lines = [Text(HEADER, "bold")] if found.peers else []
+    for peer in found.peers:
+        lines += _peer_lines(peer, width)
+    notes = [f"drafting with {each.holding.model}: {each.addresses[0]}" for each in drafters]
+    notes += [f"relay {address}: forwards to {count} node{'s' * (count != 1)}" for address, count in found.relays.items()]
+    if found.problem is None:
+        notes.append(f"all {num_layers} layers of {model} are covered")
+        notes.append(f"pipeline: {' -> '.join(peer.address for peer in found.peers if peer.in_route)}")
+    if lines and notes:
+        lines.append(Text())
+    for note in notes:
+        lines += _wrap(note, width)
+    return lines
+
+
+def _peer_lines(peer: PeerView, width: int) -> Iterator[Text]:
+    """Yield a peer's row, and below it its other attributes, its id and the reason why it is unavailable."""
+    style = "" if peer.state == State.SERVING.value else "yellow"
+    layers = f"{peer.layers[0]}:{peer.layers[1]}" if peer.layers else "?"
+    address = peer.address
+    if len(address) > ADDRESS_WIDTH or len(layers) >= LAYERS_WIDTH:
+        yield from _wrap(f"{layers:<{LAYERS_WIDTH - 1}} {address}", width, style=style)
+        layers = address = ""
+    capacity = f"{_count(peer.free_positions or 0)} of {_count(peer.total_positions)}" if peer.total_positions else "-"
+    row = ROW.format(layers, address, peer.state, _duration(peer.round_trip_seconds), _duration(peer.frame_seconds), capacity)
+    yield from _wrap(row, width, style=style)
+
+    reachability = REACHABILITY.get(peer.reachability)
+    if reachability and peer.relays:
+        reachability += f" via {' and '.join(peer.relays)}"
+    attributes = [
+        reachability,
+        peer.weights and f"{peer.weights} weights",
+        peer.activations not in (None, "fp32") and f"{peer.activations} activations",
+        peer.uplink_bytes_per_second and f"{peer.uplink_bytes_per_second * 8 / 1e6:,.1f} Mbit/s uplink",
+        peer.draft_head and f"{peer.draft_head} draft head",
+    ]
+    for text, shade in (
+        (", ".join(attribute for attribute in attributes if isinstance(attribute, str) and attribute), ""),
+        (peer.peer_id and f"id {peer.peer_id}", "dim"),
+        (peer.problem, style),
+    ):
+        if text:
+            yield from _wrap(text, width, indent=LAYERS_WIDTH, style=shade)
+
+
+def _wrap(text: str, width: int, *, indent: int = 0, style: str = "") -> Iterator[Text]:
+    """Wrap text at spaces. Peers choose their names and error messages, so neither markup nor control codes are obeyed."""
+    for line in Text(strip_controls(text)).wrap(Console(), width - indent, overflow="fold"):
+        yield Text(" " * indent + line.plain.rstrip(), style)
+
+
+def _duration(seconds: float | None) -> str:
+    if seconds is None:
+        return "-"
+    return f"{seconds * 1000:.1f} ms" if seconds < 0.9999 else f"{seconds:.1f} s"
+
+
+def _count(tokens: int) -> str:
+    """Format a token count in at most six characters, such as 8192, 131k or 1.0M."""
+    if tokens < 100_000:
+        return str(tokens)
+    return f"{tokens // 1000}k" if tokens < 1_000_000 else f"{tokens / 1e6:.1f}M"

@@ -1,0 +1,93 @@
+"""The status table fits 80 columns, has units, and never truncates an address or a peer id."""
+
+from dataclasses import replace
+
+import pytest
+
+from dsd_client.commands.status import MAX_TABLE_WIDTH
+from dsd_client.peers.peer_view import PeerView, Survey
+from dsd_client.terminal.status_table import render
+from dsd_core.errors import NoPeers
+
+IPV6 = "[2001:db8:85a3:1234:5678:8a2e:1370:7334]:65535"
+FIRST = PeerView(
+    "203.0.113.7:4100",
+    "serving",
+    peer_id="a" * 52,
+    layers=(0, 15),
+    round_trip_seconds=0.0213,
+    frame_seconds=0.0102,
+    free_positions=7000,
+    total_positions=8192,
+    in_route=True,
+    weights="Q8_0",
+    reachability="mapped",
+    activations="fp32",
+)
+LAST = replace(
+    FIRST,
+    address=IPV6,
+    peer_id="b" * 52,
+    layers=(15, 30),
+    frame_seconds=1.25,
+    free_positions=131_072,
+    total_positions=1_048_576,
+    reachability="relayed",
+    relays=("198.51.100.1:4100",),
+    draft_head="eagle3",
+)
+
+
+def table(*peers, model="smollm2", problem=None, relays=None):
+    lines = render(model, 30, Survey(peers, problem, relays or {}), [], MAX_TABLE_WIDTH)
+    assert max(line.cell_len for line in lines) <= 80
+    return [line.plain for line in lines]
+
+
+def test_the_layout():
+    assert table(FIRST, LAST, relays={"198.51.100.1:4100": 1}) == [
+        "layers  address               state            RTT  per token    free KV tokens",
+        "0:15    203.0.113.7:4100      serving      21.3 ms    10.2 ms      7000 of 8192",
+        "        port mapping, Q8_0 weights",
+        f"        id {'a' * 52}",
+        f"15:30   {IPV6}",
+        "                              serving      21.3 ms      1.2 s      131k of 1.0M",
+        "        relayed via 198.51.100.1:4100, Q8_0 weights, eagle3 draft head",
+        f"        id {'b' * 52}",
+        "",
+        "relay 198.51.100.1:4100: forwards to 1 node",
+        "all 30 layers of smollm2 are covered",
+        f"pipeline: 203.0.113.7:4100 -> {IPV6}",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("reachability", "shown"),
+    [("direct", "direct, "), ("mapped", "port mapping, "), ("untested", "reachability untested, "), ("", "")],
+)
+def test_reachability(reachability, shown):
+    assert table(replace(FIRST, reachability=reachability))[2].strip() == f"{shown}Q8_0 weights"
+
+
+def test_a_slow_uplink_and_its_activations():
+    slow = replace(FIRST, activations="int8", uplink_bytes_per_second=1_250_000)
+    assert table(slow)[2].endswith("int8 activations, 10.0 Mbit/s uplink")
+
+
+@pytest.mark.parametrize("model", ["organisation/" + "Long-Model-Name-" * 12, "模型" * 60])
+def test_long_values_wrap_and_lose_nothing(model):
+    host = "node." * 30 + "example.org:4100"
+    huge = replace(LAST, address=host, layers=(1000, 2000), free_positions=2**64, total_positions=2**64, relays=(IPV6, IPV6))
+    lines = table(FIRST, LAST, huge, model=model)
+    assert sum(line.count(IPV6) for line in lines) == 4
+    joined = "".join(line.strip() for line in lines)
+    assert model in joined
+    assert host in joined
+
+
+def test_a_peers_error_stays_text():
+    gone = PeerView("203.0.113.9:4100", "unreachable", problem="\x1b[2J[bold]gone[/bold] :smile:")
+    assert table(gone, problem=NoPeers("none"))[1:] == [
+        "?       203.0.113.9:4100      unreachable        -          -                 -",
+        "        [2J[bold]gone[/bold] :smile:",
+    ]

@@ -100,5 +100,5 @@ def summary(stats: Stats) -> str:
     cached = f", {stats.cached_tokens} of {stats.prompt_tokens} prompt tokens cached" if stats.cached_tokens else ""
     return (
         f"[{stats.new_tokens} tokens in {stats.seconds:.2f} s, {stats.tokens_per_second:.1f} tokens/s, "
-        f"{stats.frames} frames{drafts}{cached}, seed {stats.seed}]"
+        f"TTFT {1000 * stats.seconds_to_first_token:.0f} ms, {stats.frames} frames{drafts}{cached}, seed {stats.seed}]"
     )

@@ -105,7 +105,9 @@ def test_a_chat(terminal: Terminal) -> None:
     first = terminal.read_until("\n> ")
     assert len(first.strip("\r\n> ")) > 3
     terminal.type("/stats")
-    [tokens, frames] = re.search(r"\[(\d+) tokens in .* (\d+) frames", terminal.read_until("\n> ")).groups()  # type: ignore[union-attr]
+    stats = terminal.read_until("\n> ")
+    [tokens, seconds, ttft, frames] = re.search(r"\[(\d+) tokens in (\S+) s, .* TTFT (\d+) ms, (\d+) frames", stats).groups()
+    assert 0 < int(ttft) <= 1000 * float(seconds) + 10  # Both are rounded.
     assert 0 < int(tokens) <= 25
     assert int(frames) > 0
 

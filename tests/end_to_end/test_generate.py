@@ -36,7 +36,7 @@ def test_an_answer_as_text(generate: Generate, target: TinyModel, drafter: TinyM
     answer = target.greedy(prompt, 20).token_ids
     whole = target.tokenizer.decode(prompt + answer, skip_special_tokens=True)
     assert (found.code, found.out) == (0, whole.removeprefix(PROMPT) + "\n")
-    figures = r"\[20 tokens in [\d.]+ s, [\d.]+ tokens/s, \d+ frames(, \d+ of \d+ drafts accepted)?, seed \d+\]"
+    figures = r"\[20 tokens in [\d.]+ s, [\d.]+ tokens/s, TTFT \d+ ms, \d+ frames(, \d+ of \d+ drafts accepted)?, seed \d+\]"
     assert re.fullmatch(figures, found.err.strip())
 
 

@@ -4,7 +4,14 @@ from importlib.resources import files
 
 from fastapi import APIRouter, Response
 
-TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+TYPES = {
+    "html": "text/html",
+    "css": "text/css",
+    "js": "text/javascript",
+    "mjs": "text/javascript",
+    "svg": "image/svg+xml",
+    "txt": "text/plain",
+}
 POLICY = "; ".join(
     [
         "default-src 'none'",
@@ -15,25 +22,27 @@ POLICY = "; ".join(
         "base-uri 'none'",
         "form-action 'none'",
         "frame-ancestors 'none'",
+        "require-trusted-types-for 'script'",
+        "trusted-types markdown",
     ]
 )
 """The web UI's content security policy. It forbids external and inline resources, so model output cannot run as code."""
-HEADERS = {"Content-Security-Policy": POLICY, "Cache-Control": "no-cache"}
+HEADERS = {"Content-Security-Policy": POLICY, "Cache-Control": "no-cache", "X-DNS-Prefetch-Control": "off"}
+"""DNS prefetching is off because it would report the host names in an answer's links without a click."""
 
 
 def routes() -> APIRouter:
     """Return the routes of the web UI's static files. They need no API key, but the UI's API calls do."""
     router = APIRouter(include_in_schema=False)
     directory = files("dsd_client.gateway") / "static"
-    for file in directory.iterdir():
-        _serve(router, file.name, file.read_bytes())
+    for prefix, folder in (("/page", directory), ("/page/vendor", directory / "vendor")):
+        for file in folder.iterdir():
+            if media_type := TYPES.get(file.name.rpartition(".")[2]):
+                _serve(router, "/" if file.name == "index.html" else f"{prefix}/{file.name}", file.read_bytes(), media_type)
     return router
 
 
-def _serve(router: APIRouter, name: str, content: bytes) -> None:
-    path = "/" if name == "index.html" else f"/page/{name}"
-    media_type = TYPES[name.rpartition(".")[2]]
-
+def _serve(router: APIRouter, path: str, content: bytes, media_type: str) -> None:
     @router.get(path, response_class=Response)
     async def file() -> Response:
         return Response(content, media_type=media_type, headers=HEADERS)

@@ -1,53 +1,48 @@
-// The gateway's HTTP interface.
+// The gateway's HTTP interface. Failures are Errors with the gateway's message, and its `code` and HTTP `status` if any.
 
-const keyField = document.getElementById("key");
-keyField.value = sessionStorage.getItem("key") ?? "";
-keyField.addEventListener("change", () => sessionStorage.setItem("key", keyField.value));
+import { apiKey } from "./settings.js";
 
-function headers() {
-  const key = keyField.value;
-  return { "Content-Type": "application/json", ...(key && { Authorization: `Bearer ${key}` }) };
-}
+const GET_MILLISECONDS = 30000; // longer than the gateway waits for a frozen node
 
-/** Return an Error with the gateway's message and error `code`. */
-function failure(error) {
-  return Object.assign(new Error(error.message), { code: error.code });
-}
-
-async function failureOf(response) {
-  const body = await response.json().catch(() => null);
-  return failure(body?.error ?? { message: `the gateway answered ${response.status}` });
-}
-
-/** Fetch the JSON at `path`. Throws an Error with the gateway's message. */
+/** Fetch the JSON at `path`. */
 export async function get(path) {
-  const response = await fetch(path, { headers: headers() });
-  if (!response.ok) throw await failureOf(response);
+  const response = await request(path, { signal: AbortSignal.timeout(GET_MILLISECONDS) });
   return response.json();
 }
 
-/** Yield the events of a streamed completion. Throws an Error with the gateway's message, even mid-stream. */
-export async function* stream(path, body, signal, onPrefill) {
-  const response = await fetch(path, { method: "POST", headers: headers(), body: JSON.stringify(body), signal });
-  if (!response.ok) throw await failureOf(response);
-  for await (const line of eventsOf(response.body)) {
-    const progress = /^: prefill (\d+)\/(\d+)$/.exec(line);
-    if (progress) onPrefill(Number(progress[1]), Number(progress[2]));
-    if (!line.startsWith("data: ")) continue;
-    const data = line.slice(6);
+/** Yield the chunks of a streamed chat completion, and `{prefill: {done, total}}` for prefill progress. */
+export async function* streamChat(body, signal) {
+  const response = await request("/v1/chat/completions", { method: "POST", body: JSON.stringify(body), signal });
+  for await (const event of serverSentEvents(response.body)) {
+    const progress = /^: prefill (\d+)\/(\d+)$/.exec(event);
+    if (progress) yield { prefill: { done: Number(progress[1]), total: Number(progress[2]) } };
+    if (!event.startsWith("data: ")) continue;
+    const data = event.slice("data: ".length);
     if (data === "[DONE]") return;
-    const event = JSON.parse(data);
-    if (event.error) throw failure(event.error);
-    yield event;
+    const chunk = JSON.parse(data);
+    if (chunk.error) throw Object.assign(new Error(chunk.error.message), { code: chunk.error.code });
+    yield chunk;
   }
-  throw new Error("the connection to the gateway broke before the answer had ended");
+  throw new Error("the connection to the gateway broke before the answer ended");
 }
 
-async function* eventsOf(bytes) {
-  const reader = bytes.pipeThrough(new TextDecoderStream()).getReader();
+async function request(path, options) {
+  const headers = { "Content-Type": "application/json", ...(apiKey() && { Authorization: `Bearer ${apiKey()}` }) };
+  const response = await fetch(path, { ...options, headers }).catch(() => {
+    throw new Error("the gateway does not respond; check that `dsd-client serve` is running");
+  });
+  if (response.ok) return response;
+  const error = (await response.json().catch(() => null))?.error;
+  const message = error?.message ?? `the gateway responded with status ${response.status}`;
+  throw Object.assign(new Error(message), { code: error?.code, status: response.status });
+}
+
+/** Yield the events of a response body until it ends or breaks. */
+async function* serverSentEvents(body) {
+  const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (;;) {
-    const { done, value } = await reader.read();
+    const { done, value } = await reader.read().catch(() => ({ done: true }));
     if (done) return;
     const events = (rest + value).split("\n\n");
     rest = events.pop();

@@ -1,45 +1,65 @@
-// The page: a chat on one side, the swarm on the other.
+// The entry point: connects to the gateway, and polls its readiness and the swarm while the page is visible.
 
-import * as chat from "./chat.js";
+import { setContextLength } from "./chat.js";
+import { byId } from "./dom.js";
 import { get } from "./gateway.js";
-import * as swarm from "./swarm.js";
+import { askForKey } from "./settings.js";
+import { refreshSwarm } from "./swarm.js";
 import "./viewport.js";
 
-const RETRY_MILLISECONDS = 3000;
-const ready = document.getElementById("ready");
+const POLL_MILLISECONDS = 3000;
 
-function showStatus(state, text) {
-  ready.className = state;
-  ready.textContent = text;
+function showStatus(state, text, reason = "") {
+  Object.assign(byId("ready"), { className: state, textContent: text, title: reason });
 }
 
-/** Fetch the served model, retrying on failure: the API key may not have been entered yet. */
-async function connect() {
-  try {
-    const { data } = await get("/v1/models");
-    document.getElementById("model").textContent = data[0].id;
-    chat.start(data[0].id, data[0].max_model_len);
-    watchReadiness();
-    swarm.watch();
-  } catch (error) {
-    showStatus("no", error.message);
-    setTimeout(connect, RETRY_MILLISECONDS);
-  }
+/** Wait for `milliseconds`, or until `target` fires `event`. */
+function pause(milliseconds, target, event) {
+  return new Promise((resolve) => {
+    const resume = () => {
+      target.removeEventListener(event, resume);
+      resolve();
+    };
+    target.addEventListener(event, resume);
+    setTimeout(resume, milliseconds);
+  });
 }
 
-async function watchReadiness() {
-  if (!document.hidden) await askReadiness();
-  setTimeout(watchReadiness, 3 * RETRY_MILLISECONDS);
-}
-
-async function askReadiness() {
+async function refresh() {
+  if (!(await refreshSwarm())) return showStatus("no", "not ready", byId("coverage-text").textContent);
+  if (byId("ready").className === "yes") return; // on an idle gateway, each check costs the swarm a token
   try {
     await get("/ready");
     showStatus("yes", "ready");
   } catch (error) {
-    showStatus("no", "not ready");
-    ready.title = error.message;
+    showStatus("no", "not ready", error.message);
   }
 }
 
-connect();
+/** Return the served model, retrying until the gateway responds and accepts the API key. */
+async function connect() {
+  let hasAsked = false;
+  for (;;) {
+    try {
+      return (await get("/v1/models")).data[0];
+    } catch (error) {
+      const needsKey = error.status === 401;
+      showStatus("no", needsKey ? "API key missing or wrong" : "not connected", error.message);
+      if (needsKey && !hasAsked) askForKey();
+      hasAsked ||= needsKey;
+    }
+    await pause(POLL_MILLISECONDS, byId("settings"), "close");
+  }
+}
+
+async function main() {
+  const model = await connect();
+  byId("model").textContent = byId("model").title = model.id;
+  setContextLength(model.max_model_len);
+  for (;;) {
+    if (!document.hidden) await refresh();
+    await pause(POLL_MILLISECONDS, document, "visibilitychange");
+  }
+}
+
+main();

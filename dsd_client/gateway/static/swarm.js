@@ -1,89 +1,79 @@
-// The swarm panel: each node's layers, latency and load.
+// Draws the swarm: layer coverage, the gateway's load, and every node and relay.
 
+import { byId, create, update } from "./dom.js";
+import { count, draftHead, duration, layers, reachability } from "./format.js";
 import { get } from "./gateway.js";
+import { showPeers } from "./pipeline.js";
 
-const element = (id) => document.getElementById(id);
-const POLL_MILLISECONDS = 3000;
-
-/** Draw the swarm now, and again every few seconds while the page is visible. */
-export async function watch() {
-  if (!document.hidden) await look();
-  setTimeout(watch, POLL_MILLISECONDS);
-}
-
-async function look() {
+/** Fetch and draw the swarm, and return whether it serves all layers. After a failure the old drawing stays, dimmed. */
+export async function refreshSwarm() {
+  let swarm;
   try {
-    draw(await get("/v1/dsd/swarm"));
+    swarm = await get("/v1/dsd/swarm");
   } catch (error) {
-    element("coverage-text").textContent = error.message;
+    byId("coverage-text").textContent = error.message;
   }
+  byId("swarm").classList.toggle("stale", !swarm);
+  if (!swarm) return false;
+  showPeers(swarm.peers);
+  drawCoverage(swarm.coverage);
+  byId("load-speed").textContent = swarm.load.tokens_per_second.toFixed(1);
+  byId("load-running").textContent = swarm.load.running;
+  byId("load-waiting").textContent = swarm.load.waiting;
+  update(byId("peers"), swarm.peers.map(peerItem));
+  update(byId("relays"), relayItems(swarm.peers));
+  return swarm.is_covered;
 }
 
-function draw(swarm) {
-  drawCoverage(swarm);
-  element("load-speed").textContent = swarm.load.tokens_per_second.toFixed(1);
-  element("load-running").textContent = swarm.load.running;
-  element("load-waiting").textContent = swarm.load.waiting;
-  element("peers").replaceChildren(...swarm.peers.map((peer) => peerItem(peer, swarm.coverage.length)));
+function drawCoverage(coverage) {
+  const holes = coverage.filter((nodes) => !nodes).length;
+  const fewest = Math.min(...coverage);
+  let text = `All ${coverage.length} layers are served${fewest > 1 ? `, each by at least ${fewest} nodes` : ""}.`;
+  if (holes) text = `${holes} of ${coverage.length} layers are not served.`;
+  if (!coverage.length) text = "No node serves this model.";
+  byId("coverage-text").textContent = text;
+  const cells = coverage.map((nodes, layer) => {
+    const cell = create("span", nodes > 1 ? "often" : nodes ? "once" : "never");
+    return Object.assign(cell, { title: `layer ${layer}: ${count(nodes, "node")}` });
+  });
+  update(byId("coverage"), cells);
 }
 
-function drawCoverage({ coverage, is_covered }) {
-  const holes = coverage.filter((count) => !count).length;
-  const text = is_covered
-    ? `All ${coverage.length} layers are served, each by ${Math.min(...coverage)} or more.`
-    : holes
-      ? `${holes} of ${coverage.length} layers are not served.`
-      : "No node serves this model.";
-  element("coverage-text").textContent = text;
-  element("coverage").setAttribute("aria-label", text);
-  element("coverage").replaceChildren(...coverage.map(layerCell));
+function peerItem(peer) {
+  const facts = [
+    peer.layers && layers(peer),
+    reachability(peer),
+    peer.round_trip_seconds && `RTT ${duration(peer.round_trip_seconds)}`,
+    peer.total_positions && `KV cache ${Math.round(100 * (1 - peer.free_positions / peer.total_positions))}% full`,
+    peer.weights,
+    peer.activations && peer.activations !== "fp32" && `${peer.activations} activations`,
+    peer.uplink_bytes_per_second && `${((8 * peer.uplink_bytes_per_second) / 1e6).toFixed(1)} Mbit/s uplink`,
+    draftHead(peer),
+    ...peer.relays.map((relay) => `via ${relay}`),
+  ];
+  const address = Object.assign(create("span", "address", peer.address), { title: peer.peer_id ?? "" });
+  return create(
+    "li",
+    peer.state,
+    create("div", "title", address, create("span", "state", peer.state)),
+    peer.layers && spanBar(peer.layers, peer.num_layers),
+    create("div", "facts", ...facts.filter(Boolean).map((fact) => create("span", "", fact))),
+    peer.problem && create("div", "problem", peer.problem),
+  );
 }
 
-function layerCell(count, layer) {
-  const cell = document.createElement("span");
-  cell.className = count > 1 ? "often" : count ? "once" : "never";
-  cell.title = `layer ${layer}: ${count} ${count === 1 ? "peer" : "peers"}`;
-  return cell;
+function spanBar([first, end], numLayers) {
+  const filled = create("i");
+  filled.style.left = `${(100 * first) / numLayers}%`;
+  filled.style.width = `${(100 * (end - first)) / numLayers}%`;
+  return create("div", "span", filled);
 }
 
-function peerItem(peer, layers) {
-  const item = document.createElement("li");
-  item.className = peer.state;
-  item.append(row("title", text("span", "address", peer.address), text("span", "state", peer.state)));
-  if (peer.layers) item.append(spanBar(peer.layers, Math.max(layers, peer.num_layers)));
-  const facts = factsOf(peer);
-  if (facts) item.append(text("div", "facts", facts));
-  if (peer.problem) item.append(text("div", "problem", peer.problem));
-  return item;
-}
-
-function spanBar([first, end], layers) {
-  const bar = row("span", document.createElement("i"));
-  bar.firstChild.style.left = `${(100 * first) / layers}%`;
-  bar.firstChild.style.width = `${(100 * (end - first)) / layers}%`;
-  return bar;
-}
-
-function factsOf(peer) {
-  const facts = [];
-  if (peer.layers) facts.push(`layers ${peer.layers[0]}–${peer.layers[1] - 1}`);
-  if (peer.round_trip_seconds !== null) facts.push(`${(1000 * peer.round_trip_seconds).toFixed(1)} ms away`);
-  if (peer.tokens_per_second !== null) facts.push(`${peer.tokens_per_second.toFixed(0)} tokens/s`);
-  if (peer.total_positions) facts.push(`${Math.round(100 * (1 - peer.free_positions / peer.total_positions))} % full`);
-  if (peer.weights) facts.push(peer.weights);
-  return facts.join(" · ");
-}
-
-function row(kind, ...children) {
-  const made = document.createElement("div");
-  made.className = kind;
-  made.append(...children);
-  return made;
-}
-
-function text(tag, kind, content) {
-  const made = document.createElement(tag);
-  made.className = kind;
-  made.textContent = content;
-  return made;
+/** List the relays that peers use. A relay-only node holds no layers, so it appears only here. */
+function relayItems(peers) {
+  const uses = peers.flatMap((peer) => peer.relays);
+  return [...new Set(uses)].map((relay) => {
+    const nodes = count(uses.filter((used) => used === relay).length, "node");
+    return create("li", "title", create("span", "address", relay), create("span", "state", `relay for ${nodes}`));
+  });
 }

@@ -9,7 +9,7 @@ function fit() {
   root.style.setProperty("--height", `${visualViewport.height}px`);
   root.classList.toggle("short", visualViewport.height < SHORT && visualViewport.width <= PHONE);
   // Some browsers scroll the page when the keyboard opens. Undo that, since the resized page fits.
-  if (root.classList.contains("short") && document.activeElement?.id === "said") scrollTo(0, 0);
+  if (root.classList.contains("short") && document.activeElement?.id === "message") scrollTo(0, 0);
 }
 
 visualViewport.addEventListener("resize", fit);

@@ -1,6 +1,7 @@
-"""A headless Chromium, told what to do over a pipe in its DevTools protocol: JSON texts, each ended by a zero byte."""
+"""Drives a headless Chromium over a pipe with the DevTools protocol: JSON messages, each ended by a zero byte."""
 
 import asyncio
+import base64
 import itertools
 import json
 import os
@@ -11,17 +12,26 @@ from pathlib import Path
 from typing import Any
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
-SECONDS = 20.0
+SECONDS = 60.0
 SWITCHES = [
     "--headless=new",
-    "--no-sandbox",  # root has none
+    *(["--no-sandbox"] if os.geteuid() == 0 else []),  # Chromium's sandbox refuses to run as root.
     "--disable-gpu",
     "--disable-dev-shm-usage",
+    "--disable-quic",
     "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
     "--no-first-run",
     "--remote-debugging-pipe",
     "--window-size=1280,800",
 ]
+CENTRE = """element => {
+    element.scrollIntoView({block: 'nearest'});
+    const {left, top, width, height} = element.getBoundingClientRect();
+    const [x, y] = [left + width / 2, top + height / 2];
+    return element.contains(document.elementFromPoint(x, y)) && {x, y};
+}"""
 
 
 class Browser:
@@ -68,19 +78,23 @@ class Browser:
 
     @asynccontextmanager
     async def page(self, url: str) -> AsyncIterator["Page"]:
-        """A page of its own, without the cookies and keys of others."""
+        """Open a page in a new profile, with empty storage."""
         context = (await self.call("Target.createBrowserContext"))["browserContextId"]
+        try:
+            yield await self.tab(url, context)
+        finally:
+            await self.call("Target.disposeBrowserContext", browserContextId=context)
+
+    async def tab(self, url: str, context: str) -> "Page":
+        """Open a page in the profile `context`."""
         target = (await self.call("Target.createTarget", url="about:blank", browserContextId=context))["targetId"]
         session = (await self.call("Target.attachToTarget", targetId=target, flatten=True))["sessionId"]
-        page = self._pages[session] = Page(self, session)
+        page = self._pages[session] = Page(self, session, context)
         for domain in ("Page", "Runtime", "Log"):
             await page.call(f"{domain}.enable")
         await page.call("Page.navigate", url=url)
         await page.until("document.readyState === 'complete' && location.href !== 'about:blank'")
-        try:
-            yield page
-        finally:
-            await self.call("Target.disposeBrowserContext", browserContextId=context)
+        return page
 
     async def call(self, method: str, session: str | None = None, **params: Any) -> dict[str, Any]:
         number = next(self._numbers)
@@ -108,12 +122,14 @@ class Browser:
 
 
 class Page:
-    """`complaints` are what the browser found wrong: exceptions, and what the page's own policy forbids."""
+    """A tab. `complaints` collects uncaught exceptions, failed requests and content security policy violations."""
 
-    def __init__(self, browser: Browser, session: str) -> None:
+    def __init__(self, browser: Browser, session: str, context: str) -> None:
+        self.context = context
         self.complaints: list[str] = []
         self._browser = browser
         self._session = session
+        self._loaded = asyncio.Event()
 
     async def call(self, method: str, **params: Any) -> dict[str, Any]:
         return await self._browser.call(method, self._session, **params)
@@ -125,9 +141,32 @@ class Page:
 
     async def until(self, expression: str, seconds: float = SECONDS) -> None:
         """Wait for an expression to hold."""
-        async with asyncio.timeout(seconds):
-            while not await self.evaluate(f"!!({expression})"):  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+        deadline = asyncio.get_running_loop().time() + seconds
+        while not await self.evaluate(f"!!({expression})"):
+            assert asyncio.get_running_loop().time() < deadline, (expression, self.complaints)
+            await asyncio.sleep(0.02)
+
+    async def reload(self) -> None:
+        self._loaded.clear()
+        await self.call("Page.reload")
+        await asyncio.wait_for(self._loaded.wait(), SECONDS)
+
+    async def texts(self, selector: str) -> list[str]:
+        return await self.evaluate(f"[...document.querySelectorAll({selector!r})].map(one => one.textContent)")
+
+    async def click(self, selector: str) -> None:
+        """Click the last match with the mouse. Fails if it is hidden or covered."""
+        point = await self.evaluate(f"({CENTRE})([...document.querySelectorAll({selector!r})].at(-1))")
+        assert point, f"{selector} is not visible"
+        for kind in ("mouseMoved", "mousePressed", "mouseReleased"):
+            await self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **point)
+
+    async def resize(self, width: int, height: int, scale: float = 1) -> None:
+        size = {"width": width, "height": height, "deviceScaleFactor": scale}
+        await self.call("Emulation.setDeviceMetricsOverride", **size, mobile=width < 500)
+
+    async def screenshot(self) -> bytes:
+        return base64.b64decode((await self.call("Page.captureScreenshot", format="png"))["data"])
 
     async def type(self, text: str) -> None:
         await self.call("Input.insertText", text=text)
@@ -138,6 +177,8 @@ class Page:
         await self.call("Input.dispatchKeyEvent", type="keyUp", **key)
 
     def on_event(self, method: str, params: dict[str, Any]) -> None:
+        if method == "Page.loadEventFired":
+            self._loaded.set()
         if method == "Runtime.exceptionThrown":
             self.complaints.append(str(params["exceptionDetails"]))
         if method == "Log.entryAdded" and params["entry"]["level"] == "error":

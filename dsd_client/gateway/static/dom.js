@@ -1,0 +1,63 @@
+// Element construction. Strings always become text nodes, never markup.
+
+const SVG = "http://www.w3.org/2000/svg";
+const FEEDBACK_MILLISECONDS = 1500;
+
+export const byId = (id) => document.getElementById(id);
+
+/** Create an element. Children that are null, undefined, false or "" are left out. */
+export function create(tag, className, ...children) {
+  const element = document.createElement(tag);
+  if (className) element.className = className;
+  element.append(...children.filter(Boolean));
+  return element;
+}
+
+/** Create a button. `iconName` names a symbol in index.html. */
+export function button(className, iconName, label, onClick) {
+  const element = create("button", className, iconName && icon(iconName), create("span", "", label));
+  element.type = "button";
+  element.addEventListener("click", onClick);
+  return element;
+}
+
+function icon(name) {
+  const svg = document.createElementNS(SVG, "svg");
+  svg.appendChild(document.createElementNS(SVG, "use")).setAttribute("href", `#icon-${name}`);
+  return svg;
+}
+
+export function copyButton(text) {
+  const element = button("quiet copy", "copy", "Copy", async () => {
+    element.lastChild.textContent = (await copy(text)) ? "Copied" : "Cannot copy";
+    setTimeout(() => (element.lastChild.textContent = "Copy"), FEEDBACK_MILLISECONDS);
+  });
+  return element;
+}
+
+async function copy(text) {
+  try {
+    await navigator.clipboard.writeText(text);
+    return true;
+  } catch {
+    // The Clipboard API is missing when the gateway is on another machine and uses plain HTTP.
+    const onCopy = (event) => {
+      event.clipboardData.setData("text/plain", text);
+      event.preventDefault();
+    };
+    document.addEventListener("copy", onCopy);
+    const isCopied = document.execCommand("copy");
+    document.removeEventListener("copy", onCopy);
+    return isCopied;
+  }
+}
+
+/** Replace the children of `parent`, keeping those that are unchanged, so that polling does not clear a text selection. */
+export function update(parent, children) {
+  children.forEach((child, index) => {
+    const old = parent.children[index];
+    if (!old) parent.append(child);
+    else if (!old.isEqualNode(child)) old.replaceWith(child);
+  });
+  while (parent.children.length > children.length) parent.lastElementChild.remove();
+}

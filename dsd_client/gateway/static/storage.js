@@ -1,0 +1,72 @@
+// Conversations and settings in localStorage. docs/WEB.md describes the format.
+//
+// Each conversation has its own key, so that two tabs never overwrite each other's conversations.
+
+const PREFIX = "dsd.conversation.";
+const SETTINGS = "dsd.settings";
+const VERSION = 1;
+
+export function newConversation(system) {
+  // crypto.randomUUID is missing over plain HTTP.
+  const id = [...crypto.getRandomValues(new Uint32Array(2))].map((word) => word.toString(36)).join("");
+  return { version: VERSION, id, updated: Date.now(), system, firstTurn: 0, turns: [] };
+}
+
+/** Return a saved conversation, or null if it is missing, damaged or from a later release. */
+export function loadConversation(id) {
+  const saved = read(PREFIX + id);
+  const hasTurns = Array.isArray(saved?.turns) && saved.turns.length > 0 && saved.turns.every(isTurn);
+  return hasTurns && saved.version === VERSION && saved.id === id ? saved : null;
+}
+
+function isTurn(turn) {
+  const isOutput = (output) => typeof output?.text === "string" && Array.isArray(output.origins);
+  return typeof turn?.prompt === "string" && [turn.content, turn.reasoning].every(isOutput) && turn.stats && turn.route;
+}
+
+/** Return the saved conversations, newest first. */
+export function listConversations() {
+  const ids = keys().filter((key) => key.startsWith(PREFIX)).map((key) => key.slice(PREFIX.length));
+  return ids.map(loadConversation).filter(Boolean).sort((one, other) => other.updated - one.updated);
+}
+
+/** Save a conversation, and return false if the storage is full or disabled. */
+export const saveConversation = (conversation) => write(PREFIX + conversation.id, conversation);
+
+export const deleteConversation = (id) => localStorage.removeItem(PREFIX + id);
+
+/** Call `listener` with a conversation's id whenever another tab saves or deletes it. */
+export function onChangeElsewhere(listener) {
+  addEventListener("storage", ({ key }) => key?.startsWith(PREFIX) && listener(key.slice(PREFIX.length)));
+}
+
+export const loadSettings = () => read(SETTINGS) ?? {};
+
+export const saveSetting = (name, value) => write(SETTINGS, { ...loadSettings(), [name]: value });
+
+// Every access to localStorage throws if the user has blocked site data. The chat then works without it.
+
+function keys() {
+  try {
+    return Object.keys(localStorage);
+  } catch {
+    return [];
+  }
+}
+
+function read(key) {
+  try {
+    return JSON.parse(localStorage.getItem(key));
+  } catch {
+    return null;
+  }
+}
+
+function write(key, value) {
+  try {
+    localStorage.setItem(key, JSON.stringify(value));
+    return true;
+  } catch {
+    return false;
+  }
+}

@@ -1,0 +1,87 @@
+// Displays one turn: the user's message, and the answer with its reasoning, statistics and buttons.
+
+import { button, copyButton, create, update } from "./dom.js";
+import { count, duration } from "./format.js";
+import { renderMarkdown } from "./markdown.js";
+
+const ORIGINS = new Set(["accepted", "relaxed", "recovered", "bonus"]);
+const ENDINGS = { stopped: "Stopped", length: "Reached the token limit" };
+
+export class TurnView {
+  /** With `showsOrigins`, the answer is unformatted text coloured by token origin. */
+  constructor(turn, showsOrigins) {
+    this.turn = turn;
+    this.showsOrigins = showsOrigins;
+    this.isReasoning = false;
+    const style = showsOrigins ? "tokens" : "markdown";
+    this.reasoning = create("div", style);
+    this.details = create("details", "reasoning", create("summary", "", "Reasoning"), this.reasoning);
+    this.content = create("div", `content ${style}`);
+    this.status = create("div", "status");
+    const answer = create("div", "assistant", this.details, this.content, this.status);
+    this.element = create("li", "turn", create("div", "user", turn.prompt), answer);
+  }
+
+  /** Draw a running turn. `prefill` is its progress, if the gateway reports any. */
+  drawRunning(prefill) {
+    this.drawOutputs();
+    Object.assign(this.content, { ariaLive: "polite", ariaBusy: "true" }); // screen readers wait for the whole answer
+    // The reasoning is open while it streams. Acting only on a change leaves the user's own choice alone.
+    const isReasoning = !this.turn.content.text;
+    if (isReasoning !== this.isReasoning) this.details.open = this.isReasoning = isReasoning;
+    if (this.turn.stats.new_tokens) {
+      this.status.replaceChildren(statsLine(this.turn.stats));
+    } else if (prefill) {
+      const bar = Object.assign(create("progress"), { max: prefill.total, value: prefill.done });
+      this.status.replaceChildren(create("label", "prefill", bar, `Prefill: ${prefill.done} of ${prefill.total} tokens`));
+    } else {
+      update(this.status, [create("span", "waiting", "Waiting for the first token")]);
+    }
+  }
+
+  /** Draw a turn that has ended. Only the last turn has `regenerate`, and `truncate` if the context window is full. */
+  drawEnded({ regenerate, truncate } = {}) {
+    const { content, error, finish, stats } = this.turn;
+    this.drawOutputs();
+    this.content.ariaBusy = "false";
+    const problem = truncate ? "This conversation is full: it has reached the model's context length." : error?.message;
+    const actions = create(
+      "div",
+      "actions",
+      content.text && copyButton(content.text),
+      regenerate && button("quiet regenerate", "again", content.text ? "Regenerate" : "Try again", regenerate),
+      statsLine(stats, !problem && ENDINGS[finish]),
+    );
+    const remedy = truncate && button("truncate", null, "Forget its first half and ask again", truncate);
+    this.status.replaceChildren(...(problem ? [create("div", "error", create("p", "", problem), remedy)] : []), actions);
+  }
+
+  drawOutputs() {
+    this.details.hidden = !this.turn.reasoning.text;
+    for (const [container, output] of [[this.reasoning, this.turn.reasoning], [this.content, this.turn.content]]) {
+      if (this.showsOrigins) update(container, originSpans(output));
+      else renderMarkdown(container, output.text);
+    }
+  }
+}
+
+function originSpans({ text, origins }) {
+  let end = 0;
+  return origins.map(([origin, length]) => {
+    const span = create("span", "", text.slice(end, (end += length)));
+    if (ORIGINS.has(origin)) span.className = span.title = origin;
+    return span;
+  });
+}
+
+function statsLine(stats, ending) {
+  const fields = [
+    ending,
+    stats.new_tokens && count(stats.new_tokens, "token"),
+    stats.tokens_per_second && `${stats.tokens_per_second.toFixed(1)} tokens/s`,
+    stats.seconds_to_first_token && `TTFT ${duration(stats.seconds_to_first_token)}`,
+    typeof stats.acceptance === "number" && `${Math.round(100 * stats.acceptance)}% of drafts accepted`,
+    stats.cached_tokens && count(stats.cached_tokens, "cached token"),
+  ];
+  return create("span", "stats", ...fields.filter(Boolean).map((field) => create("span", "", field)));
+}

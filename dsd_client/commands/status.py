@@ -3,7 +3,7 @@
 import asyncio
 import json
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +34,8 @@ async def status(join: Sequence[str], model: str | None, data_dir: Path, *, inse
         found, drafters = await asyncio.gather(survey(swarm, source.shape), swarm.known_drafters())
     finally:
         await swarm.close()
+    drafter_ids = {each.peer for each in drafters}  # A drafter that was named with --join is probed like a stage.
+    found = replace(found, peers=[peer for peer in found.peers if peer.peer_id not in drafter_ids])
     if as_json:
         print(json.dumps(_as_json(source, found, drafters)), flush=True)
     else:

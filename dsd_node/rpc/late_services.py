@@ -35,6 +35,9 @@ class LateServices(grpc.GenericRpcHandler):
         found = next((handler for handler in handlers if handler is not None), None)
         if found is None and handler_call_details.method.startswith(self._awaited):
             return grpc.stream_stream_rpc_method_handler(_refuse)
+        if found is None and DRAFT_SERVICE in self._awaited and handler_call_details.method.startswith(STAGE_SERVICE):
+            # A caller would take an unimplemented method for a sign of another release.
+            return grpc.stream_stream_rpc_method_handler(_refuse_as_drafter)
         return found
 
 
@@ -51,3 +54,7 @@ class NoModel(grpc.GenericRpcHandler):
 
 async def _refuse(requests: Any, context: Any) -> None:
     await abort(context, Refused(f"{LOADING}; try again in a moment, or another node"))
+
+
+async def _refuse_as_drafter(requests: Any, context: Any) -> None:
+    await abort(context, Refused("this node only drafts; start nodes that serve the model's layers in its swarm"))

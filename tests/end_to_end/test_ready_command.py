@@ -1,0 +1,71 @@
+"""The client command in a node's ready message works as printed, and `status` tells stages, drafters and relays apart."""
+
+import json
+import shlex
+import subprocess
+
+import pytest
+
+from tests.end_to_end.conftest import SECONDS, Commands
+
+
+def start(commands, *arguments):
+    """Start a node, and return its join token and the command that it suggests."""
+    node = commands.start("dsd-node", "start", "--listen", "127.0.0.1:0", *arguments)
+    printed = []
+    for line in node.stderr:
+        printed.append(line)
+        if line.startswith("try: "):
+            [token] = [each.split()[-1] for each in printed if each.startswith("join with")]
+            return token, line.removeprefix("try: ")
+    pytest.fail("".join(printed))
+
+
+def chat(command, home):
+    """Run a chat command for one short answer with an empty data directory, and return its stderr."""
+    elsewhere = Commands(home)
+    try:
+        client = elsewhere.start(*shlex.split(command), stdin=subprocess.PIPE)
+        out, err = client.communicate("hello\n/stats\n", timeout=SECONDS)
+    finally:
+        elsewhere.stop()
+    assert client.returncode == 0, err
+    assert out.strip()
+    assert "TTFT" in err
+    return err
+
+
+@pytest.fixture(autouse=True)
+def short_answers(monkeypatch):
+    monkeypatch.setenv("DSD_MAX_NEW_TOKENS", "4")
+
+
+@pytest.mark.parametrize("option", ["", "--private", "--insecure-loopback"])
+def test_the_command_chats(commands, target, tmp_path, option):
+    model = tmp_path / "my model's files"
+    model.symlink_to(target.directory)
+    token, command = start(commands, "--model", str(model), *option.split())
+    assert token not in command or not option
+    chat(command.replace("TOKEN", token), tmp_path / "home")
+
+
+def test_a_drafters_command_chats(commands, target, drafter, tmp_path):
+    token, _ = start(commands, "--model", str(target))
+    own, command = start(commands, "--role", "drafter", "--model", str(drafter), "--join", token, "--data-dir", str(tmp_path))
+    assert "--drafter swarm" in command
+    assert "does not speak this protocol" not in chat(command, tmp_path / "home")
+    status = json.loads(commands.run("dsd-client", "status", "--join", own, "--json").out)
+    assert ([peer["state"] for peer in status["peers"]], len(status["drafters"])) == (["serving"], 1)
+
+
+def test_status_lists_a_relay_only_node_apart_from_the_stages(commands, target, tmp_path):
+    relay = commands.start("dsd-node", "relay", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path), "--json")
+    address = json.loads(relay.stdout.readline())["address"]
+    alone = commands.run("dsd-client", "status", "--join", address, "--model", str(target))
+    assert alone.out == f"relay {address}: forwards to 0 nodes\n"
+    assert "only relays" in alone.err
+    _, command = start(commands, "--model", str(target), "--join", address)
+    chat(command, tmp_path / "home")
+    status = json.loads(commands.run("dsd-client", "status", "--join", address, "--json").out)
+    assert [peer["state"] for peer in status["peers"]] == ["serving"]
+    assert status["relays"] == [{"address": address, "relayed_peers": 0}]

@@ -76,8 +76,9 @@ def speedup(cell: Cell, head: Head | None, drafter: float | None, tokens: int = 
 def simulated(seeds: int) -> Table:
     table = Table("ms per hop, row, draft", "head", "drafter", "both", "of the better", "wrong head", title="Speedup over off")
     for cell in CELLS:
-        sources = ((Head(), None), (None, DRAFTER_ACCEPTANCE), (Head(), DRAFTER_ACCEPTANCE))
-        head, drafter, both = (speedup(cell, *each, SIMULATED_TOKENS, seeds) for each in sources)
+        head = speedup(cell, Head(), None, seeds=seeds)
+        drafter = speedup(cell, None, DRAFTER_ACCEPTANCE, seeds=seeds)
+        both = speedup(cell, Head(), DRAFTER_ACCEPTANCE, seeds=seeds)
         wrong = speedup(cell, Head(wrong_until=math.inf), None, WRONG_TOKENS, seeds)
         ratios = f"{both / max(head, drafter):.3f}", f"{wrong:.3f}"
         table.add_row(f"{cell.delay:g}, {cell.node:g}, {cell.draft:g}", *map(times, (head, drafter, both)), *ratios)

@@ -6,7 +6,7 @@ Requests and replies, in their usual order:
                 kv_cache_type, width, recurrent, shares_cells, and the fields of `Offload.request`
                 -> window: the sliding window in tokens, or 0; free: the free bytes of each GPU
     resize      cells, sequences: reallocates the KV cache, preserving its contents unless `empty`
-                windows: the size of the sliding layers, if they evict tokens (`sliding_window.py`)
+                windows: if sliding layers evict tokens, their size in windows, or 0 for all cells (`sliding_window.py`)
                 -> rows, asked: maximum rows, and rows with logits, per pass; free
     compute     operations int32 [n, 5], positions int32 [rows], counts int32 [rows], sequences int32 [sum of counts],
                 marks int8 [rows] selecting the output rows, and tokens int32 [rows] or hidden states float32 [rows, width]
@@ -15,7 +15,7 @@ Requests and replies, in their usual order:
     check       tests batch invariance on an empty cache: one pass and several passes must give identical bits
     slide       source, start, stop, lengths: evicts these positions from the sliding layers
     threads     threads
-    put away    number, sequence, start, length: saves positions [start, length) to host memory under the id `number`
+    put away    number, sequence, length: saves the first `length` tokens to host memory under the id `number`
                 -> nbytes: the size of the saved prefix
     bring back  number, sequences, length: restores the first `length` saved tokens into each of these empty sequences
     save states, restore states: the same for recurrent layers (`recurrent/worker_cache.py`)
@@ -229,7 +229,7 @@ class _Span:
     def put_away(self, request: Message) -> Message:
         fields, step = request.fields, swap_block_tokens(self._window)
         parts = []
-        for start in range(fields.get("start", 0), fields["length"], step):
+        for start in range(0, fields["length"], step):
             self._cache.copy(fields["sequence"], self._spare, start, start + step)
             parts.append(self._cache.save_sequence(self._spare))
             self._cache.remove(self._spare, 0)

@@ -113,6 +113,7 @@ RELEASES = (
     Release("3c585b3", "0.12.0", _context_params(after_yarn=(_DEFRAG,), after_types=(), outputs=(), last=()), _SWITCHES, False),
     Release("0.4.0-dev", "0.23.0", _EARLY),
     Release("0.4.1-dev", "0.24.0", _EARLY),
+    Release("0.5.0-dev", "0.25.3", _EARLY),
     Release("0.6.0-dev", "0.26.0", _context_params(after_yarn=(_DEFRAG,), after_types=(_MOE_CACHE,))),
     Release("1.0.0-dev", "1.0.0", _context_params(after_yarn=(), after_types=(_MOE_CACHE, ("moe_cache_cpu_share", C.c_float)))),
 )

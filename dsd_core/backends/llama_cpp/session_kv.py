@@ -10,8 +10,8 @@ from dsd_core.backends.llama_cpp.branches import SessionTree
 from dsd_core.errors import PeerLost
 from dsd_core.model.interface import SessionKvCache
 
-MAX_SAVED_INPUTS = 512
-"""The number of recent tokens whose inputs are saved for recomputation. A well-behaved client has far fewer in flight."""
+MAX_SAVED_INPUTS = 1024
+"""The number of recent tokens whose inputs are saved for recomputation: a full frame, and as many drafts before it."""
 
 
 class LlamaSessionCache:

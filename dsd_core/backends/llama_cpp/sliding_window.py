@@ -4,54 +4,87 @@
     sliding layers              floor | window | MAX_ROLLBACK_TOKENS ... tip
 
 Invariants:
-1. The sliding layers hold all of a session's tokens from its floor on, and at most `window + MAX_ROLLBACK_TOKENS` of them.
+1. The sliding layers hold all of a session's tokens from its floor on, and at most `max_window_tokens` of them.
 2. The floor lies at least a window before the tree's first fork, so every branch can be continued or recomputed.
 3. A row or a cached prefix whose window reaches below the floor is refused. The client then prefills again.
 
-llama.cpp sizes the sliding layers' cache as `n_seq_max` windows, so that parameter follows the tokens needed. A unified cache
-accepts larger sequence ids too, but does not serialise them. So cells are saved only through the scratch sequence, which is 0.
+llama.cpp sizes the sliding layers' cache as `n_seq_max` windows, and computes rows only in sequences below `n_seq_max`. So the
+number of branches follows the windows needed. Sequence 0 is the worker's scratch. Guards compute nothing, and take high ids.
 """
 
-from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from heapq import heappop
+from typing import Any
 from weakref import WeakKeyDictionary
 
-from dsd_core.backends.llama_cpp.branches import BranchToken, SessionTree, common_ancestor, sequence_through
+from dsd_core.backends.llama_cpp.branches import BranchToken, SessionTree, sequence_through, tail_of
 from dsd_core.backends.llama_cpp.context import MAX_PASS_ROWS
-from dsd_core.backends.llama_cpp.sequences import Copy, Pass, SequenceAllocator
-from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache
-from dsd_core.backends.llama_cpp.span import MAX_SESSIONS, LlamaSpan
+from dsd_core.backends.llama_cpp.sequences import SequenceAllocator
+from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
+from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, LlamaSpan
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel
 from dsd_core.model.interface import SessionKvCache, TreeRows
 
 MAX_ROLLBACK_TOKENS = 4096
-"""Tokens kept besides the window: for drafts in flight, and for a next turn that edits or drops the end of this one."""
+"""The fewest tokens kept besides the window: for drafts in flight, and for a next turn that edits or drops the end of this one."""
 EVICTION_TOKENS = 256
 """Tokens evicted ahead of need, since each eviction scans the KV cache."""
+MIN_WINDOWS = 5
+"""The fewest windows of a long session, which then has four sequences for its branches."""
 MAX_WINDOWS = 256
 """llama.cpp's limit on `n_seq_max`. If more windows are needed, the sliding layers get as many cells as the global ones."""
+FIRST_GUARD = MAX_WINDOWS // 2
+"""The lowest id of a guard sequence."""
 
 
 def max_window_tokens(window: int) -> int:
     """Return the most tokens that one session holds in a layer with a sliding window of `window` tokens."""
-    return window + MAX_ROLLBACK_TOKENS
+    return max(window + MAX_ROLLBACK_TOKENS, MIN_WINDOWS * window)
 
 
-class _Segment(NamedTuple):
-    """The positions [start, stop) that a sequence adds to the prefix that it shares with the sequence `source`."""
+class WindowAllocator(SequenceAllocator):
+    """An allocator whose branches take the sequences 1 to `usable` - 1. `count` is the number that the span would like."""
 
-    sequence: int
-    source: int
-    start: int
-    stop: int
+    def __init__(self, count: int, *, remembered: int, window: int) -> None:
+        super().__init__(count, remembered=remembered, window=window)
+        self.usable = 0
+        self._free_guards = list(range(FIRST_GUARD, MAX_WINDOWS))
+
+    def grow(self, count: int) -> None:
+        self.count = count
+
+    @property
+    def share(self) -> int:
+        return (self.usable - 1) // max(1, len(self._sessions))
+
+    def evict_older_branches(self) -> None:
+        """Leave each session one sequence, that of its latest leaf. Other tokens are recomputed if they get children."""
+        for tree in self._sessions:
+            older = sorted(tree.tips.values(), key=lambda tip: tip.number)[:-1]
+            for tip in older:
+                for token in tail_of(tip, tree.root):
+                    token.cached = False
+                    tree.changed(token.position)
+                assert tip.sequence is not None, "a sequence ends at every cached leaf"
+                del tree.tips[tip.sequence]
+                tip.sequence = None
+            tree.parked.clear()
+
+    def renumber(self, usable: int) -> None:
+        """Assign the sequences of a new, empty context with `usable` of them. No session may have more than one."""
+        self.usable = min(usable, FIRST_GUARD)
+        self._free, self._due = list(range(1, self.usable)), []
+        for tree in self._sessions:
+            if tree.tips:
+                _, tip = tree.tips.popitem()
+                tree.end(heappop(self._free), tip)
 
 
 class WindowedSpan(LlamaSpan):
     """A span that evicts old tokens from its sliding-window layers. Implements `Span`."""
 
-    _max_sessions = MAX_SESSIONS - 1
-    _sequences: SequenceAllocator
+    _sequences: WindowAllocator
 
     def kv_bytes(self, nodes: int) -> int:
         return super().kv_bytes(nodes) - max(0, nodes - self._max_tokens) * self._file.window_position_bytes
@@ -132,7 +165,8 @@ class WindowedSpan(LlamaSpan):
         """Return a bound on the cells that a sliding layer needs after adding `nodes` tokens and `sessions` sessions."""
         capacities = (*(memory.capacity for memory in self._memories), max(0, nodes))
         total = sum(min(capacity, self._max_tokens) for capacity in capacities)
-        return min(total, (len(self._memories) + sessions) * self._max_tokens)
+        count = len(self._memories) + sessions
+        return max(min(total, count * self._max_tokens), (count + 1) * self._window)  # a sequence each, and the scratch
 
     def _windows(self, cells: int) -> int:
         """Return the size of the sliding layers in windows, or 0 to give them all `cells` cells."""
@@ -145,40 +179,41 @@ class WindowedSpan(LlamaSpan):
         return super()._cache_bytes(cells, sequences) - saved * self._file.window_position_bytes
 
     def _empty_cache(self, cells: int) -> None:
-        super()._empty_cache(cells)
-        scratch = self._sequences.take_free()
-        assert scratch == 0, "the lowest sequence is handed out first"
+        self._sequences = WindowAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=self._window)
+        self._resize(cells, INITIAL_SEQUENCES, empty=True)
 
     def _resize(self, cells: int, sequences: int, *, empty: bool = False, **fields: Any) -> None:
-        """Reallocate the KV cache, and move its contents one segment at a time."""
-        needed = max(1, self._needed_window_cells, self._window_needs(0, 0))
+        """Reallocate the KV cache, and move each session's latest branch into it. Other branches are evicted."""
+        needed = max(self._needed_window_cells, self._window_needs(0, 0))
         self._needed_window_cells = -(-needed // self._max_tokens) * self._max_tokens  # so that resizes stay rare
         if not self._is_affordable(cells, sequences):
             self._needed_window_cells = needed
-        windows, saved = self._windows(cells), {} if empty else self._save_segments()
+        windows, usable = self._windows(cells), self._sequences.usable
+        saved = {} if empty else self._save_sessions()
         try:
             super()._resize(cells, sequences, empty=True, windows=windows, **fields)
-            self._window_cells = windows * self._window or cells
-        finally:
+            self._window_cells, usable = windows * self._window or cells, windows or sequences
+        finally:  # if the allocation fails, the worker has an empty cache of the old size
             self._needed_window_cells = 0
-            if saved and not self._worker.ended:
-                self._restore_segments(saved)
+            self._sequences.renumber(usable)
+            if not self._worker.ended:
+                self._restore_sessions(saved)
 
-    def _save_segments(self) -> dict[int, _Segment]:
-        """Copy the resident sessions to the worker's host memory, and return their segments by the ids of the copies."""
+    def _save_sessions(self) -> dict[int, SessionTree]:
+        """Copy the resident sessions' latest branches to the worker's host memory, and return them by the copies' ids."""
+        self._sequences.evict_older_branches()
         self._run(self._sequences.settle(), {})
-        saved = {next(self._numbers): segment for memory in self._memories for segment in _segments(memory.branches)}
-        for number, segment in saved.items():
-            self._ask("put away", number=number, sequence=segment.sequence, start=segment.start, length=segment.stop)
+        saved = {next(self._numbers): memory.branches for memory in self._memories if memory.branches.tips}
+        for number, tree in saved.items():
+            [(sequence, last)] = tree.tips.items()
+            self._ask("put away", number=number, sequence=sequence, length=last.position + 1)
         return saved
 
-    def _restore_segments(self, saved: dict[int, _Segment]) -> None:
-        for number, segment in saved.items():
-            self._ask("bring back", number=number, sequences=[segment.sequence], length=segment.stop)
+    def _restore_sessions(self, saved: dict[int, SessionTree]) -> None:
+        for number, tree in saved.items():
+            [(sequence, last)] = tree.tips.items()
+            self._ask("bring back", number=number, sequences=[sequence, tree.guard], length=last.position + 1)
             self._ask("forget", number=number)
-        self._run(Pass([Copy(each.source, each.sequence, 0, each.start) for each in saved.values() if each.start], []), {})
-        for memory in self._memories:
-            memory.branches.changed(0)
 
 
 def _trunk_end(tree: SessionTree) -> BranchToken:
@@ -187,12 +222,3 @@ def _trunk_end(tree: SessionTree) -> BranchToken:
     while len(token.children) == 1 and token.children[0].cached:
         token = token.children[0]
     return token
-
-
-def _segments(tree: SessionTree) -> Iterator[_Segment]:
-    """Yield a segment for each sequence, after that of its source, so that every cached token is in exactly one."""
-    earlier = {0: tree.root}
-    for sequence, last in (tree.tips | tree.parked).items():
-        shared, source = max((common_ancestor(last, other).position + 1, source) for source, other in earlier.items())
-        yield _Segment(sequence, source, shared, last.position + 1)
-        earlier[sequence] = last

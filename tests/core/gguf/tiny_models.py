@@ -261,6 +261,8 @@ def make(library: Library, name: str, path: Path, *, chat: bool = False) -> None
         for tensor, place in layout.tensors.items():
             file.seek(place.start)
             weights = _weights(tensor, place.shape, random, gain=1.0 if name in SLOW else 1.5)
+            if name == "gemma4-e2b" and "attn_q_norm" in tensor:  # its attention is unscaled, and would amplify rounding
+                weights /= 4
             if chat and tensor == "output.weight":
                 weights[:32] = weights[127:] = 0
             file.write(weights.tobytes())

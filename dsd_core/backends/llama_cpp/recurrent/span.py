@@ -52,6 +52,8 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
     _initial_sequences = STATES_PER_SESSION
     _cache_class = RecurrentCache
     _sequences: StatePlanner
+    _context_sequences: int
+    """The number of sequences of the worker's context. The planner learns of more only after a resize."""
 
     def kv_bytes(self, nodes: int) -> int:
         return super().kv_bytes(nodes) + self._input_bytes(nodes)
@@ -83,6 +85,7 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
         length = max(kept, saved.anchor.length) if saved.deepest_above(saved.nodes[kept]) else kept
         self._ensure_capacity(max(nodes, length))
         tree = self._sequences.copy_prefix(saved, range(1, length + 1), nodes, is_resident=False)
+        tree.saved_sequences = saved.saved_sequences
         self._restore(tree, memory.stored)
         self._sequences.cut(tree, kept)
         return tree
@@ -92,12 +95,15 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
         tree.drop_drafts(tree.drafts)
         if not self._file.family.can_restore:
             tree.drop_states()
+        tree.saved_sequences = self._context_sequences
         self._run(self._sequences.settle(), {})
         reply = self._ask("save states", number=number, sequences=[state.sequence for state in tree.states if state.length])
         return int(reply.fields["nbytes"])
 
     def _restore(self, tree: StateTree, number: int) -> None:
         """Fill the empty sequences of a tree that has the same states as the saved one, or none."""
+        if not self._file.family.shares_cells and tree.saved_sequences != self._context_sequences:
+            tree.drop_states()  # llama.cpp loads separate caches only into a context with equally many
         self._run(self._sequences.settle(), {})
         if tree.anchor.length:
             self._ask("restore states", number=number, states=[(state.sequence, state.length) for state in tree.states])
@@ -135,6 +141,7 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
             self._save(tree, number)
         try:
             super()._resize(cells, sequences, empty=True, **fields)
+            self._context_sequences = sequences
         finally:  # if the allocation fails, the worker has an empty cache of the old size
             for number, tree in trees.items():
                 self._restore(tree, number)

@@ -93,6 +93,8 @@ class StateTree(SessionTree):
         self.checkpoints: dict[Checkpoint, State] = {}
         self.drafts: list[State] = []
         """The states below the tip, oldest first."""
+        self.saved_sequences = 0
+        """The number of sequences of the context from which the states were last saved."""
         self._pool = pool
         self._goal = self.root
         """The committed token that the anchor must reach before any draft is computed."""

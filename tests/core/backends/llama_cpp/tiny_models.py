@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle, pairwise
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -55,7 +56,9 @@ LAYER: Mapping[str, tuple[int, ...]] = {
 GEMMA = {"attn_q_norm": (HEAD_DIM,), "attn_k_norm": (HEAD_DIM,), "post_attention_norm": (WIDTH,), "post_ffw_norm": (WIDTH,)}
 
 
-def write_model(path: Path, family: str, slides: Sequence[bool] = (), *, types: Sequence[int] = ()) -> Path:
+def write_model(
+    path: Path, family: str, slides: Sequence[bool] = (), *, types: Sequence[int] = (), window: int = WINDOW
+) -> Path:
     """`family` is "llama", or "gemma3", whose layers slide where they are said to.
 
     With `types`, the matrices take these ggml types in turn, and are wide enough for K-quants.
@@ -65,7 +68,7 @@ def write_model(path: Path, family: str, slides: Sequence[bool] = (), *, types: 
     layer = dict(LAYER)
     outer = {name: (width, *shape[1:]) for name, shape in OUTER.items()}
     if slides:
-        settings |= {"attention.sliding_window": WINDOW, "attention.sliding_window_pattern": np.array(slides)}
+        settings |= {"attention.sliding_window": window, "attention.sliding_window_pattern": np.array(slides)}
         layer |= GEMMA
     if types:
         settings |= {"embedding_length": width, "feed_forward_length": width, "attention.head_count": width // HEAD_DIM}
@@ -101,11 +104,11 @@ def _quantised(matrix: NDArray[np.float32], ggml_type: int) -> bytes:
     return blocks.raw[:nbytes]
 
 
-def load(model: Path, *borders: int, deterministic: bool = False) -> list[LlamaSpan]:
+def load(model: Path, *borders: int, deterministic: bool = False, **options: Any) -> list[LlamaSpan]:
     """The model's spans between the borders. Their files are kept beside it."""
     found = source.find(str(model))
     assert found is not None
-    runtime = GgufRuntime(PROCESSOR, found.shape, found.weights, found.cutter, is_deterministic=deterministic)
+    runtime = GgufRuntime(PROCESSOR, found.shape, found.weights, found.cutter, is_deterministic=deterministic, **options)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(span_files, "root", lambda: model.parent)
         return [runtime.load(range(*ends)) for ends in pairwise([0, *borders, LAYERS])]
@@ -128,8 +131,8 @@ class Frame:
 class Chain:
     """Spans one after the other."""
 
-    def __init__(self, model: Path, *borders: int, deterministic: bool = False) -> None:
-        self.spans = load(model, *borders, deterministic=deterministic)
+    def __init__(self, model: Path, *borders: int, **options: Any) -> None:
+        self.spans = load(model, *borders, **options)
 
     def open(self, nodes: int = 200) -> list[SessionKvCache]:
         return [span.reserve(nodes) for span in self.spans]

@@ -1,19 +1,26 @@
-"""The parts of a GGUF model with random weights: the tensors that its architecture needs, and a tokenizer."""
+"""GGUF models with random weights: the tensors that an architecture needs, a tokenizer, and quantised files of any size."""
 
 import ctypes as C
 import os
+import re
+from collections.abc import Mapping
+from functools import cache
+from math import prod
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.library import Library
-from dsd_core.gguf.format import Value
+from dsd_core.backends.llama_cpp.library import Library, OnLog, find, open_library
+from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
 
 CHAT_TEMPLATE = (
     "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
 NORMAL, CONTROL = 1, 3
+F32, Q4_K, Q6_K = 0, 12, 14
+_silence = OnLog(lambda level, text, data: None)
 
 
 class _TensorHead(C.Structure):
@@ -29,6 +36,55 @@ class _OnlyMetadata(C.Structure):
 
 
 _OnWanted = C.CFUNCTYPE(None, C.c_void_p, C.c_void_p)
+
+
+def write_random_model(
+    path: Path,
+    architecture: str,
+    settings: Mapping[str, Value],
+    vocab_size: int,
+    *,
+    outer_type: int = Q4_K,
+    distinct_rows: int | None = None,
+) -> int:
+    """Write a model with Q4_K layers, and return its number of parameters.
+
+    Its LM head is its embedding shifted by one row, so it counts upwards. With `distinct_rows`, each matrix repeats that many
+    rows, which is quicker to write.
+    """
+    values = {f"{architecture}.{key}": value for key, value in settings.items()} | byte_tokenizer(vocab_size)
+    metadata = {key: encode(value) for key, value in (values | {"general.architecture": architecture}).items()}
+    path.write_bytes(lay_out(metadata, {}).header)
+    library, random = open_library(find(), _silence), np.random.default_rng(0)
+    library.calls.declare({"ggml_quantize_chunk": (C.c_size_t, C.c_int, *[C.c_void_p] * 2, *[C.c_int64] * 3, C.c_void_p)})
+    tensors = {}
+    for name, shape in wanted_tensors(library, path).items():
+        if not re.search(r"(?<!ssm_dt)\.bias|scale$|^cls\.|rope_f", name):
+            matrix_type = Q4_K if name.startswith("blk.") else outer_type
+            tensors[name] = TensorShape(matrix_type if len(shape) == 2 and shape[0] % 256 == 0 else F32, shape)
+
+    @cache
+    def quantised(tensor: TensorShape, deviation: float) -> NDArray[np.uint8]:
+        width, rows = tensor.shape
+        matrix = deviation * random.standard_normal((min(rows, distinct_rows or rows), width), np.float32)
+        blocks = np.empty((len(matrix), tensor.nbytes // rows), np.uint8)
+        library.calls.ggml_quantize_chunk(tensor.type, matrix.ctypes.data, blocks.ctypes.data, 0, *matrix.shape, None)
+        return blocks
+
+    layout = lay_out(metadata, tensors)
+    with path.open("wb") as file:
+        file.write(layout.header)
+        for name, tensor in tensors.items():
+            file.seek(layout.tensors[name].start)
+            if tensor.type == F32:
+                file.write(np.full(tensor.shape, -0.05 if name.endswith("ssm_a") else 0.5, np.float32).tobytes())
+                continue
+            deviation = 0.5 * tensor.shape[0] ** -0.5 if name.startswith("blk.") else 1.0
+            blocks = np.roll(quantised(tensor, deviation), int(name == "output.weight"), axis=0)
+            for start in range(0, tensor.shape[1], len(blocks)):
+                file.write(blocks[: tensor.shape[1] - start].data)
+        file.truncate(layout.nbytes)
+    return sum(prod(tensor.shape) for tensor in tensors.values())
 
 
 def wanted_tensors(library: Library, path: Path) -> dict[str, tuple[int, ...]]:

@@ -7,44 +7,36 @@ the rounding. An emulated drafter can therefore be right at a known rate. Runs a
 """
 
 import argparse
-import ctypes as C
 import os
-import re
 import statistics
 import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from functools import cache
-from math import prod
 from pathlib import Path
 from random import Random
 
 import numpy as np
-from numpy.typing import NDArray
 from rich.console import Console
 from rich.table import Table
 
 from benchmarks.baselines.llama_loop import LlamaLoop
 from benchmarks.emulation.linked_swarm import linked_swarm
-from benchmarks.emulation.random_gguf import byte_tokenizer, wanted_tensors
+from benchmarks.emulation.random_gguf import write_random_model
 from dsd_client.client import Client
 from dsd_client.drafters.local import LocalDrafter
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.llama_cpp.library import OnLog, find, open_library
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Candidates, Contexts
 from dsd_core.decoding.drafting.guessers import MultiStep
 from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.ids import TokenId
-from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
+from dsd_core.gguf.format import Value
 from dsd_core.model.compute_thread import ComputeThread
 
 NODES, VOCAB_SIZE, PROMPT_TOKENS = 3, 16_384, 16
-F32, Q4_K = 0, 12
 DRAFT_SECONDS, CONFIDENCE = 0.002, 0.7
-_silence = OnLog(lambda level, text, data: None)
 
 
 def write_model(path: Path, layers: int, width: int) -> int:
@@ -56,36 +48,7 @@ def write_model(path: Path, layers: int, width: int) -> int:
         "rope.dimension_count": 64, "rope.dimension_sections": np.array([11, 11, 10, 0], np.int32), "ssm.conv_kernel": 4,
         "ssm.inner_size": 2 * width, "ssm.state_size": 128, "ssm.time_step_rank": width // 64, "ssm.group_count": width // 64,
     }  # fmt: skip
-    values = {f"qwen35.{key}": value for key, value in settings.items()} | byte_tokenizer(VOCAB_SIZE)
-    metadata = {key: encode(value) for key, value in (values | {"general.architecture": "qwen35"}).items()}
-    path.write_bytes(lay_out(metadata, {}).header)
-    library, random = open_library(find(), _silence), np.random.default_rng(0)
-    library.calls.declare({"ggml_quantize_chunk": (C.c_size_t, C.c_int, *[C.c_void_p] * 2, *[C.c_int64] * 3, C.c_void_p)})
-    tensors = {
-        name: TensorShape(Q4_K if len(shape) == 2 and shape[0] % 256 == 0 else F32, shape)
-        for name, shape in wanted_tensors(library, path).items()
-        if not re.search(r"(?<!ssm_dt)\.bias|scale$|^cls\.", name)
-    }
-
-    @cache
-    def quantised(tensor: TensorShape, deviation: float) -> NDArray[np.uint8]:
-        matrix = deviation * random.standard_normal(tensor.shape[::-1], np.float32)
-        blocks = np.empty(tensor.nbytes, np.uint8)
-        library.calls.ggml_quantize_chunk(Q4_K, matrix.ctypes.data, blocks.ctypes.data, 0, *matrix.shape, None)
-        return blocks.reshape(len(matrix), -1)
-
-    layout = lay_out(metadata, tensors)
-    with path.open("wb") as file:
-        file.write(layout.header)
-        for name, tensor in tensors.items():
-            file.seek(layout.tensors[name].start)
-            if tensor.type == F32:
-                file.write(np.full(tensor.shape, -0.05 if name.endswith("ssm_a") else 0.5, np.float32).tobytes())
-            else:
-                deviation = 0.5 * tensor.shape[0] ** -0.5 if name.startswith("blk.") else 1.0
-                file.write(np.roll(quantised(tensor, deviation), int(name == "output.weight"), axis=0).tobytes())
-        file.truncate(layout.nbytes)
-    return sum(prod(tensor.shape) for tensor in tensors.values())
+    return write_random_model(path, "qwen35", settings, VOCAB_SIZE)
 
 
 @dataclass(frozen=True, slots=True)

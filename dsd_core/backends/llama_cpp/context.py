@@ -11,8 +11,8 @@ Requests and replies, in their usual order:
     compute     operations int32 [n, 5], positions int32 [rows], counts int32 [rows], sequences int32 [sum of counts],
                 marks int8 [rows] selecting the output rows, and tokens int32 [rows] or hidden states float32 [rows, width]
                 -> hidden states float32 [rows, width], or logits float32 [marked rows, vocabulary]
-                with taps, a list of layers: also their inputs, each float32 [rows, width]
-    check       tests batch invariance on an empty cache: one pass and several passes must give identical bits
+                with taps, a list of graph tensor names: also these tensors, each float32 [rows, width]
+    check       starts: tests batch invariance on an empty cache: one pass and several passes must give identical bits
     slide       source, start, stop, lengths: evicts these positions from the sliding layers
     threads     threads
     put away    number, sequence, length: saves the first `length` tokens to host memory under the id `number`
@@ -204,8 +204,7 @@ class _Span:
     def check_invariance(self, request: Message) -> Message:
         """Test batch invariance on this machine, since kernels differ by CPU and build. Raises UsageError if it fails."""
         positions, ones = np.arange(9, dtype=np.int32), np.ones(9, np.int32)
-        hidden = np.random.default_rng(0).standard_normal((9, self._width), np.float32)
-        rows = positions if self._is_recurrent and not self._entry else hidden  # some first layers need token ids
+        rows = positions if request.fields["starts"] else np.random.default_rng(0).standard_normal((9, self._width), np.float32)
         columns = positions, ones, ones * np.int32(self._spare), ones.astype(np.int8), rows
         outputs = set()
         for cuts in ((0, 9), (0, 2, 5, 6, 9)):

@@ -204,7 +204,7 @@ class LlamaSpan:
                 self._initial_cells //= 2
             self._empty_cache(self._initial_cells)
             if self._deterministic:
-                self._ask("check")
+                self._ask("check", starts=self.starts)
             if self.draft_head:
                 self.draft_head.check()
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects

@@ -94,7 +94,7 @@ def _estimate(plan: ServingPlan, length: int, sessions: int) -> Estimate:
     pipeline = shortest_pipeline(size, plan.memory, plan.host_memory) or []
     return Estimate(
         context_length=length,
-        kv_cache_bytes=size.span_bytes(whole) - plan.runtime.size(0).span_bytes(whole),
+        kv_cache_bytes=sum(size.layers) - sum(plan.runtime.size(0).layers),
         total_bytes=size.span_bytes(whole),
         host_bytes=size.host.span_bytes(whole) if size.host else 0,
         layers=(widest.start, widest.stop) if widest else None,

@@ -41,7 +41,7 @@ from dsd_core.backends.llama_cpp.heads.context import HeadContext, require_head_
 from dsd_core.backends.llama_cpp.heads.tap_reader import TapReader
 from dsd_core.backends.llama_cpp.kv_cache import KvCache, State
 from dsd_core.backends.llama_cpp.layouts import Batch
-from dsd_core.backends.llama_cpp.library import Library, OnTensor
+from dsd_core.backends.llama_cpp.library import INSTALL, Library, OnTensor
 from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.recurrent.worker_cache import SeparateCaches, restore_states, save_states
 from dsd_core.backends.llama_cpp.tensor_placement import FINAL_NORM, TensorPlacement
@@ -347,6 +347,7 @@ class _Span:
 
         def attempt() -> bool:
             self._input_at = self._output_at = 0
+            self._unseen = {self._entry, self._exit} - {b""}
             code = self._calls.llama_decode(self._context, Batch(len(positions), tokens, embeddings, *addresses))
             if code not in (0, NO_FREE_CELLS):
                 raise RuntimeError(f"llama_decode returned {code}")
@@ -354,6 +355,9 @@ class _Span:
 
         if not self._cache.write(len(positions), attempt):
             raise MemoryError("the KV cache has no free cells")
+        if self._unseen:  # a release may rename graph tensors, and the span would then compute on garbage
+            name = min(self._unseen).decode()
+            raise UnsupportedModel(f"this llama.cpp has no graph tensor {name} to cut at; serve all layers, or run {INSTALL}")
         return self._logits(int(marks.sum())) if self._ends else self._output
 
     def _eval_callback(self) -> Callable[[int, bool, None], bool]:
@@ -370,15 +374,14 @@ class _Span:
             name = name_of(tensor)
             if asks:
                 return name in pauses or name in taps
-            if name in taps:
-                self._taps.read(name, tensor)
-                return True
+            self._unseen.discard(name)
             if name == entry:
                 self._input_at = self._transfer(self._calls.ggml_backend_tensor_set, tensor, self._input, self._input_at)
-                return True
+            if name in taps:
+                self._taps.read(name, tensor)
             if name == exit_:
                 self._output_at = self._transfer(self._calls.ggml_backend_tensor_get, tensor, self._output, self._output_at)
-            return False  # skips the final norm and the LM head
+            return not exit_ or name not in (exit_, FINAL_NORM)  # False skips the final norm and the LM head
 
         return on_tensor
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from dsd_core.backends.llama_cpp.context import MAX_PASS_ROWS
 from dsd_core.backends.llama_cpp.devices import CPU, Device
+from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS
 from dsd_core.backends.llama_cpp.sliding_window import max_window_tokens
 from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES
 from dsd_core.backends.llama_cpp.tensor_placement import EXPERTS
@@ -51,7 +52,7 @@ class Footprint:
             (experts if self._is_host_expert(name) else weights)[_part(name)] += tensor.nbytes
         caches = [sessions * self._cache_bytes(layer, tokens) for layer in layers]
         in_layers = tuple(weights[f"blk.{layer}"] + caches[layer] for layer in layers)
-        replay = 4 * cutter.hidden_size * tokens * sessions * cutter.is_recurrent
+        replay = 4 * cutter.hidden_size * sessions * (tokens if cutter.is_recurrent else min(tokens, MAX_SAVED_INPUTS))
         outer = self._host_outer(weights)
         if self._on_gpu:
             head = weights[EMBEDDING if cutter.is_tied else HEAD]

@@ -23,6 +23,8 @@ VARIABLE = "DSD_LLAMA_LIBRARY"
 INSTALL = "pip install 'xllamacpp==2026.10.11549'"
 SUFFIX = {"win32": ".dll", "darwin": ".dylib"}.get(sys.platform, ".so")
 OMP_PAUSE_SOFT = 1
+GPU_DRIVERS = re.compile(r"lib(cuda|cublas|vulkan|amdhip|hipblas|rocblas)\w*\.so")
+"""The shared libraries without which a GPU build does not load."""
 
 P, I32, SIZE = C.c_void_p, C.c_int32, C.c_size_t
 OnTensor = C.CFUNCTYPE(C.c_bool, P, C.c_bool, P)
@@ -119,6 +121,9 @@ def open_library(path: Path, on_log: Any = None) -> Library:
         calls.declare({"llama_context_default_params": (release.context_params,)})
         calls.declare({"llama_init_from_model": (P, P, release.context_params)})
     except (OSError, AttributeError) as error:
+        if GPU_DRIVERS.search(str(error)):
+            advice = f"install the driver, or for the CPU {_install_advice()} --force-reinstall --no-deps"
+            raise UsageError(f"{path} is a GPU build, and finds no driver ({error}); {advice}") from None
         raise UsageError(f"{path} cannot be used as llama.cpp's library ({error}); {_install_advice()}") from None
     with suppress(AttributeError):
         calls.declare({"omp_pause_resource_all": (C.c_int, C.c_int)})

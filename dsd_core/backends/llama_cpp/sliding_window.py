@@ -27,7 +27,7 @@ from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel
 from dsd_core.model.interface import SessionKvCache, TreeRows
 
 MAX_ROLLBACK_TOKENS = 4096
-"""The fewest tokens kept besides the window: for drafts in flight, and for a next turn that edits or drops the end of this one."""
+"""The fewest tokens kept besides the window: for drafts in flight, and for a next turn that edits or drops this one's end."""
 EVICTION_TOKENS = 256
 """Tokens evicted ahead of need, since each eviction scans the KV cache."""
 MIN_WINDOWS = 5

@@ -223,7 +223,13 @@ SLOW: Mapping[str, Tiny] = {
 }
 """Families with unusual caches. `make faults` also runs each of them on random token trees."""
 UNLISTED: Mapping[str, Tiny] = {"olmo": Tiny(), "smallthinker": Tiny({**EXPERTS, "expert_gating_func": 1})}
-ALL = {**TINY, **SLOW, **UNLISTED}
+VARIANTS: Mapping[str, Tiny] = {
+    "gemma3-long": Tiny({"attention.sliding_window": 1024, PATTERN: slides(3, 3), "context_length": 8192}, 3, "gemma3"),
+    "qwen3moe-wide": Tiny({**EXPERTS, **WIDE}, architecture="qwen3moe"),
+    "qwen35-wide": hybrid({**QWEN35, **WIDE}, architecture="qwen35"),
+}
+"""A sliding window of real size, and heads that are wide enough for a quantised KV cache."""
+ALL = {**TINY, **SLOW, **UNLISTED, **VARIANTS}
 
 
 def write(name: str, path: Path, *, chat: bool = False) -> Path:

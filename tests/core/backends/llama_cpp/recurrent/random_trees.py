@@ -1,7 +1,7 @@
 """Random token trees with late verdicts and edits, and their comparison with a whole model that prefills each path anew."""
 
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 
 import numpy as np
@@ -65,10 +65,10 @@ class RandomClient:
         return TreeRows(memory, nodes, parents, positions, step.freed, tokens, hidden, asked, keep=step.keep)
 
 
-def prefill(whole: Span, text: Sequence[int], asked: int = 1) -> np.ndarray:
-    """Return the logits of the last rows of a text, computed in a new session."""
+def prefill(whole: Span, text: Sequence[int], asked: int = 1, memory: SessionKvCache | None = None) -> np.ndarray:
+    """Return the logits of the last rows of a text, computed in a new session or in the empty `memory`."""
     places = np.arange(len(text))
-    with closing(whole.reserve(len(text))) as memory:
+    with nullcontext(memory) if memory else closing(whole.reserve(len(text))) as memory:
         rows = TreeRows(memory, places + 1, places, places, (), np.array(text), None, range(len(text) - asked, len(text)))
         return compute_alone(whole, rows).scores
 

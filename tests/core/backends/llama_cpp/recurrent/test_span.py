@@ -1,0 +1,67 @@
+"""A hybrid span on llama.cpp: its logits, its states' memory, and a quantised KV cache."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from dsd_core.backends.llama_cpp import offload
+from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
+from dsd_core.errors import OutOfCapacity, UnsupportedModel
+from dsd_core.gguf.recurrent import STATES_PER_SESSION
+from dsd_core.model.memory_options import MemoryOptions
+from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors, prefill
+from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TinyHybrid]:
+    with tiny_hybrid("qwen35-wide", tmp_path_factory.mktemp("hybrid")) as model:
+        yield model
+
+
+@pytest.mark.parametrize(("kv_cache_type", "rounding"), [("f16", 0.02), ("q8_0", 0.1)])
+def test_random_trees_give_the_logits_of_a_new_prefill(model: TinyHybrid, kv_cache_type: str, rounding: float) -> None:
+    with model.chain(options=MemoryOptions(kv_cache_type)) as chain:
+        assert logit_errors(chain, model.whole, rounds=9).max() < rounding
+
+
+def test_a_quantised_kv_cache_is_smaller_in_llama_cpp_too(model: TinyHybrid) -> None:
+    def saved_bytes(span: RecurrentSpan, tokens: int) -> int:
+        with closing(span.reserve(tokens)) as memory:
+            prefill(span, [1] * tokens, memory=memory)
+            return span._ask("save states", number=-1, sequences=[memory.branches.anchor.sequence]).fields["nbytes"]
+
+    with closing(model.runtime(options=MemoryOptions("q8_0")).load(model.layers)) as quantised:
+        small, large = (saved_bytes(span, 300) - saved_bytes(span, 100) for span in (quantised, model.whole))
+        assert large - small == model.whole.kv_bytes(200) - quantised.kv_bytes(200) == 200 * 512 * 15 // 32
+
+
+def test_states_are_allocated_as_sessions_open_and_freed_after_them(model: TinyHybrid) -> None:
+    span, sessions = model.whole, []
+    for count in range(1, 10):
+        sessions.append(span.reserve(10))
+        assert count <= span._context_sequences / STATES_PER_SESSION <= 1.25 * count
+    assert sessions[0].nbytes > STATES_PER_SESSION * span._file.state_bytes > 0
+    for memory in sessions:
+        memory.close()
+    assert span._context_sequences == STATES_PER_SESSION
+
+
+def test_a_session_whose_states_do_not_fit_is_refused(model: TinyHybrid, monkeypatch: pytest.MonkeyPatch) -> None:
+    span, expected = model.whole, prefill(model.whole, [1, 2, 3])
+    with closing(span.reserve(10)) as memory:
+        monkeypatch.setattr(offload, "available_bytes", lambda: 2 * span.kv_bytes(0) - 1)
+        with pytest.raises(OutOfCapacity, match=r"recurrent states of another session \(\d+ bytes\) do not fit; ask later"):
+            span.reserve(10)
+        np.testing.assert_array_equal(prefill(span, [1, 2, 3], memory=memory), expected)
+
+
+def test_a_library_that_lacks_the_tensor_to_cut_at_is_refused(model: TinyHybrid) -> None:
+    file, lease = model.runtime().span_file(range(4))
+    with closing(lease), closing(RecurrentSpan(replace(file, exit="renamed-3"), "cpu")) as span:
+        with pytest.raises(UnsupportedModel, match="has no graph tensor renamed-3 to cut at; serve all layers"):
+            prefill(span, [1, 2, 3])
+        assert not span._worker.ended

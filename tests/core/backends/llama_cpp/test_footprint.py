@@ -1,0 +1,101 @@
+"""Device and host memory of large models, from their headers. `python -m benchmarks memory` compares with real use."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from dsd_core.backends.llama_cpp.devices import GPU, Device
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.errors import InvalidSpan, UsageError
+from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.pipelines.placement import Machine, choose_span
+from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
+from tests.core.gguf import real_sizes
+from tests.core.gguf.small_model import write_model
+
+MIB, GIB = 1 << 20, 1 << 30
+CARD = Device("cuda", "", GPU, 0, 24 * GIB, 24 * GIB)
+
+
+def runtime(path: Path, device: Device = PROCESSOR, *more: Device, **options: object) -> GgufRuntime:
+    model = find(str(path))
+    bound = GgufRuntime(device, model.shape, model.weights, model.cutter, further_gpus=more)
+    return bound.with_memory(MemoryOptions(**options))
+
+
+def cache_bytes(bound: GgufRuntime, tokens: int, sessions: int = 1) -> int:
+    return sum(bound.size(tokens, sessions).caches)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux releases the unused one")
+def test_an_outer_span_holds_the_embedding_or_the_head_but_not_both(tmp_path: Path) -> None:
+    size = runtime(real_sizes.llama_70b(tmp_path)).size(0)
+    first, middle, last = (size.span_bytes(range(layer, layer + 1)) for layer in (0, 40, 79))
+    assert (first - middle) // MIB == 821
+    assert 821 < (last - middle) / MIB < 900
+
+
+def test_a_gpu_and_its_host_are_counted_apart(tmp_path: Path) -> None:
+    size = runtime(real_sizes.llama_70b(tmp_path), CARD).size(4096)
+    assert size.span_bytes(range(10)) == size.span_bytes(range(10, 20)), "the embedding stays in host memory"
+    assert (size.host.span_bytes(range(10)) - size.host.span_bytes(range(10, 20))) // MIB == 821
+    assert size.peak_host_bytes(range(10, 20)) == size.host.buffers + 10 * 4096 * 4096, "a resize copies the KV cache"
+    assert size.fits(range(10), 6 * GIB, host_memory=2 * GIB)
+    assert not size.fits(range(10), 6 * GIB, host_memory=GIB // 2)
+
+
+def test_gemma3_at_32k_takes_under_a_third_of_a_full_kv_cache(tmp_path: Path) -> None:
+    path = real_sizes.gemma3_27b(tmp_path)
+    full = cache_bytes(runtime(path, swa_full=True), 32_768)
+    assert full == 62 * 32_768 * 8192
+    assert cache_bytes(runtime(path), 32_768) == (10 * 32_768 + 52 * 5120) * 8192 < full / 3
+    assert cache_bytes(runtime(path).deterministic(), 32_768) == full
+
+
+def test_a_quantised_kv_cache_takes_17_bits_of_32(tmp_path: Path) -> None:
+    path = real_sizes.llama_70b(tmp_path)
+    assert 32 * cache_bytes(runtime(path, kv_cache_type="q8_0"), 4096) == 17 * cache_bytes(runtime(path), 4096)
+
+
+def test_a_kv_cache_that_cannot_be_quantised_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="head size that is a multiple of 32; leave --kv-cache-type out"):
+        runtime(write_model(tmp_path / "small.gguf"), kv_cache_type="q8_0")
+    with pytest.raises(UsageError, match="there is no KV cache type 'q3'; use f16 or q8_0"):
+        MemoryOptions("q3")
+
+
+def test_experts_in_host_memory_let_a_small_gpu_serve_a_mixture(tmp_path: Path) -> None:
+    path, whole = real_sizes.qwen3_30b_a3b(tmp_path), range(48)
+    on_card, apart = runtime(path, CARD).size(4096), runtime(path, CARD, cpu_moe=True).size(4096)
+    experts = 48 * 3 * 128 * 2048 * 768 * 144 // 256
+    assert sum(on_card.layers) - sum(apart.layers) == sum(apart.host.layers) == experts
+    assert len(choose_span(Machine("a", 4 * GIB, 1.0, 32 * GIB), on_card, [])) < 12
+    assert choose_span(Machine("a", 4 * GIB, 1.0, 32 * GIB), apart, []) == whole
+    assert len(choose_span(Machine("a", 4 * GIB, 1.0, 8 * GIB), apart, [])) <= 24
+    assert runtime(path, cpu_moe=True).size(4096) == runtime(path).size(4096), "a CPU has only host memory"
+
+
+def test_several_gpus_add_their_memory(tmp_path: Path) -> None:
+    path = real_sizes.llama_70b(tmp_path)
+    one, two = runtime(path, CARD), runtime(path, CARD, Device("cuda:1", "", GPU, 1, 24 * GIB, 24 * GIB))
+    assert two.device == "cuda,cuda:1"
+    assert not one.size(4096).fits(range(80), one.usable_bytes())
+    assert two.size(4096).fits(range(80), two.usable_bytes())
+
+
+def test_a_hybrid_pays_for_states_by_session_and_for_tokens_only_in_attention_layers(tmp_path: Path) -> None:
+    bound = runtime(real_sizes.qwen35_27b(tmp_path))
+    state = sum(bound.cutter.state_bytes)
+    assert round(state / MIB, 1) == 149.6
+    assert cache_bytes(bound, 1000, sessions=3) == 3 * (5 * state + 1000 * 64 * 1024)
+
+
+def test_a_cut_without_an_attention_layer_is_refused(tmp_path: Path) -> None:
+    bound = runtime(real_sizes.qwen35_27b(tmp_path))
+    with pytest.raises(InvalidSpan, match=r"^layers 4:7 of a qwen35 model have no attention layer .*; cut it at 4 to 62$"):
+        bound.load(range(4, 7))
+    with pytest.raises(InvalidSpan, match="have no recurrent layer"):
+        bound.load(range(7, 8))
+    assert range(4, 7) in bound.size(4096).refused

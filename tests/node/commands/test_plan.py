@@ -1,0 +1,88 @@
+"""`dsd-node plan` answers from a model's header."""
+
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from dsd_core.errors import UnsupportedModel, UsageError
+from dsd_core.gguf.format import read_header
+from dsd_core.gguf.local_file import LocalFile
+from dsd_node.__main__ import cli
+from tests.conftest import TinyModel
+from tests.core.gguf import real_sizes
+from tests.core.gguf.hub import REPOSITORY, serving
+
+pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
+
+GIB = 1 << 30
+
+
+def plan(model: object, *options: str) -> str:
+    return CliRunner().invoke(cli, ["plan", "--model", str(model), "--device", "cpu", *options], catch_exceptions=False).stdout
+
+
+def estimates(model: object, *options: str) -> dict[int, dict]:
+    return {each["context_length"]: each for each in json.loads(plan(model, "--json", *options))["estimates"]}
+
+
+def test_llama_70b_on_machines_of_16_gib(tmp_path: Path) -> None:
+    found = estimates(real_sizes.llama_70b(tmp_path), "--memory", "16", "--sessions", "1", "--context-length", "20000")
+    assert list(found) == [4096, 8192, 20_000, 32_768, 131_072]
+    assert found[131_072]["kv_cache_bytes"] == 40 * GIB
+    assert 38 < found[4096]["total_bytes"] / GIB < 40
+    assert [each["machines"] for each in found.values()] == [3, 3, 3, 4, 6]
+    assert len(range(*found[4096]["layers"])) == 33
+    for each in found.values():
+        assert [layer for span in each["spans"] for layer in range(*span)] == list(range(80))
+
+
+def test_the_table_for_a_hybrid(tmp_path: Path) -> None:
+    lines = plan(real_sizes.qwen35_27b(tmp_path), "--memory", "12").splitlines()
+    assert lines[1] == "supported   yes, qwen35 on llama.cpp; it can be split at 59 of 63 layer boundaries"
+    assert lines[5].split("   ")[-2:] == ["layers that fit", "such machines"]
+    assert lines[6].split()[:3] == ["4,096", "3.9", "GiB"]
+    assert lines[-1].startswith("at --context-length 4096: --layers 0:")
+
+
+def test_memory_options_change_the_plan(tmp_path: Path) -> None:
+    path = real_sizes.gemma3_27b(tmp_path)
+    options = ("--swa-full",), (), ("--kv-cache-type", "q8_0")
+    full, windowed, quantised = (estimates(path, *each)[32_768]["kv_cache_bytes"] for each in options)
+    assert windowed < full / 3
+    assert quantised == windowed * 17 // 32
+
+
+def test_a_machine_too_small_for_any_layer(tmp_path: Path) -> None:
+    lines = plan(real_sizes.llama_70b(tmp_path), "--memory", "0.1").splitlines()
+    assert lines[6].split()[-2:] == ["none", "-"]
+    assert "too large for this machine" in lines[-1]
+
+
+def test_unlisted_and_unsupported_architectures(tmp_path: Path) -> None:
+    settings, shapes = real_sizes.attention(256, 2, 2, 128)
+    unlisted = real_sizes.write_header(tmp_path / "olmo.gguf", "olmo", 99, settings, [shapes] * 2)
+    assert "untested: olmo is served unsplit" in plan(unlisted)
+    recurrent = real_sizes.write_header(tmp_path / "k3.gguf", "kimi-k3", 99, settings | {"kda.head_dim": 16}, [shapes] * 2)
+    with pytest.raises(UnsupportedModel, match="kimi-k3 keeps a recurrent state"):
+        plan(recurrent)
+
+
+def test_safetensors_models_are_planned_too(target: TinyModel) -> None:
+    assert "yes, on PyTorch" in plan(target)
+    with pytest.raises(UsageError, match=r"--cpu-moe needs llama\.cpp"):
+        plan(target, "--cpu-moe")
+
+
+def test_a_hub_model_is_not_downloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dsd_core.hub.remote_file.SMALL_GAP", 64)
+    monkeypatch.setattr("dsd_core.gguf.format.INITIAL_READ_BYTES", 1024)
+    settings, shapes = real_sizes.attention(2048, 16, 2, 128)
+    (tmp_path / "repository").mkdir()
+    path = real_sizes.write_header(tmp_path / "repository" / "small-Q4_K_M.gguf", "llama", 99, settings, [shapes] * 2)
+    with serving(path.parent, tmp_path / "home", monkeypatch) as hub:
+        assert estimates(REPOSITORY)[4096]["machines"] == 1
+    ranges = [map(int, each.removeprefix("bytes=").split("-")) for each in hub.ranges]
+    weights = sum(tensor.nbytes for tensor in read_header(LocalFile.open(path)).tensors.values())
+    assert 0 < sum(last + 1 - first for first, last in ranges) < weights / 20, "the header, and samples for the fingerprint"

@@ -24,6 +24,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_core.wire.hidden import DType
+from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import CALLER, LAYERS, InProcessNode, InProcessSwarm, TinyModel
 
 PROMPT = [5, 6, 7, 8, 9]
@@ -149,11 +150,9 @@ async def test_an_honest_node_may_compute_more_finely_than_those_who_check_it(
         assert strikes(auditor, nodes) == [0, 0, 0]
 
 
-
-
 async def test_a_checker_is_not_blamed_for_what_a_coarser_judge_lets_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     claimant, checker, judge = [
-        [cast(Stage, SimpleNamespace(address=name, peer=name, dtype=dtype))]
+        [cast(Stage, SimpleNamespace(address=name, peer=name, dtype=dtype, description=stage_pb2.DescribeResponse()))]
         for name, dtype in (("liar", DType.FLOAT32), ("checker", DType.FLOAT32), ("judge", DType.BFLOAT16))
     ]
 

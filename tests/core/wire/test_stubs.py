@@ -93,7 +93,7 @@ def test_the_stubs_are_fresh(tmp_path: Path) -> None:
         assert made.read_bytes() == (STUBS / made.name).read_bytes(), f"{made.name} is stale: run `make proto`"
 
 
-_FIELD = re.compile(r"^\s*(repeated )?([\w.]+) (\w+) = (\d+);", re.M)
+_FIELD = re.compile(r"^\s*(?:optional )?(repeated )?([\w.]+) (\w+) = (\d+);", re.M)
 
 
 def _fields_of_schema(schema: str) -> dict[str, set[tuple[str, int, str, bool]]]:

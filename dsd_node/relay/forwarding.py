@@ -29,8 +29,8 @@ class Connection(asyncio.BufferedProtocol):
         self._arrived = asyncio.Event()
         self._pauses: set[str] = set()
         """The reasons for which reading is paused."""
-        self.caller = ""
-        """The host whose share of the bandwidth this connection uses."""
+        self.host = ""
+        """The caller's host, whose share of the bandwidth this connection uses."""
         self.received = b""
         self.active_at = self._loop.time()
         self.closed: asyncio.Future[None] = self._loop.create_future()
@@ -47,7 +47,7 @@ class Connection(asyncio.BufferedProtocol):
     def join(self, other: "Connection") -> None:
         """Start forwarding in both directions, beginning with the bytes already received. `self` is the caller's end."""
         self._other, other._other = other, self
-        other.caller = self.caller
+        other.host = self.host
         for source, target in ((self, other), (other, self)):
             received, source.received = source.received, b""
             source._forward(target, received)
@@ -93,7 +93,7 @@ class Connection(asyncio.BufferedProtocol):
         other.transport.write(data)
         self._forwarder.on_forwarded(len(data))
         self.active_at = self._loop.time()
-        if seconds := self._forwarder.bandwidth.spend(self.caller, len(data), self.active_at):
+        if seconds := self._forwarder.bandwidth.spend(self.host, len(data), self.active_at):
             self._pause("bandwidth")
             self._loop.call_later(seconds, self._resume, "bandwidth")
 

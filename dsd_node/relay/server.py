@@ -36,8 +36,20 @@ _REASONS: dict[type[Exception], str] = {
     TimeoutError: "timeout",
 }
 
-Callers = asyncio.Queue[relay_pb2.RegisterResponse | None]
-"""The callers that a node has yet to hear of. None ends its registration."""
+
+class Registration:
+    """A registered node, and the callers that are connected to it or waiting for it."""
+
+    def __init__(self) -> None:
+        self.announcements: asyncio.Queue[relay_pb2.RegisterResponse | None] = asyncio.Queue()
+        """The callers that the node has yet to hear of; `Relay._dial_back` bounds it. None ends the registration."""
+        self.callers: set[Connection] = set()
+
+    def end(self) -> None:
+        """Disconnect the callers too. Their own connections are healthy, so they would be slow to notice a vanished node."""
+        self.announcements.put_nowait(None)
+        for caller in self.callers:
+            caller.close()
 
 
 class Relay(relay_pb2_grpc.RelayServiceServicer):
@@ -63,7 +75,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         self._own_server: Address | None = None
         self._forwarder = Forwarder(Bandwidth(config.megabits), metrics.on_relayed)
         self._tasks = TaskSet()
-        self._nodes: dict[str, Callers] = {}
+        self._nodes: dict[str, Registration] = {}
         """The registered nodes, by server name."""
         self._tickets: dict[bytes, asyncio.Future[Connection]] = {}
         self._handshakes: dict[Connection, None] = {}
@@ -110,8 +122,8 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         finally:
             self.port = 0
             server.close()
-            for callers in self._nodes.values():
-                callers.put_nowait(None)
+            for registration in self._nodes.values():
+                registration.end()
             await cancel_all(self._tasks)
 
     # -- nodes ---------------------------------------------------------------------------------------------------------
@@ -126,14 +138,15 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
             raise OutOfCapacity(f"the relay is at its limit of {self._max_nodes} nodes; use another relay")
         with self._nodes_per_host.hold(origin_of(context.peer()).quota_key):
             if name in self._nodes:  # The node may have changed networks, which its old connection has not noticed.
-                self._nodes[name].put_nowait(None)
-            callers = self._nodes[name] = Callers()  # `_dial_back` bounds it.
+                self._nodes[name].end()
+            registration = self._nodes[name] = Registration()
             try:
                 await context.write(relay_pb2.RegisterResponse(port=self.public_port or self.port))
-                while (caller := await callers.get()) is not None:
-                    await context.write(caller)
+                while (announcement := await registration.announcements.get()) is not None:
+                    await context.write(announcement)
             finally:
-                if self._nodes.get(name) is callers:
+                registration.end()
+                if self._nodes.get(name) is registration:
                     del self._nodes[name]
 
     # -- connections ---------------------------------------------------------------------------------------------------
@@ -183,25 +196,29 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
             self._handshakes.pop(connection, None)
 
     async def _connect(self, caller: Connection, origin: Origin, name: str) -> None:
-        host = caller.caller = origin.quota_key
+        host = caller.host = origin.quota_key
         with self._connections.hold(), self._per_caller.hold(host), self._per_pair.hold(host, name):
             if name == SERVER_NAME and self._own_server:
                 await self._forwarder.deliver(caller, self._own_server, origin)
-            else:
+                return
+            registration = self._nodes.get(name)
+            if registration is None:
+                raise NoPeers("no node of that name is registered")
+            registration.callers.add(caller)
+            try:
                 with self._per_node.hold(name):
-                    await splice(caller, await self._dial_back(name, host))
+                    await splice(caller, await self._dial_back(registration, caller))
+            finally:
+                registration.callers.remove(caller)
 
-    async def _dial_back(self, name: str, caller_host: str) -> Connection:
-        """Ask a node for a new connection, and wait for it. Raises NoPeers, OutOfCapacity or TimeoutError."""
-        callers = self._nodes.get(name)
-        if callers is None:
-            raise NoPeers("no node of that name is registered")
-        if callers.qsize() >= MAX_CONNECTIONS_PER_NODE:
+    async def _dial_back(self, registration: Registration, caller: Connection) -> Connection:
+        """Ask a node for a new connection, and wait for it. Raises OutOfCapacity or TimeoutError."""
+        if registration.announcements.qsize() >= MAX_CONNECTIONS_PER_NODE:
             raise OutOfCapacity("the node has stopped reading")
         ticket = secrets.token_bytes(TICKET_BYTES)
         answer: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         self._tickets[ticket] = answer
-        callers.put_nowait(relay_pb2.RegisterResponse(ticket=ticket, caller_host=caller_host))
+        registration.announcements.put_nowait(relay_pb2.RegisterResponse(ticket=ticket, caller_host=caller.host))
         try:
             await asyncio.wait([answer], timeout=CONNECT_SECONDS)
         finally:

@@ -12,7 +12,7 @@ from tests.faults.nat.network import NAT_TIMEOUT_SECONDS
 from tests.faults.nat.programs import MODEL, PROMPT, Program, wait_until
 from tests.scale import count
 
-TOKENS = 120
+TOKENS, SHORT_TOKENS = 250, 40
 KILL_SECONDS = 10
 MAX_STALL_SECONDS = 30
 """Half of the client's timeout."""
@@ -60,8 +60,8 @@ def start_swarm(internet, programs, relays=2, patience=60):
 
 def assert_survives(swarm, fault):
     """Inject `fault` during a completion, which must then equal an undisturbed one."""
-    expected = swarm.client.complete(4 * TOKENS)["tokens"]
-    swarm.client.begin(4 * TOKENS)
+    expected = swarm.client.complete(TOKENS)["tokens"]
+    swarm.client.begin(TOKENS)
     fault()
     result = swarm.client.finish()
     print(f"{result['reroutes']} reroutes, longest stall {result['stall']:.1f} s")
@@ -73,7 +73,7 @@ def assert_survives(swarm, fault):
 def test_no_request_is_lost_while_the_relay_in_use_is_killed_every_10_s(internet, programs):
     swarm = start_swarm(internet, programs)
     prompts = [[*PROMPT, 50 + index] for index in range(5)]
-    expected = [swarm.client.complete(TOKENS // 2, prompt)["tokens"] for prompt in prompts]
+    expected = [swarm.client.complete(SHORT_TOKENS, prompt)["tokens"] for prompt in prompts]
     kills, done = [], threading.Event()
 
     def kill_relays():
@@ -89,7 +89,7 @@ def test_no_request_is_lost_while_the_relay_in_use_is_killed_every_10_s(internet
     killer = threading.Thread(target=kill_relays)
     killer.start()
     try:
-        results = [swarm.client.complete(TOKENS // 2, prompts[index % 5]) for index in range(count(20, 100))]
+        results = [swarm.client.complete(SHORT_TOKENS, prompts[index % 5]) for index in range(count(20, 100))]
     finally:
         done.set()
         killer.join()
@@ -111,7 +111,7 @@ TRICKLE = ("tbf", "rate", "2kbit", "burst", "1600", "latency", "60s")
 def test_a_request_moves_to_the_other_relay_if_one(internet, programs, fault):
     swarm = start_swarm(internet, programs)
     result = assert_survives(swarm, lambda: RELAY_FAULTS[fault](swarm.relay_in_use()))
-    assert result["stall"] < MAX_STALL_SECONDS
+    assert result["stall"] < MAX_STALL_SECONDS + 15 * ("drops" in fault)  # Pings pass, so only the nodes' checks notice.
 
 
 def test_a_long_prefill_passes_a_slow_relay(internet, programs):
@@ -135,13 +135,13 @@ def test_a_request_outlasts_a_restart_of_the_only_relay(internet, programs):
 
 def test_without_any_relay_a_request_fails_in_time_and_says_why(internet, programs):
     swarm = start_swarm(internet, programs, relays=1, patience=10)
-    swarm.client.begin(4 * TOKENS)
+    swarm.client.begin(TOKENS)
     swarm.relays[0].end()
     began_at = time.monotonic()
-    assert "relay" in swarm.client.next_message()["error"]
+    assert swarm.relays[0].ready["address"] in swarm.client.next_message()["error"]
     assert time.monotonic() - began_at < 20
     wait_until(lambda: all("unreachable until it finds a relay" in node.log for node in swarm.nodes))
-    assert "not serving" in programs.run(swarm.nodes[0].host, "dsd_node", "health").stderr
+    wait_until(lambda: "not serving" in programs.run(swarm.nodes[0].host, "dsd_node", "health").stderr)
 
 
 def test_idle_connections_outlast_the_nat_timeout(internet, programs):

@@ -182,3 +182,20 @@ def test_only_a_remote_join_opens_the_node():
         assert str(default_listen(join)) == "127.0.0.1:4100"
     for join in (["example.org:1"], [Seeds().token([(RELAY, Identity.ephemeral().peer_id)]).encode()]):
         assert str(default_listen(join)) == "0.0.0.0:4100"
+
+
+async def test_the_public_address_stays_while_the_network_is_away(home):
+    """Peers ignore a record that soon returns to the addresses before the last."""
+    home.forwarded.add(4100)
+    async with watching() as node:
+        public = (await node.require_reachable()).addresses[0]
+        home.failure, home.lan = PeerLost("offline"), "127.0.0.1"
+        await eventually(lambda: node.endpoints.addresses == (public, Address("127.0.0.1", 4100)))
+
+
+async def test_a_neighbour_cannot_overrule_peers_outside(home):
+    async with watching(port_mapping=False) as node:
+        await node.require_reachable()
+        home.public, home.forwarded, home.asked = LAN, {4100}, []
+        await eventually(lambda: len(home.asked) > 6)
+        assert node.endpoints.reachability is Reachability.RELAYED

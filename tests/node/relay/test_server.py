@@ -202,6 +202,15 @@ async def test_a_ticket_works_once():
         await assert_closed((await relay.connect(greeting))[0])
 
 
+async def test_callers_are_disconnected_when_their_node_registers_from_elsewhere():
+    async with running() as relay:
+        tickets = await relay.register(node := stranger())
+        caller, _ = await relay.connect(hello := openssl_hello(relayed_name(node.peer_id)))
+        await (await relay.connect(DIAL_BACK_PREFIX + (await anext(tickets)).ticket))[0].readexactly(len(hello))
+        assert await relay.register(node)
+        await assert_closed(caller)
+
+
 async def test_only_members_of_its_swarm_register():
     secret = bytes(range(32))
     async with running(secret, b"ours") as relay:

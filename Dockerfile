@@ -13,7 +13,7 @@ COPY dsd_client dsd_client
 COPY dsd_training dsd_training
 # The llama.cpp library needs OpenMP.
 RUN apt-get update && apt-get install --yes --no-install-recommends libgomp1 && rm -rf /var/lib/apt/lists/*
-RUN pip install --constraint constraints.txt '.[gguf,telemetry]'
+RUN pip install --constraint constraints.txt '.[gguf,telemetry,upnp]'
 
 RUN useradd --create-home --uid 10001 dsd
 USER dsd

@@ -4,6 +4,10 @@
 #
 # Nodes trust the key of `seed` on first use and store it in their own volume. The seed also serves the first layers,
 # so that stage-1 can be restarted while requests are running.
+#
+# On a server that everyone can reach, this starts only a relay for nodes behind home routers:
+#
+#   DSD_ANNOUNCE=server.example.org:4100 docker compose up --build relay
 
 x-node: &node
   build: .
@@ -75,6 +79,17 @@ services:
       test: [CMD, python, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:4180/ready', timeout=20)"]
       timeout: 25s
 
+  relay:
+    <<: *node
+    profiles: [relay]
+    command: dsd-node relay --listen 0.0.0.0:4100 --metrics 0.0.0.0:9100
+    environment:
+      DSD_ANNOUNCE: ${DSD_ANNOUNCE:-}
+      DSD_JOIN: ${DSD_JOIN:-}
+    ports: ["4100:4100"]
+    ulimits: {nofile: 32768}
+    volumes: [relay:/home/dsd/.local/share/dsd]
+
 volumes:
   models:
   seed:
@@ -83,3 +98,4 @@ volumes:
   stage-3:
   drafter:
   gateway:
+  relay:

@@ -89,7 +89,7 @@ def test_every_service_is_watched_and_keeps_its_key() -> None:
     for name, service in SERVICES.items():
         assert service["healthcheck"]["test"], name
         assert f"{name}:/home/dsd/.local/share/dsd" in service["volumes"]
-        assert "models:/home/dsd/.cache/huggingface" in service["volumes"]
+        assert ("models:/home/dsd/.cache/huggingface" in service["volumes"]) == (name != "relay")
 
 
 def test_no_command_but_up_needs_a_variable(commands: Commands) -> None:

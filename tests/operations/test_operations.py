@@ -18,7 +18,8 @@ from dsd_node.__main__ import cli
 from dsd_node.metrics import Metrics as NodeMetrics
 
 ROOT = Path(__file__).parents[2]
-UNIT = (ROOT / "deploy/dsd-node.service").read_text()
+UNITS = {path.name: path.read_text() for path in sorted(ROOT.glob("deploy/*.service"))}
+UNIT = UNITS["dsd-node.service"]
 
 
 def measured(exposition: bytes) -> dict[str, set[str]]:
@@ -45,8 +46,9 @@ def test_the_documents_name_all_that_is_measured() -> None:
     assert {name.removesuffix("_total") for name in named} == set(OF_NODES)
 
 
-def test_the_units_command_is_one() -> None:
-    [command] = re.findall(r"^ExecStart=(.*)$", UNIT, re.MULTILINE)
+@pytest.mark.parametrize("unit", UNITS)
+def test_the_units_command_is_one(unit: str) -> None:
+    [command] = re.findall(r"^ExecStart=(.*)$", UNITS[unit], re.MULTILINE)
     program, name, *options = command.split()
     assert program.endswith("/.venv/bin/dsd-node")
     cli.commands[name].make_context(name, options)
@@ -58,12 +60,13 @@ def test_the_unit_tries_again_after_what_may_pass() -> None:
     assert not {ModelUnavailable.exit_code, NoPeers.exit_code, StorageFull.exit_code} & set(map(int, codes.split()))
 
 
-def test_systemd_reads_the_unit(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("name", "manager"), [("dsd-node.service", "--user"), ("dsd-relay.service", "--system")])
+def test_systemd_reads_the_unit(tmp_path: Path, name: str, manager: str) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("there is no systemd here")
-    unit = tmp_path / "dsd-node.service"
-    unit.write_text(UNIT.replace("%h/dsd/.venv/bin/dsd-node", sys.executable))
-    command = ["systemd-analyze", "verify", "--user", "--man=no", str(unit)]
+    unit = tmp_path / name
+    unit.write_text(re.sub(r"(?<=ExecStart=)\S+", sys.executable, UNITS[name]))
+    command = ["systemd-analyze", "verify", manager, "--man=no", str(unit)]
     done = subprocess.run(command, env=os.environ | {"XDG_RUNTIME_DIR": str(tmp_path)}, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
 

@@ -5,12 +5,8 @@ They are installed in environments of their own, and reach nothing but this mach
 
 import asyncio
 import os
-import shutil
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -23,28 +19,18 @@ from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.gateway.requests import ChatRequest
 from tests.client.gateway.conftest import ServedGateway, served
+from tests.faults.clients.installation import TORCH, npm_install, pip_install
 from tests.ports import free_port
 
 PROGRAMS = Path(__file__).parent / "programs"
-PYTHON = sorted(path.stem.removeprefix("ask_with_") for path in PROGRAMS.glob("*.py"))
+PYTHON = sorted(path.stem.removeprefix("ask_with_") for path in PROGRAMS.glob("ask_with_*.py"))
 LIBRARIES = [
     "instructor", "langchain-openai", "litellm", "llm", "openai", "openai-agents", "pydantic-ai-slim[openai]",
 ]  # fmt: skip
 NODE_LIBRARIES = ["ai@6", "@ai-sdk/openai@3", "zod@4"]
-OPEN_WEBUI = ["open-webui", f"torch=={version('torch').partition('+')[0]}"]
-"""With our own torch: the newest may be gigabytes more."""
+OPEN_WEBUI = ["open-webui", TORCH]
 QUIET = {"OPENAI_AGENTS_DISABLE_TRACING": "1", "LITELLM_LOCAL_MODEL_COST_MAP": "True", "LANGSMITH_TRACING": "false"}
 """Or they report to their makers, or ask them for prices."""
-STAY_HERE = """
-import ipaddress, os, sys
-
-def stay_here(event, given):
-    if event == "socket.connect" and isinstance(given[1], tuple) and not ipaddress.ip_address(given[1][0]).is_loopback:
-        print("it wanted to reach", given[1], file=sys.stderr, flush=True)
-        os._exit(3)
-
-sys.addaudithook(stay_here)
-"""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -57,21 +43,9 @@ async def gateway(smollm2: str) -> AsyncIterator[ServedGateway]:
         yield opened
 
 
-def install(command: list[str | Path], directory: Path) -> None:
-    installed = subprocess.run(command, cwd=directory, capture_output=True, text=True)
-    if installed.returncode:
-        lines = installed.stderr.strip().splitlines() or ["it says nothing"]
-        pytest.skip(f"{command[0]} cannot install the libraries: {lines[-1]}")
-
-
 def python_with(libraries: list[str], directory: Path) -> Path:
-    """One that has the libraries, and connects to this machine alone."""
-    subprocess.run([sys.executable, "-m", "venv", directory], check=True)
-    found = directory / "bin" / "python"
-    install([found, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", *libraries], directory)
-    [packages] = directory.glob("lib/python*/site-packages")
-    (packages / "sitecustomize.py").write_text(STAY_HERE)
-    return found
+    pip_install(libraries, directory)
+    return directory / "bin" / "python"
 
 
 @pytest.fixture(scope="module")
@@ -82,11 +56,8 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory in which node finds the libraries."""
-    if shutil.which("npm") is None:
-        pytest.skip("there is no npm")
     directory = tmp_path_factory.mktemp("node")
-    (directory / "package.json").write_text("{}")
-    install(["npm", "install", "--no-audit", "--no-fund", *NODE_LIBRARIES], directory)
+    npm_install(NODE_LIBRARIES, directory)
     return directory
 
 

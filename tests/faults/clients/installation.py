@@ -1,0 +1,67 @@
+"""Installs third-party clients into environments of their own. A test is skipped if its client cannot be installed."""
+
+import hashlib
+import shutil
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Callable, Sequence
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+TORCH = f"torch=={version('torch').partition('+')[0]}"
+"""The project's version of torch. The newest one may be a CUDA build of several gigabytes."""
+LOOPBACK_ONLY = """
+import ipaddress, os, sys
+
+def stay_here(event, given):
+    if event == "socket.connect" and isinstance(given[1], tuple) and not ipaddress.ip_address(given[1][0]).is_loopback:
+        print("it wanted to reach", given[1], file=sys.stderr, flush=True)
+        os._exit(3)
+
+sys.addaudithook(stay_here)
+"""
+
+
+def pip_install(packages: Sequence[str], directory: Path, *, reuse_project: bool = False) -> None:
+    """Create a virtual environment with `packages`, whose Python exits rather than connect to another machine.
+
+    With `reuse_project`, it imports the project's packages, such as torch, wherever their versions fit.
+    """
+    subprocess.run([sys.executable, "-m", "venv", directory], check=True)
+    [site_packages] = directory.glob("lib/python*/site-packages")
+    if reuse_project:
+        (site_packages / "project.pth").write_text(sysconfig.get_path("purelib"))
+    pip = [directory / "bin" / "python", "-m", "pip"]
+    _install([*pip, "install", "--quiet", "--disable-pip-version-check", "--no-compile", *packages], directory)
+    (site_packages / "sitecustomize.py").write_text(LOOPBACK_ONLY)
+
+
+def npm_install(packages: Sequence[str], directory: Path) -> None:
+    """Install `packages` into `directory`/node_modules."""
+    if shutil.which("npm") is None:
+        pytest.skip("there is no npm")
+    (directory / "package.json").write_text("{}")
+    _install(["npm", "install", "--no-audit", "--no-fund", *packages], directory)
+
+
+def cached(install: Callable[[Sequence[str], Path], None], packages: Sequence[str], cache: pytest.Cache) -> Path:
+    """Return a directory of pytest's cache in which `install` has installed the pinned `packages`, now or in an earlier run."""
+    key = hashlib.sha256(" ".join([sys.version, sys.prefix, *packages]).encode()).hexdigest()[:12]
+    directory = cache.mkdir("clients") / key
+    finished = directory / ".installed"
+    if not finished.exists():
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir()
+        install(packages, directory)
+        finished.write_text("\n".join(packages))
+    return directory
+
+
+def _install(command: list[str | Path], directory: Path) -> None:
+    installed = subprocess.run(command, cwd=directory, capture_output=True, text=True)
+    if installed.returncode:
+        lines = installed.stderr.strip().splitlines() or ["it printed nothing"]
+        pytest.skip(f"{command[0]} cannot install the client: {lines[-1]}")

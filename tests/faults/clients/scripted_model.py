@@ -1,0 +1,123 @@
+"""A two-layer Llama whose weights are constructed so that it follows a script, however long the prompt is.
+
+Coding agents send about 10,000 tokens, which is beyond SmolLM2's context, and small models rarely write the right call. This
+model runs on real stages, with the real grammar and prefix cache. It has SmolLM2's tokenizer and a chat template of its own.
+
+Each cue and each piece of a reply is one added token. In both layers, one attention head per step looks for that step's cue.
+The model starts the reply of the last step whose cue, and all earlier cues, both layers find. A stage that loses the KV cache
+of a cue therefore changes the output. After a piece comes the next one, and after the last the end of the turn.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
+
+SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
+LAYERS = 2
+CONTEXT_TOKENS = 32_768
+HIDDEN_SIZE = 48
+HEAD_DIM = 4
+"""With ROPE_THETA, dimension 1 of a head rotates by 1e-8 radians per position, so attention on it ignores distance."""
+ROPE_THETA = 1e16
+BIAS = 100.0
+"""The value of hidden dimension 0. It dwarfs the others, which are 0 or 1, so RMSNorm scales all tokens alike."""
+SHARPNESS = 200.0
+"""Scales attention scores and logits, so that sampling at any usual temperature is greedy."""
+NO_CUE = "The script has no reply to this."
+CHAT_TEMPLATE = """\
+{% if tools %}<|im_start|>system
+{% for tool in tools %}{{ tool | tojson }}
+{% endfor %}<|im_end|>
+{% endif %}{% for message in messages %}<|im_start|>{{ message.role }}
+{% if message.reasoning_content %}<think>{{ message.reasoning_content }}</think>{% endif %}{{ message.content or "" }}\
+{% for call in message.tool_calls or [] %}<tool_call>
+{"name": "{{ call.function.name }}", "arguments": {{ call.function.arguments | tojson }}}
+</tool_call>{% endfor %}<|im_end|>
+{% endfor %}{% if add_generation_prompt %}<|im_start|>assistant
+{% endif %}"""
+
+
+@dataclass(frozen=True)
+class Step:
+    """A reply in `pieces`, which the model writes once the text `cue` is in its prompt."""
+
+    cue: str
+    pieces: Sequence[str]
+
+
+def call(cue: str, name: str, arguments: Mapping[str, Any]) -> Step:
+    """Return a step that reasons and then calls a tool."""
+    # Where a grammar forces text, it also forces that text's usual tokens. These pieces end where nothing is forced.
+    head = f'.</think><tool_call>\n{{"name": "{name}", "arguments": {{'
+    return Step(cue, [f"<think>I need {name}", head, json.dumps(arguments)[1:] + "}\n</tool_call>"])
+
+
+def answer(cue: str, text: str) -> Step:
+    """Return a step that writes a final answer in two pieces."""
+    return Step(cue, [text[: len(text) // 2], text[len(text) // 2 :]])
+
+
+@torch.no_grad()
+def save_scripted_model(script: Sequence[Step], directory: Path) -> None:
+    """Write a checkpoint that follows a `script` of at most four steps."""
+    replies = [[NO_CUE], *(step.pieces for step in script)]
+    pieces = [piece for reply in replies for piece in reply]
+    assert len(set(pieces)) == len(pieces), "a piece has one successor, so it can occur only once"
+    tokenizer = AutoTokenizer.from_pretrained(SMOLLM2, chat_template=CHAT_TEMPLATE, model_max_length=CONTEXT_TOKENS)
+    tokenizer.add_tokens([*pieces, *(step.cue for step in script)])
+    ids = tokenizer.get_vocab()
+    model = _blank_llama(len(tokenizer), tokenizer.eos_token_id, heads=len(script))
+    embedding, lm_head = model.model.embed_tokens.weight, model.lm_head.weight  # both [vocabulary, HIDDEN_SIZE]
+    free_dimensions = iter(range(1, HIDDEN_SIZE))
+    embedding[:, 0] = BIAS
+    starts = [ids[reply[0]] for reply in replies]
+    lm_head[starts, 0] = 1 / BIAS
+
+    for head, step in enumerate(script):
+        is_cue, slow = next(free_dimensions), head * HEAD_DIM + 1
+        embedding[ids[step.cue], is_cue] = 1
+        # This reply and all later ones gain 0.25 if both layers find the cue, and otherwise lose at least 0.75.
+        needing_cue = starts[head + 1 :]
+        lm_head[needing_cue, 0] -= (LAYERS - 0.25) / BIAS
+        for layer in model.model.layers:
+            found = next(free_dimensions)
+            layer.self_attn.q_proj.weight[slow, 0] = SHARPNESS / BIAS
+            layer.self_attn.k_proj.weight[slow, is_cue] = 1
+            layer.self_attn.v_proj.weight[slow, is_cue] = 1
+            layer.self_attn.o_proj.weight[found, slow] = 1
+            lm_head[needing_cue, found] = 1
+
+    for reply in replies:
+        for piece, successor in zip(reply, [*reply[1:], tokenizer.eos_token], strict=True):
+            is_piece = next(free_dimensions)
+            embedding[ids[piece], is_piece] = 1
+            lm_head[ids[successor], is_piece] = 3  # The start of a reply scores at most 2.
+
+    lm_head *= SHARPNESS
+    model.save_pretrained(directory)
+    tokenizer.save_pretrained(directory)
+
+
+def _blank_llama(vocab_size: int, eos_token_id: int, heads: int) -> LlamaForCausalLM:
+    """Return a model whose matrices are zero, and whose norms leave a hidden state with BIAS nearly unchanged."""
+    config = LlamaConfig(
+        vocab_size=vocab_size,
+        hidden_size=HIDDEN_SIZE,
+        intermediate_size=8,
+        num_hidden_layers=LAYERS,
+        num_attention_heads=heads,
+        head_dim=HEAD_DIM,
+        max_position_embeddings=CONTEXT_TOKENS,
+        rope_parameters={"rope_type": "default", "rope_theta": ROPE_THETA},
+        bos_token_id=None,
+        eos_token_id=eos_token_id,
+    )
+    model = LlamaForCausalLM(config)
+    for name, weight in model.named_parameters():
+        weight.fill_(BIAS / HIDDEN_SIZE**0.5 if "norm" in name else 0)
+    return model

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
 
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
@@ -35,11 +36,14 @@ class IsolatedGateway:
     def model(self) -> str:
         return self.gateway.model
 
+    def samples(self, metric: str) -> list[Sample]:
+        """Return the current samples of one of the gateway's Prometheus metrics."""
+        families = text_string_to_metric_families(self.gateway.metrics.exposition().decode())
+        return [sample for family in families for sample in family.samples if sample.name == metric]
+
     def statuses(self) -> set[tuple[str, int]]:
         """Return the (route, status) pairs of all responses so far. Clients retry or ignore some errors in silence."""
-        families = text_string_to_metric_families(self.gateway.metrics.exposition().decode())
-        samples = [sample for family in families for sample in family.samples if sample.name == "dsd_gateway_requests_total"]
-        return {(sample.labels["path"], int(sample.labels["status"])) for sample in samples}
+        return {(sample.labels["path"], int(sample.labels["status"])) for sample in self.samples("dsd_gateway_requests_total")}
 
 
 @asynccontextmanager
@@ -60,10 +64,10 @@ async def isolated_gateway(model: str, layers: int, **config: Any) -> AsyncItera
 
 
 @asynccontextmanager
-async def scripted_gateway(script: Sequence[Step], directory: Path) -> AsyncIterator[IsolatedGateway]:
+async def scripted_gateway(script: Sequence[Step], directory: Path, **config: Any) -> AsyncIterator[IsolatedGateway]:
     """Serve a model that follows `script`, and keep its files under `directory`."""
     save_scripted_model(script, directory / "scripted")
-    async with isolated_gateway(str(directory / "scripted"), LAYERS) as gateway:
+    async with isolated_gateway(str(directory / "scripted"), LAYERS, **config) as gateway:
         yield gateway
 
 

@@ -1,0 +1,173 @@
+"""Codex CLI and opencode finish tool round trips through two nodes, and each request hits the prefix cache.
+
+The agents, their prompts and their tools are real. The model is not: it is constructed to write the calls (scripted_model.py).
+"""
+
+import json
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+from PIL import Image
+
+from tests.faults.clients.installation import cached, npm_install
+from tests.faults.clients.isolated_gateway import (
+    API_KEY,
+    IsolatedGateway,
+    PromptUsage,
+    assert_prompts_are_cached,
+    scripted_gateway,
+)
+from tests.faults.clients.scripted_model import answer, call
+
+pytestmark = pytest.mark.usefixtures("smollm2", "quiet")
+
+QUESTION = "When is high tide?"
+NOTE = "High tide: 06:42"
+"""The text of tides.txt. The model writes ANSWER only after a tool has brought this into its prompt."""
+ANSWER = "The water is highest at eighteen minutes to seven."
+
+CODEX_CONFIG = """
+model = "{model}"
+model_provider = "dsd"
+
+# These only keep Codex from contacting its makers.
+check_for_update_on_startup = false
+analytics.enabled = false
+feedback.enabled = false
+features.apps = false
+features.plugins = false
+
+[model_providers.dsd]
+name = "DSD"
+base_url = "{url}/v1"
+env_key = "DSD_API_KEY"
+"""
+OPENCODE_OFFLINE = {
+    "OPENCODE_DISABLE_AUTOUPDATE": "1",
+    "OPENCODE_DISABLE_DEFAULT_PLUGINS": "1",
+    "OPENCODE_DISABLE_LSP_DOWNLOAD": "1",
+    "OPENCODE_DISABLE_MODELS_FETCH": "1",
+    "npm_config_offline": "true",  # It installs its plugin library at every first start.
+}
+
+
+@pytest.fixture(scope="module")
+def codex(pytestconfig: pytest.Config) -> Path:
+    return cached(npm_install, ["@openai/codex@0.177.3"], pytestconfig.cache) / "node_modules" / ".bin" / "codex"
+
+
+@pytest.fixture(scope="module")
+def opencode(pytestconfig: pytest.Config) -> Path:
+    return cached(npm_install, ["opencode-ai@1.19.5"], pytestconfig.cache) / "node_modules" / ".bin" / "opencode"
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    """A git repository in the scratch home `tmp_path`."""
+    directory = tmp_path / "project"
+    subprocess.run(["git", "init", "--quiet", directory], check=True)
+    (directory / "tides.txt").write_text(NOTE + "\n")
+    Image.new("RGB", (8, 8), "blue").save(directory / "sea.png")
+    return directory
+
+
+def json_lines(text: str) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in text.splitlines()]
+
+
+async def ask_codex(codex: Path, gateway: IsolatedGateway, project: Path, *options: str) -> tuple[str, list[dict[str, Any]]]:
+    """Run one turn. Return the final answer and the records of Codex's session log, which has each request's usage."""
+    home = project.parent
+    (home / ".codex").mkdir()
+    (home / ".codex" / "config.toml").write_text(CODEX_CONFIG.format(model=gateway.model, url=gateway.url))
+    command = codex, "exec", *options, QUESTION
+    printed = await gateway.namespace.run(*command, home=home, cwd=project, env={"DSD_API_KEY": API_KEY})
+    assert gateway.statuses() == {("/v1/responses", 200)}
+    [log] = (home / ".codex" / "sessions").rglob("*.jsonl")
+    return printed.strip(), [line["payload"] for line in json_lines(log.read_text())]
+
+
+def of_type(kind: str, records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [record for record in records if record.get("type") == kind]
+
+
+def codex_usages(records: list[dict[str, Any]]) -> list[PromptUsage]:
+    usages = [record["info"]["last_token_usage"] for record in of_type("token_count", records)]
+    return [PromptUsage(usage["input_tokens"], usage["cached_input_tokens"]) for usage in usages]
+
+
+async def test_codex_runs_a_command_and_answers(codex: Path, project: Path, tmp_path: Path) -> None:
+    script = [call(QUESTION, "exec_command", {"cmd": "cat tides.txt"}), answer(NOTE, ANSWER)]
+    async with scripted_gateway(script, tmp_path) as gateway:
+        final, records = await ask_codex(codex, gateway, project)
+    [result] = of_type("function_call_output", records)
+    assert NOTE in result["output"]
+    assert final == ANSWER
+    [reasoning] = of_type("reasoning", records)
+    assert "I need exec_command." in json.dumps(reasoning)
+    first, second = codex_usages(records)
+    assert first.cached_tokens == 0
+    assert_prompts_are_cached([first, second])
+
+
+async def test_codex_views_an_image_and_calls_into_a_namespace(codex: Path, project: Path, tmp_path: Path) -> None:
+    view_image = call(QUESTION, "view_image", {"path": "sea.png"})
+    script = [view_image, call(view_image.pieces[-1], "goals__get_goal", {}), answer("remainingTokens", ANSWER)]
+    async with scripted_gateway(script, tmp_path) as gateway:
+        final, records = await ask_codex(codex, gateway, project)
+    calls = [(record.get("namespace"), record["name"]) for record in of_type("function_call", records)]
+    assert calls == [(None, "view_image"), ("goals", "get_goal")]
+    image, goal = of_type("function_call_output", records)
+    assert [part["type"] for part in image["output"]] == ["input_image"]
+    assert json.loads(goal["output"])["goal"] is None
+    assert final == ANSWER
+    assert_prompts_are_cached(codex_usages(records))
+
+
+async def test_codex_applies_a_patch_with_a_custom_tool(codex: Path, project: Path, tmp_path: Path) -> None:
+    """Codex offers custom tools only to the models that it knows, so the gateway serves under such a name."""
+    patch = "*** Begin Patch\n*** Add File: plan.txt\n+Sail at \"dawn\".\n*** End Patch\n"
+    script = [call(QUESTION, "apply_patch", {"input": patch}), answer("Updated the following files", ANSWER)]
+    async with scripted_gateway(script, tmp_path, aliases=["gpt-5.5"]) as gateway:
+        final, records = await ask_codex(codex, gateway, project, "--model", "gpt-5.5", "--sandbox", "workspace-write")
+    assert [record["input"] for record in of_type("custom_tool_call", records)] == [patch]
+    assert (project / "plan.txt").read_text() == 'Sail at "dawn".\n'
+    assert final == ANSWER
+    assert_prompts_are_cached(codex_usages(records))
+
+
+async def test_codex_runs_code_with_a_tool_from_an_input_item(codex: Path, project: Path, tmp_path: Path) -> None:
+    """For its newest models Codex sends no `tools`, but an `additional_tools` item with a custom tool in a namespace."""
+    code = 'text(await tools.exec_command({cmd: "cat tides.txt"}));'
+    script = [call(QUESTION, "functions__exec", {"input": code}), answer(NOTE, ANSWER)]
+    async with scripted_gateway(script, tmp_path, aliases=["gpt-6.3-astra"]) as gateway:
+        final, records = await ask_codex(codex, gateway, project, "--model", "gpt-6.3-astra")
+    assert [(record["name"], record["input"]) for record in of_type("custom_tool_call", records)] == [("exec", code)]
+    assert final == ANSWER
+    assert_prompts_are_cached(codex_usages(records))
+
+
+@pytest.mark.parametrize(
+    ("provider", "route"),
+    [("@ai-sdk/openai-compatible", "/v1/chat/completions"), ("@ai-sdk/anthropic", "/v1/messages")],
+    ids=["chat", "messages"],
+)
+async def test_opencode_reads_a_file(opencode: Path, project: Path, tmp_path: Path, provider: str, route: str) -> None:
+    """Beside the conversation it asks for a title, and both requests allow 32,000 new tokens."""
+    script = [call(QUESTION, "read", {"filePath": "tides.txt"}), answer(NOTE, ANSWER)]
+    async with scripted_gateway(script, tmp_path) as gateway:
+        dsd = {"npm": provider, "options": {"baseURL": f"{gateway.url}/v1", "apiKey": API_KEY}, "models": {gateway.model: {}}}
+        config = {"model": f"dsd/{gateway.model}", "provider": {"dsd": dsd}, "enabled_providers": ["dsd"], "share": "disabled"}
+        (project / "opencode.json").write_text(json.dumps(config))
+        command = opencode, "run", "--format", "json", QUESTION
+        events = json_lines(await gateway.namespace.run(*command, home=tmp_path, cwd=project, env=OPENCODE_OFFLINE))
+        assert gateway.statuses() == {(route, 200)}
+    [tool] = of_type("tool_use", events)
+    assert NOTE in tool["part"]["state"]["output"]
+    assert [event["part"]["text"] for event in of_type("text", events)] == [ANSWER]
+    steps = [event["part"] for event in of_type("step_finish", events)]
+    assert [step["reason"] for step in steps] == ["tool-calls", "stop"]
+    counts = [step["tokens"] for step in steps]
+    assert_prompts_are_cached([PromptUsage(each["input"] + each["cache"]["read"], each["cache"]["read"]) for each in counts])

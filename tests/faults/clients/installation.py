@@ -14,9 +14,11 @@ import pytest
 TORCH = f"torch=={version('torch').partition('+')[0]}"
 """The project's version of torch. The newest one may be a CUDA build of several gigabytes."""
 LOOPBACK_ONLY = """
-import ipaddress, os, sys
+import ipaddress, os, socket, sys
 
 def stay_here(event, given):
+    if event == "socket.getaddrinfo" and given[0] not in (None, "", "localhost", "127.0.0.1", b"127.0.0.1", "::1"):
+        raise socket.gaierror(socket.EAI_NONAME, "the tests resolve no names")
     if event == "socket.connect" and isinstance(given[1], tuple) and not ipaddress.ip_address(given[1][0]).is_loopback:
         print("it wanted to reach", given[1], file=sys.stderr, flush=True)
         os._exit(3)

@@ -17,7 +17,7 @@ import pytest_asyncio
 
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_client.gateway.requests import ChatRequest
+from dsd_client.gateway.inference import InferenceRequest
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.faults.clients.installation import TORCH, npm_install, pip_install
 from tests.ports import free_port
@@ -126,14 +126,14 @@ async def test_open_webui(
     gateway: ServedGateway, tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its first user signs up and asks. A model is told of all the tools that it has."""
-    heard: list[ChatRequest] = []
-    chat = gateway.gateway.chat
+    heard: list[InferenceRequest] = []
+    prepare = gateway.gateway.prepare
 
-    async def listen(request: ChatRequest, caller: str = "") -> Any:
+    async def listen(request: InferenceRequest, caller: str = "") -> Any:
         heard.append(request)
-        return await chat(request, caller)
+        return await prepare(request, caller)
 
-    monkeypatch.setattr(gateway.gateway, "chat", listen)
+    monkeypatch.setattr(gateway.gateway, "prepare", listen)
     python = python_with(OPEN_WEBUI, tmp_path_factory.mktemp("open-webui"))
     async with open_webui(python, f"{gateway.url}/v1", tmp_path) as page:
 
@@ -155,4 +155,4 @@ async def test_open_webui(
     assert not answer.get("error"), answer
     assert "salt" in answer["content"]
     [request] = heard
-    assert len(request.tools or []) > 20
+    assert len(request.prompt.tools.tools) > 20

@@ -64,6 +64,7 @@ class _Model:
     """A whole model in one context."""
 
     def __init__(self, path: str, threads: int, max_sequences: int) -> None:
+        self._max_sequences = max_sequences
         library = open_library(find())
         self._calls: Any = library.calls
         self._calls.llama_log_set(_silence, None)
@@ -77,7 +78,8 @@ class _Model:
         self._memory = self._calls.llama_get_memory(self._context)
 
     def prefill_seconds(self, prompt: list[int], sequences: int = 1) -> float:
-        self._calls.llama_memory_seq_rm(self._memory, -1, -1, -1)
+        for sequence in range(self._max_sequences):  # recurrent layers refuse -1 for all
+            self._calls.llama_memory_seq_rm(self._memory, sequence, -1, -1)
         started = time.perf_counter()
         for sequence in range(sequences):
             self._decode(prompt, range(len(prompt)), [sequence] * len(prompt), outputs=1)

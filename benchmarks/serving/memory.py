@@ -67,17 +67,15 @@ def spans(folder: Path, scale: int) -> Table:
         "attention.head_count": width // 128, "attention.head_count_kv": max(1, 8 // scale),
     }  # fmt: skip
     runtime = random_runtime(folder / "llama.gguf", "llama", settings, 128_256 // scale)
-    table = Table("span", "planned", "loaded", "after a prefill", "peak", "allowed", title=f"One layer of width {width}, MiB")
+    table = Table("span", "planned", "loaded", "after a prefill", "peak", "tolerance", title=f"A layer of width {width}, MiB")
     for layer, name in enumerate(("first", "middle", "last")):
         layers = range(layer, layer + 1)
         planned = runtime.size(INITIAL_CELLS).span_bytes(layers)
         with closing(runtime.load(layers)) as span, closing(span.reserve(INITIAL_CELLS)) as memory:
             loaded = worker_bytes(span)
             prefill(span, memory, MAX_PASS_ROWS)
-            sizes = planned, loaded, worker_bytes(span), worker_bytes(span, "VmHWM")
-        slack = 0.1 * planned + 150e6
-        allowed = f"{max(0, planned - slack) / MIB:.0f} to {(planned + slack) / MIB:.0f}"
-        table.add_row(name, *(f"{nbytes / MIB:.0f}" for nbytes in sizes), allowed)
+            sizes = planned, loaded, worker_bytes(span), worker_bytes(span, "VmHWM"), 0.1 * planned + 150e6
+        table.add_row(name, *(f"{nbytes / MIB:.0f}" for nbytes in sizes))
     return table
 
 

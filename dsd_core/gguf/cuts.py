@@ -114,7 +114,10 @@ class Cutter:
     @cached_property
     def position_bytes(self) -> list[int]:
         """KV cache bytes per token for each layer, shape [stored_layers]."""
-        return [int(nbytes) for nbytes in position_bytes(self.model, self.slides) * self._attends]
+        # Sparse attention also caches its indexer's key. An indexer that pools keys stores up to three vectors per token.
+        vectors = 3 if self.is_recurrent and self.family.shares_cells else 1
+        indexer = vectors * self.model.number("attention.indexer.key_length", 0) * ELEMENT_BYTES
+        return [int(nbytes) for nbytes in (position_bytes(self.model, self.slides) + indexer) * self._attends]
 
     @cached_property
     def refused(self) -> frozenset[range]:

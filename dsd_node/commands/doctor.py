@@ -18,10 +18,10 @@ from rich.text import Text
 
 from dsd_core import embedded
 from dsd_core.address import Address
+from dsd_core.backends.capabilities import gguf_architecture
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp import library
 from dsd_core.backends.llama_cpp.process import gpus_of, preferred_library
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import AddressInUse, DsdError, Fault, InvalidSpan
 from dsd_core.hub.repository import one_line
 from dsd_core.membership.ids import PeerId
@@ -245,7 +245,7 @@ def _cut(plan: ServingPlan) -> Finding:
     name, runtime = plan.source.name, plan.runtime
     try:
         if (halves := choose_cut(runtime, plan.memory)) is None:
-            name = SAMPLE_GGUF if isinstance(runtime, GgufRuntime) else embedded.TARGET_NAME
+            name = SAMPLE_GGUF if gguf_architecture(plan.source) else embedded.TARGET_NAME
             runtime = find_model(name).runtime(runtime.device, runtime.dtype.value)
             halves = choose_cut(runtime, GIB)
         assert halves is not None, "the embedded model can be split"

@@ -3,10 +3,8 @@
 import json
 from dataclasses import asdict, dataclass
 
-from dsd_core.backends.llama_cpp.heads.source import find_head
-from dsd_core.backends.llama_cpp.model import GgufModel
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.errors import DsdError, UsageError
+from dsd_core.backends.capabilities import gguf_architecture, with_draft_head
+from dsd_core.errors import DsdError
 from dsd_core.pipelines.placement import shortest_pipeline
 from dsd_node.draft_head import AUTO, OFF
 from dsd_node.membership.serving_plan import ServingPlan, plan_serving
@@ -79,12 +77,11 @@ def _support(plan: ServingPlan) -> str:
     borders = sum(range(layer) not in refused and range(layer, count) not in refused for layer in range(1, count))
     where = "any layer" if borders == count - 1 else f"{borders} of {count - 1} layer boundaries"
     splits = f"can be split at {where}" if borders else "cannot be split"
-    if not isinstance(plan.source, GgufModel):
+    if (architecture := gguf_architecture(plan.source)) is None:
         return f"yes, on PyTorch; it {splits}"
-    cutter = plan.source.cutter
-    if not cutter.family.is_listed:
-        return f"untested: {cutter.model.architecture} is served unsplit if llama.cpp loads it and it passes a self-test"
-    return f"yes, {cutter.model.architecture} on llama.cpp; it {splits}"
+    if not architecture.is_listed:
+        return f"untested: {architecture.name} is served unsplit if llama.cpp loads it and it passes a self-test"
+    return f"yes, {architecture.name} on llama.cpp; it {splits}"
 
 
 def _estimate(plan: ServingPlan, length: int, sessions: int) -> Estimate:
@@ -104,16 +101,13 @@ def _estimate(plan: ServingPlan, length: int, sessions: int) -> Estimate:
 
 
 def _draft_head_bytes(plan: ServingPlan, name: str, length: int, sessions: int) -> int:
-    source, runtime = plan.source, plan.runtime
     try:
-        if not isinstance(source, GgufModel) or not isinstance(runtime, GgufRuntime):
-            raise UsageError(f"draft heads need a GGUF model, and {source.name} is not one; leave --draft-head out")
-        head = None if name == OFF else find_head(None if name == AUTO else name, source, runtime.cutter)
+        drafting = None if name == OFF else with_draft_head(plan.source, plan.runtime, None if name == AUTO else name)
     except DsdError:
-        if name in (AUTO, OFF):  # a node then serves without one
+        if name == AUTO:  # a node then serves without one
             return 0
         raise
-    return runtime.with_head(head).size(length, sessions).head - runtime.size(length, sessions).head if head else 0
+    return drafting.size(length, sessions).head - plan.runtime.size(length, sessions).head if drafting else 0
 
 
 def _format(report: Report) -> str:

@@ -13,7 +13,7 @@ from benchmarks.drafts import drafters, record
 from benchmarks.emulation.recorded import read_recording
 from benchmarks.overhead import first_token, gateway, relay, tls
 from benchmarks.papers import communication, law, table1
-from benchmarks.serving import conversations, gguf, structured
+from benchmarks.serving import conversations, gguf, hybrid, memory, structured
 from benchmarks.speculation import gpu_like, own_machines, real_pair
 from dsd_client.bench.comparison import MODES
 from dsd_core import embedded
@@ -160,6 +160,23 @@ async def test_tls(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.Monke
 def test_gguf_is_compared_with_the_checkpoint_it_was_converted_from() -> None:
     assert gguf.original_checkpoint(f"{embedded.TARGET}:Q8_0") == str(embedded.TARGET)
     assert gguf.original_checkpoint("model.gguf") is None
+
+
+async def test_hybrid(capsys: pytest.CaptureFixture[str]) -> None:
+    await hybrid.main(["--layers", "12", "--width", "256", "--tokens", "4", "--repeats", "1", "--delay", "1", "--threads", "1"])
+    cases = ["llama.cpp's loop", "off", "1 ms, off", "1 ms, right 7 in 10", "1 ms, always wrong"]
+    assert list(table_rows(capsys.readouterr().out)) == cases
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+async def test_memory(capsys: pytest.CaptureFixture[str]) -> None:
+    await memory.main(["--scale", "4"])
+    rows = table_rows(capsys.readouterr().out)
+    for span in ("first", "middle", "last"):
+        planned, _, resident, _, allowed = rows[span]
+        assert abs(resident - planned) < allowed
+    assert rows["default"][-1] < 1 / 3
+    assert rows["q8_0"][-1] < 1 / 5
 
 
 async def test_structured(capsys: pytest.CaptureFixture[str]) -> None:

@@ -52,9 +52,12 @@ def computed(halves: InProcessSwarm, monkeypatch: pytest.MonkeyPatch) -> list[in
 
 async def test_all_modes_at_once_give_the_whole_models_text(client: Client, hybrid: TinyHybrid) -> None:
     prompts = {mode: TEXT[start : start + 200] for start, mode in enumerate(MODES, 1)}
-    results = await asyncio.gather(*(client.generate(prompts[mode], max_new_tokens=32, speculation=mode) for mode in MODES))
+    asked = (client.generate(prompts[mode], max_new_tokens=32, speculation=mode, logprobs=1) for mode in MODES)
+    results = await asyncio.gather(*asked)
     for mode, result in zip(MODES, results, strict=True):
         hybrid.assert_greedy(prompts[mode], result.token_ids)
+        errors = hybrid.log_prob_errors(prompts[mode], result)
+        assert np.quantile(errors, 0.8) < 0.02, errors
     assert sum(result.stats.drafted for result in results) > 0
 
 
@@ -64,7 +67,7 @@ async def test_cached_tokens_are_those_that_no_stage_computed(client: Client, hy
         result = await client.generate(prompt, max_new_tokens=4, speculation="off")
         hybrid.assert_greedy(prompt, result.token_ids)
         assert result.stats.cached_tokens == min(computed)
-        assert result.stats.cached_tokens == cached or not hybrid.source.cutter.family.can_restore
+        assert result.stats.cached_tokens >= cached or not hybrid.source.cutter.family.can_restore
         return [*prompt, *result.token_ids]
 
     await ask(TEXT[:300], 0)

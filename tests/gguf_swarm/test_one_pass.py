@@ -6,7 +6,7 @@ from time import monotonic
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.backends.llama_cpp import span
+from dsd_core.backends.llama_cpp import offload
 from dsd_core.backends.llama_cpp.sequences import Pass
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import OutOfCapacity
@@ -90,7 +90,7 @@ async def test_all_that_is_promised_can_be_had(
     node = await new_swarm.start(target, range(4))
     llama = node.engine.span
     assert isinstance(llama, LlamaSpan)
-    monkeypatch.setattr(span, "available_bytes", lambda: llama.kv_bytes(10_000 - llama._cells))
+    monkeypatch.setattr(offload, "available_bytes", lambda: llama.kv_bytes(10_000 - llama._cells))
     promised = kv_budget_bytes(llama, target.source) // llama.kv_bytes(1)
     memories = [await node.engine.reserve(500) for _ in range(promised // 500)]
     assert len(memories) >= 6

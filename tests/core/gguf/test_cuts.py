@@ -72,6 +72,11 @@ def test_a_model_that_is_served_whole_or_not_at_all(architecture: str, extra: Ma
     assert len(model.cut(range(64)).tensors) == len(model.tensors)
 
 
+def test_the_kv_cache_of_sparse_attention_includes_its_indexer() -> None:
+    plain, sparse = (cutter("deepseek32", 2, extra).position_bytes for extra in ({}, {"attention.indexer.key_length": 128}))
+    assert sparse == [nbytes + 256 for nbytes in plain]
+
+
 def test_small_deepseeks_are_not_mistaken_for_others() -> None:
     model = cutter("deepseek2", 30, {"attention.q_lora_rank": 32})
     assert {len(span) for span in model.refused} == {26, 27}

@@ -267,7 +267,7 @@ def make(library: Library, name: str, path: Path, *, chat: bool = False) -> None
         for tensor, place in layout.tensors.items():
             file.seek(place.start)
             weights = _weights(tensor, place.shape, random, gain=1.0 if name in SLOW else 1.5)
-            if name == "gemma4-e2b" and "attn_q_norm" in tensor:  # its attention is unscaled, and would amplify rounding
+            if architecture == "gemma4" and "attn_q_norm" in tensor:  # its attention is unscaled, and would amplify rounding
                 weights /= 4
             if chat and tensor == "output.weight":
                 weights[:32] = weights[127:] = 0
@@ -282,7 +282,7 @@ def _weights(name: str, shape: tuple[int, ...], random: np.random.Generator, gai
         return np.argsort(random.random((shape[1], 4)))[:, : shape[0]].astype(np.int32)
     if name.endswith("ssm_a"):  # states decay slowly, so that a wrong one shows
         return -0.05 * abs(weights)
-    if "ssm_norm" in name:
+    if "_norm" in name and len(shape) > 1:  # a norm for each group or residual stream
         return 1 + 0.2 * abs(weights)
     if len(shape) == 1:
         return 1 + 0.2 * abs(weights) if "norm" in name or "rope" in name else 0.3 * weights

@@ -1,14 +1,16 @@
 """Every architecture with an unusual cache, as a tiny model: its spans against the whole model, on llama.cpp itself."""
 
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors
+from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors, prefill
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.core.backends.llama_cpp.test_sliding_window import Session, evicting_and_full, long_session
 from tests.core.gguf.test_families import Chains, chains  # noqa: F401  # a fixture
-from tests.core.gguf.tiny_models import SLOW
+from tests.core.gguf.tiny_models import SLOW, write
 from tests.scale import count
 
 ROUNDING = 0.05
@@ -25,7 +27,29 @@ def test_spans_give_the_whole_models_logits_bit_for_bit(chains: Chains, family: 
 @pytest.mark.parametrize("family", SLOW)
 def test_random_trees_give_the_logits_of_a_new_prefill(family: str, tmp_path: Path) -> None:
     with tiny_hybrid(family, tmp_path) as model, model.chain() as chain:
+        assert prefill(model.whole, range(20)).std() > 0.3, "flat logits would hide a wrong state"
         errors = logit_errors(chain, model.whole, rounds=count(14, 14, 60))
     # Rounding can flip the choice of an expert or of sparse attention's tokens. A wrong state spoils a whole session.
     has_choices = "expert_count" in SLOW[family].settings
     assert np.quantile(errors, 0.9 if has_choices else 1.0) < ROUNDING
+
+
+@pytest.mark.parametrize("family", ["qwen35", "nemotron_h", "mamba2", "qwen4exp", "glm5-next", "deepseek4"])
+def test_deterministic_hybrids(family: str, tmp_path: Path) -> None:
+    with (
+        tiny_hybrid(family, tmp_path) as model,
+        model.chain(is_deterministic=True) as chain,
+        closing(model.runtime(is_deterministic=True).load(model.layers)) as whole,
+    ):
+        assert logit_errors(chain, whole, rounds=11).max() == 0
+
+
+@pytest.mark.parametrize("family", ["gemma2", "gemma4", "gemma4-e2b", "gpt-oss", "cohere2", "mimo2", "step35", "laguna"])
+def test_sliding_layers_that_evict_give_the_same_logits(family: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Session, "share", 0.98)
+    with evicting_and_full(write(family, tmp_path / "model.gguf")) as pair, closing(long_session(pair, 900)) as session:
+        assert pair[0].spans[0]._window_cells < 300
+        for _ in range(4):
+            session.draft(40)
+            session.roll_back(100)
+            session.append(120)

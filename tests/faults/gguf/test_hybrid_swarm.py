@@ -44,7 +44,9 @@ async def test_a_hybrid_drafts(halves: InProcessSwarm, hybrid: TinyHybrid, tmp_p
             hybrid.assert_greedy(TEXT[20:60], streamed.token_ids)
             result = await client.generate(TEXT[30:70], max_new_tokens=40, speculation="blocking", lookahead=4)
             hybrid.assert_greedy(TEXT[30:70], result.token_ids)
-            assert (result.stats.accepted > 20) == is_right
+            judged = [stats.drafts["model"] for stats in (streamed.stats, result.stats) if "model" in stats.drafts]
+            right = sum(each["judged"] * each["right"] for each in judged) / sum(each["judged"] for each in judged)
+            assert (right > 0.8) == is_right
 
 
 @pytest.mark.parametrize(("speculation", "standby"), [("streaming", 0), ("blocking", 1)])
@@ -67,8 +69,10 @@ async def test_audits_ban_a_liar_and_pass_honest_nodes(new_swarm: InProcessSwarm
     honest = nodes[0].engine._verdicts
     nodes[0].engine._verdicts = lambda item, scores, rule: honest(item, -scores, rule)
     async with audits.auditing(nodes, hybrid, audit=1.0) as (client, auditor):
-        await audits.answer_at(client, nodes[0], nodes)
-        await audits.heard(auditor, 30)
+        for start in range(3):  # a lie that is not gross earns only a strike
+            if not auditor.book.banned:
+                await audits.answer_at(client, nodes[0], nodes, TEXT[start : start + 20])
+                await audits.heard(auditor, 30)
         for length in (200, 120):
             hybrid.assert_greedy(TEXT[:length], await audits.answer_at(client, nodes[1], nodes, TEXT[:length]))
             await audits.heard(auditor, 30)

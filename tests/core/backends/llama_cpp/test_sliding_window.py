@@ -1,7 +1,7 @@
 """Sliding-window layers that evict old tokens give the logits of layers that keep them all."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -22,10 +22,14 @@ ROUNDING = 0.05
 
 
 class Session:
-    """One token tree on an evicting chain and on one with --swa-full. Every frame compares their logits."""
+    """One token tree on an evicting chain and on one with --swa-full. `close` compares their logits."""
+
+    share = 1.0
+    """The share of rows that must agree. Rounding can give a few rows other experts."""
 
     def __init__(self, chains: Sequence[Chain], seed: int, source: "Session | None" = None) -> None:
         self.chains, self.random = chains, np.random.default_rng(seed)
+        self.errors = [0.0]
         if source is None:
             self.memories = [chain.open(200) for chain in chains]
         else:
@@ -72,7 +76,7 @@ class Session:
         self.last, self.freed = nodes[-1], []
         pairs = zip(self.chains, self.memories, strict=True)
         [found], [expected] = (chain.compute(Frame(memories, nodes, parents, tokens, freed)) for chain, memories in pairs)
-        np.testing.assert_allclose(found, expected, atol=ROUNDING)
+        self.errors += (abs(found - expected).max(axis=1) / expected.std()).tolist()
 
     def keep(self) -> None:
         for span, memory in self.places():
@@ -87,6 +91,7 @@ class Session:
     def close(self) -> None:
         for _, memory in self.places():
             memory.close()
+        assert np.quantile(self.errors, self.share) < ROUNDING
 
 
 @pytest.fixture(scope="module")
@@ -96,12 +101,19 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def chains(model: Path) -> Iterator[list[Chain]]:
+    with evicting_and_full(model, 2) as chains:
+        yield chains
+
+
+@contextmanager
+def evicting_and_full(model: Path, *borders: int) -> Iterator[list[Chain]]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sliding_window, "MAX_ROLLBACK_TOKENS", ROLLBACK)
         patch.setattr(sliding_window, "EVICTION_TOKENS", 16)
         patch.setattr("dsd_core.backends.llama_cpp.span.INITIAL_CELLS", 512)
-        with closing(Chain(model, 2)) as evicting, closing(Chain(model, options=MemoryOptions(swa_full=True))) as full:
-            assert [isinstance(span, WindowedSpan) for span in evicting.spans + full.spans] == [True, True, False]
+        with closing(Chain(model, *borders)) as evicting, closing(Chain(model, options=MemoryOptions(swa_full=True))) as full:
+            assert all(isinstance(span, WindowedSpan) for span in evicting.spans)
+            assert not isinstance(full.spans[0], WindowedSpan)
             yield [evicting, full]
 
 

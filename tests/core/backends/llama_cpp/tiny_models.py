@@ -111,7 +111,7 @@ def load(model: Path, *borders: int, deterministic: bool = False, **options: Any
     runtime = GgufRuntime(PROCESSOR, found.shape, found.weights, found.cutter, is_deterministic=deterministic, **options)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(span_files, "root", lambda: model.parent)
-        return [runtime.load(range(*ends)) for ends in pairwise([0, *borders, LAYERS])]
+        return [runtime.load(range(*ends)) for ends in pairwise([0, *borders, found.shape.num_layers])]
 
 
 @dataclass(frozen=True)

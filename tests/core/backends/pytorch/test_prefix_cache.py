@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp import offload
 from dsd_core.backends.llama_cpp import span as llama_span
 from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache
 from dsd_core.backends.pytorch import kv_cache
@@ -237,7 +238,7 @@ def test_where_there_is_no_room_nothing_changes(span: Span, monkeypatch: pytest.
     kept.keep()
     capacities, sizes = [60, kept.memory.capacity], [session.memory.nbytes, kept.memory.nbytes]
     with monkeypatch.context() as patch:
-        for module in (kv_cache, llama_span):
+        for module in (kv_cache, llama_span, offload):
             patch.setattr(module, "available_bytes", lambda *_: 1 << 20)
         for attempt in refused(span, session.memory, kept.memory):
             with pytest.raises(OutOfCapacity):

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from dsd_client import Result
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.span import LlamaSpan
@@ -46,9 +47,16 @@ class TinyHybrid:
             yield [stack.enter_context(closing(self.runtime(**options).load(layers))) for layers in self.halves]
 
     def assert_greedy(self, prompt: Sequence[int], answer: Sequence[int]) -> None:
-        """Every token is the whole model's choice, up to near ties."""
+        """Every token is the whole model's choice, up to near ties. In a mixture, rounding may give one token other experts."""
         logits = prefill(self.whole, [*prompt, *answer[:-1]], len(answer))
-        assert (logits.max(axis=1) - logits[np.arange(len(answer)), answer]).max() < NEAR_TIE
+        losses = logits.max(axis=1) - logits[np.arange(len(answer)), answer]
+        assert (losses > NEAR_TIE).sum() <= ("expert_count" in self.source.cutter.model.values and len(answer) > 16), losses
+
+    def log_prob_errors(self, prompt: Sequence[int], result: Result) -> np.ndarray:
+        """Return how far each token's log-probability is from the whole model's."""
+        logits = prefill(self.whole, [*prompt, *result.token_ids[:-1]], len(result.tokens))
+        expected = logits[np.arange(len(logits)), result.token_ids] - np.logaddexp.reduce(logits, axis=1)
+        return abs(expected - [token.log_prob for token in result.tokens])
 
 
 @contextmanager

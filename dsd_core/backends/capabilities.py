@@ -1,0 +1,33 @@
+"""What only some backends offer, for callers that otherwise know a model through `dsd_core/model/interface.py`."""
+
+from dataclasses import dataclass
+
+from dsd_core.backends.llama_cpp.heads.source import find_head
+from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.errors import UsageError
+from dsd_core.model.interface import Model, Runtime
+
+
+@dataclass(frozen=True, slots=True)
+class GgufArchitecture:
+    name: str
+    is_listed: bool
+    """Whether DSD has tested it. Any other is served unsplit, after a self-test."""
+
+
+def gguf_architecture(model: Model) -> GgufArchitecture | None:
+    """Return the architecture of a model that llama.cpp serves, or None for one that PyTorch serves."""
+    if not isinstance(model, GgufModel):
+        return None
+    return GgufArchitecture(model.cutter.model.architecture, model.cutter.family.is_listed)
+
+
+def with_draft_head(model: Model, runtime: Runtime, name: str | None) -> Runtime | None:
+    """Return a runtime whose last span has the head `name`, or without a name the model's own. None if it has none."""
+    if not isinstance(model, GgufModel) or not isinstance(runtime, GgufRuntime):
+        if name is not None:
+            raise UsageError(f"draft heads need a GGUF model, and {model.name} is not one; leave --draft-head out")
+        return None
+    head = find_head(name, model, runtime.cutter)
+    return None if head is None else runtime.with_head(head)

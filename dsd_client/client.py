@@ -199,6 +199,11 @@ class Client:
             raise UsageError("the client is not open; use `async with Client(...) as client`")
         return self._target
 
+    @property
+    def caches_prefixes(self) -> bool:
+        """Whether the client asks the stages to keep its prompts in their prefix caches."""
+        return self._keeps
+
     async def pause(self) -> None:
         """Close all connections until `resume` is called, because gRPC cannot survive a fork with open connections."""
         if self._swarm is not None:

@@ -161,7 +161,7 @@ class PromptScores:
 
     def as_result(self) -> Result:
         """Return the scoring run as a completion without tokens."""
-        values: dict[str, Any] = {each.name: each.type() for each in fields(Stats) if each.type in (int, float, str)}  # type: ignore[operator]
+        values: dict[str, Any] = {each.name: each.type() for each in fields(Stats) if each.type in (int, float, str)}
         values |= {"prompt_tokens": len(self.tokens), "cached_tokens": self.cached_tokens, "reroutes": self.reroutes}
         values |= {"seconds": self.seconds, "seconds_to_first_token": self.seconds, "acceptance_mode": "exact"}
         return Result((), "", FinishReason.LENGTH, Stats(**values, drift_budget=None, policy={}))

@@ -3,14 +3,16 @@
     python -m benchmarks gateway [--tokens N] [--repeats N] [--speculation MODE]
 
 The SDK, a raw HTTP client and the OpenAI client (which has overhead of its own) take turns in rotating order. The gateway is
-a separate process on loopback. A second table gives the CPU time of a gateway with a stub client, which is less sensitive to
-load. Linux only: CPU time is read from /proc.
+a separate process on loopback. Prefix caching is off, because the two clients of the gateway would hit each other's prompts.
+A second table compares the TTFT of the three chat APIs with that of the SDK's `stream_chat`. A third gives the CPU time of a
+gateway with a stub client, which is less sensitive to load. Linux only: CPU time is read from /proc.
 """
 
 import argparse
 import asyncio
 import json
 import os
+import re
 import statistics
 import sys
 import time
@@ -32,6 +34,17 @@ from dsd_core import embedded
 LAYERS, NODES = 8, 2
 PROMPT = "Question: A farmer has {} cows and buys 7 more. Each cow gives 3 litres of milk. How much milk is that?\nAnswer:"
 SDK, HTTP, OPENAI = "SDK", "gateway, HTTP", "gateway, OpenAI's client"
+CHAT_TOKENS = 4
+"""The token limit of the chat requests, of which only the TTFT is reported."""
+COMPLETIONS = "/v1/completions"
+FIRST_TOKEN = {
+    COMPLETIONS: b'"choices"',
+    "/v1/chat/completions": b'"delta"',
+    "/v1/responses": b'"response.output_text.delta"',
+    "/v1/messages": b'"text_delta"',
+}
+"""For each route, what marks the events that have generated text."""
+OUTPUT_TOKENS = re.compile(rb'"(?:completion|output)_tokens":([0-9]+)')
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,12 +67,14 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     given = parser.parse_args(arguments)
     async with (
         LocalSwarm(str(embedded.TARGET), spans(LAYERS, NODES), threads=1) as swarm,
-        Client(swarm.joins) as client,
-        gateway(swarm.joins, "--speculation", given.speculation) as url,
+        Client(swarm.joins, keep=False) as client,
+        gateway(swarm.joins, "--speculation", given.speculation, "--no-prefix-cache") as url,
         _openai(url) as of_openai,
     ):
         requesters = {SDK: _of_sdk(client, given.speculation), HTTP: _of_http(url), OPENAI: of_openai}
         _print(await _interleaved(requesters, given.tokens, given.repeats))
+        chats = {path: _of_http(url, path) for path in FIRST_TOKEN if path != COMPLETIONS}
+        _print_chats(await _interleaved({SDK: _of_sdk_chat(client, given.speculation), **chats}, CHAT_TOKENS, given.repeats))
     await _alone(given.tokens, 10 * given.repeats)
 
 
@@ -75,7 +90,7 @@ async def _interleaved(requesters: dict[str, Requester], tokens: int, repeats: i
     return timings
 
 
-# -- clients --- ---------------------------------------------------------------------------------------------------------
+# -- clients -------------------------------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
@@ -104,29 +119,42 @@ def _of_sdk(client: Client, speculation: str) -> Requester:
     return ask
 
 
-def _of_http(url: str) -> Requester:
+def _of_sdk_chat(client: Client, speculation: str) -> Requester:
+    async def ask(prompt: str, tokens: int) -> Timing:
+        started, first = time.perf_counter(), 0.0
+        messages = [{"role": "user", "content": prompt}]
+        async for _ in client.stream_chat(messages, max_new_tokens=tokens, speculation=speculation):
+            first = first or time.perf_counter()
+        return _timing(started, first, tokens)
+
+    return ask
+
+
+def _of_http(url: str, path: str = COMPLETIONS) -> Requester:
     host, _, port = url.removeprefix("http://").partition(":")
 
     async def ask(prompt: str, tokens: int) -> Timing:
         started, first, count = time.perf_counter(), 0.0, 0
         reader, writer = await asyncio.open_connection(host, int(port))
-        writer.write(_request(prompt, tokens))
+        writer.write(_request(path, prompt, tokens))
         async for line in reader:
-            if line.startswith(b"data: {"):
-                first = first or time.perf_counter()
-                count = (json.loads(line[6:]).get("usage") or {}).get("completion_tokens", count)
+            if not first and FIRST_TOKEN[path] in line:
+                first = time.perf_counter()
+            if usage := OUTPUT_TOKENS.search(line):
+                count = int(usage[1])
         writer.close()
-        if not count:
+        if not (first and count):
             raise RuntimeError("the gateway returned an error; see its log above")
         return _timing(started, first, count)
 
     return ask
 
 
-def _request(prompt: str, tokens: int) -> bytes:
-    asked = {"model": "dsd-embedded", "prompt": prompt, "max_tokens": tokens, "stream": True}
-    body = json.dumps({**asked, "stream_options": {"include_usage": True}}).encode()
-    head = "POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nConnection: close\r\n"
+def _request(path: str, prompt: str, tokens: int) -> bytes:
+    messages = [{"role": "user", "content": prompt}]
+    asked = {COMPLETIONS: {"prompt": prompt}, "/v1/responses": {"input": prompt}}.get(path) or {"messages": messages}
+    body = json.dumps({**asked, "max_tokens": tokens, "stream": True, "stream_options": {"include_usage": True}}).encode()
+    head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nConnection: close\r\n"
     return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
 
@@ -189,6 +217,14 @@ def _print(timings: dict[str, list[Timing]]) -> None:
     for name in timings:
         added, change = firsts[name] - firsts[SDK], rates[name] / rates[SDK] - 1
         table.add_row(name, f"{firsts[name]:.1f}", f"{added:+.1f}", f"{rates[name]:.1f}", f"{change:+.1%}")
+    Console().print(table)
+
+
+def _print_chats(timings: dict[str, list[Timing]]) -> None:
+    table = Table("", "TTFT p50, ms", "added, ms", title="Chats on the same nodes")
+    firsts = {name: 1000 * statistics.median(timing.first_seconds for timing in of) for name, of in timings.items()}
+    for name, first in firsts.items():
+        table.add_row(name, f"{first:.1f}", f"{first - firsts[SDK]:+.1f}")
     Console().print(table)
 
 

@@ -1,4 +1,4 @@
-"""`dsd-client serve`: expose the swarm through an OpenAI-compatible HTTP API."""
+"""`dsd-client serve`: expose the swarm through OpenAI's and Anthropic's HTTP APIs."""
 
 import asyncio
 import json

@@ -17,6 +17,7 @@ from dsd_client.gateway.inference import InferenceRequest
 from dsd_client.gateway.metrics import Metrics
 from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.preprocessor import Preprocessor
+from dsd_client.gateway.score_cache import ScoreCache
 from dsd_core.errors import DsdError, ModelNotFound, PeerLost
 
 log = logging.getLogger(__name__)
@@ -34,6 +35,7 @@ class Gateway:
         self.metrics = Metrics(self.admission)
         self.remembered = ResponseStore()
         self._preprocessor = Preprocessor(client, config)
+        self._score_cache = ScoreCache(client)
         self._open: set[CompletionGroup] = set()
 
     # -- requests ----------------------------------------------------------------------------------------------------
@@ -106,7 +108,7 @@ class Gateway:
     async def _answers(self, question: GenerationRequest) -> AsyncIterator[CompletionGroup]:
         concurrency = self.admission.concurrency_for(question.answers)
         with self.admission.admitted(concurrency):
-            answers = CompletionGroup(self.client, self.admission, question, concurrency)
+            answers = CompletionGroup(self.client, self.admission, question, concurrency, self._score_cache)
             self._open.add(answers)
             try:
                 async with answers:

@@ -11,6 +11,7 @@ from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import Client, ConversationOptions
 from dsd_client.gateway.admission import Admission
 from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Started
+from dsd_client.gateway.score_cache import ScoreCache
 from dsd_client.results import Chunk, PromptScores, Result
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, OutOfCapacity
@@ -64,8 +65,14 @@ class CompletionGroup:
     """
 
     def __init__(
-        self, client: Client, admission: Admission, question: GenerationRequest, concurrency: int | None = None
+        self,
+        client: Client,
+        admission: Admission,
+        question: GenerationRequest,
+        concurrency: int | None = None,
+        score_cache: ScoreCache | None = None,
     ) -> None:
+        self._score_cache = score_cache or ScoreCache(client)
         self._client = client
         self._admission = admission
         self._request = question
@@ -168,7 +175,7 @@ class CompletionGroup:
         if request.prompt_logprobs is None:
             return await self._generate(index)
         if prompt not in self._scores:
-            self._scores[prompt] = await self._client.score(
+            self._scores[prompt] = await self._score_cache.score(
                 request.prompts[prompt],
                 logprobs=request.prompt_logprobs,
                 caller=request.options.get("caller", ""),

@@ -4,12 +4,12 @@ import re
 from dataclasses import replace
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, StrictBool, Tag, model_validator
+from pydantic import Field, StrictBool, model_validator
 
-from dsd_client.chat.messages import Body, Function, FunctionTool, InvalidRequest, Message, Text, ToolName, by_type
+from dsd_client.chat.messages import Body, Message, Text
 from dsd_client.chat.rendering import Ending
-from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.anthropic.blocks import InputMessage, TextBlock, text_of
+from dsd_client.gateway.anthropic.tools import MessagesToolChoice, Tool, choose_tools
 from dsd_client.gateway.inference import MAX_STOPS, MAX_TOOLS, Chat, InferenceRequest, reasoning_variables
 from dsd_client.gateway.unsupported import refuse_unsupported
 
@@ -17,40 +17,8 @@ BILLING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 """The line with which Claude Code starts its system prompt. It changes between requests, so no prefix would ever be cached."""
 
 
-class ClientTool(Body):
-    type: Literal["custom"] | None = None
-    name: ToolName
-    description: Text | None = None
-    input_schema: dict[str, Any] = Field(description="A JSON schema.")
-    strict: StrictBool | None = Field(None, description="Reject a schema that cannot be enforced.")
-
-    @property
-    def as_function(self) -> FunctionTool:
-        function = Function(name=self.name, description=self.description, parameters=self.input_schema, strict=self.strict)
-        return FunctionTool(type="function", function=function)
-
-
-class ServerTool(Body):
-    """A tool that Anthropic runs or defines, such as web_search_20250305. The model is not told of it."""
-
-    type: str = Field(pattern=r"^[a-z_]+_[0-9]{8}$|^tool_search_tool_")
-    name: Text | None = None
-
-
-Tool = Annotated[
-    Annotated[ClientTool, Tag("ClientTool")] | Annotated[ServerTool, Tag("ServerTool")],
-    by_type(lambda kind: ClientTool if kind in ("", "custom") else ServerTool),
-]
-
-
-class MessagesToolChoice(Body):
-    type: Literal["auto", "any", "tool", "none"]
-    name: ToolName | None = None
-    disable_parallel_tool_use: StrictBool | None = None
-
-
 class Thinking(Body):
-    type: Literal["enabled", "adaptive", "disabled"]
+    type: Literal["enabled", "adaptive", "between_tools", "disabled"]
     budget_tokens: int | None = Field(None, ge=0, description="Passed to the chat template. Only max_tokens is enforced.")
 
 
@@ -94,10 +62,11 @@ class CountTokensRequest(Body):
         for place, message in enumerate(self.messages):
             sourced += message.as_chat(f"messages.{place}")
         messages = [message for message, _ in sourced]
-        is_prefilled = messages[-1].role == "assistant" and bool(messages[-1].text) and not messages[-1].tool_calls
-        if messages[-1].role == "assistant" and not is_prefilled and not messages[-1].tool_calls and len(messages) > 1:
-            messages.pop()  # An empty prefill is the same as none.
-        chat = Chat(messages, self._tools(), self._template_variables(), Ending.CONTINUED if is_prefilled else Ending.NEW_TURN)
+        is_prefilled = messages[-1].role == "assistant" and not messages[-1].tool_calls
+        if is_prefilled and not messages[-1].text:  # An empty prefill is the same as none.
+            messages, is_prefilled = messages[:-1], False
+        ending = Ending.CONTINUED if is_prefilled else Ending.NEW_TURN
+        chat = Chat(messages, choose_tools(self.tools or (), self.tool_choice), self._template_variables(), ending)
         schema = (self.output_config and self.output_config.format) or self.output_format
         names = {
             "response_format": "output_format" if schema is self.output_format else "output_config.format",
@@ -105,18 +74,6 @@ class CountTokensRequest(Body):
             **{f"messages.{index}.tool_call_id": f"{path}.tool_use_id" for index, (_, path) in enumerate(sourced)},
         }
         return InferenceRequest(chat, self.model, schema=schema.definition if schema else None, field_names=names)
-
-    def _tools(self) -> ToolChoice:
-        tools = [tool.as_function for tool in self.tools or () if isinstance(tool, ClientTool)]
-        choice = self.tool_choice or MessagesToolChoice(type="auto")
-        parallel = None if choice.disable_parallel_tool_use is None else not choice.disable_parallel_tool_use
-        if choice.type != "tool":
-            return ToolChoice.of(tools, "required" if choice.type == "any" else choice.type, parallel)
-        if choice.name is None:
-            raise InvalidRequest("a choice of type tool needs a name; add it", "tool_choice.name")
-        if any(isinstance(tool, ServerTool) and tool.name == choice.name for tool in self.tools or ()):
-            raise InvalidRequest("a server tool cannot run here; name a tool with an input_schema", "tool_choice.name")
-        return ToolChoice.of(tools, "required", parallel=False).only([choice.name])
 
     def _template_variables(self) -> dict[str, Any]:
         variables = reasoning_variables(self.shows_thinking, self.output_config.effort if self.output_config else None)

@@ -17,6 +17,10 @@ class ContentBlock(TypedDict):
     input: NotRequired[dict[str, Any]]
 
 
+class OutputTokensDetails(TypedDict):
+    thinking_tokens: int
+
+
 class MessageUsage(TypedDict):
     """Token counts. The prompt's length is the sum of the first three."""
 
@@ -24,6 +28,7 @@ class MessageUsage(TypedDict):
     cache_read_input_tokens: int
     cache_creation_input_tokens: int
     output_tokens: int
+    output_tokens_details: OutputTokensDetails
 
 
 class MessageBody(TypedDict):

@@ -42,7 +42,7 @@ class MessageWriter:
             "content": [],
             "stop_reason": None,
             "stop_sequence": None,
-            "usage": _usage(self._prompt_tokens, cached=0, generated=0),  # message_delta corrects it.
+            "usage": self._usage(cached=0, generated=0),  # message_delta corrects it.
         }
         self._events: list[Json] = [{"type": "message_start", "message": self._message}]
 
@@ -120,7 +120,7 @@ class MessageWriter:
         self._close()
         reason = self._stop_reason(result)
         stop = {"stop_reason": reason, "stop_sequence": result.stop_string if reason == "stop_sequence" else None}
-        return stop, _usage(self._prompt_tokens, result.stats.cached_tokens, result.stats.new_tokens)
+        return stop, self._usage(result.stats.cached_tokens, result.stats.new_tokens)
 
     def _stop_reason(self, result: Result) -> StopReason:
         generated = result.stats.new_tokens
@@ -131,17 +131,17 @@ class MessageWriter:
             return "tool_use"
         return "stop_sequence" if result.stop_string in (self._request.stop_sequences or ()) else "end_turn"
 
+    def _usage(self, cached: int, generated: int) -> MessageUsage:
+        return {
+            "input_tokens": self._prompt_tokens - cached,
+            "cache_read_input_tokens": cached,
+            "cache_creation_input_tokens": 0,  # Every prompt is cached, whatever its cache_control says.
+            "output_tokens": generated,
+            "output_tokens_details": {"thinking_tokens": self._parser.thinking_tokens},
+        }
+
     def _emit(self, kind: str, **more: Any) -> None:
         self._events.append({"type": kind, **more})
 
     def _emit_delta(self, delta: Json) -> None:
         self._emit("content_block_delta", index=len(self._blocks) - 1, delta=delta)
-
-
-def _usage(prompt_tokens: int, cached: int, generated: int) -> MessageUsage:
-    return {
-        "input_tokens": prompt_tokens - cached,
-        "cache_read_input_tokens": cached,
-        "cache_creation_input_tokens": 0,  # Every prompt is cached, whatever its cache_control says.
-        "output_tokens": generated,
-    }

@@ -79,6 +79,7 @@ def _model(name: str, context_length: int) -> Model:
         "meta": {"n_ctx": context_length, "n_ctx_train": context_length},  # llama.cpp
         "type": "model",
         "display_name": name,
+        "lifecycle": "active",
         "created_at": "1970-01-01T00:00:00Z",
         "max_input_tokens": context_length,
     }

@@ -115,6 +115,7 @@ class Model(TypedDict):
     meta: ModelMeta
     type: Literal["model"]
     display_name: str
+    lifecycle: Literal["active"]
     created_at: str
     max_input_tokens: int
 

@@ -140,7 +140,7 @@ InputItem = Annotated[
     by_type(lambda kind: _ITEMS.get(kind, HostedItem if re.match(HOSTED_ITEM, kind) else MessageItem)),
 ]
 
-_OUTPUT: TypeAdapter[list[Item]] = TypeAdapter(list[InputItem])
+_OUTPUT = TypeAdapter(list[Item])
 
 
 def read_items(output: Sequence[dict[str, Any]]) -> Sequence[Item]:

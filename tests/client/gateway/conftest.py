@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
+import httpx
 import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
@@ -13,7 +14,8 @@ from dsd_client import Client
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.server import serve
 from dsd_core.network.http_server import listen
-from tests.conftest import InProcessSwarm, TinyModel
+from tests.client.gateway.scripted import KEY, Scripted, ScriptedClient, scripted_model
+from tests.conftest import InProcessSwarm, TinyModel, swarm_of
 
 
 class ServedGateway:
@@ -63,6 +65,18 @@ async def served_gateway(client: Client) -> AsyncIterator[ServedGateway]:
 async def openai(served_gateway: ServedGateway) -> AsyncIterator[AsyncOpenAI]:
     async with served_gateway.openai() as opened:
         yield opened
+
+
+@pytest_asyncio.fixture(scope="session", loop_scope="session")
+async def scripted(quiet: None, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Scripted]:
+    model = scripted_model(tmp_path_factory.mktemp("scripted"))
+    async with (
+        swarm_of(model, keep_seconds=600.0) as swarm,
+        ScriptedClient(swarm.addresses, str(model), "none") as client,
+        served(client, api_key=KEY) as gateway,
+        httpx.AsyncClient(base_url=gateway.url, headers={"x-api-key": KEY}, timeout=60) as http,
+    ):
+        yield Scripted(client, gateway, http, swarm)
 
 
 @pytest.fixture(scope="session")

@@ -4,7 +4,7 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any
 
 import httpx
@@ -19,6 +19,7 @@ from dsd_client.gateway.admission import Admission, AdmissionConfig
 from dsd_client.gateway.generation import CompletionGroup, GenerationRequest
 from dsd_node.limits.quotas import Limits
 from tests.client.gateway.conftest import ServedGateway, served
+from tests.client.gateway.scripted import events_in
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
 
 LONG: dict[str, Any] = {"prompt": "question: how many shells", "max_tokens": 400, "temperature": 1.5, "seed": 1}
@@ -51,6 +52,35 @@ async def test_who_does_not_wait_for_an_answer_ends_it(
     asking = asyncio.create_task(openai.completions.create(model=model, **LONG))
     await eventually(lambda: two_stages.sessions > 0)
     asking.cancel()
+    await two_stages.is_free()
+    await eventually(lambda: served_gateway.gateway.admission.running == 0)
+
+
+STREAMS: dict[str, dict[str, Any]] = {
+    "/v1/responses": {"input": "hi", "max_output_tokens": 400, "temperature": 1.5, "seed": 1},
+    "/v1/messages": {"messages": [{"role": "user", "content": "hi"}], "max_tokens": 400, "temperature": 1.5, "seed": 1},
+}
+
+
+@asynccontextmanager
+async def in_mid_stream(gateway: ServedGateway, path: str) -> AsyncIterator[AsyncIterator[str]]:
+    """Yield the remaining lines of a stream that has had its first delta."""
+    async with (
+        httpx.AsyncClient(base_url=gateway.url, timeout=30) as http,
+        http.stream("POST", path, json={**STREAMS[path], "stream": True}) as response,
+        aclosing(response.aiter_lines()) as lines,
+    ):
+        while "delta" not in await anext(lines):
+            pass
+        yield lines
+
+
+@pytest.mark.parametrize("path", STREAMS)
+async def test_a_disconnect_frees_the_stages_in_every_api(
+    served_gateway: ServedGateway, two_stages: InProcessSwarm, path: str
+) -> None:
+    async with in_mid_stream(served_gateway, path):
+        assert two_stages.sessions > 0
     await two_stages.is_free()
     await eventually(lambda: served_gateway.gateway.admission.running == 0)
 
@@ -163,6 +193,17 @@ async def test_the_last_event_of_a_lost_stream_is_the_error(fragile: ServedGatew
     assert "[DONE]" not in events[-1]
     error = json.loads(events[-1].removeprefix("data: "))["error"]
     assert error["code"] in ("peer_lost", "no_peers", "timed_out")
+
+
+async def test_each_api_ends_a_lost_stream_with_its_own_error(fragile: ServedGateway, new_swarm: InProcessSwarm) -> None:
+    async with in_mid_stream(fragile, "/v1/responses") as responses, in_mid_stream(fragile, "/v1/messages") as messages:
+        await new_swarm.nodes[0].kill()
+        *_, error, failed = events_in([line async for line in responses])
+        last = events_in([line async for line in messages])[-1]
+    assert (error["type"], failed["type"], failed["response"]["status"]) == ("error", "response.failed", "failed")
+    assert error["message"] == error["error"]["message"] == failed["response"]["error"]["message"]
+    assert last["type"] == "error"
+    assert last["error"]["type"] in ("overloaded_error", "timeout_error")
 
 
 async def test_a_swarm_that_is_gone_is_not_ready(

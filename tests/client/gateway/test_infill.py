@@ -1,0 +1,142 @@
+"""llama.cpp's native routes, fill-in-the-middle, and the routes that the gateway lacks."""
+
+from types import SimpleNamespace
+
+import httpx
+import pytest
+
+from dsd_client.gateway.fim import detect_fim_tokens
+from dsd_client.gateway.line_stops import LineStops
+from tests.client.gateway.scripted import CONTEXT, FIM_TOKENS
+from tests.conftest import END
+
+GAP = {"input_prefix": "def f(", "input_suffix": "):"}
+PROMPT = "<|fim_prefix|>def f(<|fim_suffix|>):<|fim_middle|>"
+
+
+def token(scripted, name):
+    return scripted.client.target.tokenizer.get_vocab()[name]
+
+
+async def test_a_suffix_and_infill_build_the_same_prompt(scripted):
+    scripted.will_write("x", "x", "x")
+    assert (await scripted.post("/v1/completions", prompt="def f(", suffix="):"))["choices"][0]["text"] == "x"
+    body = await scripted.post("/infill", **GAP)
+    assert (body["content"], body["stop"], body["stop_type"], body["tokens_predicted"]) == ("x", True, "eos", 2)
+    events = await scripted.events("/v1/infill", input_prefix="def ", prompt="f(", input_suffix="):")
+    assert ("".join(event["content"] for event in events), events[-1]["stop"]) == ("x", True)
+    assert scripted.client.prompts == [PROMPT] * 3
+
+
+async def test_a_file_separator_ends_an_infill(scripted):
+    scripted.will_write(["x", token(scripted, "<|file_sep|>"), "y"])
+    body = await scripted.post("/infill", **GAP)
+    assert (body["content"], body["stop_type"]) == ("x", "eos")
+
+
+async def test_code_that_spells_a_fim_token_stays_text(scripted):
+    spelt = " ".join([*FIM_TOKENS, END])
+    await scripted.post("/infill", input_prefix=spelt, input_suffix=spelt, n_predict=1)
+    control = [token(scripted, name) for name in (*FIM_TOKENS, END)]
+    assert [each for each in scripted.client.last_ids if each in control] == control[:3]
+    assert scripted.prompt.count(spelt) == 2
+
+
+async def test_an_editor_plugins_request(scripted):
+    """It warms the prefix cache with the context files, of which those that do not fit are dropped."""
+    files = [{"filename": "big.py", "text": "7" * CONTEXT}, {"filename": "a.py", "text": "a = 1\n"}]
+    plugin = {"input_extra": files, "samplers": ["top_k", "infill"], "t_max_prompt_ms": 1, "cache_prompt": True, "id_slot": 0}
+    scripted.will_write("unused", "x\n    y\n  z")
+    assert (await scripted.post("/infill", input_prefix="", input_suffix="", n_predict=0, **plugin))["content"] == ""
+    body = await scripted.post("/infill", **GAP, **plugin, n_indent=4, response_fields=["content", "timings/cache_n", "no/ne"])
+    context = "<|repo_name|>project\n<|file_sep|>a.py\na = 1\n<|file_sep|>file\n"
+    assert scripted.prompt == context + PROMPT
+    assert body.keys() == {"content", "timings/cache_n"}
+    assert body["content"] == "x\n    y\n  "
+    assert body["timings/cache_n"] >= len(scripted.client.target.encode(context))
+
+
+def test_the_deadline_ends_a_completion_at_a_line_end():
+    times = iter([0.0, 0.5, 2.0, 3.0])
+    scanner = LineStops(deadline_seconds=1.0, now=lambda: next(times)).stop_scanner(["c!"])
+    assert [scanner.push(text) for text in ("a", "\nb", "c", "\nd")] == ["a", "\nb", "", "c"]
+    assert scanner.stopped
+
+
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [
+        (["<｜fim▁begin｜>", "<｜fim▁hole｜>", "<｜fim▁end｜>"], [1, 10, 97, 11, 98, 12]),
+        (["▁<PRE>", "▁<SUF>", "▁<MID>"], [1, 10, 97, 11, 98, 12]),
+        (["[PREFIX]", "[SUFFIX]"], [1, 11, 98, 10, 97]),
+    ],
+)
+def test_each_family_orders_its_tokens_after_one_bos(names, expected):
+    class Tokenizer:
+        all_special_ids = ()
+
+        def get_vocab(self):
+            return {name: number for number, name in enumerate(names, 10)}
+
+        def encode(self, text, add_special_tokens):
+            return [1] * add_special_tokens + list(text.encode())
+
+    tokenizer = Tokenizer()
+    target = SimpleNamespace(tokenizer=tokenizer, encode=tokenizer.encode)
+    assert detect_fim_tokens(tokenizer).prompt(target, "a", "b", (), 99) == expected
+
+
+async def test_infill_is_refused_where_it_cannot_work(scripted, served_gateway):
+    for fields in ({"prompt": [1]}, {"prompt": "a", "echo": True}):
+        assert (await scripted.post("/v1/completions", 400, suffix="b", **fields))["error"]["param"] == "suffix"
+    async with httpx.AsyncClient(base_url=served_gateway.url) as http:
+        error = (await http.post("/infill", json=GAP)).json()["error"]
+    assert error["param"] == "input_suffix"
+    assert "no fill-in-the-middle tokens" in error["message"]
+
+
+async def test_the_native_completion_route(scripted):
+    scripted.will_write("a;b", "ABC")
+    body = await scripted.post("/completion", prompt="the", stop=[";"])
+    assert (body["content"], body["stop_type"], body["stopping_word"]) == ("a", "word", ";")
+    assert (await scripted.post("/completion", prompt=[5], n_predict=2))["stop_type"] == "limit"
+
+
+async def test_tokenize_and_detokenize_take_both_servers_fields(scripted):
+    text = f"naïve 🙂{END}"
+    ids = scripted.client.target.encode(text)
+    for fields in ({"content": text}, {"prompt": text, "add_special_tokens": False}):
+        body = await scripted.post("/tokenize", **fields)
+        assert (body["tokens"], body["count"], body["max_model_len"]) == (ids, len(ids), CONTEXT)
+    assert await scripted.post("/detokenize", tokens=ids) == {"content": text, "prompt": text}
+    assert (await scripted.post("/tokenize", content=END, with_pieces=True))["tokens"] == [{"id": 0, "piece": END}]
+    assert 0 not in (await scripted.post("/tokenize", content=END, parse_special=False))["tokens"]
+    chat = await scripted.post("/v1/tokenize", messages=[{"role": "user", "content": "hi"}])
+    assert (await scripted.post("/detokenize", tokens=chat["tokens"]))["content"] == "[user]hi[assistant]"
+    assert (await scripted.post("/tokenize", content=""))["tokens"] == []
+    assert (await scripted.post("/tokenize", 400))["error"]["param"] == "content"
+    assert (await scripted.post("/detokenize", 400, tokens=[10**30]))["error"]["param"] == "tokens"
+    info = (await scripted.http.get("/tokenizer_info")).json()
+    assert (info["eos_token"], info["bos_token"]) == (END, None)
+
+
+async def test_only_health_needs_no_key(scripted):
+    async with httpx.AsyncClient(base_url=scripted.gateway.url) as http:
+        assert (await http.get("/v1/health")).json() == {"status": "ok"}
+        paths = (await http.get("/openapi.json")).json()["paths"]
+        statuses = {path: (await http.request(method, path)).status_code for path in paths for method in paths[path]}
+    assert {path for path, status in statuses.items() if status != 401} == {"/health", "/v1/health", "/ready"}
+
+
+async def test_a_model_has_its_context_length(scripted):
+    [model] = (await scripted.http.get("/v1/models")).json()["data"]
+    assert model["max_model_len"] == model["context_length"] == model["meta"]["n_ctx_train"] == CONTEXT
+
+
+@pytest.mark.parametrize(
+    ("path", "advice"), [("/v1/embeddings", "another server"), ("/api/chat", "Ollama"), ("/v1/audio/speech", "/openapi.json")]
+)
+async def test_a_route_that_we_lack_says_so(scripted, path, advice):
+    message = (await scripted.post(path, 404))["error"]["message"]
+    assert message.startswith(f"this gateway does not offer POST {path}; ")
+    assert advice in message

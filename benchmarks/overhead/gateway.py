@@ -151,8 +151,8 @@ def _of_http(url: str, path: str = COMPLETIONS) -> Requester:
 
 
 def _request(path: str, prompt: str, tokens: int) -> bytes:
-    messages = [{"role": "user", "content": prompt}]
-    asked = {COMPLETIONS: {"prompt": prompt}, "/v1/responses": {"input": prompt}}.get(path) or {"messages": messages}
+    field = {COMPLETIONS: "prompt", "/v1/responses": "input"}.get(path, "messages")
+    asked = {field: [{"role": "user", "content": prompt}] if field == "messages" else prompt}
     body = json.dumps({**asked, "max_tokens": tokens, "stream": True, "stream_options": {"include_usage": True}}).encode()
     head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nConnection: close\r\n"
     return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body

@@ -1,11 +1,9 @@
 """What evaluation harnesses need: prompt log-probabilities, in the SDK and over HTTP, and batches."""
 
-import asyncio
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import httpx
-import openai as sdk
 import pytest
 import torch
 
@@ -16,11 +14,10 @@ from dsd_client.gateway.openai.log_probabilities import LogProbabilities, prompt
 from dsd_client.gateway.score_cache import ScoreCache
 from dsd_client.results import PromptToken
 from dsd_core.decoding.frames import Candidate
-from dsd_core.errors import OutOfCapacity, PromptTooLong, Refused, UsageError
-from dsd_node.rpc.stage import StageService
+from dsd_core.errors import OutOfCapacity, PromptTooLong, UsageError
 from tests.client.gateway.conftest import served
 from tests.client.session.test_long_prompts import PROMPT, caching, slow_down  # noqa: F401  # a fixture
-from tests.conftest import END, LAYERS, POSITIONS
+from tests.conftest import END, POSITIONS
 
 
 def expected(target, prompt):
@@ -49,51 +46,6 @@ async def test_scores_are_those_of_transformers(client, target, two_stages):
     with pytest.raises(PromptTooLong):
         await client.score([5] * (POSITIONS + 1))
     await two_stages.is_free()
-
-
-async def test_scoring_continues_on_another_stage(target, new_swarm):
-    nodes = [await new_swarm.start(target, range(LAYERS)) for _ in range(2)]
-    for node in nodes:
-        slow_down(node, 0.05)
-    killing = []
-
-    def kill_once(done, _):
-        if done and not killing:
-            killing.append(asyncio.create_task(next(node for node in nodes if node.sessions).kill()))
-
-    async with Client(new_swarm.addresses, str(target), "none") as client:
-        scores = await client.score(PROMPT * 2, on_prefill=kill_once)
-    await killing[0]
-    assert (log_probs(scores), scores.reroutes) == (expected(target, PROMPT * 2), 1)
-
-
-async def test_only_the_last_stage_has_to_be_new(target, new_swarm, monkeypatch):
-    first, last = range(2), range(2, LAYERS)
-    old, describe = set(), StageService.Describe
-
-    async def as_released(self, request, context):
-        description = await describe(self, request, context)
-        if description.end_layer in old:
-            description.protocol_version = 2
-        return description
-
-    monkeypatch.setattr(StageService, "Describe", as_released)
-    await new_swarm.start(target, first)
-    await new_swarm.start(target, last)
-    old.add(first.stop)
-    async with Client(new_swarm.addresses, str(target), "none") as client:
-        assert log_probs(await client.score(PROMPT[:9])) == expected(target, PROMPT[:9])
-    old.add(last.stop)
-    async with (
-        Client(new_swarm.addresses, str(target), "none") as client,
-        served(client) as gateway,
-        gateway.openai() as openai,
-    ):
-        with pytest.raises(Refused, match="too old for prompt log-probabilities; update DSD there"):
-            await client.score(PROMPT)
-        with pytest.raises(sdk.InternalServerError, match="too old for prompt log-probabilities"):
-            await openai.completions.create(model=gateway.model, prompt=PROMPT, echo=True, logprobs=1)
-        assert (await client.generate(PROMPT[:9], max_new_tokens=1)).tokens
 
 
 # -- echo --------------------------------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """Measure three nodes that serve a hybrid model: against llama.cpp's own loop, and with drafts over slow links.
 
-    python -m benchmarks hybrid [--tokens N] [--repeats N] [--threads N] [--delay MS] [--layers N] [--width N]
+    python -m benchmarks hybrid [--tokens N] [--repeats N] [--threads N] [--delay MS] [--layers N] [--width N] [--no-links]
 
 The model is a qwen35 with random Q4_K weights. Its LM head is its embedding shifted by one row, so it counts upwards whatever
 the rounding. An emulated drafter can therefore be right at a known rate. Runs alternate, and exclude the first token.
@@ -119,12 +119,13 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--delay", type=float, default=50.0, metavar="MS", help="one-way link delay")
     parser.add_argument("--layers", type=int, default=24, help="layers, at least 12")
     parser.add_argument("--width", type=int, default=1024, help="hidden size, a multiple of 256")
+    parser.add_argument("--no-links", action="store_true", help="measure only on loopback")
     given = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "qwen35.gguf")
         parameters = write_model(path, given.layers, given.width)
         table = Table("case", "tokens/s", "ratio", title=f"qwen35, {parameters / 1e9:.2f} B, {given.threads} threads")
-        for measure in (on_loopback, over_links):
+        for measure in (on_loopback,) if given.no_links else (on_loopback, over_links):
             speeds = {case: 1 / statistics.median(times) for case, times in (await measure(str(path), given)).items()}
             for case, speed in speeds.items():
                 table.add_row(case, f"{speed:.2f}", f"{speed / next(iter(speeds.values())):.3f}")

@@ -32,6 +32,8 @@ LITE_SIZES = (26, 27)
 """Layer counts by which llama.cpp recognises DeepSeek's Lite models."""
 SCALED_BY_WIDTH = {"gemma2": 46, "gemma3": 62}
 """Layer counts by which llama.cpp recognises the Gemma models that scale attention by hidden size per head."""
+EARLY_EXITS = {"qwen35": "h_pre_norm", "qwen35moe": "h_pre_norm"}
+"""The name of the last layer's output in the llama.cpp releases that cannot cut sliding windows, where it differs."""
 ROPE_BASE = 10_000.0
 """The RoPE base frequency used when a GGUF file specifies none."""
 
@@ -147,6 +149,8 @@ class Cutter:
             metadata = {key: value for key, value in metadata.items() if not key.startswith(omitted)}
         last = len(span) - 1
         entry, exit = "" if starts else self.family.entry, "" if ends else self.family.exit.format(last=last)
+        if exit and not self._cuts_windows:
+            exit = EARLY_EXITS.get(self.model.architecture, exit)
         return Cut(metadata, dict(self._pieces(stored)), entry, exit)
 
     def require(self, span: range) -> None:

@@ -40,6 +40,8 @@ class Family:
     """Whether layers keep a state from which llama.cpp cannot remove the latest tokens."""
     can_restore: bool = True
     """Whether the logits stay correct after llama.cpp has saved and restored the KV cache."""
+    can_compact: bool = True
+    """Whether the KV cache can be kept in append-only order, which batch invariance needs."""
     shares_cells: bool = True
     """Whether sequences share one pool of KV cells. Otherwise llama.cpp gives each a full-size cache of its own."""
     is_listed: bool = True
@@ -93,8 +95,8 @@ FAMILIES: Mapping[str, Family] = {
     **dict.fromkeys(
         ("nemotron_h", "nemotron_h_moe"), Family(entry="embd", exit="nemotron_h_block_out-{last}", is_recurrent=True)
     ),
-    "qwen4exp": Family(entry="hc_init", exit="l_last-{last}", is_recurrent=True, can_restore=False),
-    "glm5-next": Family(entry="hc_init", is_recurrent=True),
+    "qwen4exp": Family(entry="hc_init", exit="l_last-{last}", is_recurrent=True, can_restore=False, can_compact=False),
+    "glm5-next": Family(entry="hc_init", is_recurrent=True, can_compact=False),
     "deepseek4": Family(entry="hc_init", exit="h_nextn", is_recurrent=True, shares_cells=False),
 }  # fmt: skip
 

@@ -72,6 +72,8 @@ class GgufRuntime:
     def deterministic(self) -> "GgufRuntime":
         if self.chosen.kind != CPU:
             raise UsageError(f"--deterministic does not work on {self.device}; add --device cpu, or leave it out")
+        if not self.cutter.family.can_compact:
+            raise UsageError(f"--deterministic does not work with {self.cutter.model.architecture} models; leave it out")
         return replace(self, is_deterministic=True)
 
     def with_head(self, head: HeadPlan) -> "GgufRuntime":

@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from dsd_core.errors import UsageError
 from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors, prefill
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.core.backends.llama_cpp.test_sliding_window import Session, evicting_and_full, long_session
@@ -34,7 +35,7 @@ def test_random_trees_give_the_logits_of_a_new_prefill(family: str, tmp_path: Pa
     assert np.quantile(errors, 0.9 if has_choices else 1.0) < ROUNDING
 
 
-@pytest.mark.parametrize("family", ["qwen35", "nemotron_h", "mamba2", "qwen4exp", "glm5-next", "deepseek4"])
+@pytest.mark.parametrize("family", ["qwen35", "nemotron_h", "mamba2", "deepseek4"])
 def test_deterministic_hybrids(family: str, tmp_path: Path) -> None:
     with (
         tiny_hybrid(family, tmp_path) as model,
@@ -42,6 +43,12 @@ def test_deterministic_hybrids(family: str, tmp_path: Path) -> None:
         closing(model.runtime(is_deterministic=True).load(model.layers)) as whole,
     ):
         assert logit_errors(chain, whole, rounds=11).max() == 0
+
+
+@pytest.mark.parametrize("family", ["qwen4exp", "glm5-next"])
+def test_deterministic_is_refused_where_compaction_breaks_the_cache(family: str, tmp_path: Path) -> None:
+    with tiny_hybrid(family, tmp_path) as model, pytest.raises(UsageError, match=f"does not work with {family} models"):
+        model.runtime().deterministic()
 
 
 @pytest.mark.parametrize("family", ["gemma2", "gemma4", "gemma4-e2b", "gpt-oss", "cohere2", "mimo2", "step35", "laguna"])

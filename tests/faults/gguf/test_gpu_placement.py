@@ -17,7 +17,8 @@ from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 
 pytest.importorskip("xllamacpp", reason="it writes the tiny models")
 
-ROUNDING = 0.15
+ROUNDING = 0.3
+"""The error of logits that other kernels and a quantised KV cache explain. A wrong cut is off by several times more."""
 
 
 @pytest.fixture(scope="module")

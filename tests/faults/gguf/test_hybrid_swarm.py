@@ -7,6 +7,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.peers.pipeline_costs import pipeline_costs
+from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS, QUANTISED
 from dsd_core.errors import OutOfCapacity
 from dsd_node.limits.quotas import Limits
 from tests.client.session import test_auditing as audits
@@ -64,15 +65,16 @@ async def test_failover(new_swarm: InProcessSwarm, hybrid: TinyHybrid, speculati
     await new_swarm.is_free()
 
 
-async def test_audits_ban_a_liar_and_pass_honest_nodes(new_swarm: InProcessSwarm, hybrid: TinyHybrid) -> None:
+async def test_audits_ban_a_liar_and_pass_honest_nodes(
+    new_swarm: InProcessSwarm, hybrid: TinyHybrid, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(AUDIT_TOLERANCE_NATS, QUANTISED, 0.1)  # random logits are so flat that no lie would be gross
     nodes = [await new_swarm.start(hybrid, hybrid.layers, keep_seconds=600.0) for _ in range(3)]
     honest = nodes[0].engine._verdicts
     nodes[0].engine._verdicts = lambda item, scores, rule: honest(item, -scores, rule)
     async with audits.auditing(nodes, hybrid, audit=1.0) as (client, auditor):
-        for start in range(3):  # a lie that is not gross earns only a strike
-            if not auditor.book.banned:
-                await audits.answer_at(client, nodes[0], nodes, TEXT[start : start + 20])
-                await audits.heard(auditor, 30)
+        await audits.answer_at(client, nodes[0], nodes)
+        await audits.heard(auditor, 30)
         for length in (200, 120):
             hybrid.assert_greedy(TEXT[:length], await audits.answer_at(client, nodes[1], nodes, TEXT[:length]))
             await audits.heard(auditor, 30)

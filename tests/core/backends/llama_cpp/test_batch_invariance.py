@@ -68,7 +68,7 @@ def test_the_same_checks_fail_on_the_default_kernels(tmp_path):
     with closing(Chain(quantised(tmp_path, "Q4_K_M"))) as chain:
         assert not np.array_equal(speculated(chain, 30), in_frames(chain, 0, 30))
         with pytest.raises(UsageError, match="not batch-invariant"):
-            chain.spans[0]._ask("check")
+            chain.spans[0]._ask("check", starts=True)
 
 
 @pytest.mark.parametrize("slides", [(), (True, False, True, False)])

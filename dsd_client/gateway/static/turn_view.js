@@ -13,6 +13,7 @@ export class TurnView {
     this.turn = turn;
     this.showsOrigins = showsOrigins;
     this.isReasoning = false;
+    this.drawn = new Map(); // the text that each container shows
     const style = showsOrigins ? "tokens" : "markdown";
     this.reasoning = create("div", style);
     this.details = create("details", "reasoning", create("summary", "", "Reasoning"), this.reasoning);
@@ -59,6 +60,8 @@ export class TurnView {
   drawOutputs() {
     this.details.hidden = !this.turn.reasoning.text;
     for (const [container, output] of [[this.reasoning, this.turn.reasoning], [this.content, this.turn.content]]) {
+      if (this.drawn.get(container) === output.text) continue; // long reasoning would be parsed again for every token
+      this.drawn.set(container, output.text);
       if (this.showsOrigins) update(container, originSpans(output));
       else renderMarkdown(container, output.text);
     }

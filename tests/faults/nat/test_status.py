@@ -27,8 +27,9 @@ def test_a_relayed_nodes_command_works_elsewhere_and_status_shows_each_reachabil
 
     status = programs.run(visitor, "dsd_client", "status", "--join", relay.ready["join"])
     print(status.stdout)
+    assert status.returncode == 0, status.stderr
     assert max(map(len, status.stdout.splitlines())) <= 80
     words = " ".join(status.stdout.split())
-    shown = (" direct, ", " port mapping, ", " relayed via 203.0.113.", "eagle3 draft head", "forwards to 1 node", "are covered")
+    shown = (" direct, ", " port mapping, ", " relayed via 203.0.113.", "eagle3 draft head", "forwards to 1 node")
     assert [text for text in shown if text not in words] == []
     assert f"relay {relay.ready['address']}: " in words

@@ -65,7 +65,10 @@ cutoffs, 99.99 % were within 0.08, and the largest gap was 0.33. None differed i
 by up to 1.5. The rest is headroom for other machines and larger models.
 """
 ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "int8": 2.0}
-"""The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`)."""
+"""The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`).
+
+Each is about twice the largest change in the gap between two likely tokens of SmolLM2-1.7B on four stages.
+"""
 
 
 def edge_arithmetic(arithmetic: str, activations: Iterable[str]) -> str:

@@ -28,7 +28,8 @@ ROOT = Path(__file__).parents[2]
 DOCUMENTS = (
     "README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "BENCHMARKS.md", "docs/COMMANDS.md", "docs/PYTHON.md", "docs/HTTP.md",
     "docs/MODELS.md", "docs/TRUST.md", "docs/OPERATIONS.md", "docs/ADAPTIVE.md", "docs/DRAFTS.md", "docs/DESIGN.md",
-    "docs/NETWORKING.md", "docs/WEB.md", "dsd_core/embedded/README.md", "dsd_core/memories/README.md", "tests/faults/README.md",
+    "docs/NETWORKING.md", "docs/BANDWIDTH.md", "docs/WEB.md", "dsd_core/embedded/README.md",
+    "dsd_core/memories/README.md", "tests/faults/README.md",
 )  # fmt: skip
 ELSEWHERE = {"ssh", "docker", "systemctl", "journalctl"}
 """Programs that need other machines or a daemon. What Docker would run, test_compose.py runs; systemd reads the unit in

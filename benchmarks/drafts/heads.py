@@ -10,6 +10,7 @@ wrong       an always-wrong head against `off`, behind the same links
 
 import argparse
 import math
+import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -34,7 +35,9 @@ from dsd_training.vocabulary import VOCAB_SIZE
 TARGET, DRAFTER, STAGES = f"{embedded.TARGET_NAME}:F16", f"{embedded.DRAFTER_NAME}:F16", 3
 CELLS = [Cell(4, delay, draft, 5, row) for delay, row in ((0.2, 0.25), (10, 0.25), (50, 0.25), (10, 2.5)) for draft in (2, 20)]
 DRAFTER_ACCEPTANCE, SIMULATED_TOKENS, WRONG_TOKENS = 0.7, 1000, 256
-PLAIN_TOKENS, WRONG_PROMPTS, SPLIT_DRAFTS = 8, 2, 7
+WRONG_PROMPTS, SPLIT_DRAFTS = 2, 7
+NEAR_PLAIN_TOKENS, FAR_PLAIN_TOKENS = 48, 8
+"""New tokens per request of `off`, without and with a link delay. The delay makes it slow and steady."""
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
@@ -45,7 +48,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--tokens", type=int, default=128, metavar="N", help="new tokens per request")
     parser.add_argument("--delays", type=numbers, default=[0, 10, 50], metavar="MS,...", help="one-way delays of a hop")
     parser.add_argument("--repeats", type=numbers, default=[3], metavar="N,...", help="runs at each delay; the last repeats")
-    parser.add_argument("--seeds", type=int, default=3, metavar="N", help="simulated requests per cell")
+    parser.add_argument("--seeds", type=int, default=1, metavar="N", help="simulated requests per cell")
     given = parser.parse_args(arguments)
     parts, prompts, console = given.parts.split(","), first_prompts(given.file, given.prompts), Console(width=WIDTH)
     if "simulated" in parts:
@@ -55,7 +58,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         console.print(f"tokens per round: unsplit {whole:.3f}, {STAGES} stages {split:.3f}, ratio {split / whole:.3f}")
     if "compare" in parts:
         modes = (OFF, HEAD_ALONE, NO_HEAD, NO_HEAD.relaxed(TOLERANCE_NATS), STREAMING)
-        report = await live("Toy target, its EAGLE-3 head and its drafter", embedded.HEAD, modes, prompts, given)
+        report = await live("Toy target, its EAGLE-3 head and its drafter", embedded.HEAD, modes, prompts, given, NEAR_PLAIN_TOKENS)
         console.print(report.table())
         for cell, found in report.cells.items():
             better = min((HEAD_ALONE.name, NO_HEAD.name), key=lambda name: found.figures[name].ms_per_token)
@@ -65,6 +68,8 @@ async def main(arguments: Sequence[str] | None = None) -> None:
             head = write_wrong_head(Path(folder))
             report = await live("Toy target, an always-wrong head", head, (OFF, HEAD_ALONE), prompts[:WRONG_PROMPTS], given)
         console.print(report.table())
+        for cell, found in report.cells.items():
+            console.print(f"{cell}: the always-wrong head reaches {times(found.speedup(HEAD_ALONE.name, OFF.name))} of 'off'")
 
 
 def speedup(cell: Cell, head: Head | None, drafter: float | None, tokens: int = SIMULATED_TOKENS, seeds: int = 1) -> float:
@@ -97,7 +102,12 @@ async def tokens_per_round(stages: int, prompts: Sequence[str], tokens: int) -> 
 
 
 async def live(
-    title: str, head: Path, modes: Sequence[Mode], prompts: Sequence[str], given: argparse.Namespace
+    title: str,
+    head: Path,
+    modes: Sequence[Mode],
+    prompts: Sequence[str],
+    given: argparse.Namespace,
+    near_plain_tokens: int | None = None,
 ) -> ComparisonReport:
     """Compare modes at each delay. Each repeat of a mode begins without any knowledge of head and drafter."""
     report = ComparisonReport("heads", title)
@@ -106,8 +116,11 @@ async def live(
             await linked.links.set_delay(delay / 1e3)
             repeats = int(given.repeats[: index + 1][-1])
             async with Client(linked.swarm.joins, TARGET, DRAFTER, keep=False) as client:
-                plan = Plan(prompts, modes, given.tokens, PLAIN_TOKENS if delay else None, repeats)
-                report.cells[f"{delay:g} ms"] = await compare(client, plan)
+                plan = Plan(prompts, modes, given.tokens, FAR_PLAIN_TOKENS if delay else near_plain_tokens, repeats)
+                found = report.cells[f"{delay:g} ms"] = await compare(client, plan)
+            for figure in found.figures.values():
+                spread = f"{figure.fastest_ms_per_token:.2f} to {figure.slowest_ms_per_token:.2f}"
+                print(f"{delay:g} ms, {figure.name}: TPOT {figure.ms_per_token:.2f} ms, repeats {spread}", file=sys.stderr)
     return report
 
 

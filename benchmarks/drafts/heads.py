@@ -58,7 +58,8 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         console.print(f"tokens per round: unsplit {whole:.3f}, {STAGES} stages {split:.3f}, ratio {split / whole:.3f}")
     if "compare" in parts:
         modes = (OFF, HEAD_ALONE, NO_HEAD, NO_HEAD.relaxed(TOLERANCE_NATS), STREAMING)
-        report = await live("Toy target, its EAGLE-3 head and its drafter", embedded.HEAD, modes, prompts, given, NEAR_PLAIN_TOKENS)
+        title = "Toy target, its EAGLE-3 head and its drafter"
+        report = await live(title, embedded.HEAD, modes, prompts, given, NEAR_PLAIN_TOKENS)
         console.print(report.table())
         for cell, found in report.cells.items():
             better = min((HEAD_ALONE.name, NO_HEAD.name), key=lambda name: found.figures[name].ms_per_token)

@@ -1,10 +1,20 @@
 """`tests/core/backends/llama_cpp/heads/test_head.py` on every family with an MTP layer, and on EAGLE-3 targets."""
 
+from contextlib import closing
+
 import pytest
 
 from dsd_core.gguf.draft_heads import MTP_ARCHITECTURES
 from tests.core.backends.llama_cpp.heads.test_head import *  # noqa: F403
-from tests.core.backends.llama_cpp.heads.tiny_heads import headed_model
+from tests.core.backends.llama_cpp.heads.tiny_heads import (
+    SPANS,
+    TEXT,
+    HeadedModel,
+    eagle3_for,
+    headed_model,
+    inputs_of,
+    tiny_target,
+)
 
 CASES = [
     *(f"mtp-{family}" for family in MTP_ARCHITECTURES),
@@ -17,3 +27,17 @@ CASES = [
 def headed(request, tmp_path_factory):
     with headed_model(request.param, tmp_path_factory.mktemp("headed")) as model:
         yield model
+
+
+def test_an_eagle3_head_may_own_or_borrow_the_embedding_and_the_lm_head(tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_core.gguf.span_files.root", lambda: tmp_path / "spans")
+    target = tiny_target("llama", tmp_path)
+    path, found = target.write(tmp_path / "tiny.gguf"), []
+    for owned in ((), ("token_embd.weight", "output.weight")):
+        tensors = {"d2t": None, "output.weight": None} | {name: target.tensors[name] for name in owned}
+        model = HeadedModel(path, eagle3_for(target).changed(tensors=tensors).write(tmp_path / f"{len(owned)}.gguf"))
+        with closing(model.whole), closing(model.runtime(head=True).load(SPANS[-1])) as last:
+            memory = last.reserve(20)
+            last.draft_head.extend(memory, inputs_of(model.whole, model.whole.reserve(20), TEXT[:20]))
+            found.append(last.draft_head.logits(memory).tolist())
+    assert found[0] == pytest.approx(found[1], abs=1e-4)

@@ -160,7 +160,9 @@ def eagle3_for(target: Gguf) -> Gguf:
 class HeadedModel:
     """A model file and the file with its head, usable wherever tests take a `TinyModel`."""
 
-    def __init__(self, path: Path, head: Path) -> None:
+    def __init__(self, path: Path, head: Path, *, deterministic: bool = True) -> None:
+        """A `deterministic` model is batch-invariant, so that outputs can be compared exactly."""
+        self._deterministic = deterministic
         self.source = source = find(str(path))
         self.path, self.head_path = path, head
         weights = source.weights if head == path else Weights.of([LocalFile.open(head)])
@@ -171,8 +173,8 @@ class HeadedModel:
         return self.source.name
 
     def runtime(self, *, head: bool = False) -> GgufRuntime:
-        """Return a batch-invariant runtime, so that outputs can be compared exactly."""
-        runtime = GgufRuntime(PROCESSOR, self.source.shape, self.source.weights, self.source.cutter, is_deterministic=True)
+        source = self.source
+        runtime = GgufRuntime(PROCESSOR, source.shape, source.weights, source.cutter, is_deterministic=self._deterministic)
         return runtime.with_head(self.head) if head else runtime
 
     def head_logits(self, text: Sequence[int], drafts: Sequence[int] = (), *, skipped: int = 0) -> np.ndarray:
@@ -195,7 +197,7 @@ def inputs_of(whole: LlamaSpan, memory, text: Sequence[int]) -> list[HeadInput]:
 
 
 @contextmanager
-def headed_model(case: str, folder: Path) -> Iterator[HeadedModel]:
+def headed_model(case: str, folder: Path, *, deterministic: bool = True) -> Iterator[HeadedModel]:
     """Build a case such as "mtp-qwen35", "beside-qwen35" (an `mtp-` file) or "eagle3-llama"."""
     kind, _, family = case.partition("-")
     target = tiny_target(family, folder, 0 if kind == "eagle3" else 3 if family in ("mimo2", "step35") else 1)
@@ -206,7 +208,7 @@ def headed_model(case: str, folder: Path) -> Iterator[HeadedModel]:
         head = eagle3_for(target).write(folder / "eagle3-tiny-F32.gguf")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(span_files, "root", lambda: folder / "spans")
-        model = HeadedModel(path, head)
+        model = HeadedModel(path, head, deterministic=deterministic)
         with closing(model.whole):
             yield model
 

@@ -1,0 +1,54 @@
+"""Which head a node plans to load. `tests/faults/gguf/test_draft_head_option.py` starts real nodes."""
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from dsd_core.backends.llama_cpp.heads import source as head_source
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.errors import InvalidSpan, OutOfCapacity
+from dsd_node.draft_head import load_with_head
+from dsd_node.membership.serving_plan import ServingPlan
+from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, eagle3_for, header_only_target
+from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
+
+TARGET = header_only_target()
+
+
+@pytest.fixture
+def plan(tmp_path, monkeypatch):
+    monkeypatch.setattr(head_source, "WorkerProcess", Mock())
+    model = find(str(TARGET.write(tmp_path / "tiny.gguf")))
+    runtime = GgufRuntime(PROCESSOR, model.shape, model.weights, model.cutter)
+    return ServingPlan(model, runtime, runtime.size(512), 1 << 40)
+
+
+@pytest.fixture
+def eagle3(tmp_path):
+    return str(eagle3_for(TARGET).write(tmp_path / "head.gguf"))
+
+
+def kind_loaded(plan, layers, name):
+    return load_with_head(lambda chosen, _: chosen.runtime.head and chosen.runtime.head.file.kind, plan, layers, name)
+
+
+def test_only_the_last_stage_loads_a_head(plan, eagle3):
+    assert [kind_loaded(plan, SPANS[-1], name) for name in ("auto", "off", eagle3)] == ["mtp", None, "eagle3"]
+    assert [kind_loaded(plan, SPANS[0], name) for name in ("auto", "off", eagle3)] == [None] * 3
+
+
+def test_without_memory_an_automatic_head_is_left_out_and_a_named_one_refused(plan, eagle3, caplog):
+    tight = replace(plan, memory=plan.size.span_bytes(SPANS[-1]))
+    assert kind_loaded(tight, SPANS[-1], "auto") is None
+    [line] = caplog.messages
+    assert line.startswith("serving without the draft head: the draft head needs ")
+    with pytest.raises(OutOfCapacity, match="raise --memory"):
+        kind_loaded(tight, SPANS[-1], eagle3)
+
+
+def test_invalid_layers_are_not_blamed_on_the_head(plan, caplog):
+    with pytest.raises(InvalidSpan):
+        kind_loaded(plan, range(6, 6), "auto")
+    assert not caplog.messages

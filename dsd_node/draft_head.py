@@ -4,10 +4,8 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
-from dsd_core.backends.llama_cpp.heads.source import find_head
-from dsd_core.backends.llama_cpp.model import GgufModel
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, OutOfCapacity, UnsupportedModel, UsageError
+from dsd_core.backends.capabilities import with_draft_head
+from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, OutOfCapacity, UnsupportedModel
 from dsd_core.model.interface import Span
 from dsd_node.membership.serving_plan import SESSION_POSITIONS, ServingPlan
 
@@ -44,18 +42,12 @@ def _load_both(load: Callable[[ServingPlan, range], Span], plan: ServingPlan, la
 
 def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPlan | None:
     """Return the plan with the head `name`, or without a name the model's own. Return None if the model has none."""
-    source, runtime = plan.source, plan.runtime
-    if not isinstance(source, GgufModel) or not isinstance(runtime, GgufRuntime):
-        if name is not None:
-            raise UsageError(f"draft heads need a GGUF model, and {source.name} is not one; leave --draft-head out")
-        return None
-    runtime.cutter.require(layers)
-    if (head := find_head(name, source, runtime.cutter)) is None:
+    runtime = with_draft_head(plan.source, plan.runtime, name)
+    if runtime is None:
         return None
     # Placement ignores heads, so that one never costs the swarm a layer. A head may take the KV cache of all sessions but one.
-    positions = min(source.shape.max_positions, SESSION_POSITIONS)
-    added = head.cutter.cut(layers).weight_bytes - runtime.cutter.cut(layers).weight_bytes + head.own_bytes
-    missing = runtime.size(positions).span_bytes(layers) + added + head.file.position_bytes * positions - plan.memory
+    positions = min(plan.source.shape.max_positions, SESSION_POSITIONS)
+    missing = runtime.size(positions).span_bytes(layers) - plan.memory
     if missing > 0:
         raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory; serve fewer layers, or raise --memory")
-    return replace(plan, runtime=runtime.with_head(head))
+    return replace(plan, runtime=runtime)

@@ -50,5 +50,5 @@ def test_without_memory_an_automatic_head_is_left_out_and_a_named_one_refused(pl
 
 def test_invalid_layers_are_not_blamed_on_the_head(plan, caplog):
     with pytest.raises(InvalidSpan):
-        kind_loaded(plan, range(6, 6), "auto")
+        load_with_head(lambda chosen, layers: chosen.runtime.load(layers), plan, range(6, 6), "auto")
     assert not caplog.messages

@@ -11,6 +11,8 @@ OPTIMISM = 1.0
 """The log of the factor by which a source may be faster than one round suggests. It shrinks with the root of the rounds."""
 TURN_ROUNDS = 4
 """The rounds between two choices. A round lasts from one rejection to the next."""
+MAX_TOKENS_PER_TRIP = 6
+"""The most tokens per round trip that an untried head is expected to commit. Published heads reach about half of it."""
 MEMORY_ROUNDS = 1024
 """The effective number of recent rounds that count. As its record fades, the slower source gets another turn."""
 
@@ -23,8 +25,8 @@ class _Pace:
 
     @property
     def at_best(self) -> float:
-        """An optimistic estimate of the seconds per token."""
-        return self.seconds / self.tokens * exp(-OPTIMISM / sqrt(self.rounds)) if self.rounds else 0.0
+        """An optimistic estimate of the seconds per token, once there is a round."""
+        return self.seconds / self.tokens * exp(-OPTIMISM / sqrt(self.rounds))
 
     def fade(self) -> None:
         kept = 1 - 1 / MEMORY_ROUNDS
@@ -33,14 +35,18 @@ class _Pace:
 
 @dataclass(slots=True)
 class SourceRace:
-    """The head has the first turn, because it can read the prompt only during the prefill."""
+    """The drafter has the first turn. A head needs a round trip for each round, so a fast drafter makes its trial needless."""
 
-    is_heads_turn: bool = True
+    is_heads_turn: bool = False
     _head: _Pace = field(default_factory=_Pace)
     _drafter: _Pace = field(default_factory=_Pace)
     _rounds: int = 0
 
-    def add(self, tokens: int, seconds: float) -> None:
+    @property
+    def is_first_turn(self) -> bool:
+        return self._rounds < TURN_ROUNDS
+
+    def add(self, tokens: int, seconds: float, round_trip_seconds: float) -> None:
         """Record a round of the source whose turn it is."""
         self._head.fade()
         self._drafter.fade()
@@ -48,4 +54,5 @@ class SourceRace:
         pace.rounds, pace.tokens, pace.seconds = pace.rounds + 1, pace.tokens + tokens, pace.seconds + seconds
         self._rounds += 1
         if self._rounds % TURN_ROUNDS == 0:
-            self.is_heads_turn = self._head.at_best <= self._drafter.at_best
+            head_at_best = self._head.at_best if self._head.rounds else round_trip_seconds / MAX_TOKENS_PER_TRIP
+            self.is_heads_turn = head_at_best <= self._drafter.at_best

@@ -4,6 +4,7 @@ Two instances of one policy take turns, each with its own estimates: the usual o
 lookups. They change over when the tip is unsent, since no useful frame is in flight then. Without a head only the first runs.
 """
 
+import math
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -57,8 +58,11 @@ class WithHead(Lookahead):
         self._candidates = min(candidates, MAX_HEAD_CANDIDATES)
         self._fixed_depth = fixed_depth and min(fixed_depth, MAX_HEAD_DEPTH)
         self._heads: dict[LaneId, PipelineCosts] = {}
-        self._asked = self._silent_rounds = self._untimed_rounds = 0
+        self._asked = self._silent_rounds = 0
+        self._untimed_rounds = MAX_CATCH_UP_ROUNDS
         self._head_seconds = 0.0
+        self._fastest_frame_seconds = math.inf
+        """The least time that the stages have computed on one frame."""
         self._arrived: tuple[TreeToken, HeadDrafts] | None = None
         self._unjudged: deque[tuple[int, int, list[TokenId]]] = deque()
         """The position, step and candidates of the latest drafts that are still undecided."""
@@ -111,7 +115,7 @@ class WithHead(Lookahead):
         """Time the round that has ended, and choose the source and the head's depth for the next one."""
         tip, head = view.tree.tip, self._heads.get(view.lanes[0].id)
         if head is not None and not view.is_prompt:
-            self._time_round(view)
+            self._time_round(view, head)
             self._silent_rounds = 0 if has_drafts else self._silent_rounds + bool(self._asked)
             if self._asked and self._silent_rounds > MAX_SILENT_ROUNDS:
                 self._unjudged = deque([(tip.position + 1, 0, [])])
@@ -122,7 +126,9 @@ class WithHead(Lookahead):
         self._follows_prefill = view.is_prompt
 
         is_its_turn = self._race.is_heads_turn or not view.asks
-        self._asked = self._fixed_depth or (self._depth.asked if is_its_turn else 0)
+        # A head can read the prompt only during the prefill, and may have the second turn.
+        is_fed = is_its_turn or (view.is_prompt and self._race.is_first_turn)
+        self._asked = self._fixed_depth or (self._depth.asked if is_fed else 0)
         is_wanted = head is not None and bool(self._fixed_depth or (is_its_turn and self._depth.best))
         is_ready = has_drafts or view.is_prompt or self._active is self._headed or self._silent_rounds > MAX_SILENT_ROUNDS
         chosen = self._headed if is_wanted and is_ready else self._usual
@@ -130,12 +136,14 @@ class WithHead(Lookahead):
             self._active, self._untimed_rounds = chosen, MAX_CATCH_UP_ROUNDS if chosen is self._usual else 0
             chosen.on_resumed()
 
-    def _time_round(self, view: View) -> None:
+    def _time_round(self, view: View, costs: PipelineCosts) -> None:
         if self._untimed_rounds:
             self._untimed_rounds -= 1
         elif view.asks and not self._follows_prefill and self._race.is_heads_turn == (self._active is self._headed):
             tokens, seconds = view.tree.tip.position - self._round_position, view.now - self._round_began
-            self._race.add(tokens, min(seconds, STALL * tokens * self._estimates.round_trip(1)))
+            # The head's estimates are empty until its first turn.
+            trip = max(self._estimates.round_trip(1), (costs.network_seconds or 0.0) + self._fastest_frame_seconds)
+            self._race.add(tokens, min(seconds, STALL * tokens * trip), trip)
 
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         if costs.has_head:
@@ -150,6 +158,7 @@ class WithHead(Lookahead):
             self._arrived = node, drafts
 
     def on_verdicts(self, lane: LaneId, nodes: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
+        self._fastest_frame_seconds = min(self._fastest_frame_seconds, time.total)
         # The estimates describe the pipeline without its head, whose time depends on the depth.
         head_seconds, self._head_seconds = min(self._head_seconds, now - self._round_began), 0.0
         self._active.on_verdicts(lane, nodes, time, now - max(0.0, head_seconds))

@@ -97,6 +97,13 @@ def test_the_default_is_about_as_fast_as_the_better_source(cell, winner):
     assert both.session.counts.brought.most_common(1)[0][0] is winner
 
 
+def test_a_drafter_that_no_head_could_beat_keeps_the_turn():
+    drafter, both = (HeadWorld(FAR, head, 0.9).run(128) for head in (None, Head()))
+    assert DraftKind.HEAD not in both.session.counts.brought
+    assert drafter.milliseconds / both.milliseconds >= 0.98
+    assert (both.frames[0].head_depth, both.frames[-1].head_depth) == (3, 0)
+
+
 @pytest.mark.parametrize("cell", [NEAR, FAR, DEAR_ROWS])
 def test_a_head_that_is_always_wrong_is_paused(cell):
     world = HeadWorld(cell, Head(wrong_until=math.inf), None)

@@ -1,10 +1,11 @@
 """Compare an EAGLE-3 head with a small drafter on the toy model, as the DSD paper does on large ones.
 
-    python -m benchmarks heads [--parts simulated,split,compare,wrong] [--file gsm8k_test.jsonl]
+    python -m benchmarks heads [--parts simulated,split,compare,default,wrong] [--file gsm8k_test.jsonl]
 
 simulated   the choice between head and drafter, and an always-wrong head, in virtual time
 split       the head's tokens per round through three stages and on the unsplit model
-compare     `off`, the head alone, the drafter, the drafter with adaptive acceptance, and the default, behind emulated links
+compare     `off`, the head alone, the drafter, and the drafter with adaptive acceptance, behind emulated links
+default     the default, which has both sources, against each of them alone, behind the same links
 wrong       an always-wrong head against `off`, behind the same links
 """
 
@@ -42,7 +43,7 @@ NEAR_PLAIN_TOKENS, FAR_PLAIN_TOKENS = 48, 8
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--parts", default="simulated,split,compare,wrong", help="the parts to run")
+    parser.add_argument("--parts", default="simulated,split,compare,default,wrong", help="the parts to run")
     parser.add_argument("--file", type=Path, metavar="FILE", help="prompts as JSON Lines [default: the demo's]")
     parser.add_argument("--prompts", type=int, default=5, metavar="N", help="number of prompts")
     parser.add_argument("--tokens", type=int, default=128, metavar="N", help="new tokens per request")
@@ -57,9 +58,12 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         whole, split = [await tokens_per_round(stages, prompts, given.tokens) for stages in (1, STAGES)]
         console.print(f"tokens per round: unsplit {whole:.3f}, {STAGES} stages {split:.3f}, ratio {split / whole:.3f}")
     if "compare" in parts:
-        modes = (OFF, HEAD_ALONE, NO_HEAD, NO_HEAD.relaxed(TOLERANCE_NATS), STREAMING)
+        modes = (OFF, HEAD_ALONE, NO_HEAD, NO_HEAD.relaxed(TOLERANCE_NATS))
         title = "Toy target, its EAGLE-3 head and its drafter"
         report = await live(title, embedded.HEAD, modes, prompts, given, NEAR_PLAIN_TOKENS)
+        console.print(report.table())
+    if "default" in parts:
+        report = await live("Toy target, with both sources", embedded.HEAD, (HEAD_ALONE, NO_HEAD, STREAMING), prompts, given)
         console.print(report.table())
         for cell, found in report.cells.items():
             better = min((HEAD_ALONE.name, NO_HEAD.name), key=lambda name: found.figures[name].ms_per_token)

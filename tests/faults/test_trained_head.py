@@ -120,7 +120,7 @@ async def test_bench_reports_the_head(swarm, capsys):
 
 
 async def test_the_benchmark(capsys):
-    await heads.main(["--parts", "split,compare,wrong", "--tokens", "32", "--delays", "0", "--repeats", "1"])
+    await heads.main(["--parts", "split,compare,default,wrong", "--tokens", "32", "--delays", "0", "--repeats", "1"])
     printed = capsys.readouterr().out
     whole, split = map(float, re.search(r"unsplit ([\d.]+), 3 stages ([\d.]+)", printed).groups())
     assert whole > 2

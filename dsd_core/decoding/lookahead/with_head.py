@@ -68,9 +68,12 @@ class WithHead(Lookahead):
         """The position, step and candidates of the latest drafts that are still undecided."""
         self._round_tip, self._round_position, self._round_began = ROOT, 0, 0.0
         self._follows_prefill = True
+        self._feeds_prompt = False
+        """Whether the frames of the current moves hold a prompt that the head should read, although it is not its turn."""
 
     def moves(self, view: View) -> Sequence[Move]:
         if self._heads:
+            self._feeds_prompt = False
             self._judge(view)
             steps = self._take_drafts(view)
             if view.tree.tip.id != self._round_tip and not view.is_sent(view.tree.tip.id):
@@ -85,7 +88,9 @@ class WithHead(Lookahead):
     def head_depth(self, lane: LaneId, rows_to_tip: int) -> int | None:
         if lane not in self._heads:
             return None
-        return self._asked if rows_to_tip * self._heads[lane].tap_seconds <= MAX_PREFILL_TAP_SECONDS else 0
+        if rows_to_tip * self._heads[lane].tap_seconds > MAX_PREFILL_TAP_SECONDS:
+            return 0
+        return self._asked or int(self._feeds_prompt)
 
     def _judge(self, view: View) -> None:
         """Compare the head's latest drafts with the committed tokens, up to its first miss."""
@@ -126,9 +131,9 @@ class WithHead(Lookahead):
         self._follows_prefill = view.is_prompt
 
         is_its_turn = self._race.is_heads_turn or not view.asks
+        self._asked = self._fixed_depth or (self._depth.asked if is_its_turn else 0)
         # A head can read the prompt only during the prefill, and may have the second turn.
-        is_fed = is_its_turn or (view.is_prompt and self._race.is_first_turn)
-        self._asked = self._fixed_depth or (self._depth.asked if is_fed else 0)
+        self._feeds_prompt = view.is_prompt and self._race.is_first_turn and not is_its_turn
         is_wanted = head is not None and bool(self._fixed_depth or (is_its_turn and self._depth.best))
         is_ready = has_drafts or view.is_prompt or self._active is self._headed or self._silent_rounds > MAX_SILENT_ROUNDS
         chosen = self._headed if is_wanted and is_ready else self._usual

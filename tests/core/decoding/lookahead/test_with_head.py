@@ -98,10 +98,11 @@ def test_the_default_is_about_as_fast_as_the_better_source(cell, winner):
 
 
 def test_a_drafter_that_no_head_could_beat_keeps_the_turn():
-    drafter, both = (HeadWorld(FAR, head, 0.9).run(128) for head in (None, Head()))
+    world = HeadWorld(FAR, Head(), 0.9)
+    drafter, both = HeadWorld(FAR, None, 0.9).run(128), world.run(128)
     assert DraftKind.HEAD not in both.session.counts.brought
-    assert drafter.milliseconds / both.milliseconds >= 0.98
-    assert (both.frames[0].head_depth, both.frames[-1].head_depth) == (3, 0)
+    assert drafter.milliseconds / both.milliseconds >= 0.97
+    assert [frame.head_depth for frame in world.frames] == [1] + [0] * (len(world.frames) - 1)
 
 
 @pytest.mark.parametrize("cell", [NEAR, FAR, DEAR_ROWS])

@@ -7,10 +7,14 @@ So they take turns, as the arms of a bandit with discounted confidence bounds (G
 from dataclasses import dataclass, field
 from math import exp, sqrt
 
+from dsd_core.decoding.costs import PipelineCosts
+
 OPTIMISM = 1.0
 """The log of the factor by which a source may be faster than one round suggests. It shrinks with the root of the rounds."""
 TURN_ROUNDS = 4
 """The rounds between two choices. A round lasts from one rejection to the next."""
+LONG_LINK_RATIO = 4.0
+"""The network time of a round trip, as a multiple of its compute time, beyond which the drafter is the likely winner."""
 MAX_TOKENS_PER_TRIP = 6
 """The most tokens per round trip that an untried head is expected to commit. Published heads reach about half of it."""
 MEMORY_ROUNDS = 1024
@@ -25,8 +29,8 @@ class _Pace:
 
     @property
     def at_best(self) -> float:
-        """An optimistic estimate of the seconds per token, once there is a round."""
-        return self.seconds / self.tokens * exp(-OPTIMISM / sqrt(self.rounds))
+        """An optimistic estimate of the seconds per token."""
+        return self.seconds / self.tokens * exp(-OPTIMISM / sqrt(self.rounds)) if self.rounds else 0.0
 
     def fade(self) -> None:
         kept = 1 - 1 / MEMORY_ROUNDS
@@ -35,9 +39,9 @@ class _Pace:
 
 @dataclass(slots=True)
 class SourceRace:
-    """The drafter has the first turn. A head needs a round trip for each round, so a fast drafter makes its trial needless."""
+    """A head needs a round trip for each round. On long links a fast drafter can therefore make its trial needless."""
 
-    is_heads_turn: bool = False
+    is_heads_turn: bool = True
     _head: _Pace = field(default_factory=_Pace)
     _drafter: _Pace = field(default_factory=_Pace)
     _rounds: int = 0
@@ -45,6 +49,12 @@ class SourceRace:
     @property
     def is_first_turn(self) -> bool:
         return self._rounds < TURN_ROUNDS
+
+    def choose_first_turn(self, costs: PipelineCosts) -> None:
+        """Begin with the drafter on long links and otherwise with the head, unless the race is under way."""
+        compute_seconds = sum(curve.seconds(1) for curve in costs.stages if curve is not None)
+        if not self._rounds:
+            self.is_heads_turn = (costs.network_seconds or 0.0) <= LONG_LINK_RATIO * compute_seconds
 
     def add(self, tokens: int, seconds: float, round_trip_seconds: float) -> None:
         """Record a round of the source whose turn it is."""

@@ -153,6 +153,7 @@ class WithHead(Lookahead):
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         if costs.has_head:
             self._heads[lane], self._follows_prefill = costs, True
+            self._race.choose_first_turn(costs)
         self._usual.on_lane_opened(lane, costs)
         tapped = replace(costs, drafter_shares_cores=False, link_row_seconds=costs.tapped_link_row_seconds)
         self._headed.on_lane_opened(lane, tapped)

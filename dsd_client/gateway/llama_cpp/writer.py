@@ -25,9 +25,7 @@ class NativeWriter:
 
     def write(self, event: CompletionEvent) -> bytes:
         match event:
-            case Started():
-                return b""
-            case IdleEvent() | Prefilling():
+            case Started() | IdleEvent() | Prefilling():
                 return KEEP_ALIVE
             case ChunkEvent():
                 return encode_event({"index": 0, "content": event.chunk.text, "tokens": event.chunk.token_ids, "stop": False})

@@ -31,9 +31,7 @@ class ChoicesWriter:
 
     def write(self, event: CompletionEvent) -> bytes:
         match event:
-            case Started():
-                return b""
-            case IdleEvent():
+            case Started() | IdleEvent():  # Opening the stream during the prefill takes that work out of the TTFT.
                 return KEEP_ALIVE
             case Prefilling():  # A comment, because clients expect a choice in every chunk.
                 return f": prefill {event.done}/{event.total}\n\n".encode()

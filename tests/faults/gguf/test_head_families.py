@@ -31,7 +31,7 @@ def headed(request, tmp_path_factory):
 
 def test_an_eagle3_head_may_own_or_borrow_the_embedding_and_the_lm_head(tmp_path, monkeypatch):
     monkeypatch.setattr("dsd_core.gguf.span_files.root", lambda: tmp_path / "spans")
-    target = tiny_target("llama", tmp_path)
+    target = tiny_target("llama", tmp_path, mtp_layers=0)
     path, found = target.write(tmp_path / "tiny.gguf"), []
     for owned in ((), ("token_embd.weight", "output.weight")):
         tensors = {"d2t": None, "output.weight": None} | {name: target.tensors[name] for name in owned}

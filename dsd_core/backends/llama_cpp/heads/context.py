@@ -67,10 +67,11 @@ class HeadContext:
         self._is_mtp = is_mtp
         self._width: int = self._calls.llama_model_n_embd(model)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(model))
+        self._window: int = self._calls.llama_model_n_swa(model)
         self._context: int | None = None
         self._resident: dict[int, _Resident] = {}
         """The sessions in the KV cache, least recently used first."""
-        self._swapped: dict[int, tuple[State, int]] = {}
+        self._swapped: dict[int, tuple[list[State], int]] = {}
         """The cells of the sessions in host memory, and their number."""
 
     def open(self, target: int, cells: int, threads: int) -> None:
@@ -129,9 +130,7 @@ class HeadContext:
         if source in self._swapped:
             self._swapped[session] = self._swapped[source]
         elif source in self._resident:
-            self._cache.copy(self._resident[source].sequence, SEQUENCES, 0, length)
-            self._swapped[session] = self._cache.save_sequence(SEQUENCES), length
-            self._cache.remove(SEQUENCES, 0)
+            self._swapped[session] = self._save(self._resident[source].sequence, length), length
         return Message("done")
 
     def release(self, request: Message) -> Message:
@@ -143,7 +142,7 @@ class HeadContext:
 
     def _swap_in(self, session: int, start: int, rows: int) -> int | None:
         """Return a sequence with the session's first `start` cells and capacity for `rows` more, or None if there is none."""
-        state, saved = self._swapped.pop(session, (None, 0))
+        blocks, saved = self._swapped.pop(session, ([], 0))
         spare = self._cells + DRAFT_CELLS - max(saved, start + rows)
         if self._context is None or spare < 0:
             self._free(session)
@@ -152,16 +151,29 @@ class HeadContext:
         while len(self._resident) >= SEQUENCES or sum(other.cells for other in self._resident.values()) > spare:
             self._swap_out(next(iter(self._resident)))
         sequence = own.sequence if own else min(set(range(SEQUENCES)) - {other.sequence for other in self._resident.values()})
-        if state is not None and not self._cache.restore_sequence(sequence, state):
-            return None
+        for block in blocks:
+            if not self._cache.restore_sequence(SEQUENCES, block):
+                self._cache.remove(sequence, 0)
+                return None
+            self._cache.copy(SEQUENCES, sequence, 0, -1)
+            self._cache.remove(SEQUENCES, 0)
         self._cache.remove(sequence, start)
         self._resident[session] = _Resident(sequence, start + rows)
         return sequence
 
     def _swap_out(self, session: int) -> None:
         resident = self._resident.pop(session)
-        self._swapped[session] = self._cache.save_sequence(resident.sequence), resident.cells
+        self._swapped[session] = self._save(resident.sequence, resident.cells), resident.cells
         self._cache.remove(resident.sequence, 0)
+
+    def _save(self, sequence: int, cells: int) -> list[State]:
+        """Serialise a sequence's first cells in blocks. llama.cpp omits those outside the last one's sliding window."""
+        blocks, step = [], self._window or cells
+        for start in range(0, cells, step):
+            self._cache.copy(sequence, SEQUENCES, start, min(start + step, cells))
+            blocks.append(self._cache.save_sequence(SEQUENCES))
+            self._cache.remove(SEQUENCES, 0)
+        return blocks
 
     def _free(self, session: int) -> None:
         self._swapped.pop(session, None)

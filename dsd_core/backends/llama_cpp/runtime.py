@@ -57,6 +57,9 @@ class GgufRuntime:
         with closing(WorkerProcess.start()) as worker:
             devices = devices_in(worker.ask("devices", wanted=wanted))
         chosen = choose_all(devices, wanted)
+        # Build 9222 gave wrong logits on Vulkan for a hybrid's token trees, though not on the CPU. The cause is unknown.
+        if cutter.is_recurrent and not worker.cuts_windows and chosen[0].kind != CPU:
+            raise UsageError("this llama.cpp cannot serve hybrids on a GPU; install a newer one, or use --device cpu")
         others = [device.name for device in devices if device not in chosen]
         cutter = cutter if worker.cuts_windows else cutter.without_cut_windows()
         return cls(chosen[0], shape, weights, cutter, others, further_gpus=chosen[1:])

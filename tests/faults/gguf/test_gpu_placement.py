@@ -11,6 +11,7 @@ import pytest
 
 from dsd_core.backends.llama_cpp import library
 from dsd_core.backends.llama_cpp.process import gpus_of, preferred_library
+from dsd_core.errors import UsageError
 from dsd_core.model.memory_options import MemoryOptions
 from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
@@ -42,6 +43,10 @@ def test_random_trees_give_the_cpus_logits(
     if len(gpus) < count:
         pytest.skip(f"llama.cpp finds {len(gpus)} GPU")
     with tiny_hybrid(family, tmp_path) as model, ExitStack() as stack:
+        if model.source.cutter.is_recurrent and not model.whole._worker.cuts_windows:
+            with pytest.raises(UsageError, match="cannot serve hybrids on a GPU"):
+                model.source.runtime(gpus[0])
+            pytest.skip("this release is refused for hybrids on a GPU")
         runtime = model.source.runtime(",".join(gpus[:count])).with_memory(options)
         chain = [stack.enter_context(closing(runtime.load(layers))) for layers in model.halves]
         assert [len(span._offload.request()["tensor_split"]) for span in chain] == [count, count]

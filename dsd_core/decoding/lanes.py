@@ -44,7 +44,7 @@ class Lanes:
         return self._lanes.get(lane)
 
     def opened(self, event: LaneOpened) -> None:
-        clock = RoundClock(self._round_seconds, row_seconds=event.costs.transfer_seconds(1))
+        clock = RoundClock(self._round_seconds, row_seconds=event.costs.transfer_seconds(1) + event.costs.tap_seconds)
         lane = self._lanes[event.lane] = Lane(event.lane, clock, event.held, event.highest, event.capacity)
         lane.match_cached_prefix(self._tree)
         self._opening = max(0, self._opening - 1)

@@ -36,7 +36,7 @@ bench: $(INSTALLED)
 
 # The fault tests, and the tests that make test runs at a smaller size.
 PROMISES = tests/faults tests/fuzz tests/core/decoding/test_simulation.py tests/client/session/test_disordered_verdicts.py \
-	tests/core/gguf/test_families.py tests/node/relay $(SLOW)
+	tests/core/gguf/test_families.py tests/node/relay tests/core/backends/llama_cpp/test_sliding_window.py $(SLOW)
 
 faults: $(INSTALLED) $(FETCHED)
 	DSD_TEST_SIZE=faults $(BIN)/python -m pytest -o faulthandler_timeout=1800 $(PROMISES)

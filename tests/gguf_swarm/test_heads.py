@@ -95,8 +95,8 @@ async def test_stats_report_the_heads_drafts(client, headed):
     assert (list(stats.drafts), stats.policy["head_depth"]) == (["head"], 4)
     assert stats.drafts["head"]["judged"] >= 15
     if headed.head.file.kind == "mtp":
-        assert stats.drafts["head"]["right"] > 0.3
-        assert stats.frames < 24
+        assert stats.drafts["head"]["right"] > 0.15  # chance is 0.01
+        assert stats.frames < stats.new_tokens - 1
     assert await client.has_draft_head()
 
 

@@ -9,7 +9,7 @@ from dsd_core.backends.llama_cpp.devices import CPU, Device, choose_all, devices
 from dsd_core.backends.llama_cpp.footprint import Footprint, require_quantisable_cache
 from dsd_core.backends.llama_cpp.process import WorkerProcess
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
-from dsd_core.backends.llama_cpp.self_test import check_rollback
+from dsd_core.backends.llama_cpp.self_test import check_rollback, check_state_reset
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import UsageError
@@ -57,7 +57,7 @@ class GgufRuntime:
         with closing(WorkerProcess.start()) as worker:
             devices = devices_in(worker.ask("devices", wanted=wanted))
         chosen = choose_all(devices, wanted)
-        # Build 9222 gave wrong logits on Vulkan for a hybrid's token trees, though not on the CPU. The cause is unknown.
+        # On Vulkan, build 9222 gave wrong logits in every session of a hybrid but the first.
         if cutter.is_recurrent and not worker.cuts_windows and chosen[0].kind != CPU:
             raise UsageError("this llama.cpp cannot serve hybrids on a GPU; install a newer one, or use --device cpu")
         others = [device.name for device in devices if device not in chosen]
@@ -120,6 +120,8 @@ class GgufRuntime:
             span = _span_class(file)(file, self.device, deterministic=self.is_deterministic, options=self.options)
             if not file.family.is_listed:
                 check_rollback(span, self.cutter.model.architecture)
+            if file.family.is_recurrent and self.chosen.kind != CPU:
+                check_state_reset(span, self.device)
             weakref.finalize(span, leases.pop_all().close)
         return span
 

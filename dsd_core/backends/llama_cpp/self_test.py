@@ -1,4 +1,4 @@
-"""The self-test for an architecture that DSD does not list: rejected drafts must leave no trace in the logits."""
+"""Self-tests of what CI cannot run: rollback in an unlisted architecture, and recurrent states on a GPU."""
 
 from collections.abc import Sequence
 from contextlib import closing
@@ -8,11 +8,14 @@ from numpy.typing import NDArray
 
 from dsd_core.errors import DsdError, UnsupportedModel
 from dsd_core.model.interface import SessionKvCache, Span, TreeRows, compute_alone
+from dsd_core.wire.hidden import DType, HiddenStates
 
 PROMPT_ROWS, STEP_ROWS = 12, 4
 CAPACITY = PROMPT_ROWS + 3 * STEP_ROWS
 TOLERANCE = 0.05
 """The largest RMS error of logits, relative to their spread. Compared rows have equal batch shapes, so rounding is far less."""
+RESET_TOLERANCE = 0.01
+"""The same for two identical sessions, which normally agree bit for bit."""
 
 
 def check_rollback(span: Span, architecture: str) -> None:
@@ -24,6 +27,22 @@ def check_rollback(span: Span, architecture: str) -> None:
     if failure:
         span.close()
         raise UnsupportedModel(f"{architecture} failed the self-test of rollback ({failure}); choose another architecture")
+
+
+def check_state_reset(span: Span, device: str) -> None:
+    """Close a recurrent span and raise UnsupportedModel if a session's output depends on the session before it."""
+    places = np.arange(PROMPT_ROWS, dtype=np.int64)
+    noise = np.random.default_rng(0).standard_normal((PROMPT_ROWS, span.hidden_size), np.float32)
+    hidden = None if span.starts else HiddenStates(DType.FLOAT32, PROMPT_ROWS, span.hidden_size, noise.tobytes())
+    outputs = []
+    for _ in range(2):
+        with closing(span.reserve(PROMPT_ROWS)) as memory:
+            rows = TreeRows(memory, places + 1, places, places, (), places, hidden, range(PROMPT_ROWS))
+            output = compute_alone(span, rows)
+        outputs.append(np.frombuffer(output.hidden.data, np.float32) if output.hidden else np.asarray(output.scores))
+    if np.std(outputs[1] - outputs[0]) > RESET_TOLERANCE * np.std(outputs[0]):
+        span.close()
+        raise UnsupportedModel(f"llama.cpp does not clear recurrent states on {device}; use another build, or --device cpu")
 
 
 def _first_failure(span: Span) -> str:

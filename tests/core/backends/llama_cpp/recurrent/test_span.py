@@ -9,6 +9,7 @@ import pytest
 
 from dsd_core.backends.llama_cpp import offload
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
+from dsd_core.backends.llama_cpp.self_test import check_state_reset
 from dsd_core.errors import OutOfCapacity, UnsupportedModel
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.model.memory_options import MemoryOptions
@@ -57,6 +58,13 @@ def test_a_session_whose_states_do_not_fit_is_refused(model: TinyHybrid, monkeyp
         with pytest.raises(OutOfCapacity, match=r"recurrent states of another session \(\d+ bytes\) do not fit; ask later"):
             span.reserve(10)
         np.testing.assert_array_equal(prefill(span, [1, 2, 3], memory=memory), expected)
+
+
+def test_spans_that_clear_their_states_pass_the_self_test(model: TinyHybrid) -> None:
+    with model.chain() as chain:
+        for span in chain:
+            check_state_reset(span, "cpu")
+            assert not span._worker.ended
 
 
 def test_a_library_that_lacks_the_tensor_to_cut_at_is_refused(model: TinyHybrid) -> None:

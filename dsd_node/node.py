@@ -92,7 +92,7 @@ class Node:
 
     def __init__(self, config: NodeConfig, seeds: Seeds, ends: Transport, metrics: Metrics) -> None:
         self._config = config
-        self._transport = ends.for_stage() if isinstance(ends, Secure) else ends
+        self._transport = ends
         self._metrics = metrics
         # Without TLS peers have no identity, so there are no signed records and no gossip.
         self._membership = (
@@ -246,7 +246,8 @@ class Node:
         await calibrate(scheduler)
         free, limit = kv_budget_bytes(span, plan.source), self._config.memory
         self._quotas.grant(free if limit is None else max(0, min(free, limit - span.weight_bytes)))
-        given = plan.source, scheduler, self._transport, self._quotas, self._metrics
+        transport = self._transport.for_stage() if isinstance(self._transport, Secure) else self._transport
+        given = plan.source, scheduler, transport, self._quotas, self._metrics
         service = StageService(*given, keep_seconds=self._config.keep_seconds, activations=self._activations)
         cleanup.push_async_callback(service.close)
         health = HealthService(scheduler, partial(_is_reachable, self._reachability))

@@ -25,6 +25,9 @@ SERVER_OPTIONS: Options = [
     ("grpc.keepalive_permit_without_calls", 1),
     # Otherwise a peer's pings are answered with GOAWAY "too many pings".
     ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
+    # A fixed flow-control window. gRPC would size it with pings, whose replies time out behind a slow sender's hidden states.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 4 << 20),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     # No compression, which rules out decompression bombs.
@@ -46,7 +49,8 @@ GOSSIP_OPTIONS: Options = [
     # A proxy from the environment would be asked even for loopback addresses.
     ("grpc.enable_http_proxy", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 1_000),
+    # This is also the handshake's deadline. One through a relay, or behind the queue of a busy uplink, takes seconds.
+    ("grpc.min_reconnect_backoff_ms", 4_000),
     ("grpc.max_reconnect_backoff_ms", 5_000),
     ("grpc.use_local_subchannel_pool", 1),
 ]
@@ -58,17 +62,12 @@ CLIENT_OPTIONS: Options = [
     ("grpc.keepalive_permit_without_calls", 1),
 ]
 
-RELAYED_OPTIONS: Options = [
-    # This is also the handshake's deadline, and a relayed handshake takes about seven round trips to the relay.
-    ("grpc.min_reconnect_backoff_ms", 4_000),
-]
-# A sender queues megabytes of hidden states in its socket, and pings wait behind them while a busy relay drains it. The
-# receiving node still notices a dead relay in seconds, by its registration, and so does the client.
+# A sender queues megabytes of hidden states in its socket, and pings wait behind them while a slow uplink or relay drains it.
+# The client still notices a dead stage or relay in seconds, and so does a relayed node, by its registration.
 _BEHIND_HIDDEN_STATES: Options = [("grpc.http2.ping_timeout_ms", 40_000)]
-RELAYED_STAGE_OPTIONS: Options = [*RELAYED_OPTIONS, *_BEHIND_HIDDEN_STATES]
+STAGE_OPTIONS: Options = [*CLIENT_OPTIONS, *_BEHIND_HIDDEN_STATES]
 RELAYED_SERVER_OPTIONS: Options = list(dict([*SERVER_OPTIONS, *_BEHIND_HIDDEN_STATES]).items())
 RELAYED_GOSSIP_OPTIONS: Options = [
-    *RELAYED_OPTIONS,
     # Otherwise a relay would hold a connection for every pair of members.
     ("grpc.client_idle_timeout_ms", 5_000),
 ]

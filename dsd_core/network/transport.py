@@ -12,14 +12,7 @@ from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.network.certificates import CHANNEL_OPTIONS, caller, channel_credentials, peer_id_at, server_credentials
-from dsd_core.network.channels import (
-    CLIENT_OPTIONS,
-    GOSSIP_OPTIONS,
-    RELAYED_GOSSIP_OPTIONS,
-    RELAYED_OPTIONS,
-    RELAYED_STAGE_OPTIONS,
-    Options,
-)
+from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, RELAYED_GOSSIP_OPTIONS, STAGE_OPTIONS, Options
 from dsd_core.network.identity import Identity
 from dsd_core.network.known_peers import KnownPeers
 from dsd_core.network.leaf import relayed_name
@@ -63,14 +56,14 @@ class Secure:
         known: KnownPeers,
         secret: bytes | None = None,
         options: Options = CLIENT_OPTIONS,
-        relayed_options: Options = RELAYED_OPTIONS,
+        relayed_options: Options | None = None,
     ) -> None:
         self.identity = identity
         self._known = known
         self._secret = secret
         """A private swarm's secret. Callers that cannot prove it are refused (swarm_secret.py)."""
         self._options = options
-        self._relayed_options = relayed_options
+        self._relayed_options = relayed_options or []
         """The options that override `options` on a channel through a relay."""
 
     @classmethod
@@ -84,8 +77,8 @@ class Secure:
         return Secure(self.identity, self._known, self._secret, GOSSIP_OPTIONS, RELAYED_GOSSIP_OPTIONS)
 
     def for_stage(self) -> "Secure":
-        """Return a transport with the same identity whose channels may carry hidden states through a slow relay."""
-        return Secure(self.identity, self._known, self._secret, CLIENT_OPTIONS, RELAYED_STAGE_OPTIONS)
+        """Return a transport with the same identity whose channels may carry hidden states over a slow link."""
+        return Secure(self.identity, self._known, self._secret, STAGE_OPTIONS)
 
     @property
     def peer_id(self) -> PeerId:

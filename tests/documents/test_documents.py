@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+import json
 import os
 import re
 import shlex
@@ -10,7 +11,7 @@ import sys
 import tempfile
 import tomllib
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stderr
+from contextlib import ExitStack, contextmanager, redirect_stderr
 from importlib import import_module
 from itertools import dropwhile, takewhile
 from pathlib import Path
@@ -35,6 +36,8 @@ ELSEWHERE = {"ssh", "docker", "systemctl", "journalctl"}
 """Programs that need other machines or a daemon. What Docker would run, test_compose.py runs; systemd reads the unit in
 test_operations.py."""
 PROMPT = re.compile(r"^\w*\$ +(.*)$")
+SERVER = "server$ "
+"""The prompt of the first command of a swarm across machines."""
 CLIS = {"dsd-client": client_cli, "dsd-node": node_cli}
 
 
@@ -42,9 +45,16 @@ def blocks(document: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", (ROOT / document).read_text(), re.DOTALL | re.MULTILINE)
 
 
-def commands() -> list[list[str]]:
-    lines = [line for name in DOCUMENTS for block in blocks(name, "console") for line in block.splitlines()]
-    matches = [PROMPT.match(line) for line in lines]
+def console_blocks() -> list[str]:
+    return [block for name in DOCUMENTS for block in blocks(name, "console")]
+
+
+def commands(*, on_one_machine: bool = False) -> list[list[str]]:
+    return [line for block in console_blocks() if not (on_one_machine and SERVER in block) for line in commands_in(block)]
+
+
+def commands_in(block: str) -> list[list[str]]:
+    matches = [PROMPT.match(line) for line in block.splitlines()]
     # $'...' is the shell's, not shlex's.
     return [shlex.split(match.group(1).replace("$'", "'")) for match in matches if match]
 
@@ -149,8 +159,7 @@ OWN_FILES = ("keys.txt", "my.memory")
 
 def moved(text: str) -> str:
     """On this machine, and at ports of this run. Where other machines are named, ours has to do."""
-    text = text.replace("bob.example.org:4100", "127.0.0.1:4101").replace("0.0.0.0:4100", "127.0.0.1:4101")
-    text = text.replace("alice.example.org", "127.0.0.1")
+    text = text.replace("0.0.0.0:4100", "127.0.0.1:4101").replace("server.example.org", "127.0.0.1")
     return re.sub(r"\b(4100|4101|9100|4318)\b", lambda port: PORTS[port.group()], text)
 
 
@@ -173,8 +182,8 @@ def run_line(line: list[str], **environment: str) -> "subprocess.CompletedProces
 @pytest.mark.usefixtures("smollm2")
 def test_first_swarm_and_programs() -> None:
     """The README's nodes are started. All commands and programs that name their model ask them."""
-    named = [line for line in commands() if FIRST_MODEL in line and not any(word.endswith(OWN_FILES) for word in line)]
-    lines = [[moved(word) for word in line] for line in named]
+    named = [line for line in commands(on_one_machine=True) if FIRST_MODEL in line]
+    lines = [[moved(word) for word in line] for line in named if not any(word.endswith(OWN_FILES) for word in line)]
     programs = [moved(each).replace("max_new_tokens=64", "max_new_tokens=8") for each in blocks("docs/PYTHON.md", "python")]
     with nodes([line for line in lines if line[0] == "dsd-node"]):
         for line in (line for line in lines if line[0] == "dsd-client"):
@@ -193,7 +202,7 @@ def test_first_swarm_and_programs() -> None:
 
 def others() -> list[list[str]]:
     """Commands of ours that ask for the embedded model, and need no hub."""
-    ours = [line for line in commands() if without_settings(line)[0] in CLIS and FIRST_MODEL not in line]
+    ours = [line for line in commands(on_one_machine=True) if without_settings(line)[0] in CLIS and FIRST_MODEL not in line]
     return [line for line in ours if not any(word.startswith(HUB) or word.endswith(OWN_FILES) for word in line)]
 
 
@@ -220,6 +229,29 @@ def test_other_commands_of_ours_are_run(command: list[str], readmes_first_node: 
     else:
         done = run_line(line, **environment)
         assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("block", [block for block in console_blocks() if SERVER in block], ids=lambda block: block[:30])
+def test_a_swarm_across_machines_forms_on_loopback(block: str, tmp_path: Path) -> None:
+    """The toy model stands in for the named one. tests/faults/nat runs such swarms behind routers."""
+    server, token = f"127.0.0.1:{free_port()}", ""
+    with ExitStack() as running:
+        for number, line in enumerate(commands_in(block)):
+            stand_ins = {"TOKEN": token, "server.example.org:4100": server, "0.0.0.0:4100": server}
+            stand_ins |= {word: "dsd-embedded" for word in line if word == FIRST_MODEL or word.startswith(HUB)}
+            line = [stand_ins.get(word, word) for word in line]
+            environment = {"XDG_DATA_HOME": str(tmp_path / str(number)), "DSD_LISTEN": "127.0.0.1:0" if number else server}
+            if line[0] == "dsd-client":
+                done = run_line(line, **environment)
+                assert done.returncode == 0, done.stderr
+                continue
+            command = [sys.executable, "-m", "dsd_node", *line[1:], "--json"]
+            node = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | environment)
+            running.callback(node.communicate)
+            running.callback(node.terminate)
+            ready = json.loads(node.stdout.readline())
+            assert ready["event"] == "ready"
+            token = token or ready["join"]
 
 
 def _starts_and_stops(line: list[str], environment: dict[str, str]) -> None:

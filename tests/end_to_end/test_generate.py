@@ -243,7 +243,8 @@ def test_the_ready_line(commands: Commands, target: TinyModel) -> None:
         "dsd-node", "start", "--model", str(target), "--layers", "1:3", "--listen", "127.0.0.1:0", "--json",
     )  # fmt: skip
     ready = _ready(node)
-    assert set(ready) == {"event", "address", "peer_id", "join", "model", "layers"}
+    assert set(ready) == {"event", "address", "peer_id", "join", "model", "layers", "reachability", "relays"}
+    assert (ready["reachability"], ready["relays"]) == ("untested", [])
     assert (ready["event"], ready["model"], ready["layers"]) == ("ready", str(target), [1, 3])
     assert JoinToken.decode(ready["join"]).seeds == ((Address.parse(ready["address"]), ready["peer_id"]),)
     assert int(ready["address"].removeprefix("127.0.0.1:")) > 0

@@ -69,7 +69,8 @@ def test_layouts_on_disk_and_on_the_hub(tmp_path, monkeypatch, file):
 @pytest.mark.parametrize(("path", "listed", "bare"), [("dir/m.gguf", "m.gguf", "m"), ("dir/:Q8_0", "dir:Q8_0", "dir:Q8_0")])
 def test_the_gateway_lists_the_last_part_of_a_path(tmp_path, path, listed, bare):
     write_model(tmp_path / "dir" / "m.gguf")
-    gateway = Gateway(SimpleNamespace(target=SimpleNamespace(name=f"{tmp_path}/{path}")), GatewayConfig())
+    target = SimpleNamespace(name=f"{tmp_path}/{path}", shape=SimpleNamespace(max_positions=512))
+    gateway = Gateway(SimpleNamespace(target=target), GatewayConfig())
     assert gateway.models == (listed,)
     for name in (listed, bare, f"{tmp_path}/{path}"):
         gateway.require_model(name)

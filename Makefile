@@ -14,10 +14,23 @@ export PYTHONDONTWRITEBYTECODE :=
 demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
 
-# Smoke runs of the benchmarks, and the slowest end-to-end tests: make faults runs them, make test does not.
+# Smoke runs of the benchmarks, and the slowest other tests: make faults runs them, make test does not.
 SLOW = tests/benchmarks/test_benchmarks.py tests/benchmarks/test_real_models.py tests/end_to_end/test_compose.py \
-	tests/end_to_end/test_demo.py::test_the_demo_compares_with_a_chat_model_too \
-	tests/end_to_end/test_demo.py::test_ctrl_c_leaves_nothing_behind
+	tests/client/gateway/test_answers.py::test_32_streams_at_once_lose_nothing \
+	tests/client/peers/test_discovery.py::test_of_many_spans_each_is_looked_at \
+	tests/client/session/test_conversations.py::test_what_there_was_outlives_the_peer \
+	tests/client/session/test_growing_sessions.py::test_crowds_wait_for_each_other_and_all_end \
+	tests/core/backends/pytorch/test_decoder.py::test_loading_takes_the_spans_weights_and_little_more \
+	tests/core/decoding/choice/test_late_rule.py::test_what_is_forgiven_has_its_evidence_whatever_happens_on_the_way \
+	tests/core/decoding/drafting/test_belief.py::test_confidence_is_calibrated \
+	tests/core/decoding/lookahead/test_one_at_a_time.py::test_it_is_faster_than_any_one_length \
+	tests/core/decoding/lookahead/test_streaming.py::test_it_is_as_fast_as_the_reference_simulation \
+	tests/core/embedded/test_calibration.py::test_confidence_is_calibrated \
+	tests/core/membership/test_simulation.py::test_news_reach_a_thousand_peers_within_ten_rounds_and_traffic_is_small \
+	tests/core/test_old_names.py::test_a_command_runs_by_its_old_name \
+	tests/end_to_end/test_demo.py \
+	tests/end_to_end/test_sync_client.py::test_a_swarm_that_is_interrupted_while_it_starts \
+	tests/node/rpc/test_ownership.py::test_a_restarted_node_never_continues_a_session
 
 # Two workers, since the tests mostly wait. Tests of one file share a swarm, so they stay on one worker.
 test: $(INSTALLED) $(FETCHED) check

@@ -17,7 +17,7 @@ from dsd_core.decoding.session import Session, SessionConfig
 from tests.core.decoding.simulation import Flood, Tokens, ToyDrafter, ToyTarget, Weather, World
 from tests.scale import count
 
-SEEDS = count(300, 1_000)
+SEEDS = count(100, 1_000)
 """Of each of ten blocks."""
 CAPACITY = 64
 ROUND_SECONDS = 5.0

@@ -19,8 +19,8 @@ MAX_MESSAGE_BYTES = 8 << 20
 
 SERVER_OPTIONS: Options = [
     *_ALIVE,
-    # A longer interval suffices here: a vanished caller holds memory but blocks nobody.
-    ("grpc.keepalive_time_ms", 10_000),
+    # A longer interval suffices here: a vanished caller holds memory but blocks nobody. With the timeout it is freed in 9 s.
+    ("grpc.keepalive_time_ms", 5_000),
     # Without it clients may not ping between calls either.
     ("grpc.keepalive_permit_without_calls", 1),
     # Otherwise a peer's pings are answered with GOAWAY "too many pings".

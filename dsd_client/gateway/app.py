@@ -33,7 +33,7 @@ ALTERNATIVES = {
     ("/v1/embeddings", "/embedding", "/v1/rerank", "/rerank"): "serve an embedding or reranking model with another server",
     ("/api/",): "it lacks Ollama's API, so choose your client's OpenAI-compatible provider",
 }
-"""What to do instead of calling a route that other servers have, by the start of its path."""
+"""The advice for each unsupported route of other servers, by path prefix."""
 
 
 def create_app(gateway: Gateway) -> FastAPI:

@@ -1,4 +1,4 @@
-"""What the generating routes of all APIs share: the caller's identity, and the JSON or streamed response."""
+"""Shared handling for the generation routes of all APIs: the caller's identity, and the JSON or streamed response."""
 
 import asyncio
 from collections.abc import AsyncGenerator

@@ -48,7 +48,7 @@ class Infill:
 
 @dataclass(frozen=True, slots=True)
 class InferenceRequest:
-    """What a caller asks of the model, in terms that belong to no API."""
+    """An inference request, independent of the API that carried it."""
 
     prompt: Chat | RawPrompts | Infill
     model: str | None = None

@@ -1,4 +1,4 @@
-"""What only some backends offer, for callers that otherwise know a model through `dsd_core/model/interface.py`."""
+"""Backend-specific features, for callers that otherwise know a model through `dsd_core/model/interface.py`."""
 
 from dataclasses import dataclass
 

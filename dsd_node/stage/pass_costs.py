@@ -25,8 +25,11 @@ class PassCosts:
         self._probed[rows] = min(_bounded(seconds), self._probed.get(rows, MAX_PASS_SECONDS))
 
     def add_pass(self, rows: int, seconds: float) -> None:
-        """Record a real decode pass."""
+        """Record a real decode pass. One of several rows also corrects a disturbed probe for good: clients avoid sizes that
+        look expensive, so the evidence might not come again."""
         self._recent.append((rows, seconds))
+        if rows > 1 and rows in self._probed:
+            self.add_probe(rows, seconds)
 
     def curve(self) -> CostCurve | None:
         """Return the current estimate, or None before the first probe.

@@ -51,6 +51,14 @@ def test_disturbed_probes_and_passes_do_not_inflate_the_curve():
     assert dict(costs.curve().points) == pytest.approx({1: 0.02, 2: 0.04, 4: 0.04, 8: 0.2})
 
 
+def test_a_disturbed_probe_stays_corrected_when_its_size_is_no_longer_used():
+    costs = probed((1, 0.03), (4, 0.13))
+    costs.add_pass(4, 0.07)
+    for _ in range(RECENT_PASSES):
+        costs.add_pass(1, 0.03)
+    assert dict(costs.curve().points) == pytest.approx({1: 0.03, 4: 0.07})
+
+
 def test_the_whole_curve_follows_a_slowdown_and_a_recovery():
     costs = probed((1, 0.02), (4, 0.05))
     for factor in (5, 1):

@@ -45,6 +45,7 @@ from dsd_client.session.setup import (
     PIPELINED_PREFILL_CHUNK,
     branch_slack,
     choice_rule,
+    draft_share,
     first_experience,
     may_use_head,
     new_session,
@@ -405,7 +406,8 @@ class Client:
                 await drafter.close()
             raise
         pipeline = warm_start_key(given, link.stages, guide)
-        learnt = self._experiences.take(pipeline, given["caller"], partial(first_experience, given, link.stages, drafter))
+        cold = partial(first_experience, given, link.stages, drafter, draft_share(drafts, self.target))
+        learnt = self._experiences.take(pipeline, given["caller"], cold)
         session = new_session(
             given, self.target, link.stages, drafter, learnt,
             positions=positions, capacity=source.capacity, round_seconds=self._timeout, acceptance=relaxation.rule, guide=guide,

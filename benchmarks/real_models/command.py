@@ -35,6 +35,7 @@ from benchmarks.real_models.results import Measurement, read_measurements
 from dsd_client.drafters.recall import load_initial_cache
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.find import find_model
+from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.model.interface import Span
 
@@ -121,13 +122,16 @@ async def _replay(options: Options) -> None:
         raise UsageError(f"{options.path(RECORDING)} has none of these requests; run the step `record` first")
     if set(options.settings) != {"gpu"} and not options.path(COSTS).exists():
         raise UsageError(f"{options.path(COSTS)} is missing; run the step `costs` first")
-    shipped = load_initial_cache(TargetModel.load(options.model_files().target))
+    pair = options.model_files()
+    target = TargetModel.load(pair.target)
+    shipped = load_initial_cache(target)
+    draft_share = find_model(pair.drafter).shape.size_relative_to(target.shape) if pair.drafter else DRAFT_SHARE
     for setting in options.settings:
         costs = GPU_LIKE if setting == "gpu" else Costs.read(options.path(COSTS))
         measurements = []
         for delay, temperature, mode in product(options.delays, options.temperatures, options.grid_modes(REPLAY_LOOKAHEADS)):
             selected = [request for request in requests if request.temperature == temperature]
-            for request, timing in replay(selected, Pipeline(costs, delay, setting == "shared"), mode, shipped):
+            for request, timing in replay(selected, Pipeline(costs, delay, setting == "shared", draft_share), mode, shipped):
                 prompt = request.prompt
                 measurements.append(Measurement(setting, delay, mode, prompt.dataset, prompt.index, temperature, timing))
                 measurements[-1].append_to(options.path(RESULTS))

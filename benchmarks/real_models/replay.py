@@ -21,6 +21,7 @@ from dsd_core.decoding.events import Ask, Draft, Event, LaneOpened
 from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
 from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.best_tree import TreeAtATime
+from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE, Estimates
 from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Lookahead, Plain
 from dsd_core.decoding.lookahead.streaming import Experience, Streaming
 from dsd_core.decoding.session import Session, SessionConfig
@@ -40,13 +41,15 @@ class Pipeline:
     costs: Costs
     delay_ms: float
     shares_cores: bool = False
+    draft_share: float = DRAFT_SHARE
+    """The drafter's size relative to the target's, as a client estimates it from their shapes."""
 
 
 class ClientState:
     """What a client carries from one request to the next. A new one is cold: it has only the `shipped` draft cache."""
 
-    def __init__(self, shipped: Successors | None) -> None:
-        self.experience = Experience()
+    def __init__(self, shipped: Successors | None, draft_share: float = DRAFT_SHARE) -> None:
+        self.experience = Experience(Estimates(draft_share=draft_share))
         self.sharpness = Sharpness()
         self.memory = DraftCache(Successors(beneath=shipped))
 
@@ -55,14 +58,14 @@ def replay(
     requests: Sequence[RecordedRequest], pipeline: Pipeline, mode: Mode, shipped: Successors | None
 ) -> Iterator[tuple[RecordedRequest, Timing]]:
     """Replay requests with distinct prompts. A warm client has served the earlier ones, or for the first, the last one."""
-    client = ClientState(shipped)
+    client = ClientState(shipped, pipeline.draft_share)
     for number, request in enumerate(requests):
         if not mode.is_warm:
-            client = ClientState(shipped)
+            client = ClientState(shipped, pipeline.draft_share)
         elif number < 2:
             if len(requests) == 1:
                 return
-            client = ClientState(shipped)
+            client = ClientState(shipped, pipeline.draft_share)
             ReplayWorld(requests[number - 1], pipeline, mode, client).answer()
         yield request, ReplayWorld(request, pipeline, mode, client).answer()
 

@@ -11,6 +11,7 @@ from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
 from dsd_core.errors import DsdError, VocabularyMismatch
 from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.shape import ModelShape
 
 if TYPE_CHECKING:
     from dsd_core.model.interface import Model, Span
@@ -118,6 +119,10 @@ class DraftModelSource:
         self._span = span
         self._thread = thread
         self._sharpness = Sharpness()
+
+    @property
+    def shape(self) -> ModelShape:
+        return self._source.shape
 
     async def open(self, rule: ChoiceRule, capacity: int) -> LocalDrafter:
         name = f"{self._auto_name or self._source.name} and ngram"

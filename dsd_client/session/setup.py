@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dsd_client.conversation_options import ConversationOptions
-from dsd_client.drafters.local import DrafterSource, SessionDrafter
+from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_client.drafters.recall import RecallDrafter, RecallSource
 from dsd_client.peers.stage import Stage, are_near, names_of
 from dsd_client.session.relaxation import AcceptanceOptions
@@ -16,7 +16,7 @@ from dsd_core.decoding.choice.target import ChoiceRule, Grammar
 from dsd_core.decoding.drafting.guide import Guide
 from dsd_core.decoding.lookahead.best_tree import TreeAtATime
 from dsd_core.decoding.lookahead.contention import Contention
-from dsd_core.decoding.lookahead.estimates import Estimates
+from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE, Estimates
 from dsd_core.decoding.lookahead.guard import SlowdownGuard
 from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
@@ -102,13 +102,21 @@ def warm_start_key(given: ConversationOptions, stages: Sequence[Stage], guide: G
     return (*names_of(stages), given["speculation"], given["candidates"], given["head_drafts"], guide is not None)
 
 
-def first_experience(given: ConversationOptions, stages: Sequence[Stage], drafter: SessionDrafter | None) -> Experience:
+def draft_share(drafts: DrafterSource | None, target: TargetModel) -> float:
+    """Return the draft model's size relative to the target's, or the assumed one if this process has loaded none."""
+    model = drafts.beside if isinstance(drafts, RecallSource) else drafts
+    return model.shape.size_relative_to(target.shape) if isinstance(model, DraftModelSource) else DRAFT_SHARE
+
+
+def first_experience(
+    given: ConversationOptions, stages: Sequence[Stage], drafter: SessionDrafter | None, share: float = DRAFT_SHARE
+) -> Experience:
     """Return a cold client's experience. Nearby stages without cost curves start with one frame at a time: they may share
     cores, and there is little latency to hide."""
     is_unknown = are_near(stages) and all(stage.costs is None for stage in stages)
     guard = SlowdownGuard.in_doubt() if is_unknown and _lanes(given) == 1 else SlowdownGuard()
     drafting = Contention() if drafter is not None and drafter.is_local else None
-    return Experience(Estimates(drafting=drafting), guard)
+    return Experience(Estimates(drafting=drafting, draft_share=share), guard)
 
 
 def new_session(

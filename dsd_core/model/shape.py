@@ -28,3 +28,7 @@ class ModelShape:
         It is not a limit: clients request, and nodes grant, at most `max_positions`.
         """
         return self.formerly_stated or self.max_positions
+
+    def size_relative_to(self, other: "ModelShape") -> float:
+        """Estimate this model's compute per token as a share of the other's. A layer's grows with the square of its width."""
+        return self.num_layers * self.hidden_size**2 / (other.num_layers * other.hidden_size**2)

@@ -18,7 +18,9 @@ from dsd_core.decoding.tree import TreeToken
 ROW_SHARE, BRANCH_SHARE = 0.2, 0.1
 """The assumed relative cost of one more row in a pass without an advertised curve, and of one more branch in a draft step."""
 DRAFT_SHARE = 0.1
-"""The assumed cost of a draft step before one is measured, as a share of the target's pass."""
+"""The assumed size of a drafter whose model is unknown, as a share of the target's."""
+MIN_STEP_SHARE = 0.2
+"""The least assumed time of a draft step, as a share of the target's pass. Fixed costs dominate the step of a small model."""
 FIRST_FRAMES = 4
 """The most frames per round trip while nothing but a prefill has been timed."""
 CARRIED, DRAFTED = 1.0, 0.5
@@ -52,6 +54,8 @@ class Estimates:
     """If given, stages and drafter are expected to share cores, whatever the pipeline advertises."""
     drafting: Contention | None = None
     """Tracks the draft steps of a drafter in the client's process, which competes with frames for the interpreter."""
+    draft_share: float = DRAFT_SHARE
+    """The drafter's size relative to the target's. It predicts the drafter's prefill, and its steps until one is measured."""
     reliability: Reliability = field(default_factory=Reliability)
     undrafted: int = 0
     """Tokens committed since the last draft step."""
@@ -104,6 +108,11 @@ class Estimates:
         return self.drafter.seconds(1) if self.drafting_known else 0.0
 
     @property
+    def _assumed_draft_seconds(self) -> float:
+        """The time of a draft step before one is measured."""
+        return max(self.draft_share, MIN_STEP_SHARE) * self.target.seconds(1)
+
+    @property
     def branch_share(self) -> float:
         """The cost of one more branch in a draft step, relative to a step with one branch."""
         return max(0.0, self.drafter.seconds(3) / self.drafter.seconds(1) - 1) / 2
@@ -142,7 +151,7 @@ class Estimates:
         row = max((curve[rows - 1] - curve[0]) / (rows - 1), curve[0] / 64)  # Anything cheaper is noise.
         return Measurements(
             acceptance=self.acceptance,
-            draft_seconds=(self.draft_seconds or DRAFT_SHARE * curve[0]) if has_drafter else 0.0,
+            draft_seconds=(self.draft_seconds or self._assumed_draft_seconds) if has_drafter else 0.0,
             launch_seconds=share * (curve[0] - row),
             node_seconds=share * row,
             pipeline_node_seconds=row,
@@ -153,6 +162,10 @@ class Estimates:
         )
 
     one_at_a_time = measurements
+
+    def optimistic_measurements(self) -> Measurements:
+        """Return `measurements` with the upper confidence bound of the acceptance rate."""
+        return replace(self.measurements(), acceptance=self.reliability.optimistic_acceptance)
 
     def without_drafts(self) -> "Estimates":
         """Copy what is known about machines and links for another caller, without anything that depends on the text."""
@@ -165,7 +178,7 @@ class Estimates:
             self._new_drafts += 1
             self.drafting.add(seconds * self.drafter.seconds(1) / self.drafter.seconds(branches))
         if not alone and self.drafter_sharing >= MIN_SHARING:  # It may have waited for a pass, so this is an upper bound.
-            limit = 1.05 * self.drafter.seconds(branches) if self.drafting_known else 2 * DRAFT_SHARE * self.target.seconds(1)
+            limit = 1.05 * self.drafter.seconds(branches) if self.drafting_known else self._assumed_draft_seconds
             seconds = min(seconds, limit)
         self.drafter.add(branches, seconds)
 

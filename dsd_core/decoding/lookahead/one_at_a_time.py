@@ -1,14 +1,13 @@
 """One frame in flight, with as many drafts as pay: `blocking` without a length, and the fallback of `streaming`."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.best_tree import BestTree
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
-from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE, MIN_SHARING, Estimates
+from dsd_core.decoding.lookahead.estimates import MIN_SHARING, Estimates
 from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.plan import best_blocking, plan
 from dsd_core.decoding.lookahead.policy import Blocking, DraftLimit, Lookahead, Move, Verify, View
@@ -18,10 +17,8 @@ FIRST_DRAFTS = 4
 """The longest run of drafts while no costs are known."""
 MAX_RUN_FACTOR = 3
 """The longest run, as a multiple of the best fixed length. Only a confident drafter gets that far."""
-PROBE_AFTER, PROBE_SOON = 64, 4
-"""Tokens without a draft after which one is made anyway, to measure the drafter; the fewer if it almost pays."""
-CLEAR_GAIN = 0.85
-"""The predicted time per token, as a share of plain decoding's, below which an idle drafter is worth starting."""
+PROBE_AFTER = 64
+"""Tokens without a draft after which one is made anyway, to measure the drafter."""
 PROBE_SHARE = 0.015
 """The share of the time without drafts that may be spent on the drafter's prefill for a probe."""
 MAX_TTFT_SHARE = 0.15
@@ -76,11 +73,11 @@ class OneAtATime(Lookahead):
             return view.asks
         if view.is_prompt or unseen < MAX_CATCH_UP:
             return not self._raises_ttft(view, estimates.drafter_sharing)
-        measured = estimates.measurements()
+        measured = estimates.optimistic_measurements()
         trip, fastest = estimates.round_trip(1), min(best_blocking(measured).seconds_a_token, plan(measured).seconds_a_token)
         probe = PROBE_SHARE * trip * min(estimates.undrafted, 4 * view.remaining)
-        gain = max(0.0, CLEAR_GAIN * trip - fastest) * view.remaining + probe
-        return gain > min(unseen, len(view.tree.tokens)) * DRAFT_SHARE * measured.pipeline_node_seconds
+        gain = max(0.0, trip - fastest) * view.remaining + probe
+        return gain > min(unseen, len(view.tree.tokens)) * estimates.draft_share * measured.pipeline_node_seconds
 
     def expect_drafts(self, view: View, steps: int) -> None:
         """Wait for the drafter twice the predicted time of `steps`, or one round trip if that is longer. Do not wait for its
@@ -126,8 +123,8 @@ class BestLength:
         measured = estimates.measurements()
         best = best_blocking(measured)
         if not best.lookahead:
-            if_luckier = best_blocking(replace(measured, acceptance=min(measured.acceptance + 0.25, 0.8)))
-            is_close = if_luckier.seconds_a_token < CLEAR_GAIN * measured.round_trip_seconds
-            return DraftLimit(min(estimates.undrafted // (PROBE_SOON if is_close else PROBE_AFTER), 1, longest))
+            best = best_blocking(estimates.optimistic_measurements())
+        if not best.lookahead:
+            return DraftLimit(min(estimates.undrafted // PROBE_AFTER, 1, longest))
         most = max(1.0, MAX_RUN_FACTOR * estimates.reliability.of_first_candidates())
         return DraftLimit(min(round(most * best.lookahead), longest, len(measured.sizes) - 1), best.least)

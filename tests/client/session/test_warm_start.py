@@ -1,10 +1,13 @@
 """What one session leaves to the next, and to whom."""
 
+from dsd_client import Client
 from dsd_client.session.warm_start import MAX_PIPELINES, MAX_WARM_STARTS, WarmStartCache
 from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.ids import TokenId, TreeTokenId
+from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE
 from dsd_core.decoding.lookahead.streaming import Experience
 from dsd_core.decoding.tree import TokenTree
+from dsd_core.model.shape import ModelShape
 
 CHAIN = ("127.0.0.1:1", "streaming")
 
@@ -40,3 +43,15 @@ def test_no_more_than_some_are_kept() -> None:
     for number in range(MAX_PIPELINES + MAX_WARM_STARTS):
         experiences.give_back((number,), "alice", Experience())
     assert len(experiences) == MAX_WARM_STARTS
+
+
+async def test_a_cold_client_knows_the_size_of_its_drafter(one_stage, target, drafter):
+    for name, share in ((str(drafter), 1.0), ("ngram", DRAFT_SHARE)):
+        async with Client(one_stage.addresses, str(target), name) as client:
+            await client.generate([5, 6, 7], max_new_tokens=2)
+            assert [each.estimates.draft_share for each in client._experiences._of_callers.values()] == [share]
+
+
+def test_a_models_size_is_estimated_from_its_layers_and_width():
+    small, large = (ModelShape("", layers, width, 49152, 8192) for layers, width in ((30, 576), (24, 2048)))
+    assert 0.09 < small.size_relative_to(large) < 0.1

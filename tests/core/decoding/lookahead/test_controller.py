@@ -4,6 +4,7 @@ import pytest
 
 from benchmarks.emulation.virtual_time import acceptance
 from dsd_core.decoding.costs import CostCurve
+from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Plain
 from dsd_core.decoding.lookahead.streaming import Experience, Streaming
 from tests.core.decoding.lookahead.cpu_world import COMPUTE_BOUND, MEMORY_BOUND, STAGES, CpuWorld, curve
@@ -31,6 +32,15 @@ def test_a_first_request_on_shared_cores_keeps_up_with_off_and_blocking(delay, r
     default, off, blocking = (answered(policy, delay, real=real, shared=True) for policy in policies)
     assert 0.95 * default.tpot() <= min(off.tpot(), blocking.tpot())
     assert default.committed_at[0] == blocking.committed_at[0] == off.committed_at[0]
+
+
+@pytest.mark.parametrize(("draft_share", "draft", "least_speedup"), [(0.1, 15, 1.08), (0.5, 48, 1.0)], ids=["small", "large"])
+def test_a_short_first_request_starts_a_drafter_on_shared_cores_only_if_it_is_small(draft_share, draft, least_speedup):
+    """The curve is that of SmolLM2-1.7B Q4_K_M on two cores, where the prior acceptance rate predicts only a small gain."""
+    default = Streaming(experience=Experience(Estimates(draft_share=draft_share)))
+    options = {"real": curve(95, 146, 222, 480, 1200), "draft": draft, "shared": True}
+    drafted, off = (CpuWorld(policy, acceptance(0.8), 10, **options).answer(48).tpot() for policy in (default, Plain()))
+    assert off / drafted >= least_speedup - 1e-6
 
 
 @pytest.mark.parametrize(("delay", "shared"), [(0.5, True), (50, True), (10, False)])

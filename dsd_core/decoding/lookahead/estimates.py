@@ -12,7 +12,7 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lookahead.contention import Contention
 from dsd_core.decoding.lookahead.cost_model import CostModel
 from dsd_core.decoding.lookahead.plan import Measurements
-from dsd_core.decoding.lookahead.reliability import Reliability
+from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, Reliability
 from dsd_core.decoding.tree import TreeToken
 
 ROW_SHARE, BRANCH_SHARE = 0.2, 0.1
@@ -163,9 +163,9 @@ class Estimates:
 
     one_at_a_time = measurements
 
-    def optimistic_measurements(self) -> Measurements:
-        """Return `measurements` with the upper confidence bound of the acceptance rate."""
-        return replace(self.measurements(), acceptance=self.reliability.optimistic_acceptance)
+    def optimistic_measurements(self, margin: float) -> Measurements:
+        """Return `measurements` for an acceptance rate that is higher by `margin`."""
+        return replace(self.measurements(), acceptance=min(self.acceptance + margin, MAX_CONFIDENCE))
 
     def without_drafts(self) -> "Estimates":
         """Copy what is known about machines and links for another caller, without anything that depends on the text."""

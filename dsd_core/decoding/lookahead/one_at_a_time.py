@@ -19,6 +19,8 @@ MAX_RUN_FACTOR = 3
 """The longest run, as a multiple of the best fixed length. Only a confident drafter gets that far."""
 PROBE_AFTER = 64
 """Tokens without a draft after which one is made anyway, to measure the drafter."""
+TEXT_SPREAD = 0.07
+"""How much the acceptance rate varies between texts. An idle drafter is judged by a rate that is higher by this much."""
 PROBE_SHARE = 0.015
 """The share of the time without drafts that may be spent on the drafter's prefill for a probe."""
 MAX_TTFT_SHARE = 0.15
@@ -73,7 +75,7 @@ class OneAtATime(Lookahead):
             return view.asks
         if view.is_prompt or unseen < MAX_CATCH_UP:
             return not self._raises_ttft(view, estimates.drafter_sharing)
-        measured = estimates.optimistic_measurements()
+        measured = estimates.optimistic_measurements(TEXT_SPREAD)
         trip, fastest = estimates.round_trip(1), min(best_blocking(measured).seconds_a_token, plan(measured).seconds_a_token)
         probe = PROBE_SHARE * trip * min(estimates.undrafted, 4 * view.remaining)
         gain = max(0.0, trip - fastest) * view.remaining + probe
@@ -123,7 +125,9 @@ class BestLength:
         measured = estimates.measurements()
         best = best_blocking(measured)
         if not best.lookahead:
-            best = best_blocking(estimates.optimistic_measurements())
+            # Drafts are the only evidence about a drafter, so a few early misses must not stop it for good.
+            margin = max(TEXT_SPREAD, estimates.reliability.acceptance_deviation / 2)
+            best = best_blocking(estimates.optimistic_measurements(margin))
         if not best.lookahead:
             return DraftLimit(min(estimates.undrafted // PROBE_AFTER, 1, longest))
         most = max(1.0, MAX_RUN_FACTOR * estimates.reliability.of_first_candidates())

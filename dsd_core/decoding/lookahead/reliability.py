@@ -16,8 +16,6 @@ MAX_CONFIDENCE = 0.99
 """The maximum probability of a draft. Certainty would leave nothing for its siblings."""
 MIN_TRUST = 1 / 3
 """The minimum of `of_frames`. With less, no draft might be sent that could raise it again."""
-OPTIMISM = 0.5
-"""The standard deviations by which the optimistic acceptance rate exceeds the estimate."""
 
 _Record = partial(HitRate, 1.0, weight=2.0, memory=256)
 
@@ -39,9 +37,9 @@ class Reliability:
         return min(self._acceptance.value, MAX_CONFIDENCE)
 
     @property
-    def optimistic_acceptance(self) -> float:
-        """An upper confidence bound on p. An idle drafter yields no evidence, so it is judged by what it may achieve."""
-        return min(self._acceptance.value + OPTIMISM * self._acceptance.deviation, MAX_CONFIDENCE)
+    def acceptance_deviation(self) -> float:
+        """The standard deviation of the estimate of p."""
+        return self._acceptance.deviation
 
     def belief(self, rank: int, confidence: float) -> float:
         """Return the probability that the target chooses this candidate, given that it chose its ancestors."""

@@ -34,13 +34,28 @@ def test_a_first_request_on_shared_cores_keeps_up_with_off_and_blocking(delay, r
     assert default.committed_at[0] == blocking.committed_at[0] == off.committed_at[0]
 
 
-@pytest.mark.parametrize(("draft_share", "draft", "least_speedup"), [(0.1, 15, 1.08), (0.5, 48, 1.0)], ids=["small", "large"])
-def test_a_short_first_request_starts_a_drafter_on_shared_cores_only_if_it_is_small(draft_share, draft, least_speedup):
-    """The curve is that of SmolLM2-1.7B Q4_K_M on two cores, where the prior acceptance rate predicts only a small gain."""
-    default = Streaming(experience=Experience(Estimates(draft_share=draft_share)))
+def speedup_on_two_cores(experience, delay, draft=19):
+    """A short request, with the measured costs of SmolLM2-1.7B Q4_K_M, at which an average text gains only a little."""
     options = {"real": curve(95, 146, 222, 480, 1200), "draft": draft, "shared": True}
-    drafted, off = (CpuWorld(policy, acceptance(0.8), 10, **options).answer(48).tpot() for policy in (default, Plain()))
-    assert off / drafted >= least_speedup - 1e-6
+    policies = Plain(), Streaming(experience=experience)
+    off, default = (CpuWorld(policy, acceptance(0.85), delay, **options).answer(48).tpot() for policy in policies)
+    return off / default
+
+
+def test_a_first_request_starts_a_small_drafter_on_shared_cores():
+    assert speedup_on_two_cores(Experience(), 10) > 1.1
+
+
+@pytest.mark.parametrize(("delay", "draft_share", "draft"), [(0.5, 0.1, 19), (10, 0.5, 48)], ids=["near", "large drafter"])
+def test_a_drafter_whose_prefill_cannot_pay_stays_idle(delay, draft_share, draft):
+    assert speedup_on_two_cores(Experience(Estimates(draft_share=draft_share)), delay, draft) == pytest.approx(1.0)
+
+
+def test_a_warm_client_tries_its_drafter_again_after_a_hard_text():
+    experience = Experience()
+    for position in range(300):
+        experience.estimates.reliability.judge(0, 0.65, right=position % 20 < 13)
+    assert speedup_on_two_cores(experience, 10) > 1.1
 
 
 @pytest.mark.parametrize(("delay", "shared"), [(0.5, True), (50, True), (10, False)])

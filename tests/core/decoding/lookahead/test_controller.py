@@ -5,6 +5,7 @@ import pytest
 from benchmarks.emulation.virtual_time import acceptance
 from dsd_core.decoding.costs import CostCurve
 from dsd_core.decoding.lookahead.estimates import Estimates
+from dsd_core.decoding.lookahead.plan import Measurements, plan
 from dsd_core.decoding.lookahead.policy import Blocking, FixedLength, Plain
 from dsd_core.decoding.lookahead.streaming import Experience, Streaming
 from tests.core.decoding.lookahead.cpu_world import COMPUTE_BOUND, MEMORY_BOUND, STAGES, CpuWorld, curve
@@ -87,3 +88,10 @@ def test_a_cost_curve_is_interpolated_and_extended():
 def test_a_malformed_cost_curve_is_refused(points):
     with pytest.raises(ValueError, match="cost curve"):
         CostCurve(points)
+
+
+def test_expensive_rows_on_shared_cores_still_travel_together():
+    """A live client's estimates at 50 ms. One row per frame is predicted best by a little, but pays a whole pass for each."""
+    passes = (0.095, 0.159, 0.209, 0.272, 0.360, 0.452, 0.539, 0.629)
+    measured = Measurements(0.764, 0.022, 0.034, 0.058, 0.059, 0.304, passes, stage_sharing=0.97, drafter_sharing=0.97)
+    assert plan(measured).hold_rows > 1

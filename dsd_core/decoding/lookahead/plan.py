@@ -20,6 +20,8 @@ DRIFT = 0.1
 TIE = 0.05
 """On shared cores: the share by which a longer run of drafts may be predicted slower and still be preferred. The prediction
 takes every draft for an average one, but a run only grows long where the drafter is confident."""
+MAX_HOLD_ROWS = 5
+"""The longest run that a frame waits for. Where rows are cheap, the plan would leave the links idle for many draft steps."""
 HOLD, HARM = 0.7, 4.0
 """On shared cores: the weights of waiting for a draft, and of the delay that a frame causes. Both optima are flat."""
 
@@ -128,7 +130,7 @@ def plan(measured: Measurements) -> Plan:
     if hold < 1:  # Beyond the longest good run, only branches that cost little may join.
         best = max(n for n in range(1, rows + 1) if seconds_per_token(n) <= (1 + TIE) * seconds)
         rows = max(n for n in measured.sizes if service(n) <= 1.25 * service(best))
-    return Plan(max(threshold, floor * row / max(service(1), row)), rows, floor, seconds, hold, best)
+    return Plan(max(threshold, floor * row / max(service(1), row)), rows, floor, seconds, hold, min(best, MAX_HOLD_ROWS))
 
 
 @dataclass(frozen=True, slots=True)

@@ -95,3 +95,11 @@ def test_expensive_rows_on_shared_cores_still_travel_together():
     passes = (0.095, 0.159, 0.209, 0.272, 0.360, 0.452, 0.539, 0.629)
     measured = Measurements(0.764, 0.022, 0.034, 0.058, 0.059, 0.304, passes, stage_sharing=0.97, drafter_sharing=0.97)
     assert plan(measured).hold_rows > 1
+
+
+def test_cheap_rows_on_shared_cores_do_not_wait_for_a_long_run():
+    """The toy model's estimates at 10 ms, where the drafter is the bottleneck."""
+    measured = Measurements(0.91, 0.003, 0.008, 0.0003, 0.0003, 0.066, stage_sharing=0.93, drafter_sharing=0.93)
+    planned = plan(measured)
+    assert planned.hold < 1
+    assert planned.hold_rows == 5 < planned.frame_nodes

@@ -54,8 +54,6 @@ class Estimates:
     """If given, stages and drafter are expected to share cores, whatever the pipeline advertises."""
     drafting: Contention | None = None
     """Tracks the draft steps of a drafter in the client's process, which competes with frames for the interpreter."""
-    draft_share: float = DRAFT_SHARE
-    """The drafter's size relative to the target's. It predicts the drafter's prefill, and its steps until one is measured."""
     reliability: Reliability = field(default_factory=Reliability)
     undrafted: int = 0
     """Tokens committed since the last draft step."""
@@ -65,6 +63,8 @@ class Estimates:
     """A frame's compute time, summed over all stages."""
     drafter: CostModel = field(default_factory=lambda: CostModel(lambda rows: 1e-3 * (1 + BRANCH_SHARE * (rows - 1))))
     """A draft step's time, by its number of branches."""
+    draft_share: float = DRAFT_SHARE
+    """The drafter's size relative to the target's. It predicts the drafter's prefill, and its steps until one is measured."""
     _costs: PipelineCosts = UNKNOWN_COSTS
     _slowest_shares: deque[float] = field(default_factory=lambda: deque([1.0], maxlen=5))
     """The slowest stage's share of the compute time of the latest frames."""

@@ -17,7 +17,7 @@ MAX_DRAFT_LENGTH = 24
 """The largest k that is considered for blocking speculation."""
 DRIFT = 0.1
 """The relative change of a measurement that calls for a new plan."""
-TIE = 0.05
+TIE_TOLERANCE = 0.05
 """On shared cores: the share by which a longer run of drafts may be predicted slower and still be preferred. The prediction
 takes every draft for an average one, but a run only grows long where the drafter is confident."""
 MAX_HOLD_ROWS = 5
@@ -128,7 +128,7 @@ def plan(measured: Measurements) -> Plan:
 
     seconds, best = min((seconds_per_token(n), n) for n in range(1, rows + 1))
     if hold < 1:  # Beyond the longest good run, only branches that cost little may join.
-        best = max(n for n in range(1, rows + 1) if seconds_per_token(n) <= (1 + TIE) * seconds)
+        best = max(n for n in range(1, rows + 1) if seconds_per_token(n) <= (1 + TIE_TOLERANCE) * seconds)
         rows = max(n for n in measured.sizes if service(n) <= 1.25 * service(best))
     return Plan(max(threshold, floor * row / max(service(1), row)), rows, floor, seconds, hold, min(best, MAX_HOLD_ROWS))
 

@@ -25,6 +25,8 @@ PROBE_SHARE = 0.015
 """The share of the time without drafts that may be spent on the drafter's prefill for a probe."""
 MAX_TTFT_SHARE = 0.15
 """The share by which speculation may raise TTFT at worst."""
+MAX_TTFT_DELAY = 0.1
+"""Seconds by which it may raise a short TTFT at worst, if they are fewer than the round trip that an early start saves."""
 MAX_CATCH_UP = 16
 """From this many unseen tokens on, a request to the drafter counts as a prefill."""
 
@@ -66,7 +68,8 @@ class OneAtATime(Lookahead):
     def _raises_ttft(self, view: View, sharing: float) -> bool:
         """Whether work that competes so strongly with the prefill would delay the first token noticeably."""
         rows, estimates = len(view.tree.tokens), self._estimates
-        return view.is_prompt and sharing * estimates.target.seconds(rows) > MAX_TTFT_SHARE * estimates.round_trip(rows)
+        allowed = max(MAX_TTFT_SHARE * estimates.round_trip(rows), min(estimates.round_trip(1), MAX_TTFT_DELAY))
+        return view.is_prompt and sharing * estimates.target.seconds(rows) > allowed
 
     def _may_draft(self, view: View) -> bool:
         """On shared cores the drafter's prefill stalls the target. It must not raise TTFT, and must be expected to pay."""

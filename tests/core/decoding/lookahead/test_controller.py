@@ -73,6 +73,15 @@ def test_a_warm_client_does_not_delay_the_first_token():
     assert warm.committed_at[0] == answered(Plain(), 50, 2, shared=True).committed_at[0]
 
 
+@pytest.mark.parametrize(("delay", "starts_early"), [(15, True), (0.5, False)])
+def test_drafts_follow_a_short_prefill_if_that_saves_more_than_it_can_cost(delay, starts_early):
+    options = {"real": curve(12, 12.5, 13, 15, 25), "draft": 1, "shared": True}
+    default, off = (answered(policy, delay, 16, **options) for policy in (Streaming(), Plain()))
+    late, round_trip = default.committed_at[0] - off.committed_at[0], off.tpot() / 1000
+    assert (0 < late < round_trip) if starts_early else late == 0
+    assert (default.committed_at[1] < off.committed_at[1]) is starts_early
+
+
 @pytest.mark.parametrize("shared", [True, False])
 def test_measurements_overrule_what_is_advertised_about_cores(shared):
     world = answered(Streaming(), 10, 96, shared=shared, stages_share_cores=not shared, drafter_shares_cores=not shared)

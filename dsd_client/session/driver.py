@@ -375,7 +375,7 @@ class Conversation:
         self._source.ended(link, tokens[:kept])
 
     def _give_up_at(self) -> float | None:
-        if self.session.lanes_serving:
+        if self.session.has_serving_lane:
             return None
         if self._no_lane_since is None:
             self._no_lane_since = time.monotonic()

@@ -90,13 +90,18 @@ class Lanes:
 
     def serving(self) -> tuple[Lane, ...]:
         """Return the serving lanes, the leading one first. If none is warm, the best cold lane serves."""
-        able = [lane for lane in self.ranked() if not lane.overdue and lane.has_capacity(self._tree)]
+        able = sorted(filter(self._can_serve, self._lanes.values()), key=lambda lane: lane.draining)
         warm = [lane for lane in able if lane.is_warm(self._tree)]
         return tuple(warm[: self._serving] or able[:1])
 
+    def any_serving(self) -> bool:
+        """Return whether `serving` would return a lane, without ranking them."""
+        return any(map(self._can_serve, self._lanes.values()))
+
     def lagging(self) -> list[Lane]:
         """Return the lanes that need a catch-up frame. The leading lane catches up with its next regular frame instead."""
-        return [lane for lane in self.ranked()[1:] if not lane.is_leaving and lane.needs_catch_up(self._tree)]
+        behind = {lane.id for lane in self._lanes.values() if not lane.is_leaving and lane.needs_catch_up(self._tree)}
+        return [lane for lane in self.ranked()[1:] if lane.id in behind] if behind else []
 
     def have_seen(self, node: TreeTokenId) -> bool:
         """Return whether a tree token has been sent to any lane."""
@@ -121,6 +126,8 @@ class Lanes:
         """
         for lane in self._lanes.values():
             lane.draining |= not lane.has_capacity(self._tree, min(MIN_FREE_KV_TOKENS, remaining))
+        if len(self._lanes) == self._wanted and not any(lane.is_leaving for lane in self._lanes.values()):
+            return []  # The usual case. This runs on every event, and ranking many lanes is slow.
         staying = [lane for lane in self.ranked() if not lane.is_leaving]
         closing = staying[self._wanted :]
         if any(lane.is_warm(self._tree) for lane in staying):
@@ -131,6 +138,9 @@ class Lanes:
         # If no lane stays, the first new one may use any stages, even those of the lanes that it replaces.
         opening = [OpenLane(replica=place < self._serving and (place > there or bool(staying))) for place in places]
         return [*self._close(closing), *opening]
+
+    def _can_serve(self, lane: Lane) -> bool:
+        return not lane.overdue and lane.has_capacity(self._tree)
 
     def _close(self, lanes: Sequence[Lane]) -> list[Action]:
         for lane in lanes:

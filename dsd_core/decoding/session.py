@@ -164,6 +164,11 @@ class Session:
         return len(self._lanes.serving())
 
     @property
+    def has_serving_lane(self) -> bool:
+        """Whether `lanes_serving` is above 0. This is cheaper to compute."""
+        return self._lanes.any_serving()
+
+    @property
     def deadline(self) -> float | None:
         if not self.answering:
             return None

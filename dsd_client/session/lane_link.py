@@ -120,6 +120,8 @@ class LaneLink:
         self._verdicts: Verdicts | None = None
         self._outbox: asyncio.Queue[Frame] = asyncio.Queue(capacity + OUTBOX_FRAMES)
         self._watchdog = WriteWatchdog(self._channels[0], self._session_id, CALL_SECONDS)
+        self._sent_to = self._previous_sent_to = self._answered_to = ROOT
+        """The last row of the latest frame, of the frame before it, and of those with a verdict. Row ids increase."""
         self._prunes = {
             index: PruneStream(self._channels[index], self._session_id)
             for index, stage in enumerate(stages)
@@ -171,11 +173,18 @@ class LaneLink:
             self._outbox.put_nowait(frame)
         except asyncio.QueueFull:
             raise self._frozen() from None
+        if frame.nodes:
+            self._previous_sent_to, self._sent_to = self._sent_to, frame.nodes[-1].id
 
     def prune(self, nodes: Sequence[TreeTokenId]) -> None:
-        """Tell each stage directly to skip these refuted drafts."""
+        """Tell each stage directly to skip these refuted drafts.
+
+        The first stage is told only if that can help. No message overtakes a frame on the way there, so the rows must be queued
+        behind an earlier frame. And if a frame is about to leave, its `keep` tells that stage as soon.
+        """
+        helps_first_stage = self._answered_to < self._previous_sent_to and self._outbox.empty()
         for index, stream in self._prunes.items():
-            if index > 0 or self._outbox.empty():  # Otherwise the `keep` of the next frame tells the first stage as soon.
+            if index > 0 or helps_first_stage:
                 stream.send(nodes)
 
     async def serve(self, deliver: Callable[[LaneEvent], None]) -> NoReturn:
@@ -233,6 +242,7 @@ class LaneLink:
                 verdicts = self._parse_verdicts(message)
                 drafts = head_drafts_from_wire(message, self._vocab_size) if self.head is not None else None
                 self.answered.set()
+                self._answered_to = max([self._answered_to, *(verdict.node for verdict in verdicts)])
                 replayed_from = message.replayed_from if message.HasField("replayed_from") else None
                 deliver(VerdictsArrived(self.lane, verdicts, time_from_wire(message), drafts, replayed_from=replayed_from))
         except grpc.aio.AioRpcError as failure:

@@ -50,6 +50,29 @@ async def test_the_news_overtakes_frames_that_wait_at_a_later_stage(four_stages,
     assert verdicts[1].choice == target.greedy([5, 7], 1).token_ids[0]
 
 
+async def test_the_first_stage_is_told_only_of_rows_that_are_queued_behind_a_frame(one_stage, target):
+    [node], events = one_stage.nodes, []
+    async with Client(one_stage.addresses, str(target), "none") as client:
+        link = await LaneLink(1, await client._swarm.pipeline(client.target.shape), GREEDY, 8).opened()
+        session = node.service._sessions[link._session_id]
+
+        async def refute():
+            async with node.engine.held_up():
+                link.send(FRAME)
+                await eventually(lambda: session.frames_here)
+                link.prune([4])
+                link.send(Frame((FrameRow(5, 3, 9), FrameRow(6, 3, 10)), keep=1))
+                await eventually(lambda: 6 in session._tree._nodes)
+                link.prune([6])
+                await eventually(lambda: session._tree._nodes[6].pruned)
+            await eventually(lambda: sum(isinstance(event, VerdictsArrived) for event in events) == 2)
+
+        await first_of(link.serve(events.append), refute())
+        await link.close()
+    answered = [verdict.node for event in events if isinstance(event, VerdictsArrived) for verdict in event.verdicts]
+    assert answered == [1, 2, 3, 4, 5]
+
+
 async def test_only_the_owner_prunes(one_stage, target):
     async with open_raw(one_stage.nodes) as session, dial(one_stage.nodes[0], Secure.from_data_dir(None)) as other:
         await stage_stub(other).StreamPrunes(iter([stage_pb2.StreamPrunesRequest(session_id=session.session_id, nodes=[1])]))

@@ -29,6 +29,9 @@ MIN_SERVICE_SECONDS = 0.001
 """The shortest interval between frames. A stage that claims to be faster would get a frame for every draft."""
 MIN_SHARING = 0.3
 """The contention exponent from which processes count as sharing cores."""
+FAST_STEP_SECONDS, FIRST_STEPS, STEP_STRIDE = 0.012, 16, 8
+"""After the first steps of a drafter, only every eighth step that is so fast updates its cost model. An update delays the next
+step by about 0.3 ms."""
 SMOOTHING = 1 / 16
 MAX_QUEUEING = 8.0
 """The longest wait, in passes of the slowest stage, that counts as queueing rather than as a pause."""
@@ -73,6 +76,7 @@ class Estimates:
     """A frame's mean wait, in passes of the slowest stage. It covers work that the stages leave out of their own times."""
     _drafts_per_frame: float = 0.0
     _new_drafts: int = 0
+    _skipped_steps: int = 0
 
     def assume(self, costs: PipelineCosts) -> None:
         """Start over from what a pipeline advertises. A stage without a curve counts as the average of the others."""
@@ -180,7 +184,10 @@ class Estimates:
         if not alone and self.drafter_sharing >= MIN_SHARING:  # It may have waited for a pass, so this is an upper bound.
             limit = 1.05 * self.drafter.seconds(branches) if self.drafting_known else self._assumed_draft_seconds
             seconds = min(seconds, limit)
-        self.drafter.add(branches, seconds)
+        is_routine = seconds < FAST_STEP_SECONDS and self.drafter.samples >= FIRST_STEPS
+        self._skipped_steps = (self._skipped_steps + 1) % STEP_STRIDE if is_routine else 0
+        if not self._skipped_steps:
+            self.drafter.add(branches, seconds)
 
     def on_answered(
         self, nodes: int, seconds: float, time: ComputeTime, *, is_usual: bool, frames: float = 0.0, drafts: float = 0.0

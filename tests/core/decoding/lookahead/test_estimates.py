@@ -117,3 +117,13 @@ def test_waiting_for_shared_cores_does_not_make_the_drafter_look_slow() -> None:
     for seconds in (0.02, 0.02, 0.001) * 20:
         estimates.on_drafted(1, seconds)
     assert estimates.draft_seconds == pytest.approx(0.001, rel=0.15)
+
+
+def test_fast_draft_steps_are_sampled_and_a_slowdown_is_noticed_at_once():
+    estimates = Estimates()
+    for _ in range(96):
+        estimates.on_drafted(1, 0.004, alone=True)
+    assert (estimates.drafter.samples, estimates.draft_seconds) == (26, pytest.approx(0.004, rel=0.01))
+    for _ in range(3):
+        estimates.on_drafted(1, 0.04, alone=True)
+    assert estimates.draft_seconds == pytest.approx(0.04, rel=0.1)

@@ -32,9 +32,9 @@ SLOW = tests/benchmarks/test_benchmarks.py tests/benchmarks/test_real_models.py 
 	tests/end_to_end/test_sync_client.py::test_a_swarm_that_is_interrupted_while_it_starts \
 	tests/node/rpc/test_ownership.py::test_a_restarted_node_never_continues_a_session
 
-# Two workers, since the tests mostly wait. Tests of one file share a swarm, so they stay on one worker.
+# Three workers on two cores, since the tests mostly wait. Tests of one file share a swarm, so they stay on one worker.
 test: $(INSTALLED) $(FETCHED) check
-	$(BIN)/python -m pytest --numprocesses 2 --dist loadfile $(addprefix --deselect ,$(SLOW))
+	$(BIN)/python -m pytest --numprocesses 3 --dist loadfile $(addprefix --deselect ,$(SLOW))
 
 check: $(INSTALLED) style types proto-check
 

@@ -10,6 +10,7 @@ from grpc_health.v1 import health_pb2_grpc
 
 from dsd_core.membership.record import Role
 from dsd_core.model.interface import Span
+from dsd_core.model.platform_info import describe_platform
 from dsd_core.network.transport import Secure, Transport
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.v1 import drafter_pb2_grpc, stage_pb2_grpc
@@ -57,7 +58,8 @@ class SpanServices:
         self._grant_kv_cache(plan, span)
         transport = self.transport.for_stage() if isinstance(self.transport, Secure) else self.transport
         given = plan.source, scheduler, transport, self.quotas, self.metrics
-        service = StageService(*given, keep_seconds=self.config.keep_seconds, activations=self.activations)
+        platform = await asyncio.to_thread(describe_platform, plan.runtime)
+        service = StageService(*given, keep_seconds=self.config.keep_seconds, activations=self.activations, platform=platform)
         cleanup.push_async_callback(service.close)
         health = HealthService(scheduler, self.is_reachable)
         cleanup.push_async_callback(health.drain)

@@ -233,6 +233,10 @@ class Runtime(Protocol):
         """The product names of the selected GPUs; empty on a CPU."""
 
     @property
+    def build(self) -> str:
+        """The backend's name and version, for display."""
+
+    @property
     def dtype(self) -> DType:
         """The dtype of the hidden states that this runtime's spans output."""
 

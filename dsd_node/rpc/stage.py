@@ -55,8 +55,7 @@ MAX_IDLE_SECONDS = 1800
 DRAIN_POLL_SECONDS = 0.05
 """The interval in seconds at which a draining node checks for active sessions."""
 QUIET_SECONDS = 10.0
-"""Seconds without a frame after which a session counts as idle between requests. A draining node does not wait for such a
-session, and a full node may preempt it."""
+"""Seconds without a frame until a session is idle. A draining node does not wait for it, and a full node may preempt it."""
 OPENING_SECONDS = 10.0
 """Seconds that a stream may wait for its session to open. The OpenSession call takes another route and may be queued."""
 KV_MEMORY_FRACTION = 0.8
@@ -79,10 +78,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         metrics: Metrics | None = None,
         keep_seconds: float = 0.0,
         activations: Callable[[], Activations | None] = lambda: None,
+        platform: stage_pb2.Platform | None = None,
     ) -> None:
         """Create the service. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
         self.links = BandwidthMeter(transport)
-        self._activations = activations
+        self._activations, self._platform = activations, platform
         self._source = source
         self._scheduler = scheduler
         self._transport = transport
@@ -102,8 +102,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         """The sessions that have been admitted, and are waiting for their KV cache."""
 
     async def Describe(self, request: stage_pb2.DescribeRequest, context: Context) -> stage_pb2.DescribeResponse:
-        theirs = versions_from_wire(request.protocol_version, request.oldest_protocol_version)
-        VERSIONS.agree(theirs, peer="the caller")
+        VERSIONS.agree(versions_from_wire(request.protocol_version, request.oldest_protocol_version), peer="the caller")
         span, shape = self._scheduler.span, self._source.shape
         pass_rows, pass_micros = costs_to_wire(self._scheduler.costs.curve())
         downstream_peers, downstream_bandwidths = bandwidths_to_wire(self.links.bandwidths)
@@ -138,6 +137,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             head=head_info_to_wire(head.info) if (head := head_of(span)) else None,
             passes_taps=passes_taps(span),
             images=image_support_to_wire(image_support_of(span)),
+            platform=self._platform,
         )
 
     async def OpenSession(self, request: stage_pb2.OpenSessionRequest, context: Context) -> stage_pb2.OpenSessionResponse:

@@ -6,6 +6,7 @@ a failed assertion aborts the process.
 """
 
 import ctypes as C
+import glob
 import importlib.util
 import os
 import re
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from dsd_core.backends.llama_cpp.backend_libraries import load_backends, loader_message
-from dsd_core.backends.llama_cpp.gpu_build import SETUP, leased_library
+from dsd_core.backends.llama_cpp.gpu_build import SETUP, leased_library, read_record
 from dsd_core.backends.llama_cpp.layouts import CONTEXT_DEFAULTS, MODEL_DEFAULTS, RELEASES, Batch, Release
 from dsd_core.errors import UsageError
 from dsd_core.install_command import install_command
@@ -91,6 +92,15 @@ class Library:
     path: Path
     release: Release
     calls: Any
+
+    @property
+    def build(self) -> str:
+        """The release, and the GPU build or wheel that it came in. The library does not know its own build number."""
+        record, package = read_record(), self.path.parent
+        if self.path == record.library:
+            return f"llama.cpp {self.release.llama} ({record.tag}, {record.backend})"
+        wheel = next(package.parent.glob(f"{glob.escape(package.name)}-*.dist-info"), None)
+        return f"llama.cpp {self.release.llama}" + (f" ({wheel.stem})" if wheel else "")
 
     def release_threads(self) -> None:
         """End OpenMP's idle threads, which spin after a pass. The next pass starts new ones. Other builds keep none."""

@@ -57,6 +57,8 @@ class WorkerProcess:
         """Spawn the worker without waiting for it to be ready. Callers should use `start`."""
         self.cuts_windows = True
         """Whether the loaded llama.cpp release can split sliding-window models into spans."""
+        self.build = ""
+        """The name of the loaded llama.cpp build, for display."""
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "dsd_core.backends.llama_cpp.worker", str(path)],
             stdin=subprocess.PIPE,
@@ -83,7 +85,8 @@ class WorkerProcess:
         """Start a worker and wait until it is ready. Raises UsageError if llama.cpp is missing or unsupported."""
         process = cls(path or preferred_library(library.candidates()))
         try:
-            process.cuts_windows = process._exchange(None, WORKER_TIMEOUT_SECONDS).fields["cuts_windows"]
+            ready = process._exchange(None, WORKER_TIMEOUT_SECONDS).fields
+            process.cuts_windows, process.build = ready["cuts_windows"], ready["build"]
         except BaseException:
             process.close()
             raise

@@ -54,6 +54,7 @@ class GgufRuntime:
     further_gpus: Sequence[Device] = ()
     """The GPUs that share a span's layers with `chosen`."""
     options: MemoryOptions = DEFAULT_MEMORY_OPTIONS
+    build: str = "llama.cpp"
 
     @classmethod
     def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
@@ -66,7 +67,7 @@ class GgufRuntime:
             raise UsageError("this llama.cpp cannot serve hybrids on a GPU; install a newer one, or use --device cpu")
         others = [device.name for device in devices if device not in chosen]
         cutter = cutter if worker.cuts_windows else cutter.without_cut_windows()
-        return cls(chosen[0], shape, weights, cutter, others, further_gpus=chosen[1:])
+        return cls(chosen[0], shape, weights, cutter, others, further_gpus=chosen[1:], build=worker.build)
 
     @property
     def device(self) -> str:

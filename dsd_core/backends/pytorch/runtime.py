@@ -46,6 +46,10 @@ class TorchRuntime:
         return {"cpu": [], "mps": ["Apple GPU"]}.get(self.torch_device.type, [self.device])
 
     @property
+    def build(self) -> str:
+        return f"PyTorch {torch.__version__}"
+
+    @property
     def dtype(self) -> DType:
         return tensors.wire_dtype(self.torch_dtype)
 

@@ -129,6 +129,7 @@ class DescribeResponse(google.protobuf.message.Message):
     HEAD_FIELD_NUMBER: builtins.int
     PASSES_TAPS_FIELD_NUMBER: builtins.int
     IMAGES_FIELD_NUMBER: builtins.int
+    PLATFORM_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The stage's newest protocol version."""
     model: builtins.str
@@ -199,6 +200,10 @@ class DescribeResponse(google.protobuf.message.Message):
     def images(self) -> global___ImageSupport:
         """If absent, the stage takes no images."""
 
+    @property
+    def platform(self) -> global___Platform:
+        """For display only."""
+
     def __init__(
         self,
         *,
@@ -232,11 +237,49 @@ class DescribeResponse(google.protobuf.message.Message):
         head: global___DraftHead | None = ...,
         passes_taps: builtins.bool = ...,
         images: global___ImageSupport | None = ...,
+        platform: global___Platform | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["head", b"head", "images", b"images"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["head", b"head", "images", b"images", "platform", b"platform"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
+
+@typing.final
+class Platform(google.protobuf.message.Message):
+    """A stage's hardware and builds, for benchmark reports. An absent field is unknown."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DSD_VERSION_FIELD_NUMBER: builtins.int
+    SYSTEM_FIELD_NUMBER: builtins.int
+    CPU_FIELD_NUMBER: builtins.int
+    THREADS_FIELD_NUMBER: builtins.int
+    BACKEND_FIELD_NUMBER: builtins.int
+    DEVICE_FIELD_NUMBER: builtins.int
+    dsd_version: builtins.str
+    system: builtins.str
+    """The operating system and the architecture, such as "Windows AMD64"."""
+    cpu: builtins.str
+    """The processor's product name."""
+    threads: builtins.int
+    """The most threads of a forward pass."""
+    backend: builtins.str
+    """The backend and its build, such as "PyTorch 2.6.0+cu124"."""
+    device: builtins.str
+    """As in `--device`, such as "cuda"."""
+    def __init__(
+        self,
+        *,
+        dsd_version: builtins.str = ...,
+        system: builtins.str = ...,
+        cpu: builtins.str = ...,
+        threads: builtins.int = ...,
+        backend: builtins.str = ...,
+        device: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["backend", b"backend", "cpu", b"cpu", "device", b"device", "dsd_version", b"dsd_version", "system", b"system", "threads", b"threads"]) -> None: ...
+
+global___Platform = Platform
 
 @typing.final
 class ImageSupport(google.protobuf.message.Message):

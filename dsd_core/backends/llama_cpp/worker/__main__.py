@@ -48,7 +48,7 @@ def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
     answers = {kind: answer for offer in HANDLER_FACTORIES for kind, answer in offer(library).items()}
     sampler = WorkerSampler(answers["compute"])
     answers["sample"] = sampler.sample
-    write(replies, Message("ready", {"cuts_windows": library.release.cuts_windows}))
+    write(replies, Message("ready", {"cuts_windows": library.release.cuts_windows, "build": library.build}))
     for request in requests:
         try:
             reply = answers[request.kind](request)

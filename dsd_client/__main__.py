@@ -1,5 +1,6 @@
 """The `dsd-client` command line. Heavy modules are imported only when a command runs."""
 
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -20,8 +21,14 @@ from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import UnsplitString, UserPath
 from dsd_core.cli.settings import Program, config
+from dsd_core.errors import UsageError
 
 PROGRAM = "dsd-client"
+NOT_IN_REPORT = (
+    *("prompts", "repeats", "tolerances", "latency_factor", "as_json"),
+    *("lookahead", "lanes", "standby", "drift_budget", "stop", "logit_bias"),
+)
+"""The parameters of `bench` that `--report` does not take, so that reports can be compared. As settings they are ignored."""
 
 
 @click.group(cls=Program, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
@@ -97,6 +104,12 @@ def chat(system: str | None, resume: bool, no_history: bool, **given: Any) -> No
 @cli.command()
 @with_bench_options
 @click.option(
+    "--report",
+    is_flag=True,
+    help="Time built-in chat prompts for under five minutes, and write dsd-report.md to --out or the current directory. "
+    "It describes the hardware, holds no address, key or machine name, and is not sent anywhere.",
+)
+@click.option(
     "--prompts",
     type=UserPath(),
     metavar="FILE",
@@ -132,6 +145,7 @@ def chat(system: str | None, resume: bool, no_history: bool, **given: Any) -> No
 @click.argument("what", type=click.Choice(["modes", "adaptive"]), default="modes", metavar="[modes|adaptive]")
 def bench(
     what: str,
+    report: bool,
     prompts: Path | None,
     limit: int,
     repeats: int,
@@ -149,12 +163,33 @@ def bench(
     adaptive   Compare exact, adaptive, late and fixed acceptance at each tolerance. Reports speed, drift in
                nats, and accuracy on GSM8K or on synthetic problems (the default with the embedded target).
     """
+    started = time.monotonic()  # On a busy machine, the imports take a good part of a report's time limit.
+    from dsd_core.cli import command
+
+    if report:
+        _refuse_report_conflicts(what, given["max_new_tokens"])
+        from dsd_client.commands.bench_report import bench_report, latest_data_dir
+
+        if not given["join"] and not given["data_dir"]:
+            given["data_dir"] = latest_data_dir()
+        command.run(bench_report(GenerationOptions.parse(given), out or Path(), limit, started))
+        return
     options = GenerationOptions.parse(given)
     from dsd_client.commands.bench import Bench, bench, bench_adaptive
-    from dsd_core.cli import command
 
     setup = Bench(prompts, limit, repeats, out, as_json)
     command.run(bench(options, setup) if what == "modes" else bench_adaptive(options, setup, tolerances, latency_factor))
+
+
+def _refuse_report_conflicts(what: str, max_new_tokens: int | None) -> None:
+    context = click.get_current_context()
+    if what != "modes":
+        raise UsageError(f"--report cannot be combined with `bench {what}`; leave one of them out")
+    for option in context.command.params:
+        if option.name in NOT_IN_REPORT and context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE:
+            raise UsageError(f"--report cannot be combined with {option.opts[0]}; leave one of them out")
+    if max_new_tokens is not None and max_new_tokens < 2:
+        raise UsageError(f"--max-new-tokens is {max_new_tokens}; --report needs at least 2 to measure TPOT")
 
 
 @cli.command()

@@ -144,6 +144,14 @@ class Comparison:
     texts: dict[str, list[str]] = field(default_factory=dict)
     """Each mode's completions of `prompts` in the first repeat."""
 
+    def fill(self, modes: Sequence[Mode], prompts: Sequence[str | Sequence[int]], answers: Answers) -> None:
+        """Compute the figures from completions that all `modes` have finished."""
+        texts = [answer.token_ids for answer in answers[modes[0].name][0]]
+        self.prompts = prompts[: len(texts)]
+        for mode in modes:
+            self.figures[mode.name] = _figure(mode, answers[mode.name], texts)
+            self.texts[mode.name] = [answer.text for answer in answers[mode.name][0]]
+
     def speedup(self, mode: str, than: str) -> float | None:
         """Return the speedup of `mode` over `than`.
 
@@ -178,16 +186,8 @@ async def compare(
         await _run_interleaved(client, modes, replace(plan, prompts=prompts), say, answers)
     finally:
         if _keep_complete(answers):
-            _fill(comparison, modes, prompts, answers)
+            comparison.fill(modes, prompts, answers)
     return comparison
-
-
-def _fill(comparison: Comparison, modes: Sequence[Mode], prompts: Sequence[str | Sequence[int]], answers: Answers) -> None:
-    texts = [answer.token_ids for answer in answers[modes[0].name][0]]
-    comparison.prompts = prompts[: len(texts)]
-    for mode in modes:
-        comparison.figures[mode.name] = _figure(mode, answers[mode.name], texts)
-        comparison.texts[mode.name] = [answer.text for answer in answers[mode.name][0]]
 
 
 def fitting(target: TargetModel, prompts: Sequence[str], max_new_tokens: int, context_length: int | None = None) -> list[str]:

@@ -52,7 +52,7 @@ class ComparisonReport:
             (directory / f"{self.name}.json").write_text(json.dumps(self.as_json(), indent=2) + "\n")
             self._plot(directory / f"{self.name}.png")
         except OSError as error:
-            raise _unwritable(directory, error) from None
+            raise unwritable(directory, error) from None
 
     def _plot(self, path: Path) -> None:
         from matplotlib.backends.backend_agg import FigureCanvasAgg
@@ -78,14 +78,19 @@ class ComparisonReport:
 def require_report_directory(directory: Path) -> None:
     """Create a report's directory if needed. Raises UsageError if it is not writable or matplotlib is missing."""
     require_plots()
+    require_writable_directory(directory)
+
+
+def require_writable_directory(directory: Path) -> None:
+    """Create `directory` if needed. Raises UsageError if it is not writable."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
         TemporaryFile(dir=directory).close()
     except OSError as error:
-        raise _unwritable(directory, error) from None
+        raise unwritable(directory, error) from None
 
 
-def _unwritable(directory: Path, error: OSError) -> UsageError:
+def unwritable(directory: Path, error: OSError) -> UsageError:
     return UsageError(f"{directory} cannot be written to ({error.strerror}); name another directory")
 
 

@@ -14,7 +14,7 @@ from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.shape import ModelShape
 
 if TYPE_CHECKING:
-    from dsd_core.model.interface import Model, Span
+    from dsd_core.model.interface import Model, Runtime, Span
 
 log = logging.getLogger(__name__)
 
@@ -115,8 +115,16 @@ class DraftModelSource:
     """A source of drafters that combine one shared draft model with n-gram lookup."""
 
     def __init__(
-        self, source: "Model", span: "Span", thread: ComputeThread, target_vocab_size: int | None = None, auto_name: str = ""
+        self,
+        source: "Model",
+        span: "Span",
+        thread: ComputeThread,
+        target_vocab_size: int | None = None,
+        auto_name: str = "",
+        runtime: "Runtime | None" = None,
     ) -> None:
+        self.runtime = runtime
+        """The runtime that loaded `span`, for display."""
         self._auto_name = auto_name
         self._target_vocab_size = target_vocab_size
         self._source = source
@@ -173,5 +181,6 @@ def load_drafter(
             f"the drafter {auto_name or name} uses different token ids than the target; "
             "choose a drafter of the same family, or --drafter ngram"
         )
-    span = load_with_bar(source.runtime(), range(source.shape.num_layers), "the drafter")
-    return DraftModelSource(source, span, thread, target_vocab_size, auto_name)
+    runtime = source.runtime()
+    span = load_with_bar(runtime, range(source.shape.num_layers), "the drafter")
+    return DraftModelSource(source, span, thread, target_vocab_size, auto_name, runtime)

@@ -1,0 +1,94 @@
+"""`dsd-client bench --report`: measure the user's swarm within a time limit, and write a report that is safe to share."""
+
+import asyncio
+import sys
+import time
+from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+from rich.console import Console
+
+from dsd_client.bench.comparison import HEAD_MODES, MODES
+from dsd_client.bench.markdown_report import render
+from dsd_client.bench.report import require_writable_directory, unwritable
+from dsd_client.bench.swarm_facts import gather_facts
+from dsd_client.bench.timed_run import PROMPTS, TimedRun
+from dsd_client.client import Client
+from dsd_client.commands.options import GenerationOptions
+from dsd_core import data_dirs
+from dsd_core.errors import TimedOut
+from dsd_core.network import last_swarm
+
+BUDGET_SECONDS = 240.0
+"""The time for loading, connecting and measuring. The rest of five minutes is left for closing stalled sessions."""
+NEW_TOKENS = 128
+"""The default length of a completion: enough for speculation to settle, and short enough for all prompts at 10 tokens/s."""
+SEED = 1
+"""The default seed, so that reports on one model time the same texts."""
+FILE_STEM = "dsd-report"
+
+
+async def bench_report(options: GenerationOptions, directory: Path, max_prompts: int, started: float) -> None:
+    """Write the report to a new file in `directory`, and print it. The budget counts from the monotonic time `started`.
+
+    Once the swarm has been described, that happens however the run ends. The first failure of a mode is raised afterwards.
+    """
+    require_writable_directory(directory)
+    deadline = asyncio.get_running_loop().time() + BUDGET_SECONDS - (time.monotonic() - started)
+    async with AsyncExitStack() as stack:
+        try:
+            async with asyncio.timeout_at(deadline):
+                client = await stack.enter_async_context(Client(**{**options.client, "keep": False}))
+                status = stack.enter_context(Console(stderr=True).status("warming up"))
+                sampling = replace(client.target.sampling, **{"seed": SEED, **options.sampling, "logit_bias": ()})
+                run = TimedRun(list(PROMPTS)[:max_prompts], MODES, options.limit or NEW_TOKENS, sampling)
+                await run.warm_up(client)
+                facts, run.route = await gather_facts(client)
+        except TimeoutError:
+            raise TimedOut(f"the swarm and the drafter were not ready in {BUDGET_SECONDS:.0f} s; try again later") from None
+        if facts.model.draft_head:
+            run.modes = (*MODES, *HEAD_MODES)
+        try:
+            await run.measure(client, deadline, status.update)
+        finally:
+            status.stop()
+            _publish(render(facts, run), directory)
+    if run.failures:
+        raise next(iter(run.failures.values()))
+
+
+def _publish(report: str, directory: Path) -> None:
+    try:
+        path = write_new_file(report, directory)
+    finally:
+        print(report, flush=True)  # Even on a full disk, the measurements are not lost.
+    print(f"wrote {path}; nothing was sent. To share it, paste it into a 'Benchmark report' issue", file=sys.stderr)
+
+
+def write_new_file(report: str, directory: Path) -> Path:
+    """Write dsd-report.md, or dsd-report-2.md and so on if that exists. Raises UsageError if the write fails."""
+    for number in count(1):
+        path = directory / (f"{FILE_STEM}.md" if number == 1 else f"{FILE_STEM}-{number}.md")
+        if path.is_dir():  # Windows reports a directory of that name as a permission error.
+            continue
+        try:
+            with path.open("x", encoding="utf-8") as file:
+                file.write(report)
+            break
+        except FileExistsError:
+            continue
+        except OSError as error:
+            raise unwritable(directory, error) from None
+    return path
+
+
+def latest_data_dir() -> Path:
+    """Return the default data directory, or that of `dsd up` if its client was the last to reach a swarm."""
+    own, home = data_dirs.default("client"), data_dirs.default("home") / "client"
+    saved_at = {own: 0.0}
+    for directory in (own, home):
+        with suppress(OSError):
+            saved_at[directory] = (directory / last_swarm.FILE).stat().st_mtime
+    return max(saved_at, key=saved_at.__getitem__)

@@ -1,0 +1,255 @@
+"""`bench --report` on a scripted client in virtual time: the time limit, the pairing, and what the Markdown may hold."""
+
+import asyncio
+import os
+import selectors
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from markdown_it import MarkdownIt
+
+from dsd_client.__main__ import cli
+from dsd_client.bench import timed_run
+from dsd_client.bench.comparison import MODES
+from dsd_client.bench.markdown_report import render
+from dsd_client.bench.swarm_facts import CLIENT, MachineFacts, facts_of, public_drafter_name, public_model_name
+from dsd_client.bench.timed_run import PROMPTS, Ending, TimedRun
+from dsd_client.commands.bench_report import BUDGET_SECONDS, latest_data_dir, write_new_file
+from dsd_client.peers.stage import Stage
+from dsd_client.results import Stats
+from dsd_core import data_dirs
+from dsd_core.address import Address
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.errors import PeerLost, UsageError
+from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, Role, State
+from dsd_core.model.shape import ModelShape
+from dsd_core.network.identity import Identity
+from dsd_core.wire.v1 import stage_pb2
+
+ROUTE = ("192.0.2.7:4100",)
+ALL_MODES = [mode.name for mode in MODES]
+STATS = Stats(**dict.fromkeys(Stats.__slots__, 0) | {"drafts": {}, "drafter": "recall"})
+
+
+class JumpingSelector(selectors.DefaultSelector):
+    """Advances a clock instead of waiting."""
+
+    now = 0.0
+
+    def select(self, timeout=None):
+        self.now += timeout
+        return []
+
+
+class ScriptedClient:
+    """Commits `burst` tokens at a time. `script(mode, number of its request)` gives the TTFT and TPOT in seconds, or raises."""
+
+    def __init__(self, script, burst=4, route=ROUTE):
+        self._script, self._burst, self._route, self._callers = script, burst, route, []
+
+    async def context_length(self):
+        return 4096
+
+    @asynccontextmanager
+    async def question(self, prompt, *, max_new_tokens, caller, **_):
+        self._callers.append(caller)
+        ttft, tpot = self._script(caller, self._callers.count(caller))
+        stats = replace(STATS, new_tokens=max_new_tokens, seconds_to_first_token=ttft)
+
+        async def chunks():
+            await asyncio.sleep(ttft)
+            yield SimpleNamespace(tokens=[0], route=self._route)
+            for done in range(1, max_new_tokens, self._burst):
+                count = min(self._burst, max_new_tokens - done)
+                await asyncio.sleep(count * tpot)
+                yield SimpleNamespace(tokens=[0] * count, route=self._route)
+
+        yield chunks(), SimpleNamespace(result=SimpleNamespace(token_ids=[0] * max_new_tokens, stats=stats))
+
+
+@pytest.fixture
+def measure(monkeypatch):
+    """Run all prompts and modes on a script, and return the run and its duration."""
+
+    async def prompt(client, text):
+        return [1, 2, 3]
+
+    def measure(script, tokens=33, **options):
+        selector, run = JumpingSelector(), TimedRun(list(PROMPTS), MODES, tokens, SamplingParams(), route=ROUTE)
+        loop = asyncio.SelectorEventLoop(selector)
+        loop.time = lambda: selector.now
+        with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=lambda: loop) as runner:
+            runner.run(run.measure(ScriptedClient(script, **options), BUDGET_SECONDS, lambda _: None))
+        return run, selector.now
+
+    monkeypatch.setattr(timed_run, "_chat_prompt", prompt)
+    return measure
+
+
+def facts(machine=None, **described):
+    """The facts of a one-stage swarm. Without arguments, the stage is of the first release and has no record."""
+    peer, address = Identity.ephemeral().peer_id, Address.parse(ROUTE[0])
+    holding = Holding("m", "00", "float32", range(4), 4, 32, 320, 512)
+    record = machine and PeerRecord(
+        peer, b"", 1, 60, (1,), (address,), Role.TARGET, State.SERVING, holding, Capacity(1, 1), machine=machine
+    )
+    said = stage_pb2.DescribeResponse(end_layer=4, num_layers=4, dtype=stage_pb2.DATA_TYPE_FLOAT32, **described)
+    target = SimpleNamespace(name="qwen3-8b", shape=ModelShape("00", 4, 32, 320, 512))
+    return facts_of(target, MachineFacts(CLIENT, stage_pb2.Platform()), [Stage(address, peer, None, said, 0.02, record)])
+
+
+def test_a_complete_run_reports_and_plots_the_ttft_and_tpot_of_each_mode(measure):
+    run, _ = measure(lambda mode, _: (0.5, 0.1 if mode == "off" else 0.025))
+    report = render(facts(), run)
+    assert run.ending is Ending.COMPLETE
+    assert "incomplete" not in report
+    assert "| off (no speculation) | 500 | 100.0 | 10.0 | 1.00 | - | yes |" in report
+    assert "| streaming (the default) | 500 | 25.0 | 40.0 | 4.00 | - | yes |" in report
+    assert "bar [100.0, 25.0, 25.0, 25.0]" in report
+
+
+@pytest.mark.parametrize(("ttft", "tpot"), [(1, 0.5), (10, 2), (50, 1)])
+def test_a_slow_swarm_gets_every_mode_measured_within_the_budget(measure, ttft, tpot):
+    run, seconds = measure(lambda *_: (ttft, tpot), tokens=128)
+    figures = run.compare(list(run.paired)).figures
+    assert seconds <= BUDGET_SECONDS
+    assert [figures[name].ms_per_token for name in ALL_MODES] == pytest.approx([1e3 * tpot] * len(MODES))
+    report = render(facts(), run)
+    assert "The time limit ended the run. Prompts left out: " in report
+    assert "Completions shortened for all modes to save time: explain" in report
+
+
+def test_a_swarm_that_never_answers_ends_at_the_budget_with_a_report(measure):
+    run, seconds = measure(lambda *_: (3600, 1))
+    assert seconds == BUDGET_SECONDS
+    assert "No completion was measured." in render(facts(), run)
+
+
+def test_all_modes_count_the_same_tokens_when_a_later_one_is_cut(measure):
+    run, _ = measure(lambda mode, _: (0.1, 3 if mode == "streaming" else 0.1), burst=1)
+    turn = run.paired["explain"]
+    assert (turn["off"].tokens, turn["streaming"].tokens) == (33, 7)
+    turn["off"].commits[7:] = [(1e6, count) for _, count in turn["off"].commits[7:]]
+    assert run.compare(["explain"]).figures["off"].ms_per_token == pytest.approx(100)
+
+
+def failing(error, when):
+    def script(mode, number):
+        if when(mode, number):
+            raise error
+        return 0.1, 0.01
+
+    return script
+
+
+def test_a_mode_that_fails_at_once_is_left_out_and_its_message_withheld(measure):
+    run, _ = measure(failing(PeerLost(f"the stage at {ROUTE[0]} left"), lambda mode, _: mode == "blocking"))
+    report = render(facts(), run)
+    assert [list(turn) for turn in run.paired.values()] == [["off", "linear", "streaming"]] * len(PROMPTS)
+    assert "Mode blocking failed with PeerLost." in report
+    assert "192.0.2.7" not in report
+
+
+@pytest.mark.parametrize(
+    ("error", "note"), [(PeerLost("gone"), "A failure ended the run"), (asyncio.CancelledError(), "The run was interrupted")]
+)
+def test_a_run_that_ends_early_keeps_its_complete_turns(measure, error, note):
+    run, _ = measure(failing(error, lambda mode, number: (mode, number) == ("linear", 3)))
+    assert {topic: list(turn) for topic, turn in run.paired.items()} == {"explain": ALL_MODES, "code": ALL_MODES}
+    assert f"{note}. Prompts left out: arithmetic, edit, story, JSON." in render(facts(), run)
+
+
+def test_a_change_of_pipeline_is_reported(measure):
+    run, _ = measure(lambda *_: (0.1, 0.01), tokens=2, route=("192.0.2.8:4100",))
+    assert "another pipeline" in render(facts(), run)
+
+
+def test_what_an_older_stage_does_not_tell_is_unknown():
+    report = render(facts(), TimedRun([], MODES, 8, SamplingParams()))
+    assert "| stage 1 |" + " unknown |" * 6 + "\n" in report
+    assert "| stage 1 | unknown | unknown |\n" in report
+    assert "| stage 1 | 0:4 |" + " unknown |" * 5 + "\n" in report
+
+
+def test_a_gpu_stage_is_described_without_its_name():
+    platform = stage_pb2.Platform(dsd_version="0.3.0", system="Windows AMD64", cpu="Zen", threads=8, backend="b", device="cuda")
+    machine = MachineInfo("attic-pc", "RTX 3090", 20 << 30)
+    described = facts(machine, platform=platform, pass_rows=[1, 4], pass_micros=[900, 1200])
+    report = render(described, TimedRun([], MODES, 8, SamplingParams()))
+    assert "| stage 1 | `Windows AMD64` | `Zen` | 8 | `cuda` | `RTX 3090` | 20.0 GiB |" in report
+    assert "| stage 1 | 0:4 | 0.9 | 1.2 | skipped |" in report
+    assert "| client to stage 1 | 20.0 |" in report
+    assert "attic" not in report
+
+
+@pytest.mark.parametrize("text", ["a`<img src=x>`", "a | b \\", "\n# a\n```", "[a](b) **c** @d", "\x1b[2Ja\u202e", "a" * 9999])
+def test_text_from_a_peer_adds_no_markup(text):
+    def structure(text):
+        platform = stage_pb2.Platform(dsd_version=text, system=text, cpu=text, backend=text, device=text)
+        report = render(facts(MachineInfo(gpu=text), platform=platform), TimedRun([], MODES, 8, SamplingParams()))
+        assert len(report) < 3000
+        assert report.replace("\n", "").isprintable()
+        tokens = MarkdownIt("js-default").parse(report)
+        return [(token.type, [child.type for child in token.children or ()]) for token in tokens]
+
+    assert structure(text) == structure("plain")
+
+
+@pytest.mark.parametrize(
+    ("name", "is_on_hub", "shown"),
+    [
+        ("qwen3-8b", False, "Qwen/Qwen3-8B-GGUF:Q4_K_M"),
+        ("someone/tuned-GGUF:Q8_0@branch", True, "tuned-GGUF:Q8_0"),
+        ("someone/model.gguf", False, "a local model"),
+        ("existing/folder:Q8_0", True, "a local model"),
+        ("model.gguf", True, "a local model"),
+        ("/home/someone/model.gguf", True, "a local model"),
+        ("C:\\Users\\someone\\model.gguf", True, "a local model"),
+        ("C:/Users/someone/model.gguf", True, "a local model"),
+        ("dsd-embedded:F16", False, "dsd-embedded (a toy model)"),
+    ],
+)
+def test_a_model_is_named_without_a_path_or_a_personal_account(name, is_on_hub, shown, tmp_path, monkeypatch):
+    (tmp_path / "existing" / "folder").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path)
+    assert public_model_name(name, is_on_hub=is_on_hub) == shown
+
+
+@pytest.mark.parametrize(
+    ("name", "shown"),
+    [
+        ("Qwen/Qwen3-0.6B-GGUF:Q8_0 and ngram", "Qwen/Qwen3-0.6B-GGUF:Q8_0"),
+        ("/home/someone/small.gguf and ngram", "a local model"),
+        ("ngram: the peer at 192.0.2.7:4100 left", "n-gram lookup, as a fallback"),
+        ("small at 192.0.2.7:4100", "a drafter node"),
+        ("", "none"),
+    ],
+)
+def test_a_drafter_is_named_without_a_path_or_an_address(name, shown):
+    assert public_drafter_name(name) == shown
+
+
+def test_an_earlier_report_is_kept_and_the_new_one_is_utf_8(tmp_path):
+    paths = [write_new_file(text, tmp_path) for text in ("first", "Radeon™ 显卡")]
+    assert [path.name for path in paths] == ["dsd-report.md", "dsd-report-2.md"]
+    assert [path.read_bytes().decode() for path in paths] == ["first", "Radeon™ 显卡"]
+
+
+@pytest.mark.parametrize(
+    ("saved", "chosen"), [([], "client"), (["client", "home/client"], "home/client"), (["home/client", "client"], "client")]
+)
+def test_the_swarm_that_was_reached_last_is_the_default(saved, chosen, tmp_path, monkeypatch):
+    monkeypatch.setattr(data_dirs, "default", lambda name: tmp_path / name)
+    for seconds, name in enumerate(saved, 1_000_000_000):
+        (tmp_path / name).mkdir(parents=True)
+        (tmp_path / name / "swarm.token").touch()
+        os.utime(tmp_path / name / "swarm.token", (seconds, seconds))
+    assert latest_data_dir() == tmp_path / chosen
+
+
+@pytest.mark.parametrize("words", ["adaptive", "--json", "--prompts x", "--repeats 3", "--lookahead 2", "--max-new-tokens 1"])
+def test_an_option_that_conflicts_with_the_report_is_named_in_the_error(words):
+    with pytest.raises(UsageError, match=words.split()[0]):
+        cli.main(["bench", "--report", *words.split()], standalone_mode=False)

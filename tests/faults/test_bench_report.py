@@ -1,4 +1,4 @@
-"""`dsd-client bench --report` on a private swarm of two node processes, whose names and paths must not reach the report."""
+"""`dsd-client bench --report` on real node processes, whose names and paths must not reach the report."""
 
 import asyncio
 import getpass
@@ -6,11 +6,16 @@ import os
 import re
 import socket
 import sys
+import time
 from importlib.metadata import version
+from itertools import count
 
 import pytest
 
 from dsd_client import Client
+from dsd_client.bench import timed_run
+from dsd_client.commands.bench_report import bench_report
+from dsd_client.commands.options import GenerationOptions
 from dsd_client.emulation.local_swarm import LocalSwarm
 from tests.core.gguf import tiny_models
 
@@ -67,6 +72,28 @@ async def test_the_report_describes_the_home_swarm_and_names_nothing_private(tmp
         assert re.search(rf"^\| {stage} \| .* \| 1 \| `cpu` \| - \| [\d.]+ .iB \|$", report, re.MULTILINE)
         assert re.search(rf"^\| {stage} \| {layers} \| [\d.]+ \| ", report, re.MULTILINE)
         assert re.search(rf"^\| client to {stage} \| [\d.]+ \| ", report, re.MULTILINE)
+
+
+async def test_a_run_that_is_short_of_time_and_then_cancelled_writes_its_first_turn(tmp_path, monkeypatch):
+    model = str(tiny_models.write("qwen3", tmp_path / "model.gguf", chat=True))
+    completions = count(1)
+
+    def no_time(*_):
+        if next(completions) == 6:  # After the warm-up and a turn of four modes, cancel as Ctrl-C does.
+            run.cancel()
+        return 0.0
+
+    monkeypatch.setattr(timed_run, "decode_seconds", no_time)
+    async with LocalSwarm(model, ["0:5"], threads=1, options=[["--no-lan"]]) as swarm:
+        options = GenerationOptions({"join": swarm.joins, "model": model, "drafter": "none"}, {}, {}, None, ())
+        run = asyncio.create_task(bench_report(options, tmp_path, 6, time.monotonic()))
+        with pytest.raises(asyncio.CancelledError):
+            await run
+    report = (tmp_path / "dsd-report.md").read_text("utf-8")
+    assert "The run was interrupted. Prompts left out: code, " in report
+    assert "shortened for all modes to save time: explain." in report
+    assert "| streaming (the default) |" in report
+    assert "- Drafter: `none`" in report
 
 
 async def test_an_unwritable_directory_is_refused_before_connecting(tmp_path):

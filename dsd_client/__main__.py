@@ -168,10 +168,11 @@ def bench(
 
     if report:
         _refuse_report_conflicts(what, given["max_new_tokens"])
-        from dsd_client.commands.bench_report import bench_report, latest_data_dir
+        from dsd_client.commands.bench_report import bench_report
+        from dsd_client.commands.home_swarm import home_swarm_options
 
         if not given["join"] and not given["data_dir"]:
-            given["data_dir"] = latest_data_dir()
+            given |= {name: given[name] or value for name, value in home_swarm_options().items()}
         command.run(bench_report(GenerationOptions.parse(given), out or Path(), limit, started))
         return
     options = GenerationOptions.parse(given)

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 import time
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -17,9 +17,7 @@ from dsd_client.bench.swarm_facts import gather_facts
 from dsd_client.bench.timed_run import PROMPTS, TimedRun
 from dsd_client.client import Client
 from dsd_client.commands.options import GenerationOptions
-from dsd_core import data_dirs
 from dsd_core.errors import TimedOut
-from dsd_core.network import last_swarm
 
 BUDGET_SECONDS = 240.0
 """The time for loading, connecting and measuring. The rest of five minutes is left for closing stalled sessions."""
@@ -82,13 +80,3 @@ def write_new_file(report: str, directory: Path) -> Path:
         except OSError as error:
             raise unwritable(directory, error) from None
     return path
-
-
-def latest_data_dir() -> Path:
-    """Return the default data directory, or that of `dsd up` if its client was the last to reach a swarm."""
-    own, home = data_dirs.default("client"), data_dirs.default("home") / "client"
-    saved_at = {own: 0.0}
-    for directory in (own, home):
-        with suppress(OSError):
-            saved_at[directory] = (directory / last_swarm.FILE).stat().st_mtime
-    return max(saved_at, key=saved_at.__getitem__)

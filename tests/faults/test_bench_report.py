@@ -40,17 +40,17 @@ async def bench(directory, *arguments):
     return process.returncode, out.decode(), err.decode()
 
 
-async def test_the_report_describes_the_home_swarm_and_names_nothing_private(tmp_path):
+async def test_the_report_describes_a_private_swarm_and_names_nothing_private(tmp_path):
     model = str(tiny_models.write("qwen3", tmp_path / "zebra-model.gguf", chat=True))
     named = ["--no-lan", "--name"]
     async with (
         LocalSwarm(model, ["0:2"], threads=1, options=[[*named, "zebra-attic", "--private"]]) as first,
         LocalSwarm(model, ["2:5"], threads=1, options=[[*named, "zebra-cellar", "--join", *first.joins]]) as second,
     ):
-        # The gateway of `dsd up` is such a client.
-        async with Client(second.joins, model, "none", data_dir=tmp_path / "dsd" / "home" / "client") as client:
+        async with Client(second.joins, model, "none") as client:
             peers = await client.peers()
-        code, out, err = await bench(tmp_path, "--drafter", model, "--limit", "2", "--max-new-tokens", "8")
+        short = ["--limit", "2", "--max-new-tokens", "8"]
+        code, out, err = await bench(tmp_path, "--join", *second.joins, "--drafter", model, *short)
     assert code == 0, err
     report = (tmp_path / "dsd-report.md").read_text("utf-8")
     assert out.strip() == report.strip()

@@ -16,7 +16,8 @@ from dsd_client.bench.comparison import MODES
 from dsd_client.bench.markdown_report import render
 from dsd_client.bench.swarm_facts import CLIENT, MachineFacts, facts_of, public_drafter_name, public_model_name
 from dsd_client.bench.timed_run import PROMPTS, Ending, TimedRun
-from dsd_client.commands.bench_report import BUDGET_SECONDS, latest_data_dir, write_new_file
+from dsd_client.commands.bench_report import BUDGET_SECONDS, write_new_file
+from dsd_client.commands.home_swarm import home_swarm_options
 from dsd_client.peers.stage import Stage
 from dsd_client.results import Stats
 from dsd_core import data_dirs
@@ -27,6 +28,9 @@ from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecor
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.identity import Identity
 from dsd_core.wire.v1 import stage_pb2
+from dsd_launcher.home import Home
+from dsd_launcher.home import State as LauncherState
+from dsd_launcher.saved_setup import Setup
 
 ROUTE = ("192.0.2.7:4100",)
 ALL_MODES = [mode.name for mode in MODES]
@@ -237,16 +241,15 @@ def test_an_earlier_report_is_kept_and_the_new_one_is_utf_8(tmp_path):
     assert [path.read_bytes().decode() for path in paths] == ["first", "Radeon™ 显卡"]
 
 
-@pytest.mark.parametrize(
-    ("saved", "chosen"), [([], "client"), (["client", "home/client"], "home/client"), (["home/client", "client"], "client")]
-)
-def test_the_swarm_that_was_reached_last_is_the_default(saved, chosen, tmp_path, monkeypatch):
+def test_the_home_swarm_is_the_default_only_while_dsd_up_runs(tmp_path, monkeypatch):
     monkeypatch.setattr(data_dirs, "default", lambda name: tmp_path / name)
-    for seconds, name in enumerate(saved, 1_000_000_000):
-        (tmp_path / name).mkdir(parents=True)
-        (tmp_path / name / "swarm.token").touch()
-        os.utime(tmp_path / name / "swarm.token", (seconds, seconds))
-    assert latest_data_dir() == tmp_path / chosen
+    home = Home()
+    assert home_swarm_options() == {}
+    home.save_setup(Setup(("CODE",), "qwen3-8b"))
+    home.publish(LauncherState(listen="0.0.0.0:4101", pids={"node": os.getpid()}))
+    assert home_swarm_options() == {"join": ("127.0.0.1:4101", "CODE"), "data_dir": home.client_dir, "model": "qwen3-8b"}
+    monkeypatch.setattr("psutil.pid_exists", lambda pid: False)
+    assert home_swarm_options() == {}
 
 
 @pytest.mark.parametrize("words", ["adaptive", "--json", "--prompts x", "--repeats 3", "--lookahead 2", "--max-new-tokens 1"])

@@ -1,39 +1,58 @@
-"""Run llama.cpp's RPC backend over loopback, as a baseline: one server per node, and `llama-completion` as their client.
+"""Run llama.cpp's RPC backend as a baseline: one server per node, each behind an emulated link, and llama.cpp's own client.
 
-The programs come from a llama.cpp build with `-DGGML_RPC=ON`.
+The programs come from a llama.cpp build with `-DGGML_RPC=ON`. A client loads the model for every request.
 """
 
 import asyncio
+import os
 import re
-import socket
+import time
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
 from pathlib import Path
 
-from dsd_core.errors import UsageError
+from benchmarks.emulation.link_process import LinkProcess
+from dsd_core.address import Address
+from dsd_core.errors import DsdError, UsageError
 
-SERVER, CLIENT = "ggml-rpc-server", "llama-completion"
+SERVER, CLIENT, SPECULATIVE_CLIENT = "ggml-rpc-server", "llama-completion", "llama-speculative-simple"
 START_SECONDS = 30.0
-RUN_SECONDS = 600.0
+RUN_SECONDS = 1200.0
 POLL_SECONDS = 0.05
-SAMPLING_TIME = re.compile(r"sampling time = +([0-9.]+) ms")
-DECODE_TIME = re.compile(r" eval time = +([0-9.]+) ms / +([0-9]+) runs")
+OPENMP = {"GOMP_SPINCOUNT": "100000"}
+"""As for DSD's workers. By default an idle server's threads would spin on the cores that the next server needs."""
+PLAIN_STEPS = re.compile(r" eval time = +[0-9.]+ ms / +([0-9]+) runs")
+SPECULATIVE_TOKENS = re.compile(r"decoded +([0-9]+) tokens")
+
+
+@dataclass(frozen=True, slots=True)
+class RpcAnswer:
+    """A completion, timed by when llama.cpp printed it. Loading the model is not counted."""
+
+    text: str
+    tokens: int
+    ttft_seconds: float
+    tpot_seconds: float
 
 
 class LlamaRpc:
-    """An async context manager for `nodes` RPC servers with one thread each, which split the layers of `model` evenly."""
+    """An async context manager for `nodes` RPC servers, which split the layers of `model` evenly."""
 
-    def __init__(self, programs: Path, model: str, nodes: int) -> None:
-        if missing := [name for name in (SERVER, CLIENT) if not (programs / name).exists()]:
-            raise UsageError(f"{programs} has no {missing[0]}; build llama.cpp with -DGGML_RPC=ON")
+    def __init__(self, programs: Path, model: str, nodes: int, threads: int = 1) -> None:
         self._programs = programs
+        for name in (SERVER, CLIENT):
+            self._program(name)
         self._model = model
-        self._nodes = nodes
-        self._ports: list[int] = []
+        self._threads = str(threads)
+        self._links = LinkProcess(nodes)
         self._servers = AsyncExitStack()
 
     async def __aenter__(self) -> "LlamaRpc":
         async with AsyncExitStack() as servers:
-            self._ports = [await self._start_server(servers) for _ in range(self._nodes)]
+            await servers.enter_async_context(self._links)
+            for address in self._links.targets:
+                await self._start_server(address, servers)
             self._servers = servers.pop_all()
         return self
 
@@ -41,40 +60,95 @@ class LlamaRpc:
         await self._servers.aclose()
 
     async def tpot_seconds(self, new_tokens: int) -> float:
-        """Load the model, decode greedily, and return the seconds per token that llama.cpp reports, sampling included."""
-        servers = ",".join(f"127.0.0.1:{port}" for port in self._ports)
-        async with AsyncExitStack() as stack:
+        """Return the TPOT of a greedy completion of exactly `new_tokens` tokens, without the links."""
+        return (await self.generate("w1", new_tokens, options=["--ignore-eos"])).tpot_seconds
+
+    async def generate(
+        self,
+        prompt: str,
+        new_tokens: int,
+        *,
+        temperature: float = 0.0,
+        delay: float | None = None,
+        drafter: tuple[str, int] | None = None,
+        options: Sequence[str] = (),
+    ) -> RpcAnswer:
+        """Complete `prompt` over links with a one-way `delay` in seconds; None bypasses them. Raises DsdError.
+
+        `drafter` is a draft model, which runs in the client, and its draft length.
+        """
+        servers = self._links.targets if delay is None else self._links.addresses
+        arguments = [
+            "--model", self._model, "--rpc", ",".join(map(str, servers)), "--gpu-layers", "99", "--fit", "off",
+            "--threads", self._threads, "--ctx-size", "4096", "--no-escape", "--prompt", prompt, "--predict", str(new_tokens),
+            "--temp", str(temperature), "--top-k", "0", "--top-p", "1", "--min-p", "0", "--seed", "0", *options,
+        ]  # fmt: skip
+        if drafter is None:
+            name, arguments = CLIENT, [*arguments, "--no-conversation", "--special", "--perf"]
+        else:
+            name = SPECULATIVE_CLIENT
+            arguments += ["--spec-type", "draft-simple", "-md", drafter[0], "-ngld", "0", "-devd", "none"]
+            arguments += ["--spec-draft-n-max", str(drafter[1])]
+        printed, log = await self._run(name, arguments, delay or 0.0)
+        counted = (SPECULATIVE_TOKENS if drafter else PLAIN_STEPS).search(log)
+        if counted is None:
+            raise DsdError(f"{name} failed; its last line is {log.strip().splitlines()[-1:]}")
+        return timed_answer(printed, prompt, int(counted[1]) + (drafter is None))
+
+    async def _run(self, name: str, arguments: Sequence[str], delay: float) -> tuple[list[tuple[float, bytes]], str]:
+        """Return a client's output in timed pieces, and its log."""
+        await self._links.set_delay(0.0)  # Loading takes a round trip per tensor.
+        async with AsyncExitStack() as stack, asyncio.timeout(RUN_SECONDS), asyncio.TaskGroup() as tasks:
             client = await asyncio.create_subprocess_exec(
-                self._programs / CLIENT, "--model", self._model, "--rpc", servers, "--gpu-layers", "99", "--fit", "off",
-                "--threads", "1", "--ctx-size", "4096", "--prompt", "Once upon a time", "--predict", str(new_tokens),
-                "--temp", "0", "--ignore-eos", "--no-conversation", "--perf",
-                stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
+                self._program(name), *arguments, env=OPENMP | os.environ,
+                stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
             )  # fmt: skip
             stack.push_async_callback(_stop, client)
-            async with asyncio.timeout(RUN_SECONDS):
-                log = (await client.communicate())[1].decode(errors="replace")
-        sampling, decode = SAMPLING_TIME.search(log), DECODE_TIME.search(log)
-        if sampling is None or decode is None:
-            raise RuntimeError(f"{CLIENT} reported no times; its last line is {log.strip().splitlines()[-1:]}")
-        return (float(sampling[1]) + float(decode[1])) / int(decode[2]) / 1e3
+            assert client.stdout is not None
+            assert client.stderr is not None
+            log, printed = tasks.create_task(client.stderr.read()), list[tuple[float, bytes]]()
+            while piece := await client.stdout.read(1 << 16):
+                printed.append((time.perf_counter(), piece))
+                if len(printed) == 1:  # The echo of the prompt: the model is loaded.
+                    await self._links.set_delay(delay)
+        return printed, log.result().decode(errors="replace")
 
-    async def _start_server(self, servers: AsyncExitStack) -> int:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port: int = free.getsockname()[1]
+    def _program(self, name: str) -> Path:
+        if not (self._programs / name).exists():
+            raise UsageError(f"{self._programs} has no {name}; build llama.cpp with -DGGML_RPC=ON")
+        return self._programs / name
+
+    async def _start_server(self, address: Address, servers: AsyncExitStack) -> None:
         server = await asyncio.create_subprocess_exec(
-            self._programs / SERVER, "--host", "127.0.0.1", "--port", str(port), "--threads", "1",
-            stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL,
+            self._program(SERVER), "--host", address.host, "--port", str(address.port), "--threads", self._threads,
+            env=OPENMP | os.environ, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL,
         )  # fmt: skip
         servers.push_async_callback(_stop, server)
         async with asyncio.timeout(START_SECONDS):
             while True:
                 try:
-                    _, probe = await asyncio.open_connection("127.0.0.1", port)
+                    _, probe = await asyncio.open_connection(address.host, address.port)
                 except ConnectionRefusedError:
                     await asyncio.sleep(POLL_SECONDS)
                 else:
-                    probe.close()
-                    return port
+                    return probe.close()
+
+
+def timed_answer(printed: Sequence[tuple[float, bytes]], prompt: str, tokens: int) -> RpcAnswer:
+    """Time the `tokens` tokens that follow the echo of `prompt` in a client's output. Raises DsdError.
+
+    llama.cpp's own figure for speculation includes part of the prefill. This one favours it instead: the drafts that it accepts
+    in its first round take no time.
+    """
+    _, echo, answer = b"".join(piece for _, piece in printed).partition(prompt.encode())
+    if not echo or not answer:
+        raise DsdError("llama.cpp did not print the prompt and an answer; its tokenizer may change the prompt's text")
+    left, first_at = len(answer), 0.0
+    for at, piece in reversed(printed):
+        if left > 0:
+            left, first_at = left - len(piece), at
+    tpot = (printed[-1][0] - first_at) / max(1, tokens - 1)
+    return RpcAnswer(answer.decode(errors="replace"), tokens, first_at - printed[0][0], tpot)
 
 
 async def _stop(process: asyncio.subprocess.Process) -> None:

@@ -1,13 +1,15 @@
-"""Greedy answers of a real target under several acceptance rules, recorded without a network.
+"""Answers of a real target under several acceptance rules, recorded without a network.
 
 Each position is decided by the session's own rule and gain guard, from the target's verdict and the drafter's candidates. Only
 the timing is assumed: which candidates are in flight when the verdict arrives. So no row is spent on a rejected draft.
 
-In the recording a verdict's `choice` is the committed token. The target's own choice is the first of its `top`.
+In the recording a verdict's `choice` is the committed token, which is always among its `top`. The first of those is the
+target's greedy choice.
 """
 
+import math
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 
@@ -25,7 +27,7 @@ from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule, verdict
 from dsd_core.decoding.drafting.belief import Belief, Sharpness
 from dsd_core.decoding.drafting.contexts import CANDIDATES, Candidates, Contexts
 from dsd_core.decoding.drafting.guessers import WithNgrams
-from dsd_core.decoding.frames import Verdict
+from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import ROOT, TokenId
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.tree import TokenTree
@@ -33,10 +35,41 @@ from dsd_core.model.interface import Model
 from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 
 GREEDY = ChoiceRule(SamplingParams(temperature=0.0, seed=0), top_count=MAX_TOP_COUNT_V1)
-PARALLEL_PROMPTS = 24
-"""Prompts in progress at once: enough rows to fill a pass, in about 3 GB of KV cache for a 1.7B target."""
+PARALLEL_ANSWERS = 48
+"""Answers in progress at once: enough rows to fill a pass, in about 3 GB of KV cache for a 1.7B target."""
 MIN_SENT_CONFIDENCE = 0.2
 """The first candidate is always taken to be in flight, the others from this confidence on."""
+FLY_ROWS_PER_TOKEN = 3
+"""The KV capacity for an answer under FLy, which also computes the windows that it rejects. It needs about 1.5."""
+
+Logits = Sequence[NDArray[np.float32]]
+"""[vocab] of the target and of the drafter."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fly:
+    """FLy's rule (arXiv 2511.22972) with vLLM's defaults: accept any mismatch where the target is unsure, if the `window`
+    drafts after it all match."""
+
+    min_entropy: float = 0.3
+    top_k: int = 3
+    window: int = 6
+
+    def is_unsure(self, said: Verdict) -> bool:
+        """Return whether the entropy of the `top_k` tokens, renormalised and scaled to [0, 1], reaches the threshold."""
+        shares = np.exp([each.log_prob for each in said.top[: self.top_k]])
+        shares /= shares.sum()
+        return float(-shares @ np.log(shares)) / math.log(self.top_k) >= self.min_entropy
+
+
+@dataclass(frozen=True, slots=True)
+class Sampled:
+    """Plain sampling: a yardstick for how much log-probability users already give up."""
+
+    temperature: float = 0.7
+
+
+Rule = Acceptance | Fly | Sampled
 
 
 @dataclass
@@ -54,49 +87,92 @@ class _ComputedGuess:
 
 
 class _Answer:
-    """One prompt's answer under one rule, as a new client would get it."""
+    """One prompt's answer under one rule, as a new client would get it. `wanted` is the prefix whose logits it needs next."""
 
-    def __init__(self, prompt: Prompt, rule: Acceptance) -> None:
+    def __init__(self, prompt: Prompt, rule: Rule, max_tokens: int, end_tokens: frozenset[TokenId]) -> None:
         self.tokens = prompt.tokens
         self._verdicts: list[Verdict] = []
         self._drafts: dict[Prefix, DraftScores] = {}
         self.recorded = RecordedRequest(prompt, 0.0, self._verdicts, self._drafts)
         self._drift = 0.0
-        self._rule = rule
         self._gain = Gain()
         self._sharpness = Sharpness()
         self._model = _ComputedGuess()
         self._drafter = WithNgrams(self._model)
+        self._steps = self._decode(rule, max_tokens, end_tokens)
+        self.wanted: Prefix | None = next(self._steps)
 
-    def commit(self, target_logits: NDArray[np.float32], draft_logits: NDArray[np.float32]) -> None:
-        position = len(self.tokens)
-        said = verdict(ROOT, target_logits, GREEDY, position=position)
-        draft_scores = scores(draft_logits, NO_HISTORY, GREEDY.params, position=position, choice_index=0, normalised=False)
-        belief = self._model.belief = self._sharpness.believe(draft_scores, 0.0)
+    def advance(self, computed: Mapping[Prefix, Logits]) -> None:
+        """Decode as far as the computed logits allow."""
+        while self.wanted is not None and self.wanted in computed:
+            try:
+                self.wanted = self._steps.send(computed[self.wanted])
+            except StopIteration:
+                self.wanted = None
+
+    def _decode(self, rule: Rule, max_tokens: int, end_tokens: frozenset[TokenId]) -> Generator[Prefix, Logits, None]:
+        for _ in range(max_tokens):
+            target_logits, draft_logits = yield self.tokens
+            position = len(self.tokens)
+            said = verdict(ROOT, target_logits, GREEDY, position=position)
+            draft_scores = scores(draft_logits, NO_HISTORY, GREEDY.params, position=position, choice_index=0, normalised=False)
+            belief = self._model.belief = self._sharpness.believe(draft_scores, 0.0)
+            if isinstance(rule, Sampled):
+                sampling = ChoiceRule(self.recorded.prompt.sampling(rule.temperature))
+                token = verdict(ROOT, target_logits, sampling, position=position).choice
+            elif isinstance(rule, Fly):
+                token = yield from self._fly_token(rule, said, belief.tokens[0])
+            else:
+                token = self._accepted_token(rule, said)
+            self._sharpness.learn(belief, token)
+            self._drafts[self.recorded.answer] = DraftScores.summarise(draft_scores, 0.0)
+            self._verdicts.append(_with_choice(said, token, target_logits))
+            self.tokens += (token,)
+            if token in end_tokens:
+                return
+
+    def _accepted_token(self, rule: Acceptance, said: Verdict) -> TokenId:
         [candidates] = self._drafter.guess(Contexts(self.tokens, ((),)), CANDIDATES)
         tree = TokenTree()
         drafts = [tree.add(ROOT, each.token, rank=rank, confidence=each.confidence) for rank, each in enumerate(candidates)]
         sent = [draft for draft in drafts if draft.rank == 0 or draft.confidence >= MIN_SENT_CONFIDENCE]
-        forgiven = self._rule.forgive(said, contenders(said, sent), self._drift) if self._gain.pays else None
-        token = forgiven.node.token if forgiven else said.choice
-        self._gain.committed(forgiven=forgiven is not None, missed=all(draft.token != token for draft in sent))
-        self._sharpness.learn(belief, token)
-        self._drift += forgiven.drift if forgiven else 0.0
-        self._drafts[self.recorded.answer] = DraftScores.summarise(draft_scores, 0.0)
-        self._verdicts.append(replace(said, choice=token))
-        self.tokens += (token,)
+        relaxed = rule.forgive(said, contenders(said, sent), self._drift) if self._gain.pays else None
+        token = relaxed.node.token if relaxed else said.choice
+        self._gain.committed(forgiven=relaxed is not None, missed=all(draft.token != token for draft in sent))
+        self._drift += relaxed.drift if relaxed else 0.0
+        return token
+
+    def _fly_token(self, rule: Fly, said: Verdict, draft: TokenId) -> Generator[Prefix, Logits, TokenId]:
+        if draft == said.choice or not rule.is_unsure(said):
+            return said.choice
+        branch = (*self.tokens, draft)
+        for _ in range(rule.window):
+            target_logits, draft_logits = yield branch
+            if target_logits.argmax() != draft_logits.argmax():
+                return said.choice
+            branch += (TokenId(int(draft_logits.argmax())),)
+        return draft
+
+
+def _with_choice(said: Verdict, token: TokenId, logits: NDArray[np.float32]) -> Verdict:
+    """Make `token` the choice of a greedy verdict, and add it to the top tokens if it is missing."""
+    if any(each.token == token for each in said.top):
+        return replace(said, choice=token)
+    log_prob = said.top[0].log_prob + float(logits[token] - logits[said.choice])
+    return replace(said, choice=token, top=(*said.top, Candidate(token, log_prob, log_prob)))
 
 
 def answer_all(
     target: Model,
     drafter: Model,
     prompts: Sequence[Prompt],
-    rules: Mapping[str, Acceptance],
+    rules: Mapping[str, Rule],
     *,
     max_tokens: int,
     end_tokens: frozenset[TokenId],
 ) -> Iterator[dict[str, RecordedRequest]]:
     """Yield each prompt's answer under every rule, in the order in which they finish."""
+    rows = sum(FLY_ROWS_PER_TOKEN * max_tokens if isinstance(rule, Fly) else max_tokens for rule in rules.values())
     with ExitStack() as stack:
         spans = [stack.enter_context(closing(each.runtime().load(range(each.shape.num_layers)))) for each in (target, drafter)]
         first = prompts[0].tokens
@@ -104,20 +180,25 @@ def answer_all(
         waiting = deque(prompts)
         running: dict[PrefixTree, dict[str, _Answer]] = {}
         while waiting or running:
-            while waiting and len(running) < PARALLEL_PROMPTS:
+            while waiting and len(running) * len(rules) < PARALLEL_ANSWERS:
                 prompt = waiting.popleft()
-                tree = batcher.open(len(prompt.tokens) + len(rules) * max_tokens)
+                tree = batcher.open(len(prompt.tokens) + rows)
                 tree.request(prompt.tokens)
-                running[tree] = {name: _Answer(prompt, rule) for name, rule in rules.items()}
+                running[tree] = {name: _Answer(prompt, rule, max_tokens, end_tokens) for name, rule in rules.items()}
             batcher.step(list(running))
             for tree, answers in list(running.items()):
-                for answer in answers.values():
-                    if answer.tokens in tree.logits:
-                        answer.commit(*tree.logits[answer.tokens])
-                        if answer.tokens[-1] not in end_tokens and len(answer.recorded.verdicts) < max_tokens:
-                            tree.request(answer.tokens)
-                tree.logits.clear()
+                _advance(tree, list(answers.values()))
                 if not tree.pending:
                     tree.close()
                     del running[tree]
                     yield {name: answer.recorded for name, answer in answers.items()}
+
+
+def _advance(tree: PrefixTree, answers: Sequence[_Answer]) -> None:
+    """Decode from the new logits and queue the next rows. Logits stay while an answer that lags behind may need them."""
+    for answer in answers:
+        answer.advance(tree.logits)
+        if answer.wanted is not None:
+            tree.request(answer.wanted)
+    unfinished = [answer.tokens for answer in answers if answer.wanted is not None]
+    tree.logits = {key: row for key, row in tree.logits.items() if any(key[: len(each)] == each for each in unfinished)}

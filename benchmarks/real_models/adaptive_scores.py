@@ -8,6 +8,8 @@ from statistics import NormalDist, fmean, stdev
 from dsd_client.bench.acceptance_report import PairedLoss
 
 Z_95 = NormalDist().inv_cdf(0.975)
+T_95, T_95_EXCESS = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36), 2.7
+"""Student's quantiles for 1 to 7 degrees of freedom. For n of them beyond that, Z_95 + T_95_EXCESS / n is within 0.5 %."""
 _NUMBER = re.compile(r"(?:(?<![\w)])-)?\d+(?:,\d{3})*(?:\.\d+)?")
 _ANSWER_MARK = re.compile(r"####|\\boxed|answer is")
 
@@ -27,8 +29,17 @@ def accuracy_change(paired: PairedLoss) -> tuple[float, float, float]:
     return (paired.gained - paired.lost) / paired.count, max(-1.0, gained - lost - margin), min(1.0, gained - lost + margin)
 
 
+def mean_interval(values: Sequence[float]) -> tuple[float, float, float]:
+    """Return the mean and its interval by Student's t."""
+    mean, freedom = fmean(values), len(values) - 1
+    if not freedom:
+        return mean, -math.inf, math.inf
+    quantile = T_95[freedom - 1] if freedom <= len(T_95) else Z_95 + T_95_EXCESS / freedom
+    margin = quantile * stdev(values) / math.sqrt(len(values))
+    return mean, mean - margin, mean + margin
+
+
 def mean_ratio(ratios: Sequence[float]) -> tuple[float, float, float]:
-    """Return the geometric mean and its normal interval."""
-    logs = list(map(math.log, ratios))
-    margin = Z_95 * stdev(logs) / math.sqrt(len(logs)) if len(logs) > 1 else math.inf
-    return math.exp(fmean(logs)), math.exp(fmean(logs) - margin), math.exp(fmean(logs) + margin)
+    """Return the geometric mean and its interval."""
+    mean, low, high = mean_interval(list(map(math.log, ratios)))
+    return math.exp(mean), math.exp(low), math.exp(high)

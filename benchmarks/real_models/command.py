@@ -4,11 +4,12 @@
     python -m benchmarks real_models adaptive --help      adaptive against exact acceptance: accuracy and speed
 
     record    answer the prompts once, saving the target's choices and the drafter's scores; resumes where it stopped
-    costs     time forward passes by row count; needs an idle machine
+    costs     time forward passes by row count, and sampling, hops and the controller; needs an idle machine
     replay    run the recording in virtual time: one machine per stage (--settings cpu, gpu) or shared cores (shared)
     live      run three computing nodes over emulated links; needs an idle machine, and hours for the whole grid
-    report    print the saved results, or the datasets, temperatures and delays of them that the options select
-    plot      draw the same as SVG and PNG
+    report    print the saved results, or the datasets, temperatures and delays of them that the options select; and the error
+              of replays that also ran live: `shared`, or with --pinned `cpu`
+    plot      draw the live results and those of --settings as SVG and PNG
 
 Without a step, all of these run. Missing model files are downloaded, converted and quantised, which needs llama.cpp's
 `llama-quantize` on PATH. Ratios are geometric means over requests; `wasted` is rejected rows per output token.
@@ -23,24 +24,22 @@ from dataclasses import replace
 from importlib import import_module
 from itertools import product
 
-from benchmarks.real_models.costs import GPU_LIKE, ROW_COUNTS, Costs, measure_costs
+from benchmarks.real_models.costs import ROW_COUNTS, load_whole, measure_costs
 from benchmarks.real_models.live import run_live
-from benchmarks.real_models.options import Options, add_options
+from benchmarks.real_models.options import COSTS, RECORDING, RESULTS, Options, add_options
+from benchmarks.real_models.overhead import measure_overhead
+from benchmarks.real_models.pinning import NODE_CORE, on_core
 from benchmarks.real_models.plot import draw
 from benchmarks.real_models.prompts import read_texts
 from benchmarks.real_models.recording import read_recording, record
-from benchmarks.real_models.replay import Pipeline, replay
-from benchmarks.real_models.report import print_report
+from benchmarks.real_models.replay import replay
+from benchmarks.real_models.report import print_replay_errors, print_report
 from benchmarks.real_models.results import Measurement, read_measurements
 from dsd_client.drafters.recall import load_initial_cache
 from dsd_client.target_model import TargetModel
-from dsd_core.backends.find import find_model
-from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.model.interface import Span
 
 REPLAY_LOOKAHEADS = (1, 2, 3, 4, 5, 7, 11, 15, 23, 31)
-RECORDING, COSTS, RESULTS = "recording.jsonl", "costs.json", "results.jsonl"
 
 
 async def main(arguments: Sequence[str]) -> None:
@@ -85,8 +84,8 @@ async def _record(options: Options) -> None:
         if len(request.answer) >= options.tokens or request.answer[-1] in model.end_tokens
     }
     with ExitStack() as stack:
-        target = stack.enter_context(closing(_load(pair.target)))
-        drafter = stack.enter_context(closing(_load(pair.drafter))) if pair.drafter else None
+        target = stack.enter_context(closing(load_whole(pair.target)))
+        drafter = stack.enter_context(closing(load_whole(pair.drafter))) if pair.drafter else None
         for prompt in prompts:
             missing = [temperature for temperature in options.temperatures if (prompt, temperature) not in done]
             for request in record(target, drafter, prompt, missing, options.tokens, model.end_tokens):
@@ -96,20 +95,21 @@ async def _record(options: Options) -> None:
             await asyncio.sleep(0)  # Lets a signal end the run.
 
 
-def _load(name: str) -> Span:
-    model = find_model(name)
-    return model.runtime().load(range(model.shape.num_layers))
-
-
 async def _costs(options: Options) -> None:
     pair = options.model_files()
-    costs = measure_costs(pair.target, pair.drafter)
+    with on_core(NODE_CORE if options.pinned else None):
+        costs = measure_costs(pair.target, pair.drafter, options.stages)
+    overhead = await measure_overhead(pair.target, options.stages)
+    costs = replace(costs, overhead=overhead)
     costs.write(options.path(COSTS))
     print(f"{options.names}: ms per pass of {', '.join(map(str, ROW_COUNTS))} rows")
     for name, spans in (("all stages", costs.stages), ("drafter", [costs.drafter] if costs.drafter else [])):
         if spans:
             passes = ", ".join(f"{1000 * sum(span.decode.seconds(rows) for span in spans):.1f}" for rows in ROW_COUNTS)
             print(f"{name}: {passes}; prefill {1000 * sum(span.prefill_row_seconds for span in spans):.1f} per row")
+    sampling = ", ".join(f"{1000 * seconds:.2f}" for seconds in (*overhead.greedy_seconds, *overhead.sampled_seconds))
+    print(f"ms per hop: {1000 * overhead.hop_seconds:.2f}; per step of the controller: {1000 * overhead.step_seconds:.2f}")
+    print(f"ms to choose from a row, greedy and sampled, each without and with top tokens: {sampling}")
 
 
 async def _replay(options: Options) -> None:
@@ -120,18 +120,13 @@ async def _replay(options: Options) -> None:
     ]
     if not requests:
         raise UsageError(f"{options.path(RECORDING)} has none of these requests; run the step `record` first")
-    if set(options.settings) != {"gpu"} and not options.path(COSTS).exists():
-        raise UsageError(f"{options.path(COSTS)} is missing; run the step `costs` first")
-    pair = options.model_files()
-    target = TargetModel.load(pair.target)
-    shipped = load_initial_cache(target)
-    draft_share = find_model(pair.drafter).shape.size_relative_to(target.shape) if pair.drafter else DRAFT_SHARE
-    for setting in options.settings:
-        costs = GPU_LIKE if setting == "gpu" else Costs.read(options.path(COSTS))
+    pipelines = {setting: options.pipeline(setting, 0.0) for setting in options.settings}
+    shipped = load_initial_cache(TargetModel.load(options.model_files().target))
+    for setting, pipeline in pipelines.items():
         measurements = []
         for delay, temperature, mode in product(options.delays, options.temperatures, options.grid_modes(REPLAY_LOOKAHEADS)):
             selected = [request for request in requests if request.temperature == temperature]
-            for request, timing in replay(selected, Pipeline(costs, delay, setting == "shared", draft_share), mode, shipped):
+            for request, timing in replay(selected, replace(pipeline, delay_ms=delay), mode, shipped):
                 prompt = request.prompt
                 measurements.append(Measurement(setting, delay, mode, prompt.dataset, prompt.index, temperature, timing))
                 measurements[-1].append_to(options.path(RESULTS))
@@ -145,10 +140,12 @@ async def _live(options: Options) -> None:
 
 async def _report(options: Options) -> None:
     print_report(str(options.names), _saved(options))
+    print_replay_errors(_saved(options), "cpu" if options.pinned else "shared")
 
 
 async def _plot(options: Options) -> None:
-    draw(str(options.names), _saved(options), options.path("svg"))
+    shown = [each for each in _saved(options) if each.setting in ("live", *options.settings)]
+    draw(str(options.names), shown, options.path("svg"))
     print(f"wrote {options.path('svg')} and {options.path('png')}")
 
 

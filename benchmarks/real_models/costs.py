@@ -1,4 +1,4 @@
-"""What a forward pass costs at each stage and at the drafter: measured on this machine, or assumed for a GPU."""
+"""What a forward pass costs at each stage and at the drafter, measured here or assumed for a GPU, and what DSD adds."""
 
 import json
 import time
@@ -12,6 +12,7 @@ from typing import Any
 
 from dsd_client.emulation.local_swarm import spans
 from dsd_core.backends.find import find_model
+from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.costs import CostCurve
 from dsd_core.decoding.frames import Frame, FrameRow
 from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
@@ -46,11 +47,34 @@ class SpanCost:
 
 
 @dataclass(frozen=True, slots=True)
+class Overhead:
+    """What DSD costs beside forward passes, in seconds."""
+
+    hop_seconds: float
+    """To encode a frame, pass it through gRPC and TLS, and hand it to the next worker or to the session."""
+    step_seconds: float
+    """The client's controller, per draft result or message of verdicts."""
+    greedy_seconds: Sequence[float]
+    """To choose from one row of logits, without and with its top tokens."""
+    sampled_seconds: Sequence[float]
+    """The same above temperature 0."""
+
+    def sampling_seconds(self, rule: ChoiceRule) -> float:
+        return (self.sampled_seconds if rule.params.temperature else self.greedy_seconds)[rule.top_count > 0]
+
+
+NO_OVERHEAD = Overhead(0.0, 0.0, (0.0, 0.0), (0.0, 0.0))
+TYPICAL_OVERHEAD = Overhead(2e-3, 0.5e-3, (0.03e-3, 0.3e-3), (0.1e-3, 0.7e-3))
+"""Measured with the pair `main` on the machine of BENCHMARKS.md. It applies until the step `costs` has run."""
+
+
+@dataclass(frozen=True, slots=True)
 class Costs:
     """The costs of a pair of models, when each process has a machine to itself."""
 
     stages: Sequence[SpanCost]
     drafter: SpanCost | None
+    overhead: Overhead = TYPICAL_OVERHEAD
 
     def write(self, path: Path) -> None:
         path.write_text(json.dumps(asdict(self)) + "\n")
@@ -59,7 +83,8 @@ class Costs:
     def read(cls, path: Path) -> "Costs":
         fields = json.loads(path.read_text())
         drafter = SpanCost.from_json(fields["drafter"]) if fields["drafter"] else None
-        return cls([SpanCost.from_json(stage) for stage in fields["stages"]], drafter)
+        overhead = Overhead(**fields["overhead"]) if "overhead" in fields else TYPICAL_OVERHEAD
+        return cls([SpanCost.from_json(stage) for stage in fields["stages"]], drafter, overhead)
 
 
 GPU_LIKE = Costs(
@@ -69,10 +94,14 @@ GPU_LIKE = Costs(
 """Assumed, as in the `gpu_like` benchmark: 5 + 0.25 n ms for n rows at a stage, and 2 ms for a draft step."""
 
 
-def measure_costs(target: str, drafter: str | None) -> Costs:
+def load_whole(name: str) -> Span:
+    model = find_model(name)
+    return model.runtime().load(range(model.shape.num_layers))
+
+
+def measure_costs(target: str, drafter: str | None, stages: int = STAGES) -> Costs:
     """Time passes through the target's stages and through the drafter. The machine must be otherwise idle."""
-    stages = _measure_model(target, STAGES)
-    return Costs(stages, _measure_model(drafter, 1, is_drafter=True)[0] if drafter else None)
+    return Costs(_measure_model(target, stages), _measure_model(drafter, 1, is_drafter=True)[0] if drafter else None)
 
 
 def _measure_model(name: str, stages: int, *, is_drafter: bool = False) -> list[SpanCost]:

@@ -3,19 +3,25 @@
 import argparse
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
+from benchmarks.real_models.costs import GPU_LIKE, STAGES, Costs
 from benchmarks.real_models.model_files import PAIRS, Pair, model_file
 from benchmarks.real_models.prompts import DATASETS, SOURCES, Prompt, load_prompts
-from benchmarks.real_models.results import Mode
+from benchmarks.real_models.replay import Pipeline
+from benchmarks.real_models.results import OFF, Mode
 from dsd_client.target_model import TargetModel
+from dsd_core.backends.find import find_model
+from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE
 from dsd_core.errors import UsageError
 
 MODES = ("off", "blocking", "default", "recall", "ngram")
 CLIENTS = ("cold", "warm")
 REPLAYED = ("cpu", "gpu", "shared")
+ACCEPTANCE = ("exact", "adaptive")
+RECORDING, COSTS, RESULTS = "recording.jsonl", "costs.json", "results.jsonl"
 HOME = Path("build/real_models")
 
 Item = TypeVar("Item")
@@ -42,6 +48,13 @@ class Options:
     clients: Sequence[str]
     settings: Sequence[str]
     deterministic: bool
+    acceptance: Sequence[str]
+    rpc: Path | None
+    pinned: bool
+
+    @property
+    def stages(self) -> int:
+        return 1 if self.pinned else STAGES
 
     @property
     def names(self) -> Pair:
@@ -57,7 +70,19 @@ class Options:
     def path(self, suffix: str) -> Path:
         """Return one of this pair's files in the output directory."""
         name = str(self.names).replace(" ", "_") if self.target else self.pair
-        return self.out / f"{name}.{suffix}"
+        return self.out / f"{name}{'.pinned' if self.pinned and suffix != RECORDING else ''}.{suffix}"
+
+    def pipeline(self, setting: str, delay_ms: float) -> Pipeline:
+        """Return the pipeline that a replay simulates. Raises UsageError."""
+        is_measured = self.path(COSTS).exists()
+        if not is_measured and setting != "gpu":
+            raise UsageError(f"{self.path(COSTS)} is missing; run the step `costs` first, or pass --settings gpu")
+        costs = Costs.read(self.path(COSTS)) if is_measured else GPU_LIKE
+        if setting == "gpu":
+            costs = replace(GPU_LIKE, overhead=costs.overhead)
+        pair = self.model_files()
+        share = find_model(pair.drafter).shape.size_relative_to(find_model(pair.target).shape) if pair.drafter else DRAFT_SHARE
+        return Pipeline(costs, delay_ms, setting == "shared", share)
 
     def data_directory(self) -> Path:
         if self.data is None:
@@ -80,6 +105,17 @@ class Options:
             modes += [Mode(name, lookahead, client == "warm") for lookahead in lookaheads for client in clients]
         return modes
 
+    def live_modes(self, default_lookaheads: Sequence[int]) -> list[Mode]:
+        """Add the modes that only run live to the grid's: adaptive acceptance, and llama.cpp's RPC."""
+        grid = self.grid_modes(default_lookaheads)
+        modes = [mode for mode in grid if mode == OFF or "exact" in self.acceptance]
+        if "adaptive" in self.acceptance:
+            modes += [replace(mode, is_adaptive=True) for mode in grid if mode != OFF]
+        if self.rpc is not None:
+            lookaheads = (self.lookaheads or default_lookaheads) if self.names.drafter else ()
+            modes += [Mode("rpc", lookahead) for lookahead in (None, *lookaheads)]
+        return modes
+
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add an option for each field of `Options`."""
@@ -92,15 +128,23 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--out", type=Path, default=HOME, metavar="DIR", help="recordings, costs, results and the plot (%(default)s)")
     add = parser.add_argument_group("the grid; separate values by commas").add_argument
     for option, names in (("--datasets", DATASETS), ("--modes", MODES), ("--clients", CLIENTS), ("--settings", REPLAYED)):
-        add(option, type=_list_of(_one_of(names)), default=names, metavar=",".join(names))
+        add(option, type=names_from(names), default=names, metavar=",".join(names))
     add("--prompts", type=_positive, default=6, metavar="N", help="of each dataset (%(default)s)")
     add("--tokens", type=_positive, default=64, metavar="N", help="of each answer, at most (%(default)s)")
     add("--temperatures", type=_list_of(_not_negative), default="0,0.7", metavar="T,...", help="(%(default)s)")
     add("--delays", type=_list_of(_not_negative), default="0,10,50", metavar="MS,...", help="one way (%(default)s)")
     add("--lookaheads", type=_list_of(_positive), metavar="K,...", help="the sweep of blocking (live 1 to 7, replayed 1 to 31)")
     add = parser.add_argument_group("live").add_argument
-    add("--off-tokens", type=_positive, default=24, metavar="N", help="of `off` once its whole text is saved (%(default)s)")
+    add("--off-tokens", type=_positive, default=24, metavar="N", help="of plain RPC, and of `off` after its first run")
     add("--deterministic", action="store_true", help="start the nodes with --deterministic")
+    add("--acceptance", type=names_from(ACCEPTANCE), default="exact", metavar=",".join(ACCEPTANCE), help="(%(default)s)")
+    add("--rpc", type=Path, metavar="DIR", help="also run llama.cpp's RPC, whose programs are in DIR")
+    add("--pinned", action="store_true", help="one node on one core and the client on another; has its own costs and results")
+
+
+def names_from(names: Sequence[str]) -> Callable[[str], list[str]]:
+    """Return an argument type for some of `names`, separated by commas."""
+    return _list_of(_one_of(names))
 
 
 def _list_of(parse: Callable[[str], Item]) -> Callable[[str], list[Item]]:

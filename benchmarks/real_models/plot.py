@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from benchmarks.real_models.results import Measurement, summarise
+from benchmarks.real_models.results import Measurement, Mode, summarise
 from dsd_client.bench.report import require_plots
 from dsd_core.errors import UsageError
 
@@ -14,16 +14,19 @@ if TYPE_CHECKING:
 
 PANELS = {
     "live": ("Live", "three nodes share one CPU, emulated links"),
+    "shared": ("Replayed in virtual time", "three nodes share one CPU, measured costs"),
     "cpu": ("Replayed in virtual time", "one machine per stage, measured CPU costs"),
     "gpu": ("Replayed in virtual time", "one machine per stage, assumed GPU-like costs"),
 }
 BARS = {
+    "rpc": ("llama.cpp RPC", "#c4c4c4"),
+    "rpc with a drafter": ("llama.cpp RPC with the draft model", "#7a7a7a"),
     "recall": ("DSD without a draft model", "#8ec1e8"),
     "blocking": ("blocking speculation, best lookahead", "#e3a03b"),
     "default": ("DSD with the draft model", "#14599c"),
 }
 DATASET_TITLES = {"gsm8k": "GSM8K", "humaneval": "HumanEval", "mt_bench": "MT-Bench"}
-BAR_WIDTH = 0.29
+GROUP_WIDTH = 0.87
 
 
 def draw(title: str, measurements: Sequence[Measurement], path: Path) -> None:
@@ -32,7 +35,7 @@ def draw(title: str, measurements: Sequence[Measurement], path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    cold = [each for each in measurements if not each.mode.is_warm]
+    cold = [each for each in measurements if not each.mode.is_warm and not each.mode.is_adaptive]
     settings = [setting for setting in PANELS if any(each.setting == setting for each in cold)]
     if not settings:
         raise UsageError("there is nothing to plot; measure cold clients live, or replay them with --settings cpu,gpu")
@@ -46,21 +49,27 @@ def draw(title: str, measurements: Sequence[Measurement], path: Path) -> None:
     panels[0].set_ylabel("decode speed-up (geometric mean)")
     datasets = ", ".join(DATASET_TITLES[name] for name in sorted({each.dataset for each in cold}))
     figure.suptitle(f"{title}, three stages; {datasets}; cold client\n", fontsize=12)
-    figure.legend(handles=legend.values(), loc="outside lower center", ncols=len(legend), frameon=False)
+    figure.legend(handles=legend.values(), loc="outside lower center", ncols=3, frameon=False)
     with rc_context({"svg.hashsalt": "dsd"}):  # The same results give the same file.
         figure.savefig(path, metadata={"Date": None})
     figure.savefig(path.with_suffix(".png"))
 
 
+def _bar_name(mode: Mode) -> str:
+    return "rpc with a drafter" if mode.name == "rpc" and mode.lookahead else mode.name
+
+
 def _draw_panel(axes: "Axes", setting: str, measurements: Sequence[Measurement]) -> None:
     delays = sorted({each.delay_ms for each in measurements})
-    axes.axhline(1.0, color="#555555", linestyle="--", linewidth=1, label="plain decoding", zorder=0)
+    axes.axhline(1.0, color="#555555", linestyle="--", linewidth=1, label="DSD without speculation", zorder=0)
     for place, delay in enumerate(delays):
-        speedups = {row.mode.name: row.speedup for row in summarise(each for each in measurements if each.delay_ms == delay)}
+        rows = sorted(summarise(each for each in measurements if each.delay_ms == delay), key=lambda row: row.speedup or 0.0)
+        speedups = {_bar_name(row.mode): row.speedup for row in rows}  # Of a sweep, the fastest stays.
         bars = [(speedup, *BARS[name]) for name in BARS if (speedup := speedups.get(name))]
         for number, (speedup, label, colour) in enumerate(bars):
-            centre = place + (number - (len(bars) - 1) / 2) * BAR_WIDTH
-            bar = axes.bar(centre, speedup, BAR_WIDTH * 0.94, color=colour, label=label)
+            width = GROUP_WIDTH / len(bars)
+            centre = place + (number - (len(bars) - 1) / 2) * width
+            bar = axes.bar(centre, speedup, width * 0.94, color=colour, label=label)
             axes.bar_label(bar, fmt="%.2f", fontsize=8, padding=2, bbox={"color": "white", "pad": 0})
     heading, detail = PANELS[setting]
     axes.set_title(heading, fontweight="bold", fontsize=11, pad=20)

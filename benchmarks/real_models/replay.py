@@ -1,4 +1,7 @@
-"""Replay recorded requests in virtual time. The session, its policy, the draft cache and the stage trees are the real ones."""
+"""Replay recorded requests in virtual time. The session, its policy, the draft cache and the stage trees are the real ones.
+
+Passes, sampling, hops and the controller take the times in `Costs`, without noise.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -17,19 +20,16 @@ from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
 from dsd_core.decoding.drafting.recall import DraftCache, DraftCacheMerger, Recall
 from dsd_core.decoding.drafting.successors import WIDTH, Successors
-from dsd_core.decoding.events import Ask, Draft, Event, LaneOpened
+from dsd_core.decoding.events import Ask, Draft, Drafted, Event, LaneOpened, VerdictsArrived
 from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
 from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE, Estimates
+from dsd_core.decoding.lookahead.in_flight import PLAIN_FRAMES_TO_RUN_AHEAD
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.policy import Lookahead, Plain
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
 from dsd_core.decoding.session import Session, SessionConfig
 
-HOP_OVERHEAD_MS = 0.7
-"""Serialisation and the event loop, added to every link's delay."""
-DRAFT_OVERHEAD_MS = 0.25
-"""The hand-over to the drafter's thread and back."""
 UNRECORDED = TokenId(0)
 """The target's choice on a wrong branch. It never arrives before the verdict that refutes the branch."""
 
@@ -90,10 +90,11 @@ class ReplayWorld(World):
         capacity = len(self._text) + BRANCH_SLACK
         has_model = bool(request.drafts) and mode.name in ("default", "blocking")
         policy = policy or _policy(mode, client)
-        cell = Cell(len(pipeline.costs.stages), pipeline.delay_ms + HOP_OVERHEAD_MS, 0.0, 0.0, 0.0)
+        cell = Cell(len(pipeline.costs.stages), pipeline.delay_ms + 1000 * pipeline.costs.overhead.hop_seconds, 0.0, 0.0, 0.0)
         super().__init__(policy, cell, Acceptance(range(len(self._text)), (), (0.0,)))
 
-        self._rule = ChoiceRule(request.prompt.sampling(request.temperature), top_count=WIDTH // 2 if has_model else WIDTH)
+        top_count = 0 if mode.name in ("off", "ngram") else WIDTH // 2 if has_model else WIDTH
+        self._rule = ChoiceRule(request.prompt.sampling(request.temperature), top_count=top_count)
         cost = pipeline.costs.drafter
         self._model = RecordedDrafter(request, cost, client.sharpness, capacity) if has_model and cost else None
         self._drafter = MultiStep(WithNgrams(self._model) if self._model else NgramGuesser())
@@ -103,7 +104,10 @@ class ReplayWorld(World):
         config = SessionConfig(capacity, BRANCH_SLACK, PIPELINED_PREFILL_CHUNK, round_seconds=1e6, asks_drafter=asks_drafter)
         self.session = Session(policy, config, None, recall)
 
-        self._cpu_free_at = 0.0
+        self.steps = 0
+        """The number of draft results and messages of verdicts that the client has handled."""
+        self._cpu_free_at = self._client_free_at = self._answered_at = 0.0
+        self._plain_frames = 0
         self._held_draft: Callable[[], None] | None = None
         self._depths: dict[TreeTokenId, int] = {ROOT: 0}
         """The number of tokens up to each node that lies on the recorded text."""
@@ -125,6 +129,14 @@ class ReplayWorld(World):
         )
 
     def _step(self, event: Event) -> None:
+        """Queue an event for the client's event loop, which handles one at a time."""
+        if not isinstance(event, Drafted | VerdictsArrived):
+            return self._handle(event)
+        self.steps += 1
+        self._client_free_at = max(self.now, self._client_free_at) + self._pipeline.costs.overhead.step_seconds
+        self._at(self._client_free_at, partial(self._handle, event))
+
+    def _handle(self, event: Event) -> None:
         super()._step(replace(event, costs=self._advertised()) if isinstance(event, LaneOpened) else event)
         if self._held_draft is not None and self.committed:
             start, self._held_draft = self._held_draft, None
@@ -144,9 +156,10 @@ class ReplayWorld(World):
         passes: list[float] = []
         if self._model is not None:
             proposals = self._beside.added(contexts, proposals, draft.candidates)
-            passes, self._model.passes = self._model.passes, []
+            sampling = len(draft.parents) * self._pipeline.costs.overhead.sampling_seconds(self._rule)
+            passes, self._model.passes = [seconds + sampling for seconds in self._model.passes], []
         deliver = partial(self._step, draft.answered(proposals))
-        start = partial(self._work, passes, partial(self._later, DRAFT_OVERHEAD_MS, deliver))
+        start = partial(self._work, passes, deliver)
         if not self.committed and 2 * self._cell.delay / 1000 < NEAR_SECONDS:
             self._held_draft = start  # As in `Conversation`: beside near stages, the drafter waits for the first token.
         else:
@@ -154,9 +167,28 @@ class ReplayWorld(World):
 
     def _occupy(self, lane: LaneId, number: int, frame: Frame, time: ComputeTime) -> None:
         self._lanes[lane][number].busy = True
-        began = self.now
-        seconds = self._pipeline.costs.stages[number].seconds(frame)
-        self._work([seconds], lambda: self._pass_on(lane, number, frame, time.plus(self.now - began)))
+        began, costs = self.now, self._pipeline.costs
+        seconds = costs.stages[number].seconds(frame)
+        if number == len(costs.stages) - 1:
+            seconds += sum(row.wants_verdict for row in frame.nodes) * costs.overhead.sampling_seconds(self._rule)
+        if len(costs.stages) == 1:
+            seconds = self._after_run_ahead(frame, seconds)
+
+        def computed() -> None:
+            self._answered_at = self.now
+            self._pass_on(lane, number, frame, time.plus(self.now - began))
+
+        self._work([seconds], computed)
+
+    def _after_run_ahead(self, frame: Frame, seconds: float) -> float:
+        """Return what is left of a lone node's pass. While the client sends no drafts, it computes the next row at once."""
+        has_run_ahead = self._plain_frames >= PLAIN_FRAMES_TO_RUN_AHEAD
+        is_plain = [row.id for row in frame.nodes] == [frame.keep]
+        self._plain_frames = self._plain_frames + 1 if is_plain else 0
+        if not has_run_ahead:
+            return seconds
+        unfinished = max(0.0, self._answered_at + self._pipeline.costs.stages[0].decode.seconds(1) - self.now)
+        return unfinished if is_plain else unfinished + seconds
 
     def _verdicts(self, lane: LaneId, frame: Frame) -> tuple[Verdict, ...]:
         for node in frame.nodes:

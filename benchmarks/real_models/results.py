@@ -11,8 +11,8 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.prefix import common_prefix
 
 SETTINGS = {
-    "live": "live, three nodes on one machine",
-    "deterministic": "live, three --deterministic nodes on one machine",
+    "live": "live, all nodes on one machine",
+    "deterministic": "live, --deterministic nodes on one machine",
     "cpu": "replayed, one machine per stage, measured CPU costs",
     "gpu": "replayed, one machine per stage, assumed GPU-like costs",
     "shared": "replayed, shared cores, measured CPU costs",
@@ -21,14 +21,19 @@ SETTINGS = {
 
 @dataclass(frozen=True, slots=True)
 class Mode:
-    """`name` is off, blocking, default (streaming with the draft model), recall or ngram. Only blocking has a lookahead."""
+    """`name` is off, blocking, default (streaming with the draft model), recall, ngram, or rpc for llama.cpp's RPC.
+
+    Blocking has a lookahead, and so has rpc with the draft model.
+    """
 
     name: str
     lookahead: int | None = None
     is_warm: bool = False
+    is_adaptive: bool = False
 
     def __str__(self) -> str:
-        return f"{self.name}{f' k={self.lookahead}' if self.lookahead else ''}{' warm' if self.is_warm else ''}"
+        words = (self.name, self.lookahead and f"k={self.lookahead}", self.is_warm and "warm", self.is_adaptive and "adaptive")
+        return " ".join(word for word in words if word)
 
 
 OFF = Mode("off")
@@ -86,6 +91,8 @@ class Summary:
     over_blocking: float | None
     """Over the fastest lookahead of the sweep."""
     over_ngram: float | None
+    over_rpc: float | None
+    """Over the fastest of llama.cpp's RPC, with or without the draft model."""
     worst_speedup: float | None
     ttft_ratio: float | None
     """TTFT divided by that of `off`: lower is better."""
@@ -96,44 +103,54 @@ class Summary:
 Timings = dict[tuple[str, int, float], Timing]
 
 
-def summarise(measurements: Iterable[Measurement]) -> list[Summary]:
-    """Compare the modes of one setting and delay. Of a blocking sweep only the best lookahead is returned."""
+def by_mode(measurements: Iterable[Measurement]) -> dict[Mode, Timings]:
+    """Group the measurements of one setting and delay. Those of a single token, which has no TPOT, are left out."""
     modes = defaultdict[Mode, Timings](dict)
     for each in measurements:
-        if len(each.timing.tokens) > 1:  # A single token has no TPOT.
+        if len(each.timing.tokens) > 1:
             modes[each.mode][each.request] = each.timing
+    return dict(modes)
+
+
+def summarise(measurements: Iterable[Measurement]) -> list[Summary]:
+    """Compare the modes of one setting and delay. Of a blocking sweep only the best lookahead is returned."""
+    modes = by_mode(measurements)
     off = modes.get(OFF, {})
+    rpc = _fastest(modes, [mode for mode in modes if mode.name == "rpc"])
     summaries = []
     for mode, timings in modes.items():
-        blocking = _best_blocking(modes, mode.is_warm)
-        if mode.name == "blocking" and mode != blocking:
+        # A warm client may use a cold one's lookahead too.
+        sweep = [each for each in modes if each.name == "blocking" and each.is_warm <= mode.is_warm and not each.is_adaptive]
+        blocking = _fastest(modes, sweep)
+        if mode in sweep and mode != blocking:
             continue
         tokens = sum(len(each.tokens) for each in timings.values())
         summary = Summary(
             mode=mode,
             requests=len(timings),
             tpot_ms=geometric_mean(each.tpot_ms for each in timings.values()),
-            speedup=_mean(_speedups(timings, off)),
-            over_blocking=_mean(_speedups(timings, modes[blocking])) if blocking else None,
-            over_ngram=_mean(_speedups(timings, modes.get(Mode("ngram", is_warm=mode.is_warm), {}))),
-            worst_speedup=min(_speedups(timings, off), default=None),
+            speedup=_mean(speedups(timings, off)),
+            over_blocking=_mean(speedups(timings, modes[blocking])) if blocking else None,
+            over_ngram=_mean(speedups(timings, modes.get(Mode("ngram", is_warm=mode.is_warm), {}))),
+            over_rpc=_mean(speedups(timings, modes[rpc])) if rpc else None,
+            worst_speedup=min(speedups(timings, off), default=None),
             ttft_ratio=_mean([each.ttft_ms / off[key].ttft_ms for key, each in timings.items() if key in off]),
             wasted_rows=sum(each.wasted_rows for each in timings.values()) / tokens,
         )
         summaries.append(summary)
-    return sorted(summaries, key=lambda each: (each.mode != OFF, each.mode.name, each.mode.is_warm))
+    return sorted(summaries, key=lambda each: (each.mode != OFF, str(each.mode)))
 
 
-def _best_blocking(modes: dict[Mode, Timings], is_warm: bool) -> Mode | None:
-    """Choose the fastest lookahead on the requests that all of them served. A warm client may use a cold one's too."""
-    sweep = [mode for mode in modes if mode.name == "blocking" and mode.is_warm <= is_warm]
+def _fastest(modes: dict[Mode, Timings], sweep: Sequence[Mode]) -> Mode | None:
+    """Choose the fastest mode of `sweep` on the requests that all of them served."""
     if not sweep:
         return None
     common = [key for key in modes[sweep[0]] if all(key in modes[mode] for mode in sweep)]
     return min(sweep, key=lambda mode: geometric_mean(modes[mode][key].tpot_ms for key in common or modes[mode]))
 
 
-def _speedups(timings: Timings, baseline: Timings) -> list[float]:
+def speedups(timings: Timings, baseline: Timings) -> list[float]:
+    """Return the ratios of TPOT for the requests that both served."""
     return [baseline[key].tpot_ms / each.tpot_ms for key, each in timings.items() if key in baseline]
 
 
@@ -142,7 +159,8 @@ def _mean(ratios: Sequence[float]) -> float | None:
 
 
 def divergences(measurements: Sequence[Measurement]) -> list[tuple[Measurement, int]]:
-    """Find the answers that differ from the longest one to the same request, at any delay, and the first token that does."""
+    """Find DSD's exact answers that differ from the longest one to the same request, and the first token that does."""
+    measurements = [each for each in measurements if each.mode.name != "rpc" and not each.mode.is_adaptive]
     references: dict[tuple[str, int, float], Sequence[TokenId]] = {}
     for each in sorted(measurements, key=lambda each: (-len(each.timing.tokens), each.mode != OFF)):
         references.setdefault(each.request, each.timing.tokens)

@@ -9,20 +9,22 @@ from statistics import mean
 import numpy as np
 import pytest
 
-from benchmarks.real_models import costs, main
-from benchmarks.real_models.costs import GPU_LIKE
+from benchmarks.baselines.llama_rpc import timed_answer
+from benchmarks.real_models import costs, main, overhead
+from benchmarks.real_models.costs import GPU_LIKE, NO_OVERHEAD, Costs, Overhead
 from benchmarks.real_models.model_files import model_file
 from benchmarks.real_models.prompts import read_texts
 from benchmarks.real_models.recorded_drafter import RecordedDrafter
 from benchmarks.real_models.recording import DraftScores, read_recording
-from benchmarks.real_models.replay import HOP_OVERHEAD_MS, ClientState, Pipeline, ReplayWorld, replay
+from benchmarks.real_models.replay import ClientState, Pipeline, ReplayWorld, replay
+from benchmarks.real_models.report import print_replay_errors, print_report
 from benchmarks.real_models.results import OFF, Measurement, Mode, Timing, divergences, read_measurements, summarise
 from dsd_core import embedded
 from dsd_core.decoding.choice.coupling import scores
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import NO_HISTORY
 from dsd_core.decoding.drafting.belief import Sharpness
-from dsd_core.errors import UsageError
+from dsd_core.errors import DsdError, UsageError
 
 pytestmark = pytest.mark.faults("benchmarks")
 
@@ -54,10 +56,14 @@ def requests(directory):
 
 async def test_live_and_replayed_modes_give_the_recorded_text(directory, requests, capsys, monkeypatch):
     monkeypatch.setattr(costs, "REPEATS", 1)
+    monkeypatch.setattr(overhead, "REPEATS", 1)
     await run(directory, "--temperatures 0.7 --delays 1 --modes off,blocking,default")
     printed = capsys.readouterr()
     assert "recorded" not in printed.err, "an existing recording is reused"
     assert "Same text in every mode and at every delay: 2 of 2" in printed.out
+    assert "1 ms, default: the replayed TPOT is off by" in printed.out
+    measured = Costs.read(next(directory.glob("*.costs.json"))).overhead
+    assert min(measured.step_seconds, *measured.greedy_seconds, *measured.sampled_seconds) > 0
     measurements = read_measurements(next(directory.glob("*.results.jsonl")))
     for setting in ("live", "cpu", "gpu", "shared"):
         rows = summarise(each for each in measurements if each.setting == setting)
@@ -67,9 +73,24 @@ async def test_live_and_replayed_modes_give_the_recorded_text(directory, request
     assert all(label in plot for label in ("Live", "Replayed", "assumed GPU-like costs"))
 
 
-def test_replayed_plain_decoding_takes_one_round_trip_per_token(requests):
-    timing = ReplayWorld(requests[0], Pipeline(GPU_LIKE, 50), OFF, ClientState(None)).answer()
-    assert timing.tpot_ms == pytest.approx(4 * (50 + HOP_OVERHEAD_MS) + 3 * 5.25)
+@pytest.mark.parametrize(
+    ("charged", "added_ms"),
+    [
+        (NO_OVERHEAD, 0),
+        (replace(NO_OVERHEAD, hop_seconds=2e-3), 8),
+        (replace(NO_OVERHEAD, step_seconds=3e-3), 3),
+        (Overhead(0.0, 0.0, (1e-3, 2e-3), (5e-3, 7e-3)), 5),
+    ],
+)
+def test_replayed_plain_decoding_takes_one_round_trip_and_its_overhead_per_token(requests, charged, added_ms):
+    timing = ReplayWorld(requests[0], Pipeline(replace(GPU_LIKE, overhead=charged), 50), OFF, ClientState(None)).answer()
+    assert timing.tpot_ms == pytest.approx(4 * 50 + 3 * 5.25 + added_ms)
+
+
+def test_a_replayed_lone_node_hides_a_short_round_trip_behind_its_next_pass(requests):
+    world = ReplayWorld(requests[0], Pipeline(Costs(GPU_LIKE.stages[:1], None, NO_OVERHEAD), 2), OFF, ClientState(None))
+    world.answer()
+    assert 1000 * (world.committed_at[-1] - world.committed_at[-2]) == pytest.approx(5.25)
 
 
 @pytest.mark.parametrize("name", ["recall", "ngram"])
@@ -111,6 +132,35 @@ def test_ratios_are_geometric_means_of_paired_requests():
     assert blocking.mode.lookahead == 3
     figures = default.speedup, default.over_blocking, default.worst_speedup, default.ttft_ratio, default.wasted_rows
     assert figures == pytest.approx((2, 1, 0.5, 2, 0.5))
+
+
+def test_the_baseline_is_the_faster_of_the_rpc_modes():
+    tpots = {Mode("rpc"): 90, Mode("rpc", 3): 60, Mode("default"): 40}
+    rows = summarise(measured(mode, 0, tpot) for mode, tpot in tpots.items())
+    assert {str(row.mode): row.over_rpc for row in rows} == pytest.approx({"default": 1.5, "rpc": 2 / 3, "rpc k=3": 1})
+
+
+def test_adaptive_modes_are_compared_with_their_exact_ones_and_may_change_the_text(capsys):
+    exact, adaptive = Mode("blocking", 5), Mode("blocking", 5, is_adaptive=True)
+    print_report("", [measured(OFF, 0, 99), measured(exact, 0, 60), measured(adaptive, 0, 40, tokens=(7, 8))])
+    printed = capsys.readouterr().out
+    assert "blocking k=5 adaptive is 1.50 times as fast as exact" in printed
+    assert "at every delay: 1 of 1" in printed
+
+
+def test_a_replays_error_is_relative_to_the_live_result_of_the_same_request(capsys):
+    live = [measured(OFF, 0, 100), measured(Mode("default"), 0, 50), measured(Mode("default"), 1, 999)]
+    replayed = [replace(each, setting="cpu") for each in (measured(OFF, 0, 90), measured(Mode("default"), 0, 30))]
+    print_replay_errors([*live, *replayed], "cpu")
+    assert "default: the replayed TPOT is off by -40%, its speed-up by +50%" in capsys.readouterr().out
+
+
+def test_rpc_decoding_is_timed_from_the_first_token_after_the_prompts_echo():
+    printed = [(10.0, b"\n\nHi"), (10.1, b" you\n"), (13.0, b"a"), (13.5, b"bc"), (15.0, b"de\n\n")]
+    answer = timed_answer(printed, "Hi you\n", 5)
+    assert (answer.ttft_seconds, answer.tpot_seconds, answer.text.strip()) == (3.0, 0.5, "abcde")
+    with pytest.raises(DsdError, match="did not print the prompt"):
+        timed_answer(printed, "Another prompt", 5)
 
 
 def test_a_different_text_is_reported_and_a_shortened_one_is_not():

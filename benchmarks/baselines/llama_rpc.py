@@ -111,6 +111,7 @@ class LlamaRpc:
                 printed.append((time.perf_counter(), piece))
                 if len(printed) == 1:  # The echo of the prompt: the model is loaded.
                     await self._links.set_delay(delay)
+            await client.wait()
         return printed, log.result().decode(errors="replace")
 
     def _program(self, name: str) -> Path:

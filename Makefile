@@ -9,7 +9,7 @@ PROTOC := .venv-protoc/.installed
 # Always cache bytecode: the tests start about 150 processes.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo quick test check types style proto proto-check bench faults night versions clean
+.PHONY: demo quick test check types style lint proto proto-check bench faults night versions clean
 
 demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
@@ -28,8 +28,12 @@ test: $(INSTALLED) $(FETCHED) check
 
 check: $(INSTALLED) style types proto-check
 
-style: $(INSTALLED)
+style: $(INSTALLED) lint
 	$(BIN)/ruff check .
+
+# JavaScript and shell scripts.
+lint:
+	@.ci/lint
 
 types: $(INSTALLED)
 	$(BIN)/mypy
@@ -104,4 +108,4 @@ $(PROTOC):
 	@touch $@
 
 clean:
-	rm -rf .venv .venv-newest .venv-protoc build *.egg-info .pytest_cache .mypy_cache .ruff_cache
+	rm -rf .venv .venv-lint .venv-newest .venv-protoc build *.egg-info .pytest_cache .mypy_cache .ruff_cache

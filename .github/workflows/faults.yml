@@ -49,7 +49,7 @@ jobs:
       - name: Install the tools of the installer's tests
         if: matrix.group == 'install'
         run: |
-          DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends mesa-vulkan-drivers shellcheck
+          DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends mesa-vulkan-drivers
           micromamba create --yes --prefix /opt/tools --channel conda-forge powershell uv
           echo /opt/tools/bin >> "$GITHUB_PATH"
       - run: make faults-${{ matrix.group }}

@@ -32,6 +32,9 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
+      - uses: mamba-org/setup-micromamba@v2 # .ci/lint installs its linters with it.
+        with:
+          init-shell: none
       - run: make ${{ matrix.tier }}
 
   windows:
@@ -49,13 +52,17 @@ jobs:
           & $python -m pytest tests/faults/windows/smoke
 
   macos:
-    name: install and smoke tests on macOS
+    name: lint, install and smoke tests on macOS
     runs-on: macos-latest
     timeout-minutes: 30
     env:
       DSD_DEVICE: cpu # The runners' GPU is virtual.
     steps:
       - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2 # .ci/lint installs its linters with it.
+        with:
+          init-shell: none
+      - run: make lint
       - run: sh install.sh --yes
       - name: Run the smoke tests
         run: |

@@ -149,7 +149,9 @@ function fitMessageField() {
 /** Put an attached image into the store, and return its key. */
 function keep(blob) {
   const key = `${conversation.id}.${storage.newId()}`;
-  saveImage(key, blob).then((isSaved) => isSaved || (byId("notice").textContent = IMAGE_NOT_SAVED));
+  saveImage(key, blob).then((isSaved) => {
+    if (!isSaved) byId("notice").textContent = IMAGE_NOT_SAVED;
+  });
   return key;
 }
 

@@ -17,7 +17,8 @@ function openDatabase() {
 
 /** Return the result of the request that `act` makes on the store, once it is committed. */
 async function transact(mode, act) {
-  const transaction = (await (database ??= openDatabase())).transaction(STORE, mode);
+  database ??= openDatabase();
+  const transaction = (await database).transaction(STORE, mode);
   const request = act(transaction.objectStore(STORE));
   return new Promise((resolve, reject) => {
     transaction.oncomplete = () => resolve(request.result);

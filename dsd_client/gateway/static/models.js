@@ -100,7 +100,8 @@ async function orderSwitch(event) {
 }
 
 function choose(name) {
-  saveSetting("model", (chosen = name));
+  chosen = name;
+  saveSetting("model", name);
   drawModels(swarm, hasControls);
   document.dispatchEvent(new Event("modelchange"));
 }

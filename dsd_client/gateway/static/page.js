@@ -74,7 +74,10 @@ async function poll(refresh) {
   for (let isFirst = true; ; isFirst = false) {
     if (isFirst || !document.hidden) await refresh();
     const isSettled = (!swarm || swarm.is_covered) && !isSwitching();
-    await new Promise((resolve) => setTimeout((wake = resolve), isSettled ? POLL_MILLISECONDS : QUICK_POLL_MILLISECONDS));
+    await new Promise((resolve) => {
+      wake = resolve;
+      setTimeout(resolve, isSettled ? POLL_MILLISECONDS : QUICK_POLL_MILLISECONDS);
+    });
   }
 }
 

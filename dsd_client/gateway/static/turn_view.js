@@ -82,9 +82,10 @@ function thumbnails(keys) {
 }
 
 function originSpans({ text, origins }) {
-  let end = 0;
+  let start = 0;
   return origins.map(([origin, length]) => {
-    const span = create("span", "", text.slice(end, (end += length)));
+    const span = create("span", "", text.slice(start, start + length));
+    start += length;
     if (ORIGINS.has(origin)) span.className = span.title = origin;
     return span;
   });

@@ -114,10 +114,6 @@ def upgrading(user):
     return user
 
 
-def test_shellcheck_finds_nothing():
-    subprocess.run([tool("shellcheck"), CHECKOUT / "install.sh"], check=True)
-
-
 def test_a_second_run_upgrades_and_a_failed_setup_does_not_fail_it(upgrading):
     assert upgrading.release() == "first"
     files = sorted(upgrading.checkout.rglob("*"))

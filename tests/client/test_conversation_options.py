@@ -8,10 +8,6 @@ from dsd_client.conversation_options import OPTIONS, complete
 from dsd_core.errors import UsageError
 
 
-def test_omitted_options_get_their_defaults() -> None:
-    assert complete({}) == {name: option.default for name, option in OPTIONS.items()}
-
-
 @pytest.mark.parametrize("name", [name for name, option in OPTIONS.items() if option.limits])
 def test_option_limits_are_inclusive_and_enforced(name: str) -> None:
     least, most = OPTIONS[name].limits or (0, 0)

@@ -135,6 +135,12 @@ def test_routing_avoids_slow_and_full_stages() -> None:
     assert taken(full, slow) == [slow]
 
 
+def test_routing_avoids_a_stage_that_is_fast_only_for_single_rows() -> None:
+    costly_rows = stage(range(LAYERS), record(PEERS["a"], Capacity(10, 10, 0.01, 0.02)))
+    cheap_rows = stage(range(LAYERS), record(PEERS["b"], Capacity(10, 10, 0.04, 0.001)))
+    assert taken(costly_rows, cheap_rows) == [cheap_rows]
+
+
 def test_routing_uses_the_advertised_latency_between_stages() -> None:
     first = stage(range(2), record(PEERS["a"], b=0.4, c=0.002))
     far, near = stage(range(2, 4), record(PEERS["b"])), stage(range(2, 4), record(PEERS["c"]), round_trip=0.1)

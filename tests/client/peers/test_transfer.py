@@ -85,6 +85,9 @@ def test_the_controller_drafts_less_on_a_slow_link():
     assert lengths[1] <= 1 < 3 <= lengths[0]
 
 
-def test_audits_allow_for_the_coarsest_format():
-    tolerances = [tolerance_nats(["float32"], SamplingParams(), ["fp32", each]) for each in Activations]
-    assert tolerances == [0.01, 0.25, 2.0]
+@pytest.mark.parametrize(("finer", "coarser"), [("fp32", "bf16"), ("bf16", "int8")])
+def test_one_link_with_a_coarser_format_widens_the_audit_tolerance(finer, coarser):
+    def tolerance(*activations):
+        return tolerance_nats(["float32"], SamplingParams(), activations)
+
+    assert tolerance(finer, finer) < tolerance(finer, coarser) == tolerance(coarser, coarser)

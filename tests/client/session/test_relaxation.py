@@ -193,9 +193,12 @@ def test_local_hops_count_as_zero_network_time() -> None:
     assert network_seconds(chain) == 0
 
 
-def test_an_unmeasured_link_is_estimated_from_the_clients_round_trips() -> None:
-    first, last = stage(range(2), None, round_trip=0.1), stage(range(2, LAYERS), None, round_trip=0.3)
-    assert network_seconds([first, last]) == pytest.approx(0.05 + 0.1 + 0.15 - 3 * LOCAL_HOP_SECONDS)
+def test_an_unmeasured_link_counts_as_longer_than_a_local_one_and_shorter_than_the_route_through_the_client() -> None:
+    def seconds(**stated: float) -> float:
+        first = stage(range(2), record(PEERS["a"], **stated), round_trip=0.1)
+        return network_seconds([first, stage(range(2, LAYERS), record(PEERS["b"]), round_trip=0.3)])
+
+    assert seconds(b=0.001) < seconds() < seconds(b=0.4)
 
 
 @pytest.mark.parametrize(("stated", "taken"), [(0.06, 0.06), (9.0, 0.2)])

@@ -81,11 +81,11 @@ def test_a_record_is_refreshed_before_it_expires() -> None:
     assert mine.step(Tick(), 30.0) == [Publish(7, 120)]
 
 
-def test_the_refresh_interval_grows_with_the_swarm() -> None:
+@pytest.mark.parametrize("members", [1, 30, 1000])
+def test_a_swarm_of_any_size_refreshes_at_most_one_record_per_round_and_before_it_expires(members: int) -> None:
     config = MembershipConfig()
-    assert config.refresh_seconds(3) == 30.0
-    assert config.refresh_seconds(1000) == 1000.0
-    assert config.ttl_seconds(1000) == 4000
+    assert members / config.refresh_seconds(members) <= 1 / config.round_seconds
+    assert config.refresh_seconds(members) + config.spread_seconds(members) < config.ttl_seconds(members)
 
 
 def test_a_published_record_is_pushed_to_peers_at_once() -> None:

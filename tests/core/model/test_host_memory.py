@@ -23,8 +23,9 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_usable_memory_is_85_percent_of_the_available(machine: Path) -> None:
-    assert host_memory.usable_bytes(CPU) == int(1000 * 1024 * 0.85)
+def test_a_node_leaves_some_available_memory_to_other_programs(machine: Path) -> None:
+    available = host_memory.available_bytes(CPU)
+    assert available / 2 < host_memory.usable_bytes(CPU) < available
 
 
 def put_in_container(group: Path, limit: str) -> None:

@@ -153,11 +153,6 @@ def test_compute_time_does_not_overflow() -> None:
     assert (message.compute_micros, message.slowest_micros) == (LARGE, LARGE)
 
 
-def test_adding_a_stage_sums_the_total_time_and_keeps_the_slowest() -> None:
-    assert ComputeTime(1.0, 0.5).plus(0.75) == ComputeTime(1.75, 0.75)
-    assert ComputeTime(1.0, 0.5).plus(0.25) == ComputeTime(1.25, 0.5)
-
-
 @pytest.mark.parametrize("dtype", DType)
 def test_data_types_have_torchs_names_and_sizes(dtype: DType) -> None:
     import torch

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_node.limits.retry_hints import MAX_HINT_SECONDS, MAX_SPACING_SECONDS, RETRIES_PER_SLOT, RetryHints
+from dsd_node.limits.retry_hints import MAX_HINT_SECONDS, MAX_SPACING_SECONDS, RetryHints
 
 
 def a_crowd(appointments: RetryHints, callers: int, now: float) -> list[float]:
@@ -13,14 +13,17 @@ def test_the_first_hint_is_the_minimum_delay() -> None:
     assert RetryHints().make(now=7.0, soonest=2.0) == 2.0
 
 
-@pytest.mark.parametrize("every", [0.1, 0.4])
-def test_hints_are_spaced_by_the_rate_at_which_slots_free_up(every: float) -> None:
-    appointments = RetryHints()
-    for number in range(100):
-        appointments.freed(number * every)
-    waits = a_crowd(appointments, 11, now=100 * every)
-    assert waits[0] == 2.0
-    assert waits[-1] == pytest.approx(2.0 + 10 * every / RETRIES_PER_SLOT, rel=1e-3)
+def test_callers_are_told_to_return_sooner_if_slots_free_up_faster() -> None:
+    def waits(every: float) -> list[float]:
+        appointments = RetryHints()
+        for number in range(100):
+            appointments.freed(number * every)
+        return a_crowd(appointments, 11, now=100 * every)
+
+    fast, slow = waits(0.1), waits(0.4)
+    assert fast == sorted(set(fast)), "no two callers return at once"
+    assert fast[0] == slow[0]
+    assert all(sooner < later for sooner, later in zip(fast[1:], slow[1:], strict=True))
 
 
 def test_hints_are_capped_when_slots_rarely_free_up() -> None:

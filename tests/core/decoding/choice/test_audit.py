@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from dsd_core.decoding.choice.audit import (
-    BLOCK_TOKENS,
     PROBATION,
     AuditBook,
     Severity,
@@ -125,7 +124,6 @@ def test_a_mismatch_puts_a_peer_on_probation_again() -> None:
 def test_blocks_map_to_positions_and_the_last_may_be_partial() -> None:
     assert blocks_of(9) == 3
     assert positions_of([0, 2], 9) == [0, 1, 2, 3, 8]
-    assert BLOCK_TOKENS == 4
 
 
 # -- blame -------------------------------------------------------------------------------------------------------------

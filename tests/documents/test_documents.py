@@ -62,7 +62,7 @@ def commands_in(block: str) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("command", commands(), ids=" ".join)
-def test_command_exists(command: list[str], tmp_path: Path) -> None:
+def test_every_documented_command_is_valid(command: list[str], tmp_path: Path) -> None:
     program, *arguments = without_settings(command)
     if program == "make":
         subprocess.run(["make", "--dry-run", *arguments], cwd=ROOT, check=True, capture_output=True)
@@ -110,7 +110,7 @@ def test_every_option_is_on_the_page_of_commands() -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)
-def test_links_lead_somewhere(document: str) -> None:
+def test_every_link_has_an_existing_target(document: str) -> None:
     here = ROOT / document
     for path, anchor in re.findall(r"\]\(([\w./]*)(?:#([\w-]+))?\)", here.read_text()):
         page = here.parent / path if path else here

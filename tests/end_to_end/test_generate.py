@@ -81,7 +81,7 @@ def test_the_model_defaults_to_the_one_that_the_swarm_serves(
 
 
 @pytest.mark.faults("commands")
-def test_same_seed_same_text_in_two_processes(generate: Generate, drafter: TinyModel) -> None:
+def test_a_seed_gives_the_same_text_with_and_without_speculation(generate: Generate, drafter: TinyModel) -> None:
     given = (PROMPT, "--max-new-tokens", "20", "--temperature", "1", "--seed", "3")
     assert generate(*given, "--drafter", str(drafter)).out == generate(*given, "--speculation", "off").out
 
@@ -110,7 +110,7 @@ def test_a_malformed_command_line_exits_with_code_2(commands: Commands, argument
     assert found.err.strip().splitlines()[-1].startswith("Error: ")
 
 
-def test_a_node_refuses_addresses_before_it_loads_anything(commands: Commands) -> None:
+def test_an_insecure_or_malformed_listen_address_exits_with_code_2(commands: Commands) -> None:
     for listen in ("0.0.0.0:4100", "nonsense"):
         found = commands.run("dsd-node", "start", "--insecure-loopback", "--listen", listen)
         assert listen in found.assert_failed(2)
@@ -263,7 +263,7 @@ def test_the_json_ready_line_has_the_address_join_token_and_layers(commands: Com
     assert "Traceback" not in found.err
 
 
-def test_a_node_ends_on_ctrl_c(commands: Commands, target: TinyModel) -> None:
+def test_ctrl_c_stops_a_node_with_code_130(commands: Commands, target: TinyModel) -> None:
     node = commands.start("dsd-node", "start", "--model", str(target), "--listen", "127.0.0.1:0")
     assert node.stderr is not None
     assert node.stderr.readline().startswith("ready: layers 0:4 of ")
@@ -275,7 +275,7 @@ def test_a_node_ends_on_ctrl_c(commands: Commands, target: TinyModel) -> None:
 
 @pytest.mark.faults("commands")
 @pytest.mark.parametrize("form", [[], ["--json-lines"]], ids=["text", "lines"])
-def test_ctrl_c_ends_an_answer(commands: Commands, nodes: LocalSwarm, target: TinyModel, form: list[str]) -> None:
+def test_ctrl_c_stops_generate_with_code_130(commands: Commands, nodes: LocalSwarm, target: TinyModel, form: list[str]) -> None:
     answering = _long_answer(commands, target, nodes.addresses, *form)
     assert answering.stdout is not None
     answering.stdout.read(30)
@@ -289,7 +289,7 @@ def test_ctrl_c_ends_an_answer(commands: Commands, nodes: LocalSwarm, target: Ti
 
 @pytest.mark.faults("commands")
 @pytest.mark.parametrize("command", [("dsd-client", "generate", "Hello"), ("dsd-node", "start", "--listen", "127.0.0.1:0")])
-def test_ctrl_c_ends_a_search_on_the_hub(commands: Commands, tmp_path: Path, command: tuple[str, ...]) -> None:
+def test_ctrl_c_interrupts_a_stalled_hub_request(commands: Commands, tmp_path: Path, command: tuple[str, ...]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         hub = {"HF_ENDPOINT": f"http://127.0.0.1:{silent.getsockname()[1]}", "HF_HOME": str(tmp_path)}
         asking = commands.start(*command, "--model", "some/model", env=os.environ | hub)

@@ -136,7 +136,7 @@ def test_no_reader_executes_a_pickle_payload(read: Callable[[bytes, Path], objec
     assert hatched.exists(), "the canary itself is dead"
 
 
-# -- S6: model ids -----------------------------------------------------------------------------------------------------
+# -- model ids ---------------------------------------------------------------------------------------------------------
 
 NASTY = ["..", ".", "", "a", "Qwen", "~", "C:", "\0", "%2e%2e", "ｅ", "..\\x", "@", "@../../x", "-", " ", "x" * 200]
 PARTS = st.sampled_from(NASTY)

@@ -11,7 +11,7 @@ from dsd_core.grammar.members import MAX_EARLY_UNDECLARED
 from dsd_core.grammar.schema import ANY_OBJECT
 from tests.client.chat.many_tools import realistic_tools
 from tests.client.chat.test_call_formats import tokens_of
-from tests.fuzz.test_grammar_laws import Constrained
+from tests.fuzz.test_grammar_properties import Constrained
 
 UNENFORCEABLE = {
     "uniqueItems": True,

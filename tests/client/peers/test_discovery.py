@@ -398,7 +398,7 @@ async def test_a_record_mismatch_is_reported_when_it_leaves_layers_uncovered(mem
         await answer(target, [first.address])
 
 
-async def test_a_private_swarm_serves_those_who_hold_its_token(members: Members, target: TinyModel, tmp_path: Path) -> None:
+async def test_a_private_swarm_serves_clients_with_its_join_token(members: Members, target: TinyModel, tmp_path: Path) -> None:
     first = await members.start(range(2), private=True)
     await members.start(range(2, LAYERS), [members.token(first)])
     with pytest.raises(Refused, match="this swarm is private"):

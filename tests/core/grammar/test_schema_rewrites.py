@@ -91,7 +91,7 @@ class WideVocabulary:
 
 
 @pytest.mark.parametrize("limits", [{"pattern": "\\S", "maxLength": 500}, {"format": "uri", "maxLength": 2083}])
-def test_a_pattern_with_a_length_does_not_run_out_of_fuel(limits):
+def test_a_pattern_with_a_large_max_length_stays_within_the_lexers_limits(limits):
     grammar = Grammar(schema_grammar({"type": "string", "minLength": 1, **limits}), (256,))
     found, path = Matcher(LLTokenizer(TokenizerWrapper(WideVocabulary())), grammar), np.array([*b'"a://b/c"', 256])
     assert all(token in found.allowed(path[:place]) for place, token in enumerate(path))

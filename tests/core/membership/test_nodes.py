@@ -74,7 +74,7 @@ def bringing(*records: SignedRecord) -> Gossip:
 # -- finding each other ------------------------------------------------------------------------------------------------
 
 
-async def test_a_node_alone_is_a_swarm_of_its_own(start: Start) -> None:
+async def test_a_node_without_seeds_forms_a_swarm_of_one(start: Start) -> None:
     node = await start()
     await all_know(node)
     assert JoinToken.decode(node.token) == JoinToken(((node.address, node.peer),))

@@ -25,15 +25,15 @@ def offers(**spans: range) -> dict[str, Offer]:
     return {peer: Offer(span) for peer, span in spans.items()}
 
 
-def test_with_nothing_measured_the_fewest_peers_serve() -> None:
+def test_the_shortest_pipeline_is_chosen_without_measurements() -> None:
     assert fastest_pipeline(offers(a=range(0, 4), b=range(4, 8), whole=range(8)), 8, Links()) == ("whole",)
 
 
-def test_spans_join_up_in_order() -> None:
+def test_stages_are_ordered_by_their_layers() -> None:
     assert fastest_pipeline(offers(c=range(5, 8), a=range(0, 2), b=range(2, 5)), 8, Links()) == ("a", "b", "c")
 
 
-def test_overlapping_spans_do_not_join() -> None:
+def test_overlapping_spans_form_no_pipeline() -> None:
     with pytest.raises(NotCovered, match="from layer 5 of 8"):
         fastest_pipeline(offers(a=range(0, 5), b=range(4, 8)), 8, Links())
 
@@ -42,7 +42,7 @@ def test_the_first_listed_peer_wins_a_tie() -> None:
     assert fastest_pipeline(offers(b=range(8), a=range(8)), 8, Links()) == ("b",)
 
 
-def test_a_missing_start_is_named() -> None:
+def test_the_error_suggests_layers_if_no_stage_has_the_first_one() -> None:
     with pytest.raises(NotCovered, match="--layers 0:8"):
         fastest_pipeline(offers(b=range(4, 8)), 8, Links())
 
@@ -56,7 +56,7 @@ def test_two_near_peers_are_better_than_one_far_away() -> None:
     assert fastest_pipeline(offers(far=range(8), a=range(4), b=range(4, 8)), 8, links) == ("a", "b")
 
 
-def test_the_return_hop_counts() -> None:
+def test_the_latency_from_the_last_stage_to_the_client_affects_the_choice() -> None:
     links = Links({"first": 0.01, "far": 0.2, "near": 0.01}, {("first", "far"): 0.01, ("first", "near"): 0.05})
     assert fastest_pipeline(offers(first=range(4), far=range(4, 8), near=range(4, 8)), 8, links) == ("first", "near")
 
@@ -72,7 +72,7 @@ def test_a_full_stage_serves_only_where_there_is_no_other() -> None:
     assert fastest_pipeline({**full, "slow": Offer(range(8), seconds=3.0)}, 8, Links()) == ("slow",)
 
 
-def test_a_link_that_was_measured_is_better_than_one_that_was_not() -> None:
+def test_a_link_measured_as_fast_is_preferred_to_an_unmeasured_one() -> None:
     assert fastest_pipeline(offers(unknown=range(8), known=range(8)), 8, Links({"known": DEFAULT_RTT_SECONDS / 2})) == (
         "known",
     )
@@ -98,7 +98,7 @@ def test_the_slower_of_two_reports_of_a_link_is_used() -> None:
         (0.001, 0.001 + 0.9 * MIN_MIGRATION_GAIN_SECONDS, False),
     ],
 )
-def test_only_a_clear_gain_moves_a_session(seconds: float, than: float, moves: bool) -> None:
+def test_a_session_migrates_only_for_a_large_enough_gain(seconds: float, than: float, moves: bool) -> None:
     assert is_worth_migrating(seconds, than) is moves
 
 

@@ -53,7 +53,7 @@ def test_a_model_is_cut_only_where_it_allows():
     assert (len(split.spans["cpu"]), len(split.spans["gpu"])) == (8, 4)
 
 
-def test_a_reach_beyond_the_model_is_harmless():
+def test_a_node_that_claims_to_fit_more_layers_than_exist_gets_the_whole_model():
     liar = Member("liar", range(0), Speed(0.001), bytes([255] * 12))
     assert SplitSearch(12).fastest([liar]).spans == {"liar": range(12)}
 

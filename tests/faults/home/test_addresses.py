@@ -86,7 +86,7 @@ def test_a_swarm_answers_inside_and_outside_a_router_without_nat_loopback(intern
     assert generate(programs, outside, "--join", token)[0] == generate(programs, b, "--join", token)[0]
 
 
-def test_a_node_serves_its_home_if_the_founder_has_no_relay(internet, programs):
+def test_a_node_serves_clients_on_its_lan_if_the_founder_has_no_relay(internet, programs):
     home = internet.home()
     a, b = home.host(), home.host()
     founder = programs.node(a, *FIRST_HALF, *EVERYWHERE, "--announce", f"{home.router.ip}:4100", "--relay", "off")

@@ -67,7 +67,7 @@ async def test_a_joiner_and_a_client_need_only_the_token(files, expected, tmp_pa
 
 
 @pytest.mark.parametrize("released", ["4ee3588"], indirect=True)
-async def test_a_released_peer_serves_beside_those_that_share(files, expected, released, tmp_path):
+async def test_an_older_node_serves_in_a_swarm_that_shares_weights(files, expected, released, tmp_path):
     founder_home, old_home = (shutil.copytree(files, tmp_path / name) for name in ("founder", "old"))
     async with AsyncExitStack() as stack:
 

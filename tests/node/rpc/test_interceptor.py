@@ -70,7 +70,7 @@ async def call_bare(channel: grpc.aio.Channel, method: MethodDescriptor) -> DsdE
     raise AssertionError(f"{path} was served")
 
 
-# -- S2: no call without identity --------------------------------------------------------------------------------------
+# -- authentication ----------------------------------------------------------------------------------------------------
 
 
 class Everything(grpc.GenericRpcHandler):
@@ -141,7 +141,7 @@ def test_the_tested_methods_include_the_stage_and_health_services() -> None:
     assert {"/dsd.v1.StageService/OpenSession", "/grpc.health.v1.Health/Watch"} <= set(PATHS)
 
 
-# -- S3: sessions are the opener's -------------------------------------------------------------------------------------
+# -- session ownership -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("impatient")
@@ -203,7 +203,7 @@ def test_bans_are_stored_as_files_that_an_operator_can_add_and_delete(tmp_path: 
     assert CALLER.peer_id not in again
 
 
-# -- S9, S11, R17: one peer cannot have it all -------------------------------------------------------------------------
+# -- per-peer limits ---------------------------------------------------------------------------------------------------
 
 
 async def test_a_stream_flood_from_one_peer_does_not_block_another(node: InProcessNode) -> None:

@@ -15,13 +15,13 @@ def tree_mask(visible: list[list[int]], positions: list[int], slot_positions: li
     return TreeMask(rows, np.array(positions), np.array(slot_positions), torch.float32, CPU)
 
 
-def test_a_mask_hides_what_is_not_an_ancestor() -> None:
+def test_the_tree_mask_hides_tokens_that_are_not_ancestors() -> None:
     mask = tree_mask([[1, 0, 1]], [1], [0, 1, 1]).within(None)
     assert mask is not None
     assert mask.tolist() == [[0.0, -torch.inf, 0.0]]
 
 
-def test_a_window_counts_depth_along_the_branch() -> None:
+def test_a_sliding_window_is_measured_in_tree_depth() -> None:
     masks = tree_mask([[1, 1, 0, 1]], [2], [0, 1, 5, 2])
     mask = masks.within(2)
     assert mask is not None

@@ -46,7 +46,7 @@ def test_tensors_round_trip_with_dtype_conversion(
             assert torch.equal(into, tensor.to(wanted))
 
 
-def test_a_tensor_can_fill_a_part_of_another(path: Path) -> None:
+def test_a_tensor_can_be_read_into_a_slice_of_a_fused_one(path: Path) -> None:
     save_file({"up": torch.ones(2, 3)}, path)
     fused = torch.zeros(4, 3)
     with WeightFile(path) as file:

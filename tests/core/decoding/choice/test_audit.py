@@ -169,7 +169,7 @@ def test_a_dispute_without_a_third_pipeline_resets_trust_but_gives_no_strikes() 
     assert [(book.standing(peer).strikes, book.standing(peer).passed) for peer in "ab"] == [(0, 0), (0, 0)]
 
 
-# -- V1: two hundred liars of each kind --------------------------------------------------------------------------------
+# -- simulated dishonest peers -----------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -220,7 +220,7 @@ def all_wrong_blocks(liar: Liar) -> list[int | None]:
 
 
 @pytest.mark.parametrize("liar", [ALWAYS, RANDOM, PATIENT, ADAPTIVE, COLLUDING], ids=range(5))
-def test_gross_liars_are_banned_soon(liar: Liar) -> None:
+def test_peers_that_return_gross_mismatches_are_banned_within_a_few_blocks(liar: Liar) -> None:
     wrong = all_wrong_blocks(liar)
     assert None not in wrong
     assert np.mean([count for count in wrong if count is not None]) <= 25
@@ -228,7 +228,7 @@ def test_gross_liars_are_banned_soon(liar: Liar) -> None:
 
 
 @pytest.mark.parametrize("liar", [SUBTLE, SUBTLE_ADAPTIVE], ids=range(2))
-def test_mild_liars_are_banned_too(liar: Liar) -> None:
+def test_peers_that_return_only_mild_mismatches_are_eventually_banned(liar: Liar) -> None:
     wrong = all_wrong_blocks(liar)
     assert None not in wrong
     assert np.mean([count for count in wrong if count is not None]) <= 75
@@ -259,7 +259,7 @@ def test_expiring_strikes_would_never_ban_an_adaptive_liar() -> None:
     assert None not in [wrong_blocks(waiting, seed, AuditBook[str]()) for seed in range(20)]
 
 
-# -- V4 ----------------------------------------------------------------------------------------------------------------
+# -- honest peers ------------------------------------------------------------------------------------------------------
 
 
 def test_audits_of_an_honest_peer_check_few_blocks() -> None:

@@ -35,7 +35,7 @@ def test_longer_matches_rank_first() -> None:
     assert after("1abcX 2zcY 3abc") == "XY"
 
 
-def test_a_new_last_token_proposes_nothing() -> None:
+def test_nothing_is_proposed_if_the_last_token_has_not_occurred_before() -> None:
     assert proposed("abcdef") == ""
 
 

@@ -123,7 +123,7 @@ def test_one_candidate_gives_a_tree_without_branches() -> None:
     assert all(len(session.tree[node.parent].children) == 1 for node in session.tree.drafts())
 
 
-def test_the_report_has_the_true_costs() -> None:
+def test_reported_costs_match_the_simulated_ones() -> None:
     report = run(DEEP, 0.5).session.report()
     assert report["stage_seconds"] == pytest.approx(0.0075, rel=0.05)
     assert report["node_seconds"] == pytest.approx(0.0025, rel=0.15)
@@ -302,7 +302,7 @@ def test_stages_drop_stale_work_before_they_compute_it() -> None:
     assert flood.waste < flood.session.counts.wasted / 200
 
 
-def test_paced_frames_beat_a_flood() -> None:
+def test_paced_frames_are_faster_than_sending_each_draft_at_once() -> None:
     flood = World(FloodOfSingles(), ALONE, acceptance(0.7)).run(200)
     assert run(ALONE, 0.7, tokens=200).milliseconds < 0.6 * flood.milliseconds
 

@@ -42,7 +42,7 @@ def test_the_first_peer_id_is_pinned_and_a_different_one_is_refused(known: Known
     assert known.get(HERE) == FIRST
 
 
-def test_addresses_are_told_apart(known: KnownPeers) -> None:
+def test_similar_addresses_have_separate_pins(known: KnownPeers) -> None:
     addresses = [HERE, THERE, Address("127.0.0.1", 4101), Address("a.b", 1), Address("a-b", 1), Address("a_b", 1)]
     ids = {address: Identity.ephemeral().peer_id for address in addresses}
     assert all(known.pin(address, peer) for address, peer in ids.items())

@@ -23,8 +23,9 @@ quick: WORKERS = 2
 quick: $(INSTALLED) style types
 	$(PYTEST) --tier=quick
 
+# tests/tiers.py orders the files; xdist would run those with one long test last.
 test: $(INSTALLED) $(FETCHED) check
-	$(PYTEST) --tier=test
+	$(PYTEST) --no-loadscope-reorder --tier=test
 
 check: $(INSTALLED) style types proto-check
 

@@ -7,6 +7,8 @@
 Some folders mark all of their tests, and that marker goes before a test's own.
 """
 
+import gc
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -24,6 +26,8 @@ FOLDER_MARKERS = {
         for group in ("gguf", "nat", "install", "windows", "home", "weights", "images")
     },
 }
+SLOW_FILES = {TESTS / "end_to_end" / name for name in ("test_mixed_releases.py", "test_failover.py")}
+"""Files with one long test, which an order by the number of tests would run last."""
 NOT_APPLICABLE = "not applicable: "
 """The start of a skip reason that a fault group accepts: nothing that could be installed would make the test run."""
 
@@ -38,6 +42,18 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "scaled(group): runs small in `make test`, and at full size in `make faults-GROUP`")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Hide the imported modules and collected tests from the garbage collector, which would scan them again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()
+
+
 def pytest_ignore_collect(collection_path, config):
     """Collect tests/faults for every tier but `quick`. A bare `pytest` leaves it out (`norecursedirs`)."""
     if collection_path == TESTS / "faults" and config.getoption("tier") not in (None, "quick"):
@@ -45,7 +61,7 @@ def pytest_ignore_collect(collection_path, config):
     return None
 
 
-@pytest.hookimpl(tryfirst=True)
+@pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
     for item in items:
         for folder, marker in FOLDER_MARKERS.items():
@@ -55,6 +71,15 @@ def pytest_collection_modifyitems(config, items):
     if tier is not None:
         config.hook.pytest_deselected(items=[item for item in items if tier not in tiers_of(item)])
         items[:] = [item for item in items if tier in tiers_of(item)]
+    yield
+    if tier == "test":
+        start_slow_files_first(items)
+
+
+def start_slow_files_first(items):
+    """Put the slow files first and then those with most tests, so that the workers finish together."""
+    sizes = Counter(item.path for item in items)
+    items.sort(key=lambda item: (item.path not in SLOW_FILES, -sizes[item.path]))
 
 
 def tiers_of(item):

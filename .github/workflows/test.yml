@@ -35,7 +35,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2 # .ci/lint installs its linters with it.
         with:
           init-shell: none
-      - run: make ${{ matrix.tier }}
+      - run: make --jobs ${{ matrix.tier }}
 
   windows:
     name: install and smoke tests on Windows

@@ -143,6 +143,7 @@ async def test_an_unenforceable_schema_and_a_missing_or_wrong_answer_at_are_refu
             await anext(answers.ask(prompt, max_new_tokens=5))
 
 
+@pytest.mark.faults("sessions")
 async def test_structured_output_needs_fewer_frames_per_token_than_free_text(clients: Clients, prompt: list[int]) -> None:
     """Tokens that the grammar forces are drafted, whichever drafter is used."""
     for drafter in ("ngram", "recall"):

@@ -62,6 +62,7 @@ def test_a_collector_gets_the_spans(commands: Commands, join: list[str], collect
     assert b"quick" not in sent
 
 
+@pytest.mark.faults("commands")
 def test_the_console_exporter_prints_the_spans(commands: Commands, join: list[str]) -> None:
     environment = os.environ | {"OTEL_TRACES_EXPORTER": "console"}
     done = ended(commands.start("dsd-client", "generate", *join, *ASKED, env=environment))
@@ -69,6 +70,7 @@ def test_the_console_exporter_prints_the_spans(commands: Commands, join: list[st
     assert done.out.count('"name": "dsd.round"') == 4
 
 
+@pytest.mark.faults("commands")
 def test_an_unknown_exporter_is_reported_and_generation_continues(commands: Commands, join: list[str]) -> None:
     environment = os.environ | {"OTEL_TRACES_EXPORTER": "carrier-pigeon"}
     done = ended(commands.start("dsd-client", "generate", *join, *ASKED, env=environment))

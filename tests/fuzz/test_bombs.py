@@ -18,7 +18,11 @@ UNLIMITED = [("grpc.max_send_message_length", -1), ("grpc.max_receive_message_le
 BOMB = bytes(96 << 20)
 """Six times ALLOWED. Compressing much more can outlast the keepalive on a busy machine."""
 
-COMPRESSIONS = pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.NoCompression], ids=str)
+COMPRESSIONS = pytest.mark.parametrize(
+    "compression",
+    [grpc.Compression.Gzip, pytest.param(grpc.Compression.NoCompression, marks=pytest.mark.faults("load"))],
+    ids=str,
+)
 
 
 def start(*arguments: str) -> "subprocess.Popen[str]":

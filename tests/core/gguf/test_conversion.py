@@ -283,6 +283,7 @@ def test_an_unsupported_or_inconsistent_checkpoint_is_refused(
 JUNK = (None, True, -1, 0, 1 << 40, 1e300, float("nan"), "x", "\ud800", [], [[]], {}, {"type": "x"}, {"a": {}})
 
 
+@pytest.mark.faults("gguf")
 @pytest.mark.parametrize("file", ["config.json", "tokenizer.json", "tokenizer_config.json", "generation_config.json"])
 def test_junk_in_any_config_field_is_accepted_or_refused_in_one_line(copy: Path, file: str) -> None:
     path, refusals = copy / file, []

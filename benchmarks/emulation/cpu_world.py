@@ -31,7 +31,7 @@ def curve(*milliseconds: float, stages: int = STAGES) -> CostCurve:
 COMPUTE_BOUND = curve(40, 80, 125, 290, 700)
 MEMORY_BOUND = curve(70, 76, 100, 180, 650)
 REAL_PAIR = curve(93, 136, 249, 525, 1163)
-"""SmolLM2-1.7B Q4_K_M on two cores, as in BENCHMARKS.md. A step of its drafter takes 17 ms."""
+"""SmolLM2-1.7B Q4_K_M on two cores. A step of its drafter takes 17 ms."""
 GPU_LIKE = curve(15.75, 16.5, 18, 21, 39)
 
 

@@ -64,7 +64,7 @@ class Overhead:
 
 
 NO_OVERHEAD = Overhead(0.0, 0.0, (0.0, 0.0), (0.0, 0.0))
-TYPICAL_OVERHEAD = Overhead(2e-3, 0.5e-3, (0.03e-3, 0.3e-3), (0.1e-3, 0.7e-3))
+TYPICAL_OVERHEAD = Overhead(1.7e-3, 1.2e-3, (0.03e-3, 0.37e-3), (0.38e-3, 0.37e-3))
 """Measured with the pair `main` on the machine of BENCHMARKS.md. It applies until the step `costs` has run."""
 
 

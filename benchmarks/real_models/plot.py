@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 PANELS = {
-    "live": ("Live", "three nodes share one CPU, emulated links"),
-    "shared": ("Replayed in virtual time", "three nodes share one CPU, measured costs"),
+    "live": ("Live", "the nodes share one CPU, emulated links"),
+    "shared": ("Replayed in virtual time", "the nodes share one CPU, measured costs"),
     "cpu": ("Replayed in virtual time", "one machine per stage, measured CPU costs"),
     "gpu": ("Replayed in virtual time", "one machine per stage, assumed GPU-like costs"),
 }
@@ -22,8 +22,8 @@ BARS = {
     "rpc": ("llama.cpp RPC", "#c4c4c4"),
     "rpc with a drafter": ("llama.cpp RPC with the draft model", "#7a7a7a"),
     "recall": ("DSD without a draft model", "#8ec1e8"),
-    "blocking": ("blocking speculation, best lookahead", "#e3a03b"),
-    "default": ("DSD with the draft model", "#14599c"),
+    "blocking": ("DSD, blocking speculation", "#e3a03b"),
+    "default": ("DSD, streaming (the default)", "#14599c"),
 }
 DATASET_TITLES = {"gsm8k": "GSM8K", "humaneval": "HumanEval", "mt_bench": "MT-Bench"}
 GROUP_WIDTH = 0.87
@@ -39,7 +39,7 @@ def draw(title: str, measurements: Sequence[Measurement], path: Path) -> None:
     settings = [setting for setting in PANELS if any(each.setting == setting for each in cold)]
     if not settings:
         raise UsageError("there is nothing to plot; measure cold clients live, or replay them with --settings cpu,gpu")
-    figure = Figure(figsize=(11, 4.6), layout="constrained")
+    figure = Figure(figsize=(max(10, 3.7 * len(settings)), 4.6), layout="constrained")
     panels = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
     legend: dict[str, Artist] = {}
     for axes, setting in zip(panels, settings, strict=True):
@@ -48,7 +48,7 @@ def draw(title: str, measurements: Sequence[Measurement], path: Path) -> None:
         legend |= dict(zip(labels, handles, strict=True))
     panels[0].set_ylabel("decode speed-up (geometric mean)")
     datasets = ", ".join(DATASET_TITLES[name] for name in sorted({each.dataset for each in cold}))
-    figure.suptitle(f"{title}, three stages; {datasets}; cold client\n", fontsize=12)
+    figure.suptitle(f"{title}; {datasets}; cold client\n", fontsize=12)
     figure.legend(handles=legend.values(), loc="outside lower center", ncols=3, frameon=False)
     with rc_context({"svg.hashsalt": "dsd"}):  # The same results give the same file.
         figure.savefig(path, metadata={"Date": None})

@@ -8,8 +8,8 @@ s is the perturbed score: the log-probability at temperature 0, plus Gumbel nois
 would accept x at tolerance 0 whenever a less likely y was sampled. With `most` = 0, or if every token is a key token,
 acceptance is exact at any temperature.
 
-A window gives the late rule (FLy, arXiv 2511.22972): a tolerated draft is committed only once that many following positions
-match. Their drafts are already in the pipeline, so the check costs no extra round trip.
+A window gives the late rule (after FLy, arXiv 2511.22972, but within the tolerance): a tolerated draft is committed only once
+that many following positions match. Their drafts are already in the pipeline, so the check costs no extra round trip.
 """
 
 import math

@@ -41,8 +41,8 @@ async def run_live(options: Options, results: Path) -> list[Measurement]:
                 rpc = await stack.enter_async_context(LlamaRpc(options.rpc, pair.target, options.stages, threads))
         stack.enter_context(on_core(CLIENT_CORE if options.pinned else None))
         joins = linked.swarm.joins
-        async with _client(joins, pair, OFF) as client:
-            await _request(client, OFF, warm_up, 0.0, tokens=2)  # The first pass pages the weights in.
+        async with _client(joins, pair, OFF) as first:
+            await _request(first, OFF, warm_up, 0.0, tokens=2)  # The first pass pages the weights in.
         for delay, temperature in product(options.delays, options.temperatures):
             await linked.links.set_delay(delay / 1000)
             modes = options.live_modes(LIVE_LOOKAHEADS)

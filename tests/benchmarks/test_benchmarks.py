@@ -84,7 +84,8 @@ async def test_own_machines_benchmark_gives_the_same_text_and_accepts_most_draft
     await own_machines.main([*TINY, "--stages", "2", "--delays", "1", "--lookahead", "2", "--out", str(tmp_path)])
     [figures] = cells(tmp_path / "own_machines_examples.json").values()
     assert all(figure["same_text"] for figure in figures.values())
-    assert figures["streaming"]["acceptance"] > 0.5, "the stages choose what the target would, which the drafter was trained on"
+    # The number of drafts that streaming sends depends on timing; that of blocking is fixed.
+    assert figures["blocking"]["acceptance"] > 0.5, "the stages choose what the target would, which the drafter was trained on"
 
 
 async def test_own_machines_benchmark_replays_a_recording_with_each_drafter(tmp_path: Path) -> None:

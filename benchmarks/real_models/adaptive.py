@@ -21,7 +21,7 @@ from pathlib import Path
 from statistics import fmean, geometric_mean
 
 from benchmarks.real_models.adaptive_answers import Fly, Rule, Sampled, answer_all
-from benchmarks.real_models.adaptive_scores import accuracy_change, final_number, mean_interval, mean_ratio
+from benchmarks.real_models.adaptive_scores import accuracy_change, dataset_groups, final_number, mean_interval, mean_ratio
 from benchmarks.real_models.options import Options, add_options, names_from
 from benchmarks.real_models.prompts import read_records
 from benchmarks.real_models.recording import RecordedRequest, read_recording
@@ -169,8 +169,7 @@ async def _speed(options: Options, target: TargetModel) -> None:
 def _print_speedups(
     rule: str, exact: dict[tuple[str, int], float], relaxed: dict[tuple[str, int], float], datasets: Sequence[str]
 ) -> None:
-    groups = [[dataset] for dataset in datasets] + ([list(datasets)] if len(datasets) > 1 else [])
-    for group in groups:
+    for group in dataset_groups(datasets):
         if keys := [key for key in exact if key in relaxed and key[0] in group]:
             ratio, low, high = mean_ratio([exact[key] / relaxed[key] for key in keys])
             print(

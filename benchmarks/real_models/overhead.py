@@ -13,7 +13,7 @@ from statistics import median
 from benchmarks.emulation.linked_swarm import linked_swarm
 from benchmarks.emulation.thin_model import ThinPair, write_pair
 from benchmarks.emulation.verdicts import Line
-from benchmarks.real_models.costs import GPU_LIKE, NO_OVERHEAD, STAGES, Overhead, load_whole, measure_costs
+from benchmarks.real_models.costs import GPU_LIKE, NO_OVERHEAD, Overhead, load_whole, measure_costs
 from benchmarks.real_models.prompts import Prompt
 from benchmarks.real_models.recording import record
 from benchmarks.real_models.replay import ClientState, Pipeline, ReplayWorld
@@ -33,7 +33,7 @@ DELAY_MS = 10.0
 """A delay at which the controller keeps several frames in flight, and after which processes wake from sleep."""
 
 
-async def measure_overhead(target: str, stages: int = STAGES) -> Overhead:
+async def measure_overhead(target: str, stages: int) -> Overhead:
     """Time sampling, a hop and a step of the controller. The machine must be otherwise idle."""
     with tempfile.TemporaryDirectory() as folder:
         thin = write_pair(Path(folder), SMALL_VOCAB_SIZE, find_model(target).shape.hidden_size)

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import geometric_mean
 
-from benchmarks.real_models.adaptive_scores import mean_ratio
+from benchmarks.real_models.adaptive_scores import dataset_groups, mean_ratio
 from benchmarks.real_models.results import OFF, SETTINGS, Measurement, by_mode, divergences, speedups, summarise
 
 COLUMNS = (
@@ -42,7 +42,7 @@ def print_replay_errors(measurements: Sequence[Measurement], setting: str) -> No
 def _print_adaptive(measurements: Sequence[Measurement]) -> None:
     datasets = sorted({each.dataset for each in measurements})
     for delay in sorted({each.delay_ms for each in measurements}):
-        for group in [[dataset] for dataset in datasets] + ([datasets] if len(datasets) > 1 else []):
+        for group in dataset_groups(datasets):
             modes = by_mode(each for each in measurements if each.delay_ms == delay and each.dataset in group)
             for mode in modes:
                 if mode.is_adaptive and (ratios := speedups(modes[mode], modes.get(replace(mode, is_adaptive=False), {}))):

@@ -19,6 +19,7 @@ from dsd_core.errors import InvalidSpan
 from dsd_core.gguf.families import Family, family_of
 from dsd_core.gguf.format import TensorShape, Value, encode
 from dsd_core.gguf.hyperparameters import Hyperparameters
+from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
 from dsd_core.gguf.recurrent import COMPRESS_RATIOS, INDEXED_RATIO, attention_layers, recurrent_layers, state_bytes
 
 WINDOW = "attention.sliding_window"
@@ -33,7 +34,7 @@ LITE_SIZES = (26, 27)
 SCALED_BY_WIDTH = {"gemma2": 46, "gemma3": 62}
 """Layer counts by which llama.cpp recognises the Gemma models that scale attention by hidden size per head."""
 EARLY_EXITS = {"qwen35": "h_pre_norm", "qwen35moe": "h_pre_norm"}
-"""The name of the last layer's output in the llama.cpp releases that cannot cut sliding windows, where it differs."""
+"""The name of the last layer's output in early llama.cpp releases, where it differs."""
 ROPE_BASE = 10_000.0
 """The RoPE base frequency used when a GGUF file specifies none."""
 
@@ -65,7 +66,7 @@ class Cut:
 class Cutter:
     """Splits a GGUF model into spans of layers. Construction raises UnsupportedModel for an unsupported architecture."""
 
-    def __init__(self, model: Hyperparameters, tensors: Mapping[str, TensorShape], *, cuts_windows: bool = True) -> None:
+    def __init__(self, model: Hyperparameters, tensors: Mapping[str, TensorShape], *, quirks: Quirks = NO_QUIRKS) -> None:
         self.model = model
         self.tensors = tensors
         self.num_layers = model.num_layers
@@ -73,26 +74,26 @@ class Cutter:
         self.slides = _sliding_layers(model, self.family)
         # If llama.cpp hard-codes the pattern, the metadata does not say which layers use a sliding window.
         has_windows = self.slides is not None or (self.family.step > 1 and model.number(WINDOW, 0) > 0)
-        self._is_whole = has_windows and not cuts_windows
+        self._is_whole = has_windows and (quirks.is_early or (quirks.ignores_patterns and self.family.period > 0))
         self._step = math.lcm(self.family.step, max(1, model.number("interleave_moe_layer_step", 1)))
-        if not cuts_windows:  # these releases derive the recurrent layers from the layer index too
+        if quirks.is_early:
             self._step = math.lcm(self._step, max(1, model.number(ATTENTION_INTERVAL, 1)))
         self._recurrent = recurrent_layers(model, tensors)
         self._attends = attention_layers(model, tensors)
         self._indexers = _indexer_layers(model)
-        self.cuts_windows = cuts_windows
+        self.quirks = quirks
         self.serves_head = False
         self.draft_layers = 0
 
     def for_head(self, model: Hyperparameters, tensors: Mapping[str, TensorShape], *, draft_layers: int) -> "Cutter":
         """Return a cutter whose last span keeps what a draft head needs: the embedding, and `draft_layers` MTP layers."""
-        cutter = Cutter(model, tensors, cuts_windows=self.cuts_windows)
+        cutter = Cutter(model, tensors, quirks=self.quirks)
         cutter.serves_head, cutter.draft_layers = True, draft_layers
         return cutter
 
-    def without_cut_windows(self) -> "Cutter":
-        """Return a copy that never splits sliding-window models, for llama.cpp releases that can only serve them whole."""
-        return Cutter(self.model, self.tensors, cuts_windows=False)
+    def with_quirks(self, quirks: Quirks) -> "Cutter":
+        """Return a cutter for a llama.cpp release with `quirks`, which allows only the spans that it computes correctly."""
+        return self if quirks == self.quirks else Cutter(self.model, self.tensors, quirks=quirks)
 
     @property
     def is_tied(self) -> bool:
@@ -151,7 +152,7 @@ class Cutter:
             metadata = {key: value for key, value in metadata.items() if not key.startswith(omitted)}
         last = len(span) - 1
         entry, exit = "" if starts else self.family.entry, "" if ends else self.family.exit.format(last=last)
-        if exit and not self.cuts_windows:
+        if exit and self.quirks.is_early:
             exit = EARLY_EXITS.get(self.model.architecture, exit)
         return Cut(metadata, dict(self._pieces(stored)), entry, exit)
 

@@ -88,7 +88,7 @@ class Footprint:
 
     def _idle_logits_bytes(self) -> int:
         """Return at most how much host memory the first of several spans takes for logits that it never computes."""
-        if self._cutter.cuts_windows and not self._cutter.is_recurrent:
+        if not self._cutter.quirks.is_early and not self._cutter.is_recurrent:
             return 0  # All but early releases allocate none if the context returns embeddings.
         tensors = self._cutter.tensors
         vocab_size = tensors["token_embd.weight"].shape[1]

@@ -10,6 +10,8 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
+from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
+
 Field = tuple[str, Any]
 Struct = type[C.Structure]
 
@@ -133,17 +135,19 @@ class Release:
     ggml: str
     context_params: Struct
     model_params: Struct = _MODES
-    cuts_windows: bool = True
-    """Whether sliding-window models can be split into spans.
-
-    Early releases ignore the file's pattern of sliding layers, and abort if every layer of a span slides.
-    """
+    quirks: Quirks = NO_QUIRKS
 
 
 _EARLY = _context_params(after_yarn=(_DEFRAG,), after_types=())
 RELEASES = (
-    Release("3c585b3", "0.12.0", _context_params(after_yarn=(_DEFRAG,), after_types=(), outputs=(), last=()), _SWITCHES, False),
-    Release("0.4.0-dev", "0.23.0", _EARLY),
+    Release(
+        "3c585b3",
+        "0.12.0",
+        _context_params(after_yarn=(_DEFRAG,), after_types=(), outputs=(), last=()),
+        _SWITCHES,
+        Quirks(ignores_patterns=True, is_early=True),
+    ),
+    Release("0.4.0-dev", "0.23.0", _EARLY, quirks=Quirks(ignores_patterns=True)),
     Release("0.4.1-dev", "0.24.0", _EARLY),
     Release("0.5.0-dev", "0.25.3", _EARLY),
     Release("0.6.0-dev", "0.26.0", _context_params(after_yarn=(_DEFRAG,), after_types=(_MOE_CACHE,))),

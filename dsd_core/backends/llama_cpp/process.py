@@ -20,6 +20,7 @@ from dsd_core.backends.llama_cpp.devices import CPU, Device, devices_in
 from dsd_core.backends.llama_cpp.messages import Message, error_of, read, write
 from dsd_core.backends.llama_cpp.watchdog import Watchdog
 from dsd_core.errors import DsdError, PeerLost, TimedOut
+from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
 
 if sys.platform == "win32":
     from dsd_core.windows import kernel
@@ -55,8 +56,8 @@ class WorkerProcess:
 
     def __init__(self, path: Path) -> None:
         """Spawn the worker without waiting for it to be ready. Callers should use `start`."""
-        self.cuts_windows = True
-        """Whether the loaded llama.cpp release can split sliding-window models into spans."""
+        self.quirks = NO_QUIRKS
+        """The quirks of the loaded llama.cpp release."""
         self.build = ""
         """The name of the loaded llama.cpp build, for display."""
         self._process = subprocess.Popen(
@@ -86,7 +87,7 @@ class WorkerProcess:
         process = cls(path or preferred_library(library.candidates()))
         try:
             ready = process._exchange(None, WORKER_TIMEOUT_SECONDS).fields
-            process.cuts_windows, process.build = ready["cuts_windows"], ready["build"]
+            process.quirks, process.build = Quirks(**ready["quirks"]), ready["build"]
         except BaseException:
             process.close()
             raise

@@ -63,10 +63,10 @@ class GgufRuntime:
             devices = devices_in(worker.ask("devices", wanted=wanted))
         chosen = choose_all(devices, wanted)
         # On Vulkan, build 9222 gave wrong logits in every session of a hybrid but the first.
-        if cutter.is_recurrent and not worker.cuts_windows and chosen[0].kind != CPU:
+        if cutter.is_recurrent and worker.quirks.is_early and chosen[0].kind != CPU:
             raise UsageError("this llama.cpp cannot serve hybrids on a GPU; install a newer one, or use --device cpu")
         others = [device.name for device in devices if device not in chosen]
-        cutter = cutter if worker.cuts_windows else cutter.without_cut_windows()
+        cutter = cutter.with_quirks(worker.quirks)
         return cls(chosen[0], shape, weights, cutter, others, further_gpus=chosen[1:], build=worker.build)
 
     @property

@@ -65,7 +65,7 @@ class Comparison:
         assert model is not None
         self._library = library
         self._model = model
-        self._cutter = model.cutter if library.release.cuts_windows else model.cutter.without_cut_windows()
+        self._cutter = model.cutter.with_quirks(library.release.quirks)
         self._expected = self._scores([Stage(library, whole(model, path))])
 
     def differences(self) -> dict[str, float]:

@@ -9,6 +9,7 @@ from dsd_core.errors import InvalidSpan, InvalidWeights, UnsupportedModel
 from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.format import TensorShape, Value, decode, encode
 from dsd_core.gguf.hyperparameters import Hyperparameters
+from dsd_core.gguf.quirks import Quirks
 from tests.core.gguf.small_model import METADATA, tensors
 
 WINDOW = {"attention.sliding_window": 8, "rope.freq_base": 10000.0}
@@ -59,10 +60,16 @@ def test_a_span_beyond_the_last_layer_is_refused() -> None:
 
 def test_older_libraries_cannot_split_sliding_window_models() -> None:
     for architecture in ("gemma3", "afmoe"):
-        model = cutter(architecture, 12, WINDOW).without_cut_windows()
+        model = cutter(architecture, 12, WINDOW).with_quirks(Quirks(is_early=True))
         assert refusal(model, range(8)).endswith("serve all of its layers, 0:12")
         assert model.allows(range(12))
-    assert cutter("llama", 4).without_cut_windows().allows(range(2))
+    assert cutter("llama", 4).with_quirks(Quirks(is_early=True)).allows(range(2))
+
+
+def test_a_library_that_ignores_window_patterns_splits_no_model_with_a_default_period() -> None:
+    quirks = Quirks(ignores_patterns=True)
+    assert refusal(cutter("gemma3", 12, WINDOW).with_quirks(quirks), range(4)).endswith("serve all of its layers, 0:12")
+    assert cutter("afmoe", 12, WINDOW).with_quirks(quirks).allows(range(8))
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ def test_random_trees_give_the_cpus_logits(
     if len(gpus) < count:
         pytest.skip(f"not applicable: llama.cpp finds {len(gpus)} GPU")
     with tiny_hybrid(family, tmp_path) as model, ExitStack() as stack:
-        if model.source.cutter.is_recurrent and not model.whole._worker.cuts_windows:
+        if model.source.cutter.is_recurrent and model.whole._worker.quirks.is_early:
             with pytest.raises(UsageError, match="cannot serve hybrids on a GPU"):
                 model.source.runtime(gpus[0])
             pytest.skip("not applicable: this release is refused for hybrids on a GPU")

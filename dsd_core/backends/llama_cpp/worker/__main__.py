@@ -21,6 +21,7 @@ import select
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import asdict
 from pathlib import Path
 from typing import BinaryIO
 
@@ -48,7 +49,7 @@ def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
     answers = {kind: answer for offer in HANDLER_FACTORIES for kind, answer in offer(library).items()}
     sampler = WorkerSampler(answers["compute"])
     answers["sample"] = sampler.sample
-    write(replies, Message("ready", {"cuts_windows": library.release.cuts_windows, "build": library.build}))
+    write(replies, Message("ready", {"quirks": asdict(library.release.quirks), "build": library.build}))
     for request in requests:
         try:
             reply = answers[request.kind](request)

@@ -1,0 +1,18 @@
+"""The ways in which older llama.cpp releases compute a span differently from the pinned one."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Quirks:
+    """What the split of a model must allow for in one llama.cpp release. The defaults describe the pinned release."""
+
+    ignores_patterns: bool = False
+    """Whether it uses an architecture's default period of sliding-window layers instead of the span file's per-layer list."""
+    is_early: bool = False
+    """Whether it is as old as build 9222, which aborts if every layer of a span slides, derives a hybrid's recurrent layers
+    from their index, and has other names for some graph tensors.
+    """
+
+
+NO_QUIRKS = Quirks()

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from benchmarks.emulation.cores import Cores
+from benchmarks.emulation.run_ahead import RunAhead
 from benchmarks.emulation.virtual_time import CALM, RIGHT, Acceptance, Cell, Weather, World
 from dsd_core.decoding.costs import CostCurve, PipelineCosts
 from dsd_core.decoding.events import Draft, Drafted
@@ -65,7 +66,7 @@ class CpuWorld(World):
         super().__init__(policy, cell, text, costs=costs, weather=machines.weather, seed=seed)
         self._machines, self._prefill_steps = machines, PREFILL_STEPS
         self._cores = Cores(1 if shared else stages + 1, self)
-        self._plain_frames, self._answered_at = 0, 0.0
+        self._run_ahead = RunAhead(machines.real.seconds(1))
 
     def answer(self, tokens: int = 64) -> "CpuWorld":
         """Generate `tokens` tokens, and check that they are the target's."""
@@ -99,22 +100,13 @@ class CpuWorld(World):
         if number == 1 and slow_from is not None and len(self.committed) >= slow_from:
             milliseconds *= SLOWDOWN
         if self._cell.stages == 1:
-            milliseconds = self._after_run_ahead(frame, milliseconds)
+            milliseconds = 1000 * self._run_ahead.seconds_left(frame, milliseconds / 1000, self.now)
 
         def computed() -> None:
-            self._answered_at = self.now
+            self._run_ahead.answered_at = self.now
             self._pass_on(lane, number, frame, time.plus(self.now - began))
 
         self._cores.run(milliseconds, computed)
-
-    def _after_run_ahead(self, frame: Frame, milliseconds: float) -> float:
-        """Return what is left of a lone node's pass. After two frames of a tip alone, it computes the next tip at once."""
-        has_run_ahead, is_plain = self._plain_frames >= 2, [row.id for row in frame.nodes] == [frame.keep]
-        self._plain_frames = self._plain_frames + 1 if is_plain else 0
-        if not has_run_ahead:
-            return milliseconds
-        unfinished = 1000 * max(0.0, self._answered_at + self._machines.real.seconds(1) - self.now)
-        return unfinished if is_plain else unfinished + milliseconds
 
     def _noisy(self, milliseconds: float) -> float:
         straggles = self._chance.random() < self._weather.stragglers

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from benchmarks.emulation.run_ahead import RunAhead
 from benchmarks.emulation.virtual_time import Acceptance, Cell, World
 from benchmarks.real_models.costs import Costs
 from benchmarks.real_models.recorded_drafter import RecordedDrafter
@@ -24,7 +25,6 @@ from dsd_core.decoding.events import Ask, Draft, Drafted, Event, LaneOpened, Ver
 from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
 from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE, Estimates
-from dsd_core.decoding.lookahead.in_flight import PLAIN_FRAMES_TO_RUN_AHEAD
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.policy import Lookahead, Plain
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
@@ -106,8 +106,8 @@ class ReplayWorld(World):
 
         self.steps = 0
         """The number of draft results and messages of verdicts that the client has handled."""
-        self._cpu_free_at = self._client_free_at = self._answered_at = 0.0
-        self._plain_frames = 0
+        self._cpu_free_at = self._client_free_at = 0.0
+        self._run_ahead = RunAhead(pipeline.costs.stages[0].decode.seconds(1))
         self._held_draft: Callable[[], None] | None = None
         self._depths: dict[TreeTokenId, int] = {ROOT: 0}
         """The number of tokens up to each node that lies on the recorded text."""
@@ -172,23 +172,13 @@ class ReplayWorld(World):
         if number == len(costs.stages) - 1:
             seconds += sum(row.wants_verdict for row in frame.nodes) * costs.overhead.sampling_seconds(self._rule)
         if len(costs.stages) == 1:
-            seconds = self._after_run_ahead(frame, seconds)
+            seconds = self._run_ahead.seconds_left(frame, seconds, self.now)
 
         def computed() -> None:
-            self._answered_at = self.now
+            self._run_ahead.answered_at = self.now
             self._pass_on(lane, number, frame, time.plus(self.now - began))
 
         self._work([seconds], computed)
-
-    def _after_run_ahead(self, frame: Frame, seconds: float) -> float:
-        """Return what is left of a lone node's pass. While the client sends no drafts, it computes the next row at once."""
-        has_run_ahead = self._plain_frames >= PLAIN_FRAMES_TO_RUN_AHEAD
-        is_plain = [row.id for row in frame.nodes] == [frame.keep]
-        self._plain_frames = self._plain_frames + 1 if is_plain else 0
-        if not has_run_ahead:
-            return seconds
-        unfinished = max(0.0, self._answered_at + self._pipeline.costs.stages[0].decode.seconds(1) - self.now)
-        return unfinished if is_plain else unfinished + seconds
 
     def _verdicts(self, lane: LaneId, frame: Frame) -> tuple[Verdict, ...]:
         for node in frame.nodes:

@@ -21,7 +21,8 @@ from pathlib import Path
 from statistics import fmean, geometric_mean
 
 from benchmarks.real_models.adaptive_answers import Fly, Rule, Sampled, answer_all
-from benchmarks.real_models.adaptive_scores import accuracy_change, dataset_groups, final_number, mean_interval, mean_ratio
+from benchmarks.real_models.grading import final_number
+from benchmarks.real_models.intervals import accuracy_change, dataset_groups, mean_interval, mean_ratio
 from benchmarks.real_models.options import Options, add_options, names_from
 from benchmarks.real_models.prompts import read_records
 from benchmarks.real_models.recording import RecordedRequest, read_recording

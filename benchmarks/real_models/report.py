@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import geometric_mean
 
-from benchmarks.real_models.adaptive_scores import dataset_groups, mean_ratio
+from benchmarks.real_models.intervals import dataset_groups, mean_ratio
 from benchmarks.real_models.results import OFF, SETTINGS, Measurement, by_mode, divergences, speedups, summarise
 
 COLUMNS = (

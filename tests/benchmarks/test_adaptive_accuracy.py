@@ -7,7 +7,8 @@ import pytest
 
 from benchmarks.real_models import main
 from benchmarks.real_models.adaptive_answers import Fly, _Answer
-from benchmarks.real_models.adaptive_scores import accuracy_change, final_number, mean_interval
+from benchmarks.real_models.grading import final_number
+from benchmarks.real_models.intervals import accuracy_change, mean_interval
 from benchmarks.real_models.prompts import Prompt
 from benchmarks.real_models.recording import read_recording
 from dsd_client.bench.acceptance_report import PairedLoss

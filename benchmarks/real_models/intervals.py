@@ -1,7 +1,6 @@
-"""Grading of GSM8K answers, and 95 % confidence intervals for paired comparisons."""
+"""95 % confidence intervals for paired comparisons."""
 
 import math
-import re
 from collections.abc import Sequence
 from statistics import NormalDist, fmean, stdev
 
@@ -10,15 +9,6 @@ from dsd_client.bench.acceptance_report import PairedLoss
 Z_95 = NormalDist().inv_cdf(0.975)
 T_95, T_95_EXCESS = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36), 2.7
 """Student's quantiles for 1 to 7 degrees of freedom. For n of them beyond that, Z_95 + T_95_EXCESS / n is within 0.5 %."""
-_NUMBER = re.compile(r"(?:(?<![\w)])-)?\d+(?:,\d{3})*(?:\.\d+)?")
-_ANSWER_MARK = re.compile(r"####|\\boxed|answer is")
-
-
-def final_number(text: str) -> float | None:
-    """Return the number that a text marks as its answer, or else its last number."""
-    *before, after = _ANSWER_MARK.split(text)
-    found = (_NUMBER.findall(after)[:1] if before else []) or _NUMBER.findall(text)
-    return float(found[-1].replace(",", "")) if found else None
 
 
 def accuracy_change(paired: PairedLoss) -> tuple[float, float, float]:

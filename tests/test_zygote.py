@@ -32,6 +32,13 @@ def test_a_forked_command_has_the_same_output_and_exit_code(arguments: list[str]
     assert forked.returncode == code
 
 
+def test_a_command_uses_its_own_hub_cache(tmp_path: Path) -> None:
+    program = "from dsd_client import Client; from huggingface_hub import constants; print(constants.HF_HOME)"
+    for home in (tmp_path / "first", tmp_path / "second"):
+        printed = subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"HF_HOME": str(home)}, text=True)
+        assert printed.strip() == str(home)
+
+
 def test_a_forked_command_has_its_own_directory_session_and_exit_status(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "dsd_node", "start", "--listen", "127.0.0.1:0", "--no-lan", "--json", "--data-dir", "here"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, start_new_session=True) as node:

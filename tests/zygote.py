@@ -28,6 +28,8 @@ ORDER_BYTES = 1 << 17
 PID_BYTES = 4
 MARK = "DSD_TEST_RUN"
 """The variable by which a test finds and kills its own processes."""
+HF_HOME = os.environ.get("HF_HOME")
+"""The cache that the zygote uses. huggingface_hub reads this variable and HF_ENDPOINT when it is imported."""
 
 _fork_exec: Any = subprocess._fork_exec  # type: ignore[attr-defined]
 
@@ -79,7 +81,7 @@ def installed() -> Iterator[None]:
 def _fork(arguments: Sequence[str], executables: Any, close: Any, keep: Any, cwd: Any, environment: Any, *rest: Any) -> int:
     """What `subprocess` calls to have a process started; returns its id."""
     settings = dict(os.environ) if environment is None else dict(_text(each).split("=", 1) for each in environment)
-    if not _is_ours(arguments) or "HF_ENDPOINT" in settings:  # where the hub is has been read when it was imported
+    if not _is_ours(arguments) or "HF_ENDPOINT" in settings or settings.get("HF_HOME") != HF_HOME:
         return int(_fork_exec(arguments, executables, close, keep, cwd, environment, *rest))
     stdin, _, _, stdout, _, stderr, _, _, _, is_session, *_ = rest
     files = [given if given >= 0 else inherited for inherited, given in enumerate((stdin, stdout, stderr))]

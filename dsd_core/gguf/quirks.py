@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Quirks:
-    """What the split of a model must allow for in one llama.cpp release. The defaults describe the pinned release."""
+    """The deviations of one llama.cpp release that restrict how a model is split. The defaults describe the pinned release."""
 
     ignores_patterns: bool = False
     """Whether it uses an architecture's default period of sliding-window layers instead of the span file's per-layer list."""

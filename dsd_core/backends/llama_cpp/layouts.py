@@ -138,7 +138,7 @@ class Release:
     quirks: Quirks = NO_QUIRKS
 
 
-_EARLY = _context_params(after_yarn=(_DEFRAG,), after_types=())
+_WITHOUT_MOE_CACHE = _context_params(after_yarn=(_DEFRAG,), after_types=())
 RELEASES = (
     Release(
         "3c585b3",
@@ -147,9 +147,9 @@ RELEASES = (
         _SWITCHES,
         Quirks(ignores_patterns=True, is_early=True),
     ),
-    Release("0.4.0-dev", "0.23.0", _EARLY, quirks=Quirks(ignores_patterns=True)),
-    Release("0.4.1-dev", "0.24.0", _EARLY),
-    Release("0.5.0-dev", "0.25.3", _EARLY),
+    Release("0.4.0-dev", "0.23.0", _WITHOUT_MOE_CACHE, quirks=Quirks(ignores_patterns=True)),
+    Release("0.4.1-dev", "0.24.0", _WITHOUT_MOE_CACHE),
+    Release("0.5.0-dev", "0.25.3", _WITHOUT_MOE_CACHE),
     Release("0.6.0-dev", "0.26.0", _context_params(after_yarn=(_DEFRAG,), after_types=(_MOE_CACHE,))),
     Release("1.0.0-dev", "1.0.0", _context_params(after_yarn=(), after_types=(_MOE_CACHE, ("moe_cache_cpu_share", C.c_float)))),
 )

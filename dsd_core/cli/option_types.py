@@ -6,6 +6,8 @@ from typing import Any
 
 import click
 
+from dsd_core.sizes import parse_gib
+
 MODEL_NAME = "ID|DIR|FILE"
 """The placeholder for a model name in help texts."""
 MODEL_NAMES = "A Hugging Face model id (optionally with a quantisation such as :Q8_0), a directory or a GGUF file."
@@ -44,4 +46,17 @@ class StrippedString(click.ParamType[str]):
         return str(value).strip()
 
 
+class Memory(click.ParamType[float]):
+    """An amount of memory or disk space in GiB, written with or without a unit."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        gib = parse_gib(str(value))
+        if gib is None:
+            self.fail(f"{str(value)[:40]!r} is not a size above 0; write it like 8, 8GB or 512MB", param, ctx)
+        return gib
+
+
+MEMORY = Memory()
 STRIPPED_STRING = StrippedString()

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from dsd_core.backends.shared_models import with_any_head
 from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, OutOfCapacity, UnsupportedModel
-from dsd_node.membership.serving_plan import SESSION_POSITIONS, ServingPlan
+from dsd_node.placement.serving_plan import SESSION_POSITIONS, ServingPlan
 
 log = logging.getLogger(__name__)
 

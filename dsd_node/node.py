@@ -36,20 +36,21 @@ from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.listening import addresses_of, bind
 from dsd_node.membership.activations_choice import ActivationsChoice
 from dsd_node.membership.endpoints import Endpoints
-from dsd_node.membership.last_layers import read_last_layers, write_last_layers
 from dsd_node.membership.machine_report import MachineReport
-from dsd_node.membership.model_choice import choose_model
-from dsd_node.membership.moves import Mover
 from dsd_node.membership.own_record import OwnRecord, joining_record, serving_record
 from dsd_node.membership.peer_service import PeerService
-from dsd_node.membership.revision_pin import read_pin, write_pin
-from dsd_node.membership.serving_plan import ServingPlan, plan_serving
-from dsd_node.membership.speed_test import measure_speed
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.membership.usefulness import UsefulnessWatch
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import NodeStatus
+from dsd_node.placement.last_layers import read_last_layers, write_last_layers
+from dsd_node.placement.layer_choice import LayerChoice
+from dsd_node.placement.model_choice import choose_model
+from dsd_node.placement.moves import Mover
+from dsd_node.placement.revision_pin import read_pin, write_pin
+from dsd_node.placement.serving_plan import ServingPlan, plan_serving
+from dsd_node.placement.speed_test import measure_speed
 from dsd_node.reachability.monitor import ReachabilityMonitor
 from dsd_node.ready_message import print_ready
 from dsd_node.relay.dropped_relays import watch_dropped_relays
@@ -106,6 +107,8 @@ class Node:
         self._membership = (
             SwarmMembership(ends, seeds, config.data_dir, config.round_seconds) if isinstance(ends, Secure) else None
         )
+        if self._membership:
+            self._choice = LayerChoice(ends.peer_id, self._membership.gossiper, config.round_seconds)
         self._quotas = Quotas(Limits(peer_share=config.peer_share))
         metrics.watch(self._quotas, partial(_records, self._membership))
         self._banned = BannedPeers(config.data_dir)
@@ -149,13 +152,13 @@ class Node:
             plan, layers = await self._status.retry(self._choose)
             self._first_model = plan.source.shape
             if self._report:
-                self._report.use(plan)
+                self._report.use(plan.runtime.gpus, plan.memory)
             is_target = self._config.role is Role.TARGET
             loader = SpanLoader(load, plan, self._config.draft_head if is_target else OFF, self._status)
-            for job in self._switching.jobs(loader, self._plan, self._status) if self._switching else ():
+            for job in self._switching.jobs(self._choice, loader, self._plan, self._status) if self._switching else ():
                 await cleanup.enter_async_context(in_background(job))
             if self._membership and is_target and self._config.layers is None:
-                choice, follower = self._membership.layer_choice, self._switching.follower if self._switching else None
+                choice, follower = self._choice, self._switching.follower if self._switching else None
                 self._mover = Mover(choice, plan, loader.download, lambda layers: self._claim(loader.plan, layers), follower)
                 cleanup.push_async_callback(self._mover.close)
             if self._membership:
@@ -246,7 +249,7 @@ class Node:
         if config.role is Role.DRAFTER:
             return await self._choose_drafter()
         rounds = self._discovery_rounds(membership) if membership else 0.0
-        model, records = await choose_model(config, membership, self._status, rounds)
+        model, records = await choose_model(config, membership, self._choice if membership else None, self._status, rounds)
         ordered = self._switching.first_model() if self._switching else None
         plan = await asyncio.to_thread(self._first_plan, ordered or model, records)
         if membership:
@@ -260,10 +263,10 @@ class Node:
             layers = plan.layers(self._transport.peer_id)
         else:
             plan = await asyncio.to_thread(self._measured, plan, is_alone=not plan.members(records))
-            layers = await membership.layer_choice.settle(plan, claim)
+            layers = await self._choice.settle(plan, claim)
         if membership:
             membership.model = plan.source.name
-            membership.layer_choice.announce(partial(claim, layers), **plan.sizes())
+            self._choice.announce(partial(claim, layers), **plan.sizes())
         return plan, layers
 
     def _claim(self, plan: ServingPlan, layers: range) -> OwnRecord:
@@ -370,7 +373,7 @@ class Node:
         membership = self._membership
         membership.model, drafter = source.name, None if self._has_switched(loaded) else config.recommend_drafter
         if self._report:
-            self._report.use(loaded.plan)
+            self._report.use(loaded.plan.runtime.gpus, loaded.plan.memory)
 
         def own_record() -> OwnRecord:
             record = serving_record(config.role, addresses, service.state, source, scheduler, quotas)
@@ -378,7 +381,7 @@ class Node:
 
         if self._mover:
             self._mover.note_speed(scheduler.span.layers, scheduler.costs)
-        membership.layer_choice.announce(own_record, next_span=None, is_ready=False)
+        self._choice.announce(own_record, next_span=None, is_ready=False)
         return self._membership.token(addresses[0])
 
     def _has_switched(self, loaded: Loaded) -> bool:
@@ -415,7 +418,7 @@ class Node:
                 return
             seconds = MOVE_DRAIN_SECONDS if self._mover.decision.is_planned else DRAIN_SECONDS
         elif self._membership:
-            self._membership.layer_choice.advertise(next_span=None, is_ready=False)
+            self._choice.advertise(next_span=None, is_ready=False)
             await self._membership.gossiper.leave()  # Peers can fill the gap while sessions are migrating.
         await drain(loaded.service, loaded.health, seconds)
 

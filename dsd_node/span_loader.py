@@ -12,9 +12,9 @@ from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Progress, Span
 from dsd_core.tasks import cancel_all
 from dsd_node.draft_head import AUTO, OFF, load_with_head
-from dsd_node.membership.moves import Mover
-from dsd_node.membership.serving_plan import ServingPlan
 from dsd_node.node_status import LoadAbandoned, NodeStatus
+from dsd_node.placement.moves import Mover
+from dsd_node.placement.serving_plan import ServingPlan
 
 Load: TypeAlias = Callable[[ServingPlan, range], Span]
 """A function that loads a span of a model's layers. It is called in a worker thread."""

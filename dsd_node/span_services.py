@@ -16,9 +16,9 @@ from dsd_core.wire.activations import Activations
 from dsd_core.wire.v1 import drafter_pb2_grpc, stage_pb2_grpc
 from dsd_node.kv_capacity import require_usable_kv_cache, warn_of_short_context
 from dsd_node.limits.quotas import Quotas
-from dsd_node.membership.serving_plan import ServingPlan
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig
+from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.rpc.drafter import DraftService
 from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.late_services import LateServices

@@ -52,8 +52,8 @@ def start(
     from dsd_core.address import Address
     from dsd_core.cli import command, logs
     from dsd_node.commands.start import serve
-    from dsd_node.membership.serving_plan import ServingPlan
     from dsd_node.node_config import NodeConfig
+    from dsd_node.placement.serving_plan import ServingPlan
 
     def load(plan: ServingPlan, layers: range) -> SleepingSpan:
         return SleepingSpan(plan.source, layers, text(plan.source.shape.vocab_size), StageTime(frame_ms / 1e3, node_ms / 1e3))

@@ -8,7 +8,7 @@ from typing import Any, cast
 from unittest import mock
 
 from dsd_core.model.interface import Output, Progress, Runtime, Span, TreeRows
-from dsd_node.membership.serving_plan import ServingPlan, plan_serving
+from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 
 EMULATED = "emulated:"
 

@@ -32,8 +32,8 @@ from dsd_core.errors import DsdError
 from dsd_core.gguf.format import Value
 from dsd_core.tasks import cancel_all
 from dsd_node.commands.start import serve
-from dsd_node.membership.serving_plan import plan_serving
 from dsd_node.node_config import NodeConfig
+from dsd_node.placement.serving_plan import plan_serving
 
 LAYERS = 36
 CPU, GPU = 0.008, 0.0004

@@ -13,7 +13,7 @@ from dsd_core.model.interface import Model
 from dsd_core.pipelines.placement import shortest_pipeline
 from dsd_core.sizes import format_bytes
 from dsd_node.draft_head import AUTO, OFF
-from dsd_node.membership.serving_plan import ServingPlan, plan_serving
+from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from dsd_node.sizing import Sizing
 
 CONTEXT_LENGTHS = (4096, 8192, 32_768, 131_072)

@@ -16,12 +16,12 @@ from dsd_core.network.transport import Secure, transport
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.listening import wait_for_addresses
-from dsd_node.membership.serving_plan import ServingPlan
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.metrics import Metrics
 from dsd_node.node import Load, Node
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
+from dsd_node.placement.serving_plan import ServingPlan
 
 
 async def serve(config: NodeConfig, load: Load | None = None) -> None:

@@ -1,1 +1,1 @@
-"""A node's swarm membership: peer discovery, gossip, its own peer record and its choice of layers."""
+"""A node's swarm membership: peer discovery, gossip and its own peer record."""

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from dsd_core.membership.record import MachineInfo
 from dsd_node.membership.gossip import Gossiper
-from dsd_node.membership.serving_plan import ServingPlan
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 
@@ -26,9 +25,9 @@ class MachineReport:
         self._gossiper = gossiper
         self._machine = MachineInfo(published_name(config.name, is_private=is_private))
 
-    def use(self, plan: ServingPlan) -> None:
-        """Report the GPUs and the memory budget of `plan` from now on."""
-        self._machine = replace(self._machine, gpu=describe_gpus(plan.runtime.gpus), memory_bytes=plan.memory)
+    def use(self, gpus: Sequence[str], memory_bytes: int) -> None:
+        """Report these GPUs and this memory budget from now on."""
+        self._machine = replace(self._machine, gpu=describe_gpus(gpus), memory_bytes=memory_bytes)
         self._publish()
 
     async def run(self) -> None:

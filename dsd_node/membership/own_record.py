@@ -2,17 +2,17 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from typing import Protocol
 
 from dsd_core.address import Address
 from dsd_core.hub.names import is_commit
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, PlacementInfo, Reachability, Role, State
-from dsd_core.model.interface import Model, tokens_within
+from dsd_core.model.interface import Model, Runtime, tokens_within
 from dsd_core.pipelines.ways import TYPICAL_FRAME_TOKENS
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
 from dsd_node.limits.quotas import Quotas
-from dsd_node.membership.serving_plan import ServingPlan
 from dsd_node.stage.scheduler import Scheduler
 
 
@@ -36,6 +36,16 @@ class OwnRecord:
         return replace(self, holding=replace(self.holding, drafter=drafter or inherited, drafter_is_inherited=bool(inherited)))
 
 
+class PlannedModel(Protocol):
+    """A model, and the runtime that will load it."""
+
+    @property
+    def source(self) -> Model: ...
+
+    @property
+    def runtime(self) -> Runtime: ...
+
+
 def serving_record(
     role: Role, addresses: tuple[Address, ...], state: State, source: Model, scheduler: Scheduler, quotas: Quotas
 ) -> OwnRecord:
@@ -45,7 +55,7 @@ def serving_record(
     return OwnRecord(addresses, role, state, holding, _capacity(scheduler, quotas))
 
 
-def joining_record(role: Role, addresses: tuple[Address, ...], plan: ServingPlan, layers: range) -> OwnRecord:
+def joining_record(role: Role, addresses: tuple[Address, ...], plan: PlannedModel, layers: range) -> OwnRecord:
     """Build the record of a node that is about to load `layers`."""
     holding = _holding(plan.source, layers, plan.runtime.dtype)
     return OwnRecord(addresses, role, State.JOINING, holding, Capacity(0, 0))

@@ -23,7 +23,6 @@ from dsd_core.network.transport import Secure
 from dsd_node.membership.endpoints import Endpoints
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.lan import LanDiscovery
-from dsd_node.membership.layer_choice import LayerChoice
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +58,6 @@ class SwarmMembership:
         self.swarm = seeds.swarm or b""
         config = MembershipConfig(round_seconds=round_seconds, swarm=self.swarm)
         self.gossiper = Gossiper(transport, config)
-        self.layer_choice = LayerChoice(transport.peer_id, self.gossiper, round_seconds)
         self.lan = LanDiscovery(transport.peer_id, seeds, self.gossiper)
         self._transport = transport
         self._code = seeds.code

@@ -18,8 +18,8 @@ from dsd_core.network.transport import Transport
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.sharing.peer_weights import PeerWeights
 from dsd_core.wire.v1 import weights_pb2_grpc
-from dsd_node.membership.revision_pin import read_root, write_root
 from dsd_node.node_config import NodeConfig
+from dsd_node.placement.revision_pin import read_root, write_root
 from dsd_node.rpc.late_services import LateServices
 from dsd_node.sharing.offers import Offers
 from dsd_node.sharing.service import WeightService

@@ -19,8 +19,8 @@ from dsd_core.pipelines import switching
 from dsd_core.pipelines.members import Member, members_of
 from dsd_core.sizes import format_bytes
 from dsd_core.tasks import first_of, in_background
-from dsd_node.membership.layer_choice import LayerChoice
-from dsd_node.membership.serving_plan import ServingPlan
+from dsd_node.placement.layer_choice import LayerChoice
+from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.switching.follower import STEP_ROUNDS, as_switch_error
 from dsd_node.switching.order_book import OrderBook
 from dsd_node.switching.requests import Report, Step, read_report, write_report

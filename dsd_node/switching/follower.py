@@ -14,9 +14,10 @@ from dsd_core.pipelines.members import Member, Speed
 from dsd_core.pipelines.switching import ANSWER_ROUNDS, can_hold, form_pipeline, have_all_answered, prospective_members
 from dsd_core.tasks import first_of
 from dsd_core.waiting import reason_to_wait
-from dsd_node.membership.downloads import Downloader
-from dsd_node.membership.serving_plan import ServingPlan
-from dsd_node.membership.swarm_membership import SwarmMembership
+from dsd_node.membership.gossip import Gossiper
+from dsd_node.placement.downloads import Downloader
+from dsd_node.placement.layer_choice import LayerChoice
+from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.order_book import OrderBook
 
@@ -35,10 +36,15 @@ class Follower:
     """Answers the founder's orders for one node. `Mover` carries out the move once it is due. Keep `run` going."""
 
     def __init__(
-        self, membership: SwarmMembership, book: OrderBook, loader: SpanLoader, resolve: Callable[[OrderedModel], ServingPlan]
+        self,
+        choice: LayerChoice,
+        gossiper: Gossiper,
+        book: OrderBook,
+        loader: SpanLoader,
+        resolve: Callable[[OrderedModel], ServingPlan],
     ) -> None:
-        self._choice = membership.layer_choice
-        self._gossiper = membership.gossiper
+        self._choice = choice
+        self._gossiper = gossiper
         self._book = book
         self._loader = loader
         self._resolve = resolve

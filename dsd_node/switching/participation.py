@@ -8,11 +8,12 @@ from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import Role
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
-from dsd_node.membership.last_layers import read_last_layers
-from dsd_node.membership.serving_plan import ServingPlan
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
+from dsd_node.placement.last_layers import read_last_layers
+from dsd_node.placement.layer_choice import LayerChoice
+from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.sharing.weight_sharing import WeightSharing
 from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.coordinator import Coordinator
@@ -49,7 +50,9 @@ class Participation:
         order = self._book.latest()
         return order.current if order else None
 
-    def jobs(self, loader: SpanLoader, planner: Planner, status: NodeStatus) -> list[Coroutine[Any, Any, None]]:
+    def jobs(
+        self, choice: LayerChoice, loader: SpanLoader, planner: Planner, status: NodeStatus
+    ) -> list[Coroutine[Any, Any, None]]:
         """Create the follower, and return what must run for as long as the node does. It has not loaded anything yet."""
         first, coordinator = loader.plan, None
 
@@ -62,12 +65,12 @@ class Participation:
 
         jobs = [self._book.run(self._config.round_seconds)]
         if self._proof:
-            choice, root_of = self._membership.layer_choice, self._sharing.root_of
+            root_of = self._sharing.root_of
             given = self._identity, self._proof, choice, self._book
             coordinator = Coordinator(*given, plan_later, root_of, status.report_switch)
             jobs.append(coordinator.run(first, self._config.data_dir))
         if self._follows:
-            self.follower = Follower(self._membership, self._book, loader, plan_later)
+            self.follower = Follower(choice, self._membership.gossiper, self._book, loader, plan_later)
             jobs.append(self.follower.run())
         return jobs
 

@@ -20,8 +20,8 @@ from dsd_core.network.transport import Secure
 from dsd_node.commands import start
 from dsd_node.commands.health import require_healthy
 from dsd_node.commands.start import serve
-from dsd_node.membership.serving_plan import ServingPlan, plan_serving
 from dsd_node.node_config import NodeConfig
+from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from tests.conftest import TinyModel, eventually
 from tests.ports import free_port
 

@@ -10,7 +10,7 @@ from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import InvalidSpan, OutOfCapacity
 from dsd_node.draft_head import load_with_head
-from dsd_node.membership.serving_plan import ServingPlan
+from dsd_node.placement.serving_plan import ServingPlan
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, eagle3_for, header_only_target
 from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
 

@@ -21,7 +21,7 @@ from dsd_core.membership.record import Holding, Role
 from tests.conftest import END, build_tokenizer
 from tests.core.gguf.hub import CHECKPOINT, REPOSITORY, serving
 from tests.core.gguf.small_model import write_model
-from tests.node.membership.test_newcomers import Nodes, config, stopped
+from tests.node.placement.test_newcomers import Nodes, config, stopped
 
 QWEN2 = {"<|im_start|>": 151644}
 

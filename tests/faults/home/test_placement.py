@@ -17,9 +17,9 @@ from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.pipelines.members import Speed
 from dsd_core.pipelines.own_speed import OwnSpeed
 from dsd_node.commands.start import serve
-from dsd_node.membership.last_layers import FILE
+from dsd_node.placement.last_layers import FILE
 from tests.conftest import LAYERS, eventually
-from tests.node.membership.test_newcomers import Nodes, config, room_for, stopped
+from tests.node.placement.test_newcomers import Nodes, config, room_for, stopped
 from tests.ports import free_port
 
 SLOW, FAST = 0.04, 0.002

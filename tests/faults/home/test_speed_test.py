@@ -6,8 +6,8 @@ import sys
 import pytest
 
 from dsd_core.gguf.weights import Weights
-from dsd_node.membership.serving_plan import plan_serving
-from dsd_node.membership.speed_test import measure_speed
+from dsd_node.placement.serving_plan import plan_serving
+from dsd_node.placement.speed_test import measure_speed
 from tests.core.gguf.tiny_models import write
 
 
@@ -24,7 +24,7 @@ def test_the_speed_test_reads_no_weights_and_leaves_no_file(family, tmp_path, mo
 
 def test_the_speed_test_does_not_import_torch(tmp_path):
     program = (
-        "import sys; from dsd_node.membership import serving_plan, speed_test;"
+        "import sys; from dsd_node.placement import serving_plan, speed_test;"
         "speed = speed_test.measure_speed(serving_plan.plan_serving(sys.argv[1], 'cpu', 'auto', None, ()));"
         "print(speed.layer_seconds > 0, 'torch' in sys.modules)"
     )

@@ -23,12 +23,12 @@ from dsd_core.network.identity import Identity
 from dsd_core.network.join_token import JoinToken
 from dsd_core.sizes import format_bytes
 from dsd_node.membership.gossip import Gossiper
-from dsd_node.membership.serving_plan import plan_serving
+from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.switching import order_book
 from dsd_node.switching.requests import Step, read_report, submit
 from tests import releases
 from tests.conftest import eventually
-from tests.node.membership.test_newcomers import ROUND_SECONDS, Nodes, config, stopped
+from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, stopped
 from tests.ports import free_port
 
 SMALL, LARGE = "dsd-embedded-drafter:F16", "dsd-embedded:F16"

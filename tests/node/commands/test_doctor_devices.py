@@ -14,7 +14,7 @@ from dsd_core.gguf.families import FAMILIES
 from dsd_node import cut_check
 from dsd_node.commands import doctor
 from dsd_node.gpu_setup import self_test, unused_gpu
-from dsd_node.membership.serving_plan import plan_serving
+from dsd_node.placement.serving_plan import plan_serving
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")

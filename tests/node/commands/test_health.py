@@ -14,8 +14,8 @@ from dsd_core.errors import NoPeers, Refused
 from dsd_core.network.transport import Secure
 from dsd_node.commands.health import require_healthy
 from dsd_node.commands.start import serve
-from dsd_node.membership.serving_plan import ServingPlan
 from dsd_node.node_config import NodeConfig
+from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.rpc.health import HealthService
 from tests.conftest import InProcessSwarm, TinyModel, eventually
 from tests.ports import free_port

@@ -11,6 +11,7 @@ from dsd_core.waiting import Reason
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
+from dsd_node.placement.layer_choice import LayerChoice
 
 QUIET_ROUNDS = 2.0
 """Gossip rounds before a node says that it waits for a model. A running seed answers sooner."""
@@ -18,7 +19,7 @@ POLL_ROUNDS = 0.25
 
 
 async def choose_model(
-    config: NodeConfig, membership: SwarmMembership | None, status: NodeStatus, rounds: float
+    config: NodeConfig, membership: SwarmMembership | None, choice: LayerChoice | None, status: NodeStatus, rounds: float
 ) -> tuple[str | None, list[PeerRecord]]:
     """Return the name of the model to serve and the peers' records, after waiting up to `rounds` gossip rounds for them.
 
@@ -26,12 +27,12 @@ async def choose_model(
     a model without limit. Otherwise, raises NoPeers if the swarm that was named has none.
     """
     records: list[PeerRecord] = []
-    if membership:
+    if membership and choice:
         lacks_model = not (config.model or membership.model)
         if lacks_model and config.wait and (config.join or membership.has_seeds or config.discovers_on_lan):
             return None, await _wait_for_model(config, membership, status)
         async with in_background(_report_silent_seeds(config, membership, status, rounds)):
-            records = await membership.layer_choice.wait_for_peers(rounds, with_model=lacks_model)
+            records = await choice.wait_for_peers(rounds, with_model=lacks_model)
     if config.model or wanted_model(records):
         return config.model, records
     if membership and membership.model:

@@ -18,8 +18,8 @@ from dsd_core.membership.record import Role
 from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.pipelines import rebalancing
 from dsd_node.commands.start import serve
-from dsd_node.membership.serving_plan import ServingPlan, plan_serving
 from dsd_node.node_config import NodeConfig
+from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from tests.conftest import LAYERS, TinyModel, eventually
 from tests.ports import free_port
 

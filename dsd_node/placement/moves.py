@@ -18,10 +18,10 @@ from dsd_core.pipelines.rebalancing import Decision
 from dsd_core.pipelines.splits import MAX_SMALL_SWARM
 from dsd_core.pipelines.switching import followers_to_move
 from dsd_core.tasks import first_of
-from dsd_node.membership.downloads import Downloader, Fetch
-from dsd_node.membership.layer_choice import LayerChoice
 from dsd_node.membership.own_record import OwnRecord
-from dsd_node.membership.serving_plan import ServingPlan
+from dsd_node.placement.downloads import Downloader, Fetch
+from dsd_node.placement.layer_choice import LayerChoice
+from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.stage.pass_costs import PassCosts
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.own_record import OwnRecord
-from dsd_node.membership.serving_plan import ServingPlan
+from dsd_node.placement.serving_plan import ServingPlan
 
 log = logging.getLogger(__name__)
 

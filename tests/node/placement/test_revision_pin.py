@@ -9,10 +9,10 @@ from dsd_client import Client
 from dsd_core.backends.find import find_model, find_pinned, find_wanted
 from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.pipelines.needs import SwarmModel
-from dsd_node.membership.revision_pin import FILE, read_pin, write_pin
+from dsd_node.placement.revision_pin import FILE, read_pin, write_pin
 from tests.core.gguf.hub import CHECKPOINT, COMMIT, REPOSITORY, serving
 from tests.core.gguf.small_model import write_model
-from tests.node.membership.test_newcomers import Nodes, config, stopped
+from tests.node.placement.test_newcomers import Nodes, config, stopped
 
 NAME = f"{REPOSITORY}:Q8_0"
 

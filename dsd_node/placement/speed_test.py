@@ -8,7 +8,7 @@ from contextlib import closing
 from dsd_core.errors import DsdError
 from dsd_core.model.interface import Runtime
 from dsd_core.pipelines.members import Speed
-from dsd_node.membership.serving_plan import ServingPlan
+from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.stage.synthetic_pass import time_synthetic_pass
 
 log = logging.getLogger(__name__)

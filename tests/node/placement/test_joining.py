@@ -23,8 +23,8 @@ from dsd_core.wire import VERSIONS
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.commands.start import serve
-from dsd_node.membership.serving_plan import ServingPlan, plan_serving
 from dsd_node.node_config import NodeConfig
+from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from tests.conftest import CALLER, LAYERS, TinyModel, eventually
 from tests.core.membership.conftest import HOLDING, record_of
 from tests.ports import free_port

@@ -19,6 +19,8 @@ class MemoryOptions:
     """Whether sliding-window layers keep every token, so that a cached prefix can be reused at any length."""
     budget: int | None = field(default=None, compare=False)
     """The device bytes for weights and KV cache beyond which nothing is allocated ahead of need."""
+    pass_rows: int = 512
+    """The most rows of one forward pass, for which the memory plan has compute buffers."""
 
     def __post_init__(self) -> None:
         if self.kv_cache_type not in KV_CACHE_BITS:

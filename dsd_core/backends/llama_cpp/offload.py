@@ -35,6 +35,7 @@ class Offload:
 
     def __init__(self, file: SpanFile, devices: Sequence[Device], options: MemoryOptions) -> None:
         self._file = file
+        self._pass_rows = options.pass_rows
         self._cpu_moe = options.cpu_moe and devices[0].kind != CPU
         self._shares_host_memory = any(device.shares_host_memory for device in devices)
         weights = file.layer_weight_bytes or (file.weight_bytes,)
@@ -58,6 +59,7 @@ class Offload:
             "holes": self._file.holes,
             "on_host": self._file.on_host,
             "cpu_moe": self._cpu_moe,
+            "pass_rows": self._pass_rows,
         }
 
     def update(self, free_bytes: Sequence[int]) -> None:

@@ -4,14 +4,28 @@ A family is recognised by its vocabulary, so fine-tunes, renamed files and Ollam
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePath
 
+from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.errors import DsdError
+from dsd_core.gguf.format import decode
 from dsd_core.model.interface import Model
 
 MIN_SIZE_RATIO = 5
 """How many times larger than its drafter a target must be, in layers times hidden size squared."""
+MIN_SHARED_VOCABULARY = 0.99
+"""The share of tokens that must have the same id in target and drafter. Models of one family differ in their control tokens,
+which costs a few drafts and cannot change the output."""
+RESERVED_TOKENS = 8192
+"""The tokens of a drafter's KV cache that a node leaves memory for. Beyond them it grows only while memory is free."""
+BUFFER_BYTES = 256 << 20
+"""A drafter's compute buffers, and the GPU context of its process."""
+CHECKPOINT_FACTOR = 4
+"""The memory of a drafter in PyTorch's float32, as a multiple of its GGUF file."""
+AUTO = "auto"
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,40 +38,92 @@ class Sibling:
     hidden_size: int
     safetensors: str
     gguf: str
+    gguf_gigabytes: float = 0.0
+    """About the size of the GGUF file. It is listed so that a node reserves memory without asking the hub."""
+    token_bytes: int = 0
+    """About the bytes of KV cache per token. For a hybrid they include a share of its recurrent states."""
     keyword: str = ""
     """A word that must occur in the target's name, to tell apart families that share a vocabulary."""
 
 
 SIBLINGS = (
-    Sibling(("<repo_name>", 3), 30, 576, "HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct:Q8_0"),
-    Sibling(("<|eot_id|>", 128009), 16, 2048, "unsloth/Llama-3.2-1B-Instruct", "bartowski/Llama-3.2-1B-Instruct-GGUF:Q4_K_M"),
-    Sibling(("<think>", 151667), 28, 1024, "Qwen/Qwen3-0.6B", "Qwen/Qwen3-0.6B-GGUF:Q8_0"),
-    Sibling(("<think>", 248068), 24, 1024, "Qwen/Qwen3.5-0.8B", "unsloth/Qwen3.5-0.8B-GGUF:Q8_0"),
+    Sibling(
+        ("<repo_name>", 3), 30, 576,
+        "HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct:Q8_0", 0.145, 23_040,
+    ),
+    Sibling(
+        ("<|eot_id|>", 128009), 16, 2048,
+        "unsloth/Llama-3.2-1B-Instruct", "bartowski/Llama-3.2-1B-Instruct-GGUF:Q4_K_M", 0.81, 32_768,
+    ),
+    Sibling(("<think>", 151667), 28, 1024, "Qwen/Qwen3-0.6B", "Qwen/Qwen3-0.6B-GGUF:Q8_0", 0.64, 114_688),
+    Sibling(("<think>", 248068), 24, 1024, "Qwen/Qwen3.5-0.8B", "unsloth/Qwen3.5-0.8B-GGUF:Q8_0", 0.82, 32_768),
     Sibling(
         ("<think>", 151648), 28, 1536,
-        "deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B", "bartowski/DeepSeek-R1-Distill-Qwen-1.5B-GGUF:Q4_K_M",
+        "deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B", "bartowski/DeepSeek-R1-Distill-Qwen-1.5B-GGUF:Q4_K_M", 1.12, 28_672,
     ),
     Sibling(
         ("<|im_start|>", 151644), 24, 896,
-        "Qwen/Qwen2.5-Coder-0.5B-Instruct", "Qwen/Qwen2.5-Coder-0.5B-Instruct-GGUF:Q8_0", keyword="coder",
+        "Qwen/Qwen2.5-Coder-0.5B-Instruct", "Qwen/Qwen2.5-Coder-0.5B-Instruct-GGUF:Q8_0", 0.68, 12_288, keyword="coder",
     ),
-    Sibling(("<|im_start|>", 151644), 24, 896, "Qwen/Qwen2.5-0.5B-Instruct", "Qwen/Qwen2.5-0.5B-Instruct-GGUF:Q8_0"),
-    Sibling(("<|turn>", 105), 35, 1536, "google/gemma-4-E2B-it", "unsloth/gemma-4-E2B-it-GGUF:Q4_K_M"),
-    Sibling(("<start_of_turn>", 105), 18, 640, "unsloth/gemma-3-270m-it", "unsloth/gemma-3-270m-it-GGUF:Q8_0"),
-    Sibling(("<start_of_turn>", 106), 26, 2304, "unsloth/gemma-2-2b-it", "bartowski/gemma-2-2b-it-GGUF:Q4_K_M"),
+    Sibling(
+        ("<|im_start|>", 151644), 24, 896, "Qwen/Qwen2.5-0.5B-Instruct", "Qwen/Qwen2.5-0.5B-Instruct-GGUF:Q8_0", 0.68, 12_288
+    ),
+    Sibling(("<|turn>", 105), 35, 1536, "google/gemma-4-E2B-it", "unsloth/gemma-4-E2B-it-GGUF:Q4_K_M", 3.11, 18_432),
+    Sibling(("<start_of_turn>", 105), 18, 640, "unsloth/gemma-3-270m-it", "unsloth/gemma-3-270m-it-GGUF:Q8_0", 0.3, 18_432),
+    Sibling(("<start_of_turn>", 106), 26, 2304, "unsloth/gemma-2-2b-it", "bartowski/gemma-2-2b-it-GGUF:Q4_K_M", 1.71, 106_496),
 )  # fmt: skip
 """The known draft models. The first match wins, because Qwen3 also has the marker token of Qwen2.5."""
 
 
 def find_sibling(target: Model, vocabulary: Mapping[str, int]) -> str:
     """Return the drafter in the target's own format, or "" if the family is unknown or the target is too small to gain."""
+    sibling = _sibling_of(target, vocabulary)
+    if sibling is None:
+        return ""
+    return sibling.gguf if isinstance(target, GgufModel) else sibling.safetensors
+
+
+def _sibling_of(target: Model, vocabulary: Mapping[str, int]) -> Sibling | None:
     title = target.weights.header.value("general.name") if isinstance(target, GgufModel) else ""
     name, shape = f"{PurePath(target.name).name} {title}", target.shape
     for sibling in SIBLINGS:
         token, token_id = sibling.marker
         if vocabulary.get(token) == token_id and sibling.keyword in name.lower():
             ratio = shape.num_layers / sibling.num_layers * (shape.hidden_size / sibling.hidden_size) ** 2
-            if ratio < MIN_SIZE_RATIO:
-                return ""
-            return sibling.gguf if isinstance(target, GgufModel) else sibling.safetensors
-    return ""
+            return sibling if ratio >= MIN_SIZE_RATIO else None
+    return None
+
+
+def vocabulary_of(model: Model) -> Mapping[str, int]:
+    """Return the id of each token. A GGUF model's are read from its header, which needs no worker. Raises DsdError."""
+    if not isinstance(model, GgufModel):
+        return model.tokenizer().get_vocab()
+    place = model.weights.header.places.get("tokenizer.ggml.tokens")
+    tokens = decode(model.weights.file.beginning(place.stop)[place.start : place.stop]) if place else None
+    return {token: number for number, token in enumerate(tokens)} if isinstance(tokens, list) else {}
+
+
+def have_same_tokens(draft_ids: Mapping[str, int], target_ids: Mapping[str, int]) -> bool:
+    return len(draft_ids.items() & target_ids.items()) >= MIN_SHARED_VOCABULARY * max(len(draft_ids), len(target_ids))
+
+
+def drafter_bytes(target: Model, choice: str) -> int:
+    """Return the memory for the draft model `choice`, or else for the target's sibling; 0 if there is neither.
+
+    A named drafter may be missing, or belong to the model before a switch. The node reports that when it fetches one.
+    """
+    try:
+        vocabulary = vocabulary_of(target)
+    except DsdError:
+        return 0
+    if choice != AUTO:
+        with suppress(DsdError):
+            named = find_model(choice)
+            if have_same_tokens(vocabulary_of(named), vocabulary):
+                size = named.runtime("cpu").size(min(RESERVED_TOKENS, named.shape.max_positions))
+                return size.span_bytes(range(named.shape.num_layers))
+    sibling = _sibling_of(target, vocabulary)
+    if sibling is None:
+        return 0
+    weights = int(1e9 * sibling.gguf_gigabytes) * (1 if isinstance(target, GgufModel) else CHECKPOINT_FACTOR)
+    return weights + RESERVED_TOKENS * sibling.token_bytes + BUFFER_BYTES

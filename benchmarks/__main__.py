@@ -26,6 +26,7 @@ GROUPS = {
     ),
 }
 MODULES = {
+    "devices": "benchmarks.devices",
     "real_models": "benchmarks.real_models",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
     "talks": "benchmarks.serving.conversations",
@@ -33,7 +34,7 @@ MODULES = {
 }
 """The module whose `main` runs each benchmark."""
 NEED_INPUT_FILES = ("real_models", "record", "recall", "adaptive_recall", "fit_ranking", "weights")
-NEED_TOOLS = ("installed_size", "windows", "home_start")
+NEED_TOOLS = ("devices", "installed_size", "windows", "home_start")
 
 
 async def main() -> None:

@@ -1,6 +1,7 @@
-"""Run llama.cpp's RPC backend as a baseline: one server per node, each behind an emulated link, and llama.cpp's own client.
+"""Run llama.cpp's RPC backend as a baseline: one server per node, and llama.cpp's own client.
 
 The programs come from a llama.cpp build with `-DGGML_RPC=ON`. A client loads the model for every request.
+The user sits at the last server, so that no logits cross a link. The others are behind emulated links.
 """
 
 import asyncio
@@ -13,17 +14,37 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.emulation.link_process import LinkProcess
+from dsd_client.emulation.local_swarm import spans
 from dsd_core.address import Address
+from dsd_core.backends.find import find_model
 from dsd_core.errors import DsdError, UsageError
 
 SERVER, CLIENT, SPECULATIVE_CLIENT = "ggml-rpc-server", "llama-completion", "llama-speculative-simple"
 START_SECONDS = 30.0
 RUN_SECONDS = 1200.0
 POLL_SECONDS = 0.05
+CONTEXT_TOKENS = 4096
 OPENMP = {"GOMP_SPINCOUNT": "100000"}
 """As for DSD's workers. By default an idle server's threads would spin on the cores that the next server needs."""
 PLAIN_STEPS = re.compile(r" eval time = +[0-9.]+ ms / +([0-9]+) runs")
 SPECULATIVE_TOKENS = re.compile(r"decoded +([0-9]+) tokens")
+
+
+@dataclass(frozen=True, slots=True)
+class RpcDrafts:
+    """RPC drafts up to K tokens per round, and stops before one whose probability is below P."""
+
+    length: int
+    min_probability: float = 0.0
+
+    @classmethod
+    def parse(cls, text: str) -> "RpcDrafts":
+        """Parse K or K@P."""
+        length, _, probability = text.partition("@")
+        return cls(int(length), float(probability or 0))
+
+    def __str__(self) -> str:
+        return f"k = {self.length}" + (f", p >= {self.min_probability:g}" if self.min_probability else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,14 +58,18 @@ class RpcAnswer:
 
 
 class LlamaRpc:
-    """An async context manager for `nodes` RPC servers, which split the layers of `model` evenly."""
+    """An async context manager for `nodes` RPC servers, which split the layers of `model` as DSD's nodes do.
 
-    def __init__(self, programs: Path, model: str, nodes: int, threads: int = 1) -> None:
+    `threads=None` gives each server all cores.
+    """
+
+    def __init__(self, programs: Path, model: str, nodes: int, threads: int | None = 1) -> None:
         self._programs = programs
         for name in (SERVER, CLIENT):
             self._program(name)
         self._model = model
-        self._threads = str(threads)
+        self._threads = str(threads or os.cpu_count())
+        self._split = _tensor_split(find_model(model).shape.num_layers, nodes)
         self._links = LinkProcess(nodes)
         self._servers = AsyncExitStack()
 
@@ -70,30 +95,34 @@ class LlamaRpc:
         *,
         temperature: float = 0.0,
         delay: float | None = None,
-        drafter: tuple[str, int] | None = None,
+        drafter: str | Path | None = None,
+        drafts: RpcDrafts | None = None,
+        pass_rows: int = 512,
         options: Sequence[str] = (),
     ) -> RpcAnswer:
         """Complete `prompt` over links with a one-way `delay` in seconds; None bypasses them. Raises DsdError.
 
-        `drafter` is a draft model, which runs in the client, and its draft length.
+        With `drafts`, the draft model `drafter` runs in the client. A prefill takes passes of `pass_rows` rows.
         """
-        servers = self._links.targets if delay is None else self._links.addresses
+        servers = self._links.targets if delay is None else [*self._links.addresses[:-1], self._links.targets[-1]]
+        context = str(max(CONTEXT_TOKENS, len(prompt.encode()) + new_tokens + 64))
         arguments = [
             "--model", self._model, "--rpc", ",".join(map(str, servers)), "--gpu-layers", "99", "--fit", "off",
-            "--threads", self._threads, "--ctx-size", "4096", "--no-escape", "--prompt", prompt, "--predict", str(new_tokens),
+            "--tensor-split", self._split, "--ctx-size", context, "--batch-size", context, "--ubatch-size", str(pass_rows),
+            "--threads", self._threads, "--no-escape", "--prompt", prompt, "--predict", str(new_tokens),
             "--temp", str(temperature), "--top-k", "0", "--top-p", "1", "--min-p", "0", "--seed", "0", *options,
         ]  # fmt: skip
-        if drafter is None:
+        if drafts is None:
             name, arguments = CLIENT, [*arguments, "--no-conversation", "--special", "--perf"]
         else:
             name = SPECULATIVE_CLIENT
-            arguments += ["--spec-type", "draft-simple", "-md", drafter[0], "-ngld", "0", "-devd", "none"]
-            arguments += ["--spec-draft-n-max", str(drafter[1])]
+            arguments += ["--spec-type", "draft-simple", "-md", str(drafter), "-ngld", "0", "-devd", "none"]
+            arguments += ["--spec-draft-n-max", str(drafts.length), "--spec-draft-p-min", str(drafts.min_probability)]
         printed, log = await self._run(name, arguments, delay or 0.0)
-        counted = (SPECULATIVE_TOKENS if drafter else PLAIN_STEPS).search(log)
+        counted = (SPECULATIVE_TOKENS if drafts else PLAIN_STEPS).search(log)
         if counted is None:
             raise DsdError(f"{name} failed; its last line is {log.strip().splitlines()[-1:]}")
-        return timed_answer(printed, prompt, int(counted[1]) + (drafter is None))
+        return timed_answer(printed, prompt, int(counted[1]) + (drafts is None))
 
     async def _run(self, name: str, arguments: Sequence[str], delay: float) -> tuple[list[tuple[float, bytes]], str]:
         """Return a client's output in timed pieces, and its log."""
@@ -150,6 +179,14 @@ def timed_answer(printed: Sequence[tuple[float, bytes]], prompt: str, tokens: in
             left, first_at = left - len(piece), at
     tpot = (printed[-1][0] - first_at) / max(1, tokens - 1)
     return RpcAnswer(answer.decode(errors="replace"), tokens, first_at - printed[0][0], tpot)
+
+
+def _tensor_split(layers: int, nodes: int) -> str:
+    """Return the shares that put llama.cpp's cuts where DSD's are. It counts the LM head as a layer."""
+    shares: list[float] = [len(range(*map(int, span.split(":")))) for span in spans(layers, nodes)]
+    shares[0] -= 0.5  # A cut between two layers is safe from rounding.
+    shares[-1] += 1.5
+    return ",".join(map(str, shares))
 
 
 async def _stop(process: asyncio.subprocess.Process) -> None:

@@ -3,13 +3,15 @@
     python -m benchmarks.emulation.thin_model FOLDER [VOCAB_SIZE]
 
 The layers are nearly free, but the vocabulary has a real size. So sampling, copies of logits, gRPC and the speculation policy
-cost what they do in production. The drafter is the target with noise added to its LM head.
+cost what they do in production. The drafter is the target's first layers, with noise added to its LM head. The target's other
+layers add nothing to the hidden states.
 """
 
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +19,7 @@ from numpy.typing import NDArray
 from dsd_core.gguf.conversion.numbers import F32, Q8_0, to_type
 from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
 
-QWEN_VOCAB_SIZE, GEMMA_VOCAB_SIZE = 151_936, 262_144
+LLAMA_VOCAB_SIZE, QWEN_VOCAB_SIZE, GEMMA_VOCAB_SIZE = 128_256, 151_936, 262_144
 LAYERS = 6
 INNER_WIDTH = 32
 """The width of the one attention head and of the feed-forward layer: one Q8_0 block."""
@@ -36,7 +38,23 @@ class ThinPair:
     drafter: Path
 
 
-def write_pair(folder: Path, vocab_size: int = QWEN_VOCAB_SIZE, width: int = INNER_WIDTH) -> ThinPair:
+def cached_pair(directory: Path, vocab_size: int, width: int = INNER_WIDTH, *, layers: int, drafter_layers: int) -> ThinPair:
+    """Return a pair in a folder of `directory`, writing it unless it exists. Nodes then reuse their span files too."""
+    folder = directory.resolve() / f"thin-{vocab_size}-{width}-{layers}-{drafter_layers}"
+    if not folder.exists():
+        directory.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(dir=directory) as unfinished:
+            write_pair(Path(unfinished, "pair"), vocab_size, width, layers, drafter_layers).target.parent.rename(folder)
+    return ThinPair(folder / "target.gguf", folder / "drafter.gguf")
+
+
+def write_pair(
+    folder: Path,
+    vocab_size: int = QWEN_VOCAB_SIZE,
+    width: int = INNER_WIDTH,
+    layers: int = LAYERS,
+    drafter_layers: int = LAYERS,
+) -> ThinPair:
     """Write a target and its drafter into `folder`. `width` is the hidden size, which stages send to each other."""
     folder.mkdir(parents=True, exist_ok=True)
     pair = ThinPair(folder / "target.gguf", folder / "drafter.gguf")
@@ -47,27 +65,31 @@ def write_pair(folder: Path, vocab_size: int = QWEN_VOCAB_SIZE, width: int = INN
 
     norm = np.ones(width, np.float32)
     weights = {"token_embd": matrix(vocab_size, width, width**0.5), "output_norm": norm}
-    for layer in range(LAYERS):
+    drafter_weights = weights
+    for layer in range(layers):
+        if layer == drafter_layers:
+            drafter_weights = dict(weights)
         weights |= {f"blk.{layer}.{name}": norm for name in ("attn_norm", "ffn_norm")}
         for name in ("attn_q", "attn_k", "attn_v", "ffn_gate", "ffn_up"):
             weights[f"blk.{layer}.{name}"] = matrix(INNER_WIDTH, width)
         for name in ("attn_output", "ffn_down"):
-            weights[f"blk.{layer}.{name}"] = matrix(width, INNER_WIDTH)
+            weights[f"blk.{layer}.{name}"] = matrix(width, INNER_WIDTH, gain=layer < drafter_layers)
     head = matrix(vocab_size, width, LOGIT_DEVIATION)
     noisy_head = head + matrix(vocab_size, width, LOGIT_DEVIATION * DRAFTER_ERROR)
-    metadata = {key: encode(value) for key, value in _metadata(vocab_size, width).items()}
-    for path, output in ((pair.target, head), (pair.drafter, noisy_head)):
+    models = (pair.target, layers, weights, head), (pair.drafter, drafter_layers, drafter_weights, noisy_head)
+    for path, depth, body, output in models:
         output[: len(RESERVED_TOKENS)] = 0  # so that a text neither ends nor holds a partial character
-        _write(path, metadata, weights | {"output": output})
+        metadata = {key: encode(value) for key, value in _metadata(vocab_size, width, depth).items()}
+        _write(path, metadata, body | {"output": output})
     return pair
 
 
-def _metadata(vocab_size: int, width: int) -> dict[str, Value]:
+def _metadata(vocab_size: int, width: int, layers: int) -> dict[str, Value]:
     words = [f"▁w{number}" for number in range(vocab_size - len(RESERVED_TOKENS))]
     return {
         "general.architecture": "llama",
         "llama.context_length": 131_072,
-        "llama.block_count": LAYERS,
+        "llama.block_count": layers,
         "llama.embedding_length": width,
         "llama.feed_forward_length": INNER_WIDTH,
         "llama.attention.head_count": 1,

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, aclosing
 from itertools import product
 from pathlib import Path
 
-from benchmarks.baselines.llama_rpc import LlamaRpc
+from benchmarks.baselines.llama_rpc import LlamaRpc, RpcDrafts
 from benchmarks.emulation.linked_swarm import linked_swarm
 from benchmarks.real_models.model_files import Pair
 from benchmarks.real_models.options import Options
@@ -112,10 +112,12 @@ async def _rpc_request(
     rpc: LlamaRpc, target: TargetModel, options: Options, mode: Mode, prompt: Prompt, temperature: float, delay_ms: float
 ) -> Timing:
     pair = options.model_files()
-    drafter = (pair.drafter, mode.lookahead) if pair.drafter and mode.lookahead else None
-    tokens = options.tokens if drafter else min(options.off_tokens, options.tokens)
+    drafts = RpcDrafts(mode.lookahead) if pair.drafter and mode.lookahead else None
+    tokens = options.tokens if drafts else min(options.off_tokens, options.tokens)
     text = target.tokenizer.decode(prompt.tokens, skip_special_tokens=False)
-    answer = await rpc.generate(text, tokens, temperature=temperature, delay=delay_ms / 1000, drafter=drafter)
+    answer = await rpc.generate(
+        text, tokens, temperature=temperature, delay=delay_ms / 1000, drafter=pair.drafter, drafts=drafts
+    )
     answered = target.encode(answer.text, add_special_tokens=False)[: answer.tokens]
     return Timing(1000 * answer.ttft_seconds, 1000 * answer.tpot_seconds, 0, list(map(TokenId, answered)))
 

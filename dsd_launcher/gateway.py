@@ -13,7 +13,7 @@ from dsd_launcher.switching import request_switch, why_no_switch
 from dsd_node.switching.requests import Report, Step, read_report
 
 if TYPE_CHECKING:
-    from dsd_client.gateway.controls import Choice, Choices, Invitation, Machine, Switch
+    from dsd_client.gateway.web.controls import Choice, Choices, Invitation, Machine, Switch
     from dsd_node.switching.choices import ModelChoice
 
 

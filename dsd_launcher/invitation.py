@@ -12,7 +12,7 @@ from dsd_launcher.home import Home
 from dsd_launcher.saved_setup import Setup
 
 if TYPE_CHECKING:
-    from dsd_client.gateway.controls import Invitation
+    from dsd_client.gateway.web.controls import Invitation
 
 
 def invitation(home: Home, setup: Setup, listen: str | None) -> "Invitation":

@@ -11,13 +11,13 @@ from typing import Any, cast
 
 from dsd_client.client import Client, ConversationOptions
 from dsd_client.commands.options import GenerationOptions
-from dsd_client.gateway.admission import AdmissionConfig
-from dsd_client.gateway.controls import Controls
+from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
-from dsd_client.gateway.keys import read_keys
+from dsd_client.gateway.http.keys import read_keys
+from dsd_client.gateway.models.waiting import ClientOpener, follow_models, follows_swarm, open_default
 from dsd_client.gateway.server import require_key_beyond_loopback, require_origins
 from dsd_client.gateway.server import serve as serve_gateway
-from dsd_client.gateway.waiting import ClientOpener, follow_models, follows_swarm, open_default
+from dsd_client.gateway.web.controls import Controls
 from dsd_client.peers.swarm_wait import SwarmWait
 from dsd_core.cli.events import Events
 from dsd_core.network.http_server import listening

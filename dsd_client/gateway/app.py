@@ -10,20 +10,20 @@ from starlette.exceptions import HTTPException
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect
 
-from dsd_client.gateway import controls, page
 from dsd_client.gateway.anthropic.routes import anthropic_routes
-from dsd_client.gateway.edge import Edge, respond
-from dsd_client.gateway.endpoint import error_responses
-from dsd_client.gateway.errors import ErrorBody, Unauthorised, failure, failure_of, invalid_body
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.keys import Keys
-from dsd_client.gateway.large_bodies import LargeBodies
+from dsd_client.gateway.http.edge import Edge, respond
+from dsd_client.gateway.http.endpoint import error_responses
+from dsd_client.gateway.http.keys import Keys
+from dsd_client.gateway.http.large_bodies import LargeBodies
 from dsd_client.gateway.llama_cpp.routes import llama_cpp_routes
 from dsd_client.gateway.llama_cpp.tokenization import tokenization_routes
+from dsd_client.gateway.monitoring.readiness import Readiness
+from dsd_client.gateway.monitoring.swarm_view import SwarmView, swarm_view
 from dsd_client.gateway.openai.routes import openai_routes
 from dsd_client.gateway.openai_responses.routes import responses_routes
-from dsd_client.gateway.readiness import Readiness
-from dsd_client.gateway.swarm_view import SwarmView, swarm_view
+from dsd_client.gateway.protocol.errors import ErrorBody, Unauthorised, failure, failure_of, invalid_body
+from dsd_client.gateway.web import controls, page
 from dsd_core.errors import DsdError
 
 CLIENT_CLOSED_REQUEST = 499

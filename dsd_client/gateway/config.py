@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dsd_client.client import ConversationOptions
-from dsd_client.gateway.admission import AdmissionConfig
-from dsd_client.gateway.controls import Controls
-from dsd_client.gateway.keys import Keys
+from dsd_client.gateway.engine.admission import AdmissionConfig
+from dsd_client.gateway.http.keys import Keys
+from dsd_client.gateway.web.controls import Controls
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,18 +7,18 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from typing import Any
 
 from dsd_client.client import Client
-from dsd_client.gateway.admission import Admission
 from dsd_client.gateway.config import GatewayConfig as GatewayConfig
-from dsd_client.gateway.errors import failure, failure_of
-from dsd_client.gateway.events import ChunkEvent, Finished, ResponseWriter
-from dsd_client.gateway.generation import CompletionGroup, GenerationRequest
-from dsd_client.gateway.inference import InferenceRequest
-from dsd_client.gateway.long_requests import Queues
-from dsd_client.gateway.metrics import Metrics
-from dsd_client.gateway.model_router import ModelRouter
+from dsd_client.gateway.engine.admission import Admission
+from dsd_client.gateway.engine.generation import CompletionGroup, GenerationRequest
+from dsd_client.gateway.engine.long_requests import Queues
+from dsd_client.gateway.engine.preprocessor import Preprocessor
+from dsd_client.gateway.models.model_router import ModelRouter
+from dsd_client.gateway.models.served_model import ServedModel, served_name
+from dsd_client.gateway.monitoring.metrics import Metrics
 from dsd_client.gateway.openai_responses.store import ResponseStore
-from dsd_client.gateway.preprocessor import Preprocessor
-from dsd_client.gateway.served_model import ServedModel, served_name
+from dsd_client.gateway.protocol.errors import failure, failure_of
+from dsd_client.gateway.protocol.events import ChunkEvent, Finished, ResponseWriter
+from dsd_client.gateway.protocol.inference import InferenceRequest
 from dsd_client.peers.swarm_wait import SwarmWait
 from dsd_core.errors import DsdError, PeerLost
 

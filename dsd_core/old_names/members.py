@@ -16,7 +16,7 @@ MEMBERS: Final[dict[str, dict[str, str]]] = {
         "completion": "dsd_core.old_names.retired.gateway:completion",
         "response": "dsd_core.old_names.retired.gateway:response",
     },
-    "dsd_client.gateway.metrics:Metrics": {"said": "record_tokens"},
+    "dsd_client.gateway.monitoring.metrics:Metrics": {"said": "record_tokens"},
     "dsd_client.gateway.openai.requests:Asked": {"obeyed": "dsd_core.old_names.retired.constants:OBEYED"},
     "dsd_client.gateway.openai.requests:ChatRequest": {"obeyed": "dsd_core.old_names.retired.constants:OBEYED_IN_CHAT"},
     "dsd_client.gateway.openai_responses.requests:ResponseRequest": {

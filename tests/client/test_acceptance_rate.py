@@ -4,8 +4,8 @@ from rich.console import Console
 
 from dsd_client.bench import comparison
 from dsd_client.commands.generate import summary
-from dsd_client.gateway.events import Finished
-from dsd_client.gateway.telemetry import telemetry
+from dsd_client.gateway.protocol.events import Finished
+from dsd_client.gateway.protocol.telemetry import telemetry
 from dsd_client.results import Result
 from dsd_client.terminal.screen import TerminalScreen
 from dsd_core.decoding.events import FinishReason

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.gateway.served_model import ServedModel
+from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import UsageError
 from tests.client.gateway.chat_page import browser, exchange, ready_page

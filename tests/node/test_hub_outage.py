@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import pytest
 from huggingface_hub import constants
 
-from dsd_client.gateway.waiting import ClientOpener
+from dsd_client.gateway.models.waiting import ClientOpener
 from dsd_core.address import Address
 from dsd_core.errors import ModelUnavailable
 from dsd_core.hub.remote import HubRepository

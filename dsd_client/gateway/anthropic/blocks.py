@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 from pydantic import StrictBool, Tag
 
 from dsd_client.chat.messages import Body, Message, Text, TextPart, by_type, other_than, text_of
-from dsd_client.gateway.content import Content, MediaPart, content_of
+from dsd_client.gateway.protocol.content import Content, MediaPart, content_of
 
 
 class TextBlock(TextPart):

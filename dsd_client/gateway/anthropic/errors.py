@@ -6,7 +6,7 @@ from starlette.datastructures import Headers
 from starlette.types import Scope
 from typing_extensions import TypedDict
 
-from dsd_client.gateway.errors import Failure
+from dsd_client.gateway.protocol.errors import Failure
 from dsd_core.errors import PromptTooLong
 
 TYPES = {

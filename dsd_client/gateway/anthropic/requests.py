@@ -10,8 +10,8 @@ from dsd_client.chat.messages import Body, Message, Text, text_of
 from dsd_client.chat.rendering import Ending
 from dsd_client.gateway.anthropic.blocks import InputMessage, ReadableBlock
 from dsd_client.gateway.anthropic.tools import MessagesToolChoice, Tool, choose_tools
-from dsd_client.gateway.inference import MAX_STOPS, MAX_TOOLS, Chat, InferenceRequest, reasoning_variables
-from dsd_client.gateway.unsupported import refuse_unsupported
+from dsd_client.gateway.protocol.inference import MAX_STOPS, MAX_TOOLS, Chat, InferenceRequest, reasoning_variables
+from dsd_client.gateway.protocol.unsupported import refuse_unsupported
 
 BILLING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 """The line with which Claude Code starts its system prompt. It changes between requests, so no prefix would ever be cached."""

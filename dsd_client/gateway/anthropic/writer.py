@@ -9,11 +9,11 @@ from dsd_client.chat.tools.parser import ToolCallFragment, partial_arguments
 from dsd_client.gateway.anthropic.errors import error_body
 from dsd_client.gateway.anthropic.requests import MessagesRequest
 from dsd_client.gateway.anthropic.schemas import MessageUsage, StopReason
-from dsd_client.gateway.errors import Failure
-from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling
-from dsd_client.gateway.generation import GenerationRequest
-from dsd_client.gateway.sse import encode_typed_event
-from dsd_client.gateway.telemetry import Json, telemetry
+from dsd_client.gateway.engine.generation import GenerationRequest
+from dsd_client.gateway.http.sse import encode_typed_event
+from dsd_client.gateway.protocol.errors import Failure
+from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling
+from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.results import Result
 from dsd_core.decoding.events import FinishReason
 

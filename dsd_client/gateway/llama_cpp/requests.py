@@ -7,8 +7,8 @@ from typing import Annotated, Any, ClassVar
 from pydantic import Field, StrictBool
 
 from dsd_client.chat.messages import Body, Text
-from dsd_client.gateway.inference import InferenceRequest, Infill, RawPrompts
 from dsd_client.gateway.openai.fields import GenerationFields, TokenIds, TokenLimitOrZero
+from dsd_client.gateway.protocol.inference import InferenceRequest, Infill, RawPrompts
 
 MAX_FILES = 1024
 """Maximum number of entries in `input_extra`."""

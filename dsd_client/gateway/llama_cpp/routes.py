@@ -4,9 +4,9 @@ from typing import Any
 
 from fastapi import APIRouter, Request, Response
 
-from dsd_client.gateway.endpoint import STREAM, caller_of, generate
+from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.generation import GenerationRequest
+from dsd_client.gateway.http.endpoint import STREAM, caller_of, generate
 from dsd_client.gateway.llama_cpp.requests import InfillRequest, NativeCompletionRequest
 from dsd_client.gateway.llama_cpp.writer import NativeWriter
 

@@ -13,9 +13,9 @@ from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.messages import Body, FunctionTool, InvalidRequest, Message, Text
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.inference import MAX_TOOLS, InferenceRequest
 from dsd_client.gateway.openai.fields import TemplateFields
 from dsd_client.gateway.openai.log_probabilities import text_of
+from dsd_client.gateway.protocol.inference import MAX_TOOLS, InferenceRequest
 from dsd_client.target_model import TargetModel
 
 

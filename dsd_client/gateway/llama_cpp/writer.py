@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import Any
 
-from dsd_client.gateway.errors import Failure
-from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Encoding, Finished, IdleEvent, Prefilling, Started
+from dsd_client.gateway.http.sse import KEEP_ALIVE, encode_event
 from dsd_client.gateway.llama_cpp.requests import NativeFields
-from dsd_client.gateway.sse import KEEP_ALIVE, encode_event
-from dsd_client.gateway.telemetry import Json, telemetry
+from dsd_client.gateway.protocol.errors import Failure
+from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Encoding, Finished, IdleEvent, Prefilling, Started
+from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.results import Stats
 from dsd_core.decoding.events import FinishReason
 

@@ -8,7 +8,6 @@ from typing import Any, Protocol
 
 from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
 from dsd_client.chat.tools.parser import ToolCallFragment
-from dsd_client.gateway.events import ChunkEvent, Finished
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities, prompt_offsets
 from dsd_client.gateway.openai.schemas import (
     AssistantMessage,
@@ -19,6 +18,7 @@ from dsd_client.gateway.openai.schemas import (
     FinishReason,
     Usage,
 )
+from dsd_client.gateway.protocol.events import ChunkEvent, Finished
 from dsd_client.results import PromptScores, Token
 from dsd_core.decoding import events
 

@@ -13,8 +13,8 @@ from pydantic import AfterValidator, Field, Strict, StrictBool, WithJsonSchema, 
 from dsd_client.chat.messages import Body, Message, Text
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
-from dsd_client.gateway.inference import MAX_STOPS, Chat, InferenceRequest, Infill, RawPrompts, reasoning_variables
-from dsd_client.gateway.unsupported import is_reasoning_disabled, refusal, refuse_unsupported, refused
+from dsd_client.gateway.protocol.inference import MAX_STOPS, Chat, InferenceRequest, Infill, RawPrompts, reasoning_variables
+from dsd_client.gateway.protocol.unsupported import is_reasoning_disabled, refusal, refuse_unsupported, refused
 from dsd_client.surrogates import replace_surrogates
 from dsd_core.decoding.choice.sampling import MAX_LOGIT_BIAS
 from dsd_core.grammar.schema import ANY_OBJECT, Schema

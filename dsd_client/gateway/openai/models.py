@@ -4,9 +4,9 @@ import asyncio
 from contextlib import suppress
 
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.model_pool import MAX_LOADED_MODELS
+from dsd_client.gateway.models.model_pool import MAX_LOADED_MODELS
+from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.openai.schemas import Model
-from dsd_client.gateway.served_model import ServedModel
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.needs import SwarmModel
 

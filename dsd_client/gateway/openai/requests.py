@@ -8,8 +8,8 @@ from pydantic import Field, StrictBool
 
 from dsd_client.chat.messages import Body, FunctionTool, InvalidRequest, Message, Text, ToolName
 from dsd_client.chat.request import ToolChoice
-from dsd_client.gateway.inference import MAX_BATCH, MAX_TOOLS, InferenceRequest, Infill, RawPrompts
 from dsd_client.gateway.openai.fields import GenerationFields, ResponseFormat, TemplateFields, TokenIds, TokenLimitOrZero
+from dsd_client.gateway.protocol.inference import MAX_BATCH, MAX_TOOLS, InferenceRequest, Infill, RawPrompts
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import Schema
 
@@ -100,9 +100,12 @@ class ChatRequest(Asked, TemplateFields):
 
 
 class CompletionRequest(Asked):
-    prompt: Text | Annotated[list[Text], Field(min_length=1, max_length=MAX_BATCH)] | TokenIds | Annotated[
-        list[TokenIds], Field(min_length=1, max_length=MAX_BATCH)
-    ]
+    prompt: (
+        Text
+        | Annotated[list[Text], Field(min_length=1, max_length=MAX_BATCH)]
+        | TokenIds
+        | Annotated[list[TokenIds], Field(min_length=1, max_length=MAX_BATCH)]
+    )
     suffix: Text | None = Field(None, description="The text after the completion, for models with fill-in-the-middle tokens.")
     max_tokens: TokenLimitOrZero | None = Field(None, description="Maximum number of tokens to generate; -1 for no limit.")
     logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)

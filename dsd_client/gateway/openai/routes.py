@@ -8,9 +8,9 @@ from typing import Any
 
 from fastapi import APIRouter, Request, Response
 
-from dsd_client.gateway.endpoint import STREAM, caller_of, generate
+from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.generation import GenerationRequest
+from dsd_client.gateway.http.endpoint import STREAM, caller_of, generate
 from dsd_client.gateway.openai.choices import ChatFormatter, CompletionFormatter, Envelope
 from dsd_client.gateway.openai.models import describe_model, list_models
 from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest

@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 from typing import Any
 
-from dsd_client.gateway.errors import Failure
-from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Encoding, Finished, IdleEvent, Prefilling, Started
-from dsd_client.gateway.generation import GenerationRequest
+from dsd_client.gateway.engine.generation import GenerationRequest
+from dsd_client.gateway.http.sse import KEEP_ALIVE, encode_event
 from dsd_client.gateway.openai.choices import ChoiceFormatter, usage
 from dsd_client.gateway.openai.requests import Asked
 from dsd_client.gateway.openai.schemas import Usage
-from dsd_client.gateway.sse import KEEP_ALIVE, encode_event
-from dsd_client.gateway.telemetry import origins, telemetry
+from dsd_client.gateway.protocol.errors import Failure
+from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Encoding, Finished, IdleEvent, Prefilling, Started
+from dsd_client.gateway.protocol.telemetry import origins, telemetry
 
 DONE = b"data: [DONE]\n\n"
 

@@ -7,9 +7,9 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field, Tag, TypeAdapter
 
 from dsd_client.chat.messages import CUSTOM_INPUT, Body, ForeignPart, Text, by_type, other_than, text_of
-from dsd_client.gateway.content import Content, MediaPart, content_of
-from dsd_client.gateway.inference import MAX_TOOLS
 from dsd_client.gateway.openai_responses.tools import Tool, function_name
+from dsd_client.gateway.protocol.content import Content, MediaPart, content_of
+from dsd_client.gateway.protocol.inference import MAX_TOOLS
 
 IMAGE_TYPES = ("input_image", "image_url", "computer_screenshot")
 

@@ -7,10 +7,10 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import Field, StrictBool, model_validator
 
 from dsd_client.chat.messages import Body, InvalidRequest, Message, Text
-from dsd_client.gateway.inference import MAX_TOOLS, InferenceRequest
 from dsd_client.gateway.openai.fields import GenerationFields, JsonSchema, TemplateFields, TokenLimit
 from dsd_client.gateway.openai_responses.items import InputItem, Item, MessageItem, Reference, ToolsItem, as_messages
 from dsd_client.gateway.openai_responses.tools import DeclaredTool, NamedChoice, Tool, choose_tools, declared_tools
+from dsd_client.gateway.protocol.inference import MAX_TOOLS, InferenceRequest
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import ANY_OBJECT, Schema
 

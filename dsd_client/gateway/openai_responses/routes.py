@@ -8,9 +8,9 @@ from typing import Any
 from fastapi import APIRouter, Request, Response
 from fastapi.responses import JSONResponse
 
-from dsd_client.gateway.endpoint import STREAM, caller_of, generate
+from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.generation import GenerationRequest
+from dsd_client.gateway.http.endpoint import STREAM, caller_of, generate
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities
 from dsd_client.gateway.openai_responses.items import Item, read_items
 from dsd_client.gateway.openai_responses.requests import ResponseRequest

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from dsd_client.gateway.errors import NotRemembered
 from dsd_client.gateway.openai_responses.items import Item, Reference, images_of, without_images
+from dsd_client.gateway.protocol.errors import NotRemembered
 
 RESPONSE_TTL_SECONDS = 3600.0
 """Lifetime of a stored response, in seconds."""

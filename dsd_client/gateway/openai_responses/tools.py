@@ -9,7 +9,7 @@ from pydantic import Field, StrictBool, Tag
 
 from dsd_client.chat.messages import CUSTOM_INPUT, Body, Function, FunctionTool, InvalidRequest, Text, ToolName, by_type
 from dsd_client.chat.request import ToolChoice
-from dsd_client.gateway.inference import MAX_TOOLS
+from dsd_client.gateway.protocol.inference import MAX_TOOLS
 
 MAX_NAME_LENGTH = 128
 """The maximum length of a `ToolName`."""

@@ -9,15 +9,15 @@ from typing import Any
 from dsd_client.chat.messages import CUSTOM_INPUT
 from dsd_client.chat.output_parser import OutputParser, OutputPart, ReasoningDelta
 from dsd_client.chat.tools.parser import ToolCallFragment, partial_arguments
-from dsd_client.gateway.errors import Failure
-from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling
+from dsd_client.gateway.http.sse import encode_typed_event
 from dsd_client.gateway.openai.choices import usage
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities
 from dsd_client.gateway.openai.schemas import TokenLogprob
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from dsd_client.gateway.openai_responses.tools import DeclaredTool
-from dsd_client.gateway.sse import encode_typed_event
-from dsd_client.gateway.telemetry import Json, telemetry
+from dsd_client.gateway.protocol.errors import Failure
+from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling
+from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.results import Token
 from dsd_core.decoding.events import FinishReason
 

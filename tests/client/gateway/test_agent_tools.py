@@ -6,7 +6,7 @@ import random
 import pytest
 
 from dsd_client.chat.tools.parser import partial_arguments
-from dsd_client.gateway import generation
+from dsd_client.gateway.engine import generation
 from dsd_client.gateway.openai_responses.items import MessageItem
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from tests.client.gateway.scripted import AT_ONCE, KEY, call

@@ -9,8 +9,8 @@ from openai.types.chat import ChatCompletionChunk
 
 from dsd_client import Client, SamplingParams
 from dsd_client.chat.history import ChatHistory
-from dsd_client.gateway.admission import AdmissionConfig
-from dsd_client.gateway.telemetry import _json_safe
+from dsd_client.gateway.engine.admission import AdmissionConfig
+from dsd_client.gateway.protocol.telemetry import _json_safe
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.conftest import END, LAYERS, POSITIONS, InProcessSwarm, TinyModel
 
@@ -26,9 +26,7 @@ async def chunks_of(openai: AsyncOpenAI, **asked: Any) -> list[ChatCompletionChu
 
 
 def text_of(chunks: list[Any], index: int = 0) -> str:
-    return "".join(
-        choice.delta.content or "" for chunk in chunks for choice in chunk.choices if choice.index == index
-    )
+    return "".join(choice.delta.content or "" for chunk in chunks for choice in chunk.choices if choice.index == index)
 
 
 # -- models ------------------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest
 from dsd_client.gateway.openai.routes import translate_chat, translate_completion
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from dsd_client.gateway.openai_responses.routes import translate_response
-from dsd_client.gateway.unsupported import NEUTRAL_VALUES
+from dsd_client.gateway.protocol.unsupported import NEUTRAL_VALUES
 from tests.client.gateway.conftest import served
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
 

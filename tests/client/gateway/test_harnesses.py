@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from dsd_client import Client
-from dsd_client.gateway import preprocessor, score_cache
-from dsd_client.gateway.admission import AdmissionConfig
+from dsd_client.gateway.engine import preprocessor, score_cache
+from dsd_client.gateway.engine.admission import AdmissionConfig
+from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities, prompt_offsets
-from dsd_client.gateway.score_cache import ScoreCache
 from dsd_client.results import PromptToken
 from dsd_core.decoding.frames import Candidate
 from dsd_core.errors import OutOfCapacity, PromptTooLong, UsageError

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from dsd_client.gateway.edge import MAX_BODY_BYTES, MAX_CHAT_BODY_BYTES
+from dsd_client.gateway.http.edge import MAX_BODY_BYTES, MAX_CHAT_BODY_BYTES
 from dsd_client.surrogates import replace_surrogates
 from tests.client.gateway.scripted import call
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from dsd_client.gateway.fim import detect_fim_tokens
-from dsd_client.gateway.line_stops import LineStops
+from dsd_client.gateway.engine.fim import detect_fim_tokens
+from dsd_client.gateway.engine.line_stops import LineStops
 from tests.client.gateway.scripted import CONTEXT, FIM_TOKENS
 from tests.conftest import END
 

@@ -14,9 +14,10 @@ import pytest_asyncio
 from openai import AsyncOpenAI
 
 from dsd_client import Client
-from dsd_client.gateway import generation, readiness
-from dsd_client.gateway.admission import Admission, AdmissionConfig
-from dsd_client.gateway.generation import CompletionGroup, GenerationRequest
+from dsd_client.gateway.engine import generation
+from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
+from dsd_client.gateway.engine.generation import CompletionGroup, GenerationRequest
+from dsd_client.gateway.monitoring import readiness
 from dsd_core.network.http_server import HttpServer
 from dsd_node.limits.quotas import Limits
 from tests.client.gateway.conftest import ServedGateway, served

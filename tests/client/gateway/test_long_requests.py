@@ -7,8 +7,9 @@ import httpx
 import pytest
 
 from dsd_client.chat import messages
-from dsd_client.gateway import large_bodies, long_requests
-from dsd_client.gateway.long_requests import MAX_SHORT_CHARACTERS, SerialQueue
+from dsd_client.gateway.engine import long_requests
+from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, SerialQueue
+from dsd_client.gateway.http import large_bodies
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import OutOfCapacity
 from tests.client.gateway.conftest import served
@@ -115,6 +116,7 @@ async def test_more_messages_than_tokens_of_context_are_refused_before_validatio
     monkeypatch.setattr(large_bodies, "MIN_COUNTED_MESSAGES", 1)
     broken = [{"role": "user", "content": 5}]
     async with httpx.AsyncClient(base_url=served_gateway.url, timeout=60) as http:
+
         async def error(history, path="/v1/chat/completions", **fields):
             return (await http.post(path, json={"messages": broken + history, **fields})).json()["error"]
 

@@ -14,8 +14,8 @@ from openai import AsyncOpenAI
 
 from dsd_client import Client
 from dsd_client.gateway import server
-from dsd_client.gateway.edge import MAX_BODY_BYTES
-from dsd_client.gateway.keys import read_keys
+from dsd_client.gateway.http.edge import MAX_BODY_BYTES
+from dsd_client.gateway.http.keys import read_keys
 from dsd_core.errors import AddressInUse, UsageError
 from dsd_core.network import http_server
 from tests.client.gateway.conftest import ServedGateway, served
@@ -103,7 +103,7 @@ async def test_an_invalid_prompt_is_named(http: httpx.AsyncClient, model: str, p
     assert error["param"].split(".")[0] == "prompt"
 
 
-@pytest.mark.parametrize("content", ["", "{", "[]", "null", '"x"', "{\"model\": NaN}", "\x00", "[" * 100_000])
+@pytest.mark.parametrize("content", ["", "{", "[]", "null", '"x"', '{"model": NaN}', "\x00", "[" * 100_000])
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/completions"])
 async def test_a_body_that_is_not_a_json_object_returns_400(http: httpx.AsyncClient, content: str, path: str) -> None:
     error_of(await http.post(path, content=content, headers={"Content-Type": "application/json"}), 400)

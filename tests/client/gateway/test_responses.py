@@ -12,13 +12,13 @@ from openai import AsyncOpenAI
 from dsd_client import Client
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser
-from dsd_client.gateway.events import ChunkEvent
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities
 from dsd_client.gateway.openai_responses import store as response_store
 from dsd_client.gateway.openai_responses.items import Item, MessageItem, OutputItem
 from dsd_client.gateway.openai_responses.requests import LOGPROBS, ResponseRequest
 from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.openai_responses.writer import OutputItemsWriter
+from dsd_client.gateway.protocol.events import ChunkEvent
 from dsd_client.results import Chunk, Token
 from dsd_core.chat.reasoning_formats import ReasoningTags
 from dsd_core.decoding.events import Origin

@@ -10,7 +10,7 @@ from dsd_client.gateway.anthropic.requests import MessagesRequest
 from dsd_client.gateway.llama_cpp.requests import InfillRequest, NativeCompletionRequest
 from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
-from dsd_client.gateway.unsupported import NEUTRAL_TESTS, NEUTRAL_VALUES
+from dsd_client.gateway.protocol.unsupported import NEUTRAL_TESTS, NEUTRAL_VALUES
 from dsd_core.decoding.choice.sampling import MAX_LOGIT_BIAS, kept_tokens
 
 HELLO = [{"role": "user", "content": "hello"}]

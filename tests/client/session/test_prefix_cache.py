@@ -9,8 +9,8 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client, Result
-from dsd_client.gateway.events import Finished
 from dsd_client.gateway.openai.choices import usage
+from dsd_client.gateway.protocol.events import Finished
 from dsd_client.session import lane_source, prefix_index
 from dsd_core.address import Address
 from dsd_core.decoding.ids import TokenId

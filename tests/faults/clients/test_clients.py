@@ -17,7 +17,7 @@ import pytest_asyncio
 
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_client.gateway.inference import InferenceRequest
+from dsd_client.gateway.protocol.inference import InferenceRequest
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.faults.clients.installation import TORCH, npm_install, pip_install
 from tests.ports import free_port

@@ -7,7 +7,7 @@ import pytest
 
 from dsd_client.chat import request
 from dsd_client.gateway.app import create_app
-from dsd_client.gateway.inference import MAX_TOOLS
+from dsd_client.gateway.protocol.inference import MAX_TOOLS
 from tests.client.chat.many_tools import realistic_tools
 from tests.faults.clients.isolated_gateway import API_KEY, scripted_gateway
 from tests.faults.clients.published_templates import TRL, published_templates

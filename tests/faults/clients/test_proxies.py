@@ -12,8 +12,8 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client.gateway.edge import MAX_CHAT_BODY_BYTES
 from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.http.edge import MAX_CHAT_BODY_BYTES
 from tests.client.gateway.browser import CHROMIUM, Browser
 from tests.client.gateway.chat_page import ask, screenshot
 from tests.client.gateway.conftest import client, served, served_gateway

@@ -8,8 +8,8 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client.gateway import model_pool, model_router, waiting
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.models import model_pool, model_router, waiting
 from dsd_client.gateway.server import serve
 from dsd_client.peers import swarm
 from dsd_core.address import Address

@@ -8,8 +8,8 @@ from typing import Any
 
 from pydantic_core import PydanticCustomError
 
-from dsd_client.gateway import sampler_chain
-from dsd_client.gateway.sampler_chain import is_number
+from dsd_client.gateway.protocol import sampler_chain
+from dsd_client.gateway.protocol.sampler_chain import is_number
 
 Json = Mapping[str, Any]
 NeutralValues = Mapping[str, tuple[Any, ...]]

@@ -10,10 +10,10 @@ from fastapi.responses import JSONResponse
 from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope, Send
 
-from dsd_client.gateway.edge import while_connected
-from dsd_client.gateway.events import ResponseWriter
+from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.generation import GenerationRequest
+from dsd_client.gateway.http.edge import while_connected
+from dsd_client.gateway.protocol.events import ResponseWriter
 from dsd_core.errors import DsdError, Fault
 
 EVENT = {"type": "object", "properties": {"data": {"type": "string"}}, "required": ["data"]}

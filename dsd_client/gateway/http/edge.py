@@ -17,8 +17,8 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dsd_client.gateway.anthropic.errors import error_body, is_anthropic_request
-from dsd_client.gateway.errors import Failure, NotReady, failure
-from dsd_client.gateway.metrics import Metrics
+from dsd_client.gateway.monitoring.metrics import Metrics
+from dsd_client.gateway.protocol.errors import Failure, NotReady, failure
 
 log = logging.getLogger(__name__)
 

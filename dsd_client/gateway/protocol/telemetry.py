@@ -5,7 +5,7 @@ from dataclasses import asdict
 from math import isfinite
 from typing import Any
 
-from dsd_client.gateway.events import Finished
+from dsd_client.gateway.protocol.events import Finished
 from dsd_client.results import Token
 
 Json = dict[str, Any]

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 from dsd_client.client import Client
-from dsd_client.gateway.served_model import ServedModel
+from dsd_client.gateway.models.served_model import ServedModel
 from dsd_core.errors import NoPeers, OutOfCapacity, PeerLost, TimedOut, UsageError, VocabularyMismatch
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.network.last_swarm import LastSwarm

@@ -11,12 +11,12 @@ from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
 from dsd_client.client import MAX_NEW_TOKENS, ConversationOptions, SamplingParams
 from dsd_client.gateway.config import GatewayConfig
-from dsd_client.gateway.fim import detect_fim_tokens
-from dsd_client.gateway.generation import GenerationRequest
-from dsd_client.gateway.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
-from dsd_client.gateway.line_stops import LineStops
-from dsd_client.gateway.long_requests import MAX_SHORT_CHARACTERS, Queues
-from dsd_client.gateway.served_model import ServedModel
+from dsd_client.gateway.engine.fim import detect_fim_tokens
+from dsd_client.gateway.engine.generation import GenerationRequest
+from dsd_client.gateway.engine.line_stops import LineStops
+from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues
+from dsd_client.gateway.models.served_model import ServedModel
+from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.prompt_length import Encode, refuse_oversized
 from dsd_core.errors import PromptTooLong, UsageError
 

@@ -8,7 +8,7 @@ from typing import Any
 from typing_extensions import TypedDict
 
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.served_model import advertised_name
+from dsd_client.gateway.models.served_model import advertised_name
 from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.peer_view import REFUSED, PeerView, coverage, listing
 from dsd_client.peers.swarm_wait import SwarmWait, wait_for

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from dsd_client.gateway.errors import Failure
+from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.results import Chunk, PromptScores, Result
 
 

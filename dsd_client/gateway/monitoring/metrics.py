@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
-from dsd_client.gateway.admission import Admission
-from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Finished
+from dsd_client.gateway.engine.admission import Admission
+from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished
 from dsd_client.results import Result
 from dsd_core.decoding.events import Origin
 

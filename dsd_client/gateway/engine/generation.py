@@ -9,10 +9,10 @@ from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import Client, ConversationOptions
-from dsd_client.gateway.admission import Admission
-from dsd_client.gateway.events import ChunkEvent, CompletionEvent, Encoding, Finished, IdleEvent, Prefilling, Started
-from dsd_client.gateway.score_cache import ScoreCache
-from dsd_client.gateway.served_model import ServedModel
+from dsd_client.gateway.engine.admission import Admission
+from dsd_client.gateway.engine.score_cache import ScoreCache
+from dsd_client.gateway.models.served_model import ServedModel
+from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Encoding, Finished, IdleEvent, Prefilling, Started
 from dsd_client.results import Chunk, PromptScores, Result
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, OutOfCapacity, PromptTooLong

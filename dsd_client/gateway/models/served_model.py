@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from dsd_client.client import Client
-from dsd_client.gateway.errors import NotReady
-from dsd_client.gateway.score_cache import ScoreCache
+from dsd_client.gateway.engine.score_cache import ScoreCache
+from dsd_client.gateway.protocol.errors import NotReady
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.tasks import cancel_all
 

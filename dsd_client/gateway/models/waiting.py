@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Any
 
 from dsd_client.client import Client
-from dsd_client.gateway.model_router import ModelRouter
+from dsd_client.gateway.models.model_router import ModelRouter
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.peers.swarm_wait import SwarmWait, what_is_missing

@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from dsd_client.gateway.errors import NotReady
-from dsd_client.gateway.model_pool import ModelPool
-from dsd_client.gateway.served_model import ServedModel, advertised_name
+from dsd_client.gateway.models.model_pool import ModelPool
+from dsd_client.gateway.models.served_model import ServedModel, advertised_name
+from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.peers.swarm_wait import SwarmWait, wait_for
 from dsd_core.errors import DsdError, ModelNotFound

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import NoReturn, TypeVar
 
 from dsd_client.chat.messages import ImagePart
-from dsd_client.gateway.inference import Chat, InferenceRequest, Infill, RawPrompts
+from dsd_client.gateway.protocol.inference import Chat, InferenceRequest, Infill, RawPrompts
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.tasks import first_of
 

@@ -1,0 +1,1 @@
+"""Runs an internal request: admission, prompt rendering, and generation through the SDK."""

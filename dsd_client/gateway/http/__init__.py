@@ -1,0 +1,1 @@
+"""What all routes share over HTTP: middleware, authentication, request bodies and streamed responses."""

@@ -1,0 +1,1 @@
+"""The models that the gateway serves: their names, loading, and following the swarm's switches."""

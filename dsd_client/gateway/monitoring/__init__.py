@@ -1,0 +1,1 @@
+"""What the gateway reports: metrics, readiness and the swarm's status."""

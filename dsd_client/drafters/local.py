@@ -5,12 +5,14 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
+from dsd_core.backends.llama_cpp.drafter.client import DraftSession, DraftWorker
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
 from dsd_core.errors import DsdError, UnsupportedModel, VocabularyMismatch
 from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.sampler import Sampler
 from dsd_core.model.shape import ModelShape
 
 if TYPE_CHECKING:
@@ -88,17 +90,52 @@ class LocalDrafter:
                 self._made = self._make()
             return self._made.propose(contexts, steps=steps, candidates=candidates, least=least)
         except DsdError as error:
-            if not (self._optional or isinstance(error, UnsupportedModel)):
-                raise
-            cause = str(error).partition(";")[0]
-            log.warning("the drafter failed (%s); drafting with n-gram lookup", cause)
+            self.name = _fallback_name(error, optional=self._optional)
             self._close()
-            self.name, self._made = f"ngram: {cause}", MultiStep(NgramGuesser())
+            self._made = MultiStep(NgramGuesser())
             return self._made.propose(contexts, steps=steps, candidates=candidates, least=least)
 
     def _close(self) -> None:
         if self._made is not None:
             self._made.close()
+
+
+class WorkerDrafter:
+    """A drafter in a llama.cpp worker process, which the event loop asks directly. It falls back like `LocalDrafter`."""
+
+    is_local = True
+
+    def __init__(self, name: str, session: DraftSession, thread: ComputeThread, *, optional: bool = False) -> None:
+        self.name = name
+        self._optional = optional
+        self._session = session
+        self._thread = thread
+        self._fallback: LocalDrafter | None = None
+
+    async def opened(self) -> None:
+        """Return immediately, because a local drafter needs no discovery."""
+
+    async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
+        if self._fallback is None:
+            try:
+                return await self._session.propose(contexts, steps=steps, candidates=candidates, least=least)
+            except DsdError as error:
+                self.name = _fallback_name(error, optional=self._optional)
+                self._fallback = LocalDrafter(self.name, lambda: MultiStep(NgramGuesser()), self._thread)
+                await self._session.close()
+        return await self._fallback.propose(contexts, steps=steps, candidates=candidates, least=least)
+
+    async def close(self) -> None:
+        await (self._fallback or self._session).close()
+
+
+def _fallback_name(error: DsdError, *, optional: bool) -> str:
+    """Log that n-gram lookup replaces a failed drafter, and return its name. Raises `error` if the request must fail."""
+    if not (optional or isinstance(error, UnsupportedModel)):
+        raise error
+    cause = str(error).partition(";")[0]
+    log.warning("the drafter failed (%s); drafting with n-gram lookup", cause)
+    return f"ngram: {cause}"
 
 
 class NgramSource:
@@ -117,7 +154,7 @@ class DraftModelSource:
     def __init__(
         self,
         source: "Model",
-        span: "Span",
+        span: "Span | DraftWorker",
         thread: ComputeThread,
         target_vocab_size: int | None = None,
         auto_name: str = "",
@@ -136,9 +173,12 @@ class DraftModelSource:
     def shape(self) -> ModelShape:
         return self._source.shape
 
-    async def open(self, rule: ChoiceRule, capacity: int) -> LocalDrafter:
-        name = f"{self._auto_name or self._source.name} and ngram"
-        return LocalDrafter(name, lambda: self.make(rule, capacity), self._thread, optional=bool(self._auto_name))
+    async def open(self, rule: ChoiceRule, capacity: int) -> LocalDrafter | WorkerDrafter:
+        name, optional = f"{self._auto_name or self._source.name} and ngram", bool(self._auto_name)
+        if isinstance(self._span, DraftWorker):
+            session = self._span.open(Sampler(rule, self._target_vocab_size), capacity)
+            return WorkerDrafter(name, session, self._thread, optional=optional)
+        return LocalDrafter(name, lambda: self.make(rule, capacity), self._thread, optional=optional)
 
     def close(self) -> None:
         """Unload the model, once the compute thread has ended."""
@@ -148,6 +188,7 @@ class DraftModelSource:
         """Create one session's drafter, for use on the calling thread."""
         from dsd_core.model.drafter import ModelDrafter
 
+        assert not isinstance(self._span, DraftWorker), "the model computes in this process"
         self._span.use_few_cores()
         model = ModelDrafter(
             self._span,
@@ -172,6 +213,7 @@ def load_drafter(
     if name == "ngram":
         return NgramSource(thread)
     from dsd_core.backends.find import find_model
+    from dsd_core.backends.llama_cpp.drafter.loading import start_worker
     from dsd_core.model.loading_bar import load_with_bar
 
     source = find_model(name)
@@ -182,5 +224,5 @@ def load_drafter(
             "choose a drafter of the same family, or --drafter ngram"
         )
     runtime = source.runtime()
-    span = load_with_bar(runtime, range(source.shape.num_layers), "the drafter")
+    span = start_worker(runtime, thread) or load_with_bar(runtime, range(source.shape.num_layers), "the drafter")
     return DraftModelSource(source, span, thread, target_vocab_size, auto_name, runtime)

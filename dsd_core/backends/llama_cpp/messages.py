@@ -64,6 +64,12 @@ def read(stream: BinaryIO) -> Message | None:
     return Message(kind, fields, arrays)
 
 
+def copy_of(message: Message) -> Message:
+    """Return a message as the other end of a pipe would read it."""
+    fields = json.loads(json.dumps(message.fields, default=np.generic.item)) if message.fields else {}
+    return Message(message.kind, fields, [array.copy() for array in message.arrays])
+
+
 def error_fields(error: DsdError) -> dict[str, str]:
     return {"error": type(error).__name__, "message": str(error)}
 

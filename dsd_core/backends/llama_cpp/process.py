@@ -7,17 +7,18 @@ import subprocess
 import sys
 import threading
 from collections import deque
+from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from numpy.typing import NDArray
 
 import dsd_core
 from dsd_core.backends.llama_cpp import library
 from dsd_core.backends.llama_cpp.devices import CPU, Device, devices_in
-from dsd_core.backends.llama_cpp.messages import Message, error_of, read, write
+from dsd_core.backends.llama_cpp.messages import Message, RequestHandler, copy_of, error_of, read, write
 from dsd_core.backends.llama_cpp.watchdog import Watchdog
 from dsd_core.errors import DsdError, PeerLost, TimedOut
 from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
@@ -54,6 +55,9 @@ FIRST_NTSTATUS_ERROR = 0xC000_0000
 class WorkerProcess:
     """A thread-safe handle to a llama.cpp worker process. Requests run one at a time."""
 
+    own_handler: ClassVar[Callable[[], RequestHandler] | None] = None
+    """Set in a worker that hosts a span itself (`drafter/server.py`). `start` then spawns nothing, and calls a new handler."""
+
     def __init__(self, path: Path) -> None:
         """Spawn the worker without waiting for it to be ready. Callers should use `start`."""
         self.quirks = NO_QUIRKS
@@ -84,10 +88,11 @@ class WorkerProcess:
     @classmethod
     def start(cls, path: Path | None = None) -> "WorkerProcess":
         """Start a worker and wait until it is ready. Raises UsageError if llama.cpp is missing or unsupported."""
+        if cls.own_handler is not None:
+            return _OwnProcess(cls.own_handler())
         process = cls(path or preferred_library(library.candidates()))
         try:
-            ready = process._exchange(None, WORKER_TIMEOUT_SECONDS).fields
-            process.quirks, process.build = Quirks(**ready["quirks"]), ready["build"]
+            process._take_ready(process._exchange(None, WORKER_TIMEOUT_SECONDS))
         except BaseException:
             process.close()
             raise
@@ -109,6 +114,18 @@ class WorkerProcess:
         with self._lock:
             return self._exchange(Message(kind, fields, arrays), WORKER_TIMEOUT_SECONDS if patience is None else patience)
 
+    def send(self, request: Message) -> None:
+        """Send a request without waiting. The only caller of this worker must `receive` the reply before it sends another."""
+        self._send(request, WORKER_TIMEOUT_SECONDS)
+
+    def receive(self) -> Message:
+        """Return the reply to the request that was sent. It raises like `ask`, and blocks until `reply_fd` is readable."""
+        return self._receive(WORKER_TIMEOUT_SECONDS)
+
+    @property
+    def reply_fd(self) -> int:
+        return self._process.stdout.fileno()  # type: ignore[union-attr]
+
     def close(self) -> None:
         """Kill the worker, even during a request. Closing twice is harmless."""
         self._process.kill()
@@ -120,11 +137,18 @@ class WorkerProcess:
 
     def _exchange(self, request: Message | None, patience: float) -> Message:
         """Send the request, if any, and return the next reply. After `patience` seconds, kill the worker and raise TimedOut."""
-        reply = None
+        self._send(request, patience)
+        return self._receive(patience)
+
+    def _send(self, request: Message | None, patience: float) -> None:
         self._watchdog.start(patience)
-        try:
-            if request is not None:
+        if request is not None:
+            with suppress(OSError, ValueError):  # The pipe is broken or closed, which reading the reply reports.
                 write(self._process.stdin, request)  # type: ignore[arg-type]
+
+    def _receive(self, patience: float) -> Message:
+        reply = None
+        try:
             reply = read(self._process.stdout)  # type: ignore[arg-type]
         except (OSError, ValueError):
             pass  # A pipe is broken, or was closed by another thread.
@@ -132,9 +156,10 @@ class WorkerProcess:
             self._watchdog.stop()
         if reply is None:
             raise self._lost(patience)
-        if reply.kind == "error":
-            raise error_of(reply.fields)
-        return reply
+        return _checked(reply)
+
+    def _take_ready(self, ready: Message) -> None:
+        self.quirks, self.build = Quirks(**ready.fields["quirks"]), ready.fields["build"]
 
     def _lost(self, patience: float) -> DsdError:
         """Reap the worker. Return TimedOut if it was just killed for that, or else PeerLost with its last words or status."""
@@ -154,6 +179,32 @@ class WorkerProcess:
                 self._stderr_tail.append(BUILD_DIRECTORY.sub("", text)[:300])
         self._watchdog.close()
         self._process.stderr.close()  # type: ignore[union-attr]
+
+
+class _OwnProcess(WorkerProcess):
+    """A worker's handle to itself. Messages are encoded as for a pipe, so that both ends get the usual types and copies."""
+
+    def __init__(self, handler: RequestHandler) -> None:
+        self._handler = handler
+        self._lock = threading.Lock()
+        self._take_ready(handler(Message("ready")))
+
+    @property
+    def ended(self) -> bool:
+        return False
+
+    def close(self) -> None:
+        """Do nothing: a model is freed when its process ends."""
+
+    def _exchange(self, request: Message | None, patience: float) -> Message:
+        assert request is not None, "no reply comes unasked"
+        return _checked(copy_of(self._handler(copy_of(request))))
+
+
+def _checked(reply: Message) -> Message:
+    if reply.kind == "error":
+        raise error_of(reply.fields)
+    return reply
 
 
 @cache

@@ -79,7 +79,7 @@ class BatchSampling:
         for frame, index in self._asked:
             session, (history, mask) = frame.session, frame.inputs[index]
             if not session.is_announced:
-                fields.setdefault("opened", []).append([session.id, _sampler_fields(session.sampler)])
+                fields.setdefault("opened", []).append([session.id, sampler_fields(session.sampler)])
                 session.is_announced = True
             kept, added = _advance(session, history) if session.sampler.rule.params.counts_tokens else (0, [])
             plan += [session.id, frame.rows.positions.item(index) + 1, mask is not None, kept, len(added), *added]
@@ -120,7 +120,7 @@ class BatchSampling:
             self._closed.append(session.id)
 
 
-def _sampler_fields(sampler: Sampler) -> dict[str, Any]:
+def sampler_fields(sampler: Sampler) -> dict[str, Any]:
     """Return a sampler as JSON values. The worker gets masks instead of its grammar."""
     rule = sampler.rule
     own = {name: getattr(rule, name) for name in ("choice_index", "top_count", "answer_at", "scored_tokens")}

@@ -42,4 +42,4 @@ async def test_the_output_is_exact_and_the_model_keeps_drafting(target, padded, 
             assert not result.stats.drafter.startswith("ngram")
             assert result.stats.accepted > 0
     if backend == "llama.cpp":
-        assert client._drafter.beside._span._worker.ended, "a closed client leaves no drafter process"
+        assert client._drafter.beside._span.process.ended, "a closed client leaves no drafter process"

@@ -46,17 +46,39 @@ def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
         library = open_library(path, error_log.on_log)
     except DsdError as error:
         return write(replies, _refusal(error))
-    answers = {kind: answer for offer in HANDLER_FACTORIES for kind, answer in offer(library).items()}
-    sampler = WorkerSampler(answers["compute"])
-    answers["sample"] = sampler.sample
-    write(replies, Message("ready", {"quirks": asdict(library.release.quirks), "build": library.build}))
+    handlers = _Handlers(library)
+    write(replies, handlers.handle(Message("ready")))
     for request in requests:
+        write(replies, handlers.handle(request))
+        handlers.sampler.prefetch()
+
+
+class _Handlers:
+    """One set of request handlers, with their state."""
+
+    def __init__(self, library: Library) -> None:
+        self._library = library
+        self._answers = {kind: answer for offer in HANDLER_FACTORIES for kind, answer in offer(library).items()}
+        self.sampler = WorkerSampler(self._answers["compute"])
+        self._answers |= {"sample": self.sampler.sample, "ready": self._describe_build, "drafter load": self._load_drafter}
+
+    def handle(self, request: Message) -> Message:
         try:
-            reply = answers[request.kind](request)
+            return self._answers[request.kind](request)
         except DsdError as error:
-            reply = _refusal(error)
-        write(replies, reply)
-        sampler.prefetch()
+            return _refusal(error)
+
+    def _describe_build(self, request: Message) -> Message:
+        return Message("ready", {"quirks": asdict(self._library.release.quirks), "build": self._library.build})
+
+    def _load_drafter(self, request: Message) -> Message:
+        # Other workers need none of these modules.
+        from dsd_core.backends.llama_cpp.drafter.server import DraftServer
+        from dsd_core.backends.llama_cpp.process import WorkerProcess
+
+        WorkerProcess.own_handler = lambda: _Handlers(self._library).handle
+        self._answers |= DraftServer(request.fields["path"], request.fields["device"]).answers()
+        return Message("done")
 
 
 def _refusal(error: DsdError) -> Message:

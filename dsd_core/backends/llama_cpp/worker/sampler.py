@@ -55,7 +55,7 @@ class WorkerSampler:
         for session_id in request.fields.get("closed", ()):
             del self._sessions[session_id]
         for session_id, fields in request.fields.get("opened", ()):
-            self._sessions[session_id] = _Session(_sampler(fields), NO_HISTORY)
+            self._sessions[session_id] = _Session(sampler_of(fields), NO_HISTORY)
         logits, *taps = self._compute(Message("compute", request.fields, arrays)).arrays
         self._vocab_size = logits.shape[1]
 
@@ -87,7 +87,8 @@ class WorkerSampler:
         self._upcoming.clear()
 
 
-def _sampler(fields: Mapping[str, Any]) -> Sampler:
+def sampler_of(fields: Mapping[str, Any]) -> Sampler:
+    """Rebuild a sampler from the result of `sampler_fields`."""
     return Sampler(ChoiceRule(SamplingParams(**fields["params"]), **fields["rule"]), fields["draft_vocab_size"])
 
 

@@ -1,0 +1,145 @@
+"""The client's side of a draft model that runs in a worker process. `server.py` describes the requests."""
+
+import asyncio
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from dsd_core.backends.llama_cpp.messages import Message
+from dsd_core.backends.llama_cpp.sampling import sampler_fields
+from dsd_core.decoding.drafting.contexts import Contexts, Proposal
+from dsd_core.decoding.drafting.draft_tree import CHUNK
+from dsd_core.decoding.events import DraftedToken, DraftKind
+from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.prefix import common_prefix
+from dsd_core.errors import DsdError, PeerLost
+from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.sampler import Sampler
+
+if TYPE_CHECKING:
+    from dsd_core.backends.llama_cpp.process import WorkerProcess
+
+Result = TypeVar("Result")
+
+_KINDS = {kind.value: kind for kind in DraftKind}
+
+
+class DraftWorker:
+    """A worker that holds a draft model. Sessions take turns, one request at a time, on one event loop."""
+
+    def __init__(self, start: Callable[[], "WorkerProcess"], thread: ComputeThread) -> None:
+        """Call `start`, which returns a worker with the model loaded. It is called again in `thread` if that one dies."""
+        self.process = start()
+        self._start = start
+        self._thread = thread
+        self._ids = count()
+        self._is_closed = False
+        self._last_turn: asyncio.Future[Any] | None = None
+        """Done once the work that was queued last has ended. Each session queues at most one request."""
+
+    def open(self, sampler: Sampler, capacity: int) -> "DraftSession":
+        """Return a session of `capacity` tree tokens. Its KV cache is reserved with its first request."""
+        return DraftSession(self, next(self._ids), {"sampler": sampler_fields(sampler), "capacity": capacity})
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.process.close()
+
+    async def revive(self) -> "WorkerProcess":
+        """Return the worker, after replacing a dead one. Raises what loading raises."""
+        if self.process.ended and not self._is_closed:
+            await self._take_turn(lambda: self._thread.submit(self._restart))
+        return self.process
+
+    async def ask(self, process: "WorkerProcess", request: Message) -> Message:
+        """Return the reply of `process`, within its watchdog's deadline. Raises PeerLost, TimedOut or the worker's error."""
+        return await self._take_turn(lambda: self._send(process, request))
+
+    async def _take_turn(self, begin: Callable[[], asyncio.Future[Result]]) -> Result:
+        """Begin work once all earlier work has ended. It outlasts a cancelled caller, so that no reply goes to another."""
+        earlier, own = self._last_turn, asyncio.get_running_loop().create_future()
+        self._last_turn, work = own, earlier
+        try:
+            if earlier is not None and not earlier.done():
+                await asyncio.shield(earlier)
+            work = begun = begin()
+            return await asyncio.shield(begun)
+        finally:
+            if work is None or work.done():
+                own.set_result(None)
+            else:
+                work.add_done_callback(lambda _: own.set_result(None))
+
+    def _send(self, process: "WorkerProcess", request: Message) -> asyncio.Future[Message]:
+        if process is not self.process or self._is_closed:
+            raise PeerLost("llama.cpp ended, and the drafter's KV cache with it; open the session again")
+        if sys.platform == "win32":  # Its event loop cannot wait for an anonymous pipe.
+            return self._thread.submit(lambda: process.ask(request.kind, **request.fields))
+        loop, reply_fd = asyncio.get_running_loop(), process.reply_fd
+        reply: asyncio.Future[Message] = loop.create_future()
+
+        def receive() -> None:
+            loop.remove_reader(reply_fd)
+            try:
+                reply.set_result(process.receive())
+            except DsdError as error:
+                reply.set_exception(error)
+
+        process.send(request)
+        loop.add_reader(reply_fd, receive)
+        return reply
+
+    def _restart(self) -> None:
+        if self.process.ended:  # Another session may have asked first.
+            self.process.close()
+            self.process = self._start()
+
+
+class DraftSession:
+    """One session's drafter in the worker. It sends only the committed tokens that the worker lacks."""
+
+    def __init__(self, worker: DraftWorker, session_id: int, settings: dict[str, Any]) -> None:
+        self._worker = worker
+        self._id = session_id
+        self._settings = settings
+        self._process: WorkerProcess | None = None
+        """The process that holds the session, once it has been asked to."""
+        self._committed: Sequence[TokenId] = ()
+
+    async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
+        """Do what `Drafter.propose` does, in one request after any prefill. Raises a DsdError if the worker fails."""
+        if self._process is None:
+            self._process = await self._worker.revive()
+            await self._ask("drafter open", **self._settings)
+        trunk, kept = contexts.trunk, common_prefix(self._committed, contexts.trunk)
+        self._committed = ()  # What the worker holds after a cancellation is unknown.
+        # One request per chunk lets other sessions draft and a cancellation act, and always fits the pipe's buffer.
+        while len(trunk) - kept > CHUNK:
+            await self._ask("drafter prefill", kept=kept, added=trunk[kept : kept + CHUNK])
+            kept += CHUNK
+        reply = await self._ask(
+            "drafter propose",
+            kept=kept,
+            added=trunk[kept:],
+            tails=contexts.tails,
+            steps=steps,
+            candidates=candidates,
+            least=least,
+        )
+        self._committed = trunk
+        return tuple(tuple(map(_branch, proposal)) for proposal in reply.fields["proposals"])
+
+    async def close(self) -> None:
+        if self._process is not None and not self._process.ended:
+            with suppress(DsdError):  # A dead worker has freed the session too.
+                await self._ask("drafter close")
+
+    async def _ask(self, kind: str, **fields: Any) -> Message:
+        assert self._process is not None, "the session is open"
+        return await self._worker.ask(self._process, Message(kind, {"session": self._id, **fields}))
+
+
+def _branch(encoded: Sequence[tuple[TokenId, float, str]]) -> tuple[DraftedToken, ...]:
+    return tuple([DraftedToken(token, confidence, _KINDS[kind]) for token, confidence, kind in encoded])

@@ -1,0 +1,41 @@
+"""Starts a worker process and loads a draft model into it."""
+
+import weakref
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+from dsd_core.backends.llama_cpp.drafter.client import DraftWorker
+from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.errors import PeerLost, UnsupportedModel
+from dsd_core.hub.file_stamp import file_stamp, require_unchanged
+from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.interface import Runtime
+from dsd_core.model.loading_bar import loading_bar
+
+
+def start_worker(runtime: Runtime, thread: ComputeThread) -> DraftWorker | None:
+    """Load a runtime's whole model as a drafter, or return None if it is not llama.cpp's. Raises what loading raises."""
+    if not isinstance(runtime, GgufRuntime):
+        return None
+    with ExitStack() as leases, loading_bar("the drafter") as progress:
+        file, lease = runtime.span_file(range(runtime.shape.num_layers), progress)
+        if lease is not None:
+            leases.callback(lease.close)
+        worker = DraftWorker(partial(_start, file.path, file_stamp(file.path), runtime.device), thread)
+        weakref.finalize(worker, leases.pop_all().close)
+    return worker
+
+
+def _start(path: Path, stamp: str, device: str) -> WorkerProcess:
+    require_unchanged(path, stamp)
+    with ExitStack() as on_failure:
+        process = WorkerProcess.start()
+        on_failure.callback(process.close)
+        try:
+            process.ask("drafter load", path=str(path), device=device)
+        except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
+            raise UnsupportedModel(f"the drafter cannot be loaded: {str(error).rpartition('; ')[0]}; choose another") from error
+        on_failure.pop_all()
+    return process

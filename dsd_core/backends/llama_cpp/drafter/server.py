@@ -1,0 +1,95 @@
+"""The worker's side of a draft model: its span, and each session's draft tree and n-gram index.
+
+All levels of a request are drafted here, and logits are reduced where llama.cpp has left them. Between two forward passes lies
+neither a pipe nor the client's GIL.
+
+    drafter load     path, device: loads the whole model into this process
+    drafter open     session, sampler, capacity: reserves a session's KV cache
+    drafter prefill  session; kept, added: the committed tokens, as a change of those of the session's previous request
+    drafter propose  the same, and tails, steps, candidates, least: as for `Drafter.propose`
+                     -> proposals: for each tail, its branches of [token, confidence, kind]
+    drafter close    session
+"""
+
+from dataclasses import dataclass, field
+
+from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.llama_cpp.worker.sampler import sampler_of
+from dsd_core.decoding.drafting.belief import Sharpness
+from dsd_core.decoding.drafting.contexts import Contexts, Drafter
+from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
+from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.prefix import Trunk
+from dsd_core.model.drafter import ModelDrafter
+
+
+@dataclass(slots=True)
+class _Session:
+    drafter: Drafter
+    committed: list[TokenId] = field(default_factory=list)
+
+    def follow(self, request: Message) -> Trunk:
+        """Apply a request's change of the committed tokens, and return them."""
+        if (kept := request.fields["kept"]) < len(self.committed):
+            self.committed = self.committed[:kept]  # A copy, so that the drafter's snapshots stay valid.
+        self.committed += request.fields["added"]
+        return Trunk(self.committed)
+
+
+class DraftServer:
+    """A loaded draft model and its sessions."""
+
+    def __init__(self, path: str, device: str) -> None:
+        """Load the model. Raises what `Runtime.load` raises."""
+        model = find(path)
+        assert model is not None, "the path is that of a GGUF file"
+        self._positions = model.shape.max_positions
+        self._span = model.runtime(device).load(range(model.shape.num_layers))
+        self._span.use_few_cores()
+        self._sharpness = Sharpness()
+        self._sessions: dict[int, _Session] = {}
+
+    def answers(self) -> dict[str, RequestHandler]:
+        return {
+            "drafter open": self._open,
+            "drafter prefill": self._prefill,
+            "drafter propose": self._propose,
+            "drafter close": self._close,
+        }
+
+    def _open(self, request: Message) -> Message:
+        sampler = sampler_of(request.fields["sampler"])
+        model = ModelDrafter(
+            self._span,
+            sampler.rule,
+            request.fields["capacity"],
+            positions=self._positions,
+            sharpness=self._sharpness,
+            vocab_size=sampler.draft_vocab_size,
+        )
+        self._sessions[request.fields["session"]] = _Session(MultiStep(WithNgrams(model)))
+        return Message("done")
+
+    def _prefill(self, request: Message) -> Message:
+        session = self._sessions[request.fields["session"]]
+        session.drafter.propose(Contexts(session.follow(request), ()), steps=1, candidates=1)
+        return Message("done")
+
+    def _propose(self, request: Message) -> Message:
+        fields = request.fields
+        session = self._sessions[fields["session"]]
+        contexts = Contexts(session.follow(request), tuple(map(tuple, fields["tails"])))
+        proposals = session.drafter.propose(
+            contexts, steps=fields["steps"], candidates=fields["candidates"], least=fields["least"]
+        )
+        encoded = [
+            [[(draft.token, draft.confidence, draft.kind.value) for draft in branch] for branch in proposal]
+            for proposal in proposals
+        ]
+        return Message("proposed", {"proposals": encoded})
+
+    def _close(self, request: Message) -> Message:
+        if (session := self._sessions.pop(request.fields["session"], None)) is not None:
+            session.drafter.close()
+        return Message("done")

@@ -1,0 +1,134 @@
+"""A GGUF draft model drafts inside its worker process, and the event loop asks it directly."""
+
+import asyncio
+import os
+import signal
+import threading
+from contextlib import closing
+
+import psutil
+import pytest
+
+from dsd_client.drafters.local import DraftModelSource, load_drafter
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.drafting.contexts import Contexts
+from dsd_core.errors import PeerLost
+from dsd_core.model.compute_thread import ComputeThread
+from tests.conftest import LAYERS
+from tests.core.gguf.twin import Twin
+
+pytest.importorskip("xllamacpp")
+
+GREEDY = ChoiceRule(SamplingParams(seed=0))
+SAMPLED = ChoiceRule(SamplingParams(temperature=0.9, top_p=0.95, repetition_penalty=1.3, seed=3))
+TRUNK = (5, 6, 7, 8, 9, 5, 6)
+REQUESTS = (
+    Contexts(TRUNK, ((),)),
+    Contexts(TRUNK, ((3,), (4,), (3, 9, 1))),
+    Contexts((*TRUNK, 3, 9), ((), (2,))),
+    Contexts((*TRUNK[:3], 1), ((),)),
+)
+
+
+@pytest.fixture(scope="module")
+def twin(drafter, tmp_path_factory):
+    return Twin.of(drafter, tmp_path_factory.mktemp("twin") / "drafter.gguf")
+
+
+def load(twin, thread, **options):
+    return closing(load_drafter(str(twin), twin.source.tokenizer(), twin.source.shape.vocab_size, thread, **options))
+
+
+@pytest.fixture(scope="module")
+def source(twin):
+    with closing(ComputeThread("worker drafter")) as thread, load(twin, thread) as loaded:
+        yield loaded
+
+
+@pytest.fixture
+def requests(source, monkeypatch):
+    """The requests that the worker gets."""
+    sent, process = [], source._span.process
+    send = process.send
+    monkeypatch.setattr(process, "send", lambda request: (sent.append(request), send(request)))
+    return sent
+
+
+def tokens_of(proposals):
+    return [[[(draft.token, draft.kind) for draft in branch] for branch in proposal] for proposal in proposals]
+
+
+async def test_the_worker_drafts_what_the_same_model_drafts_through_its_span(twin, source):
+    with closing(twin.runtime().load(range(LAYERS))) as span:
+        reference = DraftModelSource(twin.source, span, ComputeThread("unused"))
+        for rule in (GREEDY, SAMPLED):
+            drafter = await source.open(rule, 100)
+            with closing(reference.make(rule, 100)) as expected:
+                for contexts in REQUESTS:
+                    proposals = await drafter.propose(contexts, steps=3, candidates=2)
+                    assert all(len(proposal[0]) == 3 for proposal in proposals)
+                    assert tokens_of(proposals) == tokens_of(expected.propose(contexts, steps=3, candidates=2))
+            await drafter.close()
+
+
+async def test_several_levels_take_one_request_and_no_thread_or_further_process(source, requests):
+    drafter = await source.open(GREEDY, 100)
+    await drafter.propose(Contexts(TRUNK, ((),)), steps=1, candidates=1)
+    requests.clear()
+    [[branch]] = await drafter.propose(Contexts((*TRUNK, 3), ((),)), steps=6, candidates=1)
+    assert len(branch) == 6
+    assert [request.fields["added"] for request in requests] == [(3,)]
+    assert "worker drafter" not in [thread.name for thread in threading.enumerate()]
+    assert psutil.Process(source._span.process.pid).children() == []
+    await drafter.close()
+
+
+async def test_another_session_drafts_between_the_chunks_of_a_prompt(source, requests, monkeypatch):
+    long, short, whole = [await source.open(GREEDY, 100) for _ in range(3)]
+    prompt = Contexts(TRUNK * 6, ((),))
+    expected = await whole.propose(prompt, steps=2, candidates=1)
+    monkeypatch.setattr("dsd_core.backends.llama_cpp.drafter.client.CHUNK", 4)
+    requests.clear()
+    chunked, _ = await asyncio.gather(
+        long.propose(prompt, steps=2, candidates=1), short.propose(REQUESTS[0], steps=2, candidates=1)
+    )
+    assert tokens_of(chunked) == tokens_of(expected)
+    sessions = [request.fields["session"] for request in requests if request.kind == "drafter propose"]
+    assert sessions == sorted(sessions, reverse=True)
+    for each in (long, short, whole):
+        await each.close()
+
+
+async def test_the_reply_to_a_cancelled_request_reaches_no_other_session(source):
+    cancelled, other = await source.open(GREEDY, 100), await source.open(GREEDY, 100)
+    for each in (cancelled, other):
+        expected = await each.propose(REQUESTS[0], steps=1, candidates=1)
+    request = asyncio.create_task(cancelled.propose(REQUESTS[1], steps=8, candidates=2))
+    await asyncio.sleep(0)
+    request.cancel()
+    assert tokens_of(await other.propose(REQUESTS[0], steps=1, candidates=1)) == tokens_of(expected)
+    assert request.cancelled()
+    for each in (cancelled, other):
+        await each.close()
+
+
+@pytest.mark.faults("sessions")
+@pytest.mark.parametrize("auto_name", ["", "chosen/for-the-user"])
+async def test_a_killed_worker_fails_only_a_named_drafter_and_is_replaced_for_the_next_session(twin, auto_name):
+    with closing(ComputeThread("restarts")) as thread, load(twin, thread, auto_name=auto_name) as source:
+        first, idle = await source.open(GREEDY, 100), await source.open(GREEDY, 100)
+        for each in (first, idle):
+            expected = await each.propose(REQUESTS[0], steps=2, candidates=1)
+        os.kill(source._span.process.pid, signal.SIGKILL)
+        second = await source.open(GREEDY, 100)
+        for lost in (first, idle):
+            if auto_name:
+                await lost.propose(REQUESTS[0], steps=2, candidates=1)
+                assert lost.name.startswith("ngram: llama.cpp ended")
+            else:
+                with pytest.raises(PeerLost, match="ended"):
+                    await lost.propose(REQUESTS[0], steps=2, candidates=1)
+            assert tokens_of(await second.propose(REQUESTS[0], steps=2, candidates=1)) == tokens_of(expected)
+            await lost.close()
+        await second.close()

@@ -20,10 +20,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-MIN_SHARED_VOCABULARY = 0.99
-"""The share of tokens that must have the same id in target and drafter. Models of one family differ in their control tokens,
-which costs a few drafts and cannot change the output."""
-
 
 class SessionDrafter(Protocol):
     """A local or remote drafter for one session. Its inputs are defined in decoding/drafting/contexts.py."""
@@ -203,26 +199,32 @@ class DraftModelSource:
 
 
 def load_drafter(
-    name: str, target_tokenizer: Any, target_vocab_size: int, thread: ComputeThread, *, auto_name: str = ""
+    model: "str | Model",
+    target_tokenizer: Any,
+    target_vocab_size: int,
+    thread: ComputeThread,
+    *,
+    auto_name: str = "",
+    device: str = "auto",
 ) -> DrafterSource:
     """Load `ngram`, or a model with the target's token ids, however its embedding is padded.
 
     `auto_name` is the hub name of a model that the user did not choose. Such a drafter never fails a request.
     Raises VocabularyMismatch, or what loading raises.
     """
-    if name == "ngram":
+    if model == "ngram":
         return NgramSource(thread)
     from dsd_core.backends.find import find_model
     from dsd_core.backends.llama_cpp.drafter.loading import start_worker
+    from dsd_core.backends.siblings import have_same_tokens, vocabulary_of
     from dsd_core.model.loading_bar import load_with_bar
 
-    source = find_model(name)
-    draft_ids, target_ids = source.tokenizer().get_vocab(), target_tokenizer.get_vocab()
-    if len(draft_ids.items() & target_ids.items()) < MIN_SHARED_VOCABULARY * max(len(draft_ids), len(target_ids)):
+    source = find_model(model) if isinstance(model, str) else model
+    if not have_same_tokens(vocabulary_of(source), target_tokenizer.get_vocab()):
         raise VocabularyMismatch(
-            f"the drafter {auto_name or name} uses different token ids than the target; "
+            f"the drafter {auto_name or source.name} uses different token ids than the target; "
             "choose a drafter of the same family, or --drafter ngram"
         )
-    runtime = source.runtime()
+    runtime = source.runtime(device)
     span = start_worker(runtime, thread) or load_with_bar(runtime, range(source.shape.num_layers), "the drafter")
     return DraftModelSource(source, span, thread, target_vocab_size, auto_name, runtime)

@@ -166,11 +166,15 @@ class DraftModelSource:
         self._sharpness = Sharpness()
 
     @property
+    def name(self) -> str:
+        return self._auto_name or self._source.name
+
+    @property
     def shape(self) -> ModelShape:
         return self._source.shape
 
     async def open(self, rule: ChoiceRule, capacity: int) -> LocalDrafter | WorkerDrafter:
-        name, optional = f"{self._auto_name or self._source.name} and ngram", bool(self._auto_name)
+        name, optional = f"{self.name} and ngram", bool(self._auto_name)
         if isinstance(self._span, DraftWorker):
             session = self._span.open(Sampler(rule, self._target_vocab_size), capacity)
             return WorkerDrafter(name, session, self._thread, optional=optional)

@@ -32,6 +32,14 @@ class DsdError(Exception):
     token_ids: tuple[int, ...] = ()
 
 
+class ProcessFailed(DsdError):
+    """Another process has failed, on this machine or on a peer. The message and the exit code are that process's."""
+
+    def __init__(self, message: str, exit_code: int = 1) -> None:
+        super().__init__(message)
+        self.exit_code = exit_code if 0 < exit_code < 128 else DsdError.exit_code  # Higher codes mean signals.
+
+
 class UsageError(DsdError):
     """An option or argument is invalid."""
 
@@ -105,8 +113,8 @@ class PromptTooLong(DsdError):
     exit_code = 10
     fault = Fault.USER
 
-    def __init__(self, message: str = "", *, prompt_tokens: int | None = None, limit: int | None = None) -> None:
-        super().__init__(message)
+    def __init__(self, *args: object, prompt_tokens: int | None = None, limit: int | None = None, message: str = "") -> None:
+        super().__init__(*args, *([message] if message else []))
         self.prompt_tokens = prompt_tokens
         self.limit = limit
 

@@ -14,6 +14,7 @@ from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.peer_list import PeerList, list_drafters, list_stages
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.seeds import NOT_ON_LAN, Seeds
@@ -44,6 +45,8 @@ class PeerDiscovery:
         self._directory = directory
         self._dialler = dialler
         self._swarm = seeds.swarm or b""
+        self.departed: tuple[Departure, ...] = ()
+        """The departures in the last list of stages."""
 
     async def stages(self, manifest_hash: str) -> PeerList | None:
         """List the stages of a model, or of all models if `manifest_hash` is "". Return None if no queried peer knows any.
@@ -56,6 +59,7 @@ class PeerDiscovery:
         found = await _first_answer(queries)
         if found:
             self._dialler.learn([*found.suspected, *found.alive, *found.relays])
+            self.departed = found.departed
         elif self._seeds.code and self._seeds.may_be_on_lan and not self._dialler.answered:
             raise NoPeers(NOT_ON_LAN)
         return found

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import random
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from itertools import chain, zip_longest
 import grpc.aio
 
 from dsd_core.errors import DsdError, ProtocolError
+from dsd_core.membership.departures import MAX_DEPARTURES, Departure
 from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.network.shared_channels import MAX_CHANNELS
 from dsd_core.network.signed_record import require_signature
@@ -43,13 +45,16 @@ class PeerList:
     """Peers reported as unresponsive. A direct response from such a peer overrides the report."""
     relays: tuple[PeerRecord, ...] = ()
     """Dedicated relays, which serve no model but list peers."""
+    departed: tuple[Departure, ...] = ()
+    """The peers that have recently left or stopped answering, the latest first. They may also be in the other lists."""
 
     def __bool__(self) -> bool:
         return bool(self.alive)
 
     def of(self, wanted: Callable[[PeerRecord], bool]) -> "PeerList":
         """Keep only the wanted nodes, and all relays."""
-        return PeerList(tuple(filter(wanted, self.alive)), tuple(filter(wanted, self.suspected)), self.relays)
+        departed = tuple(departure for departure in self.departed if wanted(departure.record))
+        return PeerList(tuple(filter(wanted, self.alive)), tuple(filter(wanted, self.suspected)), self.relays, departed)
 
 
 async def list_stages(channel: grpc.aio.Channel, manifest_hash: str, swarm: bytes) -> PeerList:
@@ -101,10 +106,16 @@ def require_matching_record(record: PeerRecord, said: stage_pb2.DescribeResponse
 
 def _signed_peers(answer: peer_pb2.ListPeersResponse, swarm: bytes) -> PeerList:
     lists = answer.records, answer.suspected, answer.relays[:MAX_LISTED_RELAYS]
-    return PeerList(*(tuple(record for record in _signed_records(listed) if record.swarm == swarm) for listed in lists))
+    alive, suspected, relays = (_signed_records(listed, swarm) for listed in lists)
+    departed = tuple(
+        Departure(record, time.time() - message.age_millis / 1000)
+        for message in answer.departed[:MAX_DEPARTURES]
+        for record in _signed_records([message], swarm)
+    )
+    return PeerList(alive, suspected, relays, departed)
 
 
-def _signed_records(messages: Sequence[peer_pb2.SignedRecord]) -> list[PeerRecord]:
+def _signed_records(messages: Sequence[peer_pb2.SignedRecord], swarm: bytes) -> tuple[PeerRecord, ...]:
     records = []
     for message in messages:
         try:
@@ -114,4 +125,4 @@ def _signed_records(messages: Sequence[peer_pb2.SignedRecord]) -> list[PeerRecor
             log.warning("a record is left out: %s", error)
         else:
             records.append(signed.record)
-    return records
+    return tuple(record for record in records if record.swarm == swarm)

@@ -13,6 +13,7 @@ from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, PeerLost, Refused, TimedOut
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.names import distinct_names
 from dsd_core.membership.record import MachineInfo, PeerRecord, State
@@ -83,9 +84,13 @@ class PeerView:
     next_layers: tuple[int, int] | None = None
     """The layers that the peer proposes to move to."""
     is_spare: bool = False
-    """Whether the peer says that the fastest pipeline does not need it."""
+    """Whether the peer says that the fastest pipeline does not need it, and this client's pipeline does not use it."""
     problem_code: str | None = None
     """The code of `problem` if the peer reports that itself, such as "hub" or "copied_key"."""
+    layout: str | None = None
+    """Which parts of the peer's span lie in which memory: one line of the peer's own text."""
+    is_leaving: bool = False
+    """Whether the peer is about to stop, and serves only until others have taken over its layers."""
 
     @classmethod
     def advertised(cls, record: PeerRecord) -> "PeerView":
@@ -115,6 +120,8 @@ class PeerView:
         if isinstance(answer, Stage):
             stated["weights"] = quantisation or answer.dtype.value
             state = State.DRAINING if answer.description.draining else record.state if record else State.SERVING
+            if in_route:  # Between equal pipelines, this client may choose another than the nodes do.
+                stated["is_spare"] = False
             return cls(str(address), state.value, in_route=in_route, **(stated | _described(answer)))
         return cls(str(address), _absent_state(answer, record, is_suspected), **({"problem": str(answer)} | stated))
 
@@ -157,7 +164,8 @@ def _stated(record: PeerRecord) -> dict[str, Any]:
 
 
 def _machine(machine: MachineInfo) -> dict[str, Any]:
-    return {"name": machine.name or None, "gpu": machine.gpu or None, "memory_bytes": machine.memory_bytes or None}
+    stated = {"name": machine.name, "gpu": machine.gpu, "memory_bytes": machine.memory_bytes, "layout": machine.layout}
+    return {key: value or None for key, value in stated.items()}
 
 
 def _activity(record: PeerRecord) -> dict[str, Any]:
@@ -166,6 +174,7 @@ def _activity(record: PeerRecord) -> dict[str, Any]:
     stated: dict[str, Any] = {
         "next_layers": (next_span.start, next_span.stop) if next_span else None,
         "is_spare": record.placement.is_spare,
+        "is_leaving": record.placement.is_leaving,
     }
     if machine.bytes_to_load and (record.state is State.JOINING or next_span):  # It lags behind the change to serving.
         stated |= {"loaded_bytes": machine.loaded_bytes, "bytes_to_load": machine.bytes_to_load}
@@ -207,6 +216,10 @@ class Survey:
     """The number of these peers that each relay forwards to, by address. A relay-only seed peer is listed even with none."""
     missing_memory_bytes: int | None = 0
     """The memory that one more machine needs to complete the model: 0 if the present ones suffice, and None if unknown."""
+    departed: Sequence[Departure] = ()
+    """The nodes that have recently left or stopped answering, the latest first."""
+    context_length: int | None = None
+    """The tokens that this client's next request may use on its pipeline; None if there is no pipeline."""
 
 
 async def survey(swarm: Swarm, model: ModelShape) -> Survey:
@@ -238,7 +251,12 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     helping = [record for record in records.values() if record.peer in present]
     missing = await asyncio.to_thread(missing_memory, helping, model) if problem else 0
     relayed = Counter(relay for peer in peers for relay in peer.relays)
-    return Survey(listing(peers), problem, {str(contact.address): 0 for contact in relay_only} | relayed, missing)
+    relays = {str(contact.address): 0 for contact in relay_only} | relayed
+    serving = {peer.peer_id for peer in peers if peer.state == State.SERVING.value}  # Its answer outweighs any suspicion.
+    departed = [departure for departure in swarm.departed if departure.record.peer not in serving]
+    limits = [stage.max_session_tokens for stage in answers.values() if isinstance(stage, Stage) and stage.contact in route]
+    context = min([model.max_positions, *(limit for limit in limits if limit is not None)]) if route else None
+    return Survey(listing(peers), problem, relays, missing, departed, context)
 
 
 def _upstream_round_trips(records: Mapping[PeerId, PeerRecord]) -> dict[str, dict[str, float]]:

@@ -21,6 +21,7 @@ from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, UsageError
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import Order
 from dsd_core.membership.recommendation import recommended_drafter
@@ -88,6 +89,11 @@ class Swarm:
     def has_answered(self) -> bool:
         """Whether any peer is known to answer. Without TLS nothing is known before a probe, and this is assumed."""
         return bool(self._dialler.answered) or (not self._gossips and bool(self._directory.candidates))
+
+    @property
+    def departed(self) -> tuple[Departure, ...]:
+        """The nodes that had recently left or stopped answering according to the last peer list, the latest first."""
+        return self._informants.departed
 
     async def close(self) -> None:
         self._is_closed = True
@@ -251,7 +257,7 @@ class Swarm:
         until, is_logged = clock() + CHOOSING_SECONDS, False
         while self._gossips:
             if found := await self._informants.stages(""):
-                return self._listing(found.alive).served
+                return self._listing(found).served
             if not wait or not self._dialler.answered or clock() + PAUSE_SECONDS > until:
                 break
             if not is_logged:
@@ -284,7 +290,7 @@ class Swarm:
         found = await self._list_all()
         if found:
             self._directory.update_from(found, asyncio.get_running_loop().time())
-        return self._listing(found.alive)
+        return self._listing(found)
 
     def ordered(self, served: Sequence[SwarmModel]) -> SwarmModel | None:
         """Return the model that the founder has ordered, if it is in `served`, which comes from `served_models`."""
@@ -296,13 +302,13 @@ class Swarm:
             return None
         with suppress(DsdError):
             if found := await self._informants.stages(""):
-                return self._listing(found.alive).successor(model)
+                return self._listing(found).successor(model)
         return None
 
-    def _listing(self, records: tuple[PeerRecord, ...]) -> SwarmListing:
-        orders = filter(None, (self._order, latest_order(records, self._seeds.secret)))
+    def _listing(self, found: PeerList) -> SwarmListing:
+        orders = filter(None, (self._order, latest_order(found.alive, self._seeds.secret)))
         self._order = max(orders, key=lambda order: order.sequence, default=None)
-        return SwarmListing(records, self._order)
+        return SwarmListing(found.alive, self._order, found.departed)
 
     async def _error_at(self, contact: Contact) -> DsdError | None:
         try:

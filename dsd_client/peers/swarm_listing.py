@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from dsd_core import embedded
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.orders import Order
 from dsd_core.membership.record import ModelIdentity, PeerRecord, State, is_same_model
 from dsd_core.pipelines.model_mismatch import covers
@@ -16,6 +17,8 @@ class SwarmListing:
 
     records: tuple[PeerRecord, ...] = ()
     order: Order | None = None
+    departed: tuple[Departure, ...] = ()
+    """The nodes that have recently left or stopped answering, the latest first."""
 
     @cached_property
     def served(self) -> list[SwarmModel]:

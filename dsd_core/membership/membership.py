@@ -19,6 +19,7 @@ from itertools import chain, islice
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
+from dsd_core.membership.departures import DepartureLog
 from dsd_core.membership.events import (
     Action,
     Event,
@@ -97,6 +98,7 @@ class Membership:
     def __init__(self, myself: PeerId, draw: Draw, config: MembershipConfig | None = None) -> None:
         self.config = config or MembershipConfig()
         self.table = Table(self.config.swarm)
+        self.departures = DepartureLog()
         self._myself = myself
         self._me = handle_of(myself)
         self._draw = draw
@@ -228,6 +230,7 @@ class Membership:
         handle = handle_of(sender.peer)
         self.table.hosts.confirm(handle, sender.host)
         actions = self._learn(gossip, sender.host, now, caller=sender.peer)
+        self._note_contact(handle, now)
         answer = self._answer(gossip, now)
         # A peer whose clock was corrected signs lower numbers than its tombstone's. Its old record makes it exceed them.
         if gossip.held is not None and (gone := self.table.gone(handle)) and gone.signed:
@@ -237,10 +240,15 @@ class Membership:
     def _on_answered(self, peer: PeerId, gossip: Gossip, now: float) -> list[Action]:
         # The dialled address may be one of many names for a host, so the responder's own quota is charged.
         actions = self._learn(gossip, self.table.hosts.host_of(handle_of(peer)) or peer, now)
+        self._note_contact(handle_of(peer), now)
         wanted = [member for handle in gossip.wanted if (member := self.table.get(handle)) is not None]
         if wanted and (addresses := self._addresses(peer)):
             actions.append(Exchange(peer, addresses, Gossip(records=tuple(_passed(member, now) for member in wanted))))
         return actions
+
+    def _note_contact(self, handle: Handle, now: float) -> None:
+        if self.table.get(handle) is not None:
+            self.departures.note_contact(handle, now)
 
     def _addresses(self, peer: PeerId) -> tuple[Address, ...]:
         member = self.table.get(handle_of(peer))
@@ -272,8 +280,10 @@ class Membership:
         evicted = self.table.admit(passed.signed, passed.age_seconds, now, source)
         self._news[record.handle] = now - passed.age_seconds
         self._outsiders.pop(record.peer, None)
+        self.departures.note_record(passed.signed, now)
         if evicted is None:
             return []
+        self.departures.note_removal(evicted.record.handle)
         self._news.pop(evicted.record.handle, None)
         return [Lost(evicted.record.peer, is_dead=False)]
 
@@ -333,10 +343,14 @@ class Membership:
         if handle == self._me:
             return [self._publish(member.sequence)]
         self.table.suspected.setdefault(handle, now + self.config.suspicion_seconds(len(self.table)))
+        self.departures.note_silence(member)
         return []
 
     def _remove(self, handle: Handle, is_dead: bool) -> Lost:
-        record = self.table.remove(handle, is_dead=is_dead).record
+        member = self.table.remove(handle, is_dead=is_dead)
+        record = member.record
+        self.departures.note_silence(member)
+        self.departures.note_removal(handle)
         self._news.pop(handle, None)
         self._add_outsider(record.peer, record.addresses)
         return Lost(record.peer, is_dead)

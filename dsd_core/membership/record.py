@@ -120,6 +120,8 @@ class MachineInfo:
     """The size of the download or load that is under way; 0 if there is none."""
     problem: str = ""
     """A code for what keeps the peer from being useful, such as "copied_key"."""
+    layout: str = ""
+    """Which parts of the peer's span lie in which memory, in one line for display."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +146,8 @@ class PlacementInfo:
     """The most memory that a span needs besides its layers: buffers, and the embedding or the LM head."""
     model_bytes: int = 0
     """The size of the whole model's weights."""
+    is_leaving: bool = False
+    """The node is about to stop, and serves only until others have taken over its layers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +158,10 @@ class SharingInfo:
     is_hashing: bool = False
     root: str = ""
     """The hex SHA-256 of the hash list of the peer's model; "" if it has none."""
+    drafter: str = ""
+    """The draft model that the peer fetches for its gateway; "" if there is none."""
+    drafter_root: str = ""
+    """The hex SHA-256 of the hash list of `drafter`; "" if the peer has none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,7 +47,7 @@ def switch_to_bytes(info: SwitchInfo) -> bytes:
         is_ready=info.is_ready,
         loaded_bytes=info.loaded_bytes,
         bytes_to_load=info.bytes_to_load,
-        error=_one_line(info.error, MAX_ERROR_BYTES),
+        error=one_line(info.error, MAX_ERROR_BYTES),
         exit_code=info.exit_code,
     ).SerializeToString(deterministic=True)
 
@@ -69,14 +69,14 @@ def switch_from_bytes(content: bytes) -> SwitchInfo | None:
         is_ready=said.is_ready,
         loaded_bytes=min(said.loaded_bytes, said.bytes_to_load),
         bytes_to_load=said.bytes_to_load,
-        error=_one_line(said.error, MAX_ERROR_BYTES),
+        error=one_line(said.error, MAX_ERROR_BYTES),
         exit_code=said.exit_code,
     )
 
 
 def _model_to_wire(model: OrderedModel) -> peer_pb2.OrderedModel:
     return peer_pb2.OrderedModel(
-        name=_one_line(model.name, MAX_NAME_BYTES),
+        name=one_line(model.name, MAX_NAME_BYTES),
         manifest_hash=bytes.fromhex(model.manifest_hash),
         fingerprint=bytes.fromhex(model.fingerprint),
         revision=bytes.fromhex(model.revision),
@@ -91,7 +91,7 @@ def _model_from_wire(said: peer_pb2.OrderedModel) -> OrderedModel:
     if not (has_hashes and len(said.revision) in (0, 20)):
         raise ValueError("an ordered model has a hash of the wrong length")
     return OrderedModel(
-        name=_one_line(said.name, MAX_NAME_BYTES),
+        name=one_line(said.name, MAX_NAME_BYTES),
         manifest_hash=said.manifest_hash.hex(),
         fingerprint=said.fingerprint.hex(),
         revision=said.revision.hex(),
@@ -100,6 +100,7 @@ def _model_from_wire(said: peer_pb2.OrderedModel) -> OrderedModel:
     )
 
 
-def _one_line(text: str, max_bytes: int) -> str:
+def one_line(text: str, max_bytes: int) -> str:
+    """Return the start of `text`, with spaces in place of control characters."""
     visible = "".join(character if character.isprintable() else " " for character in text[:max_bytes])
     return visible.encode()[:max_bytes].decode(errors="ignore")

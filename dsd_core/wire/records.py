@@ -22,7 +22,7 @@ from dsd_core.membership.record import (
     State,
 )
 from dsd_core.wire.hidden import DType, dtype_from_wire, dtype_to_wire
-from dsd_core.wire.orders import MAX_REACH_LAYERS, switch_from_bytes, switch_to_bytes
+from dsd_core.wire.orders import MAX_REACH_LAYERS, one_line, switch_from_bytes, switch_to_bytes
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 
 # Limits on a peer record, which every node stores and relays. The per-field limits keep it below MAX_RECORD_BYTES.
@@ -34,6 +34,7 @@ MAX_VERSIONS = 8
 MAX_ROUND_TRIPS = 16
 MAX_MODEL_CHARACTERS = 128
 MAX_NAME_BYTES = 4 * MAX_NAME_CHARACTERS
+MAX_LAYOUT_BYTES = 200
 MAX_SWARM_BYTES = 64
 MAX_TTL_SECONDS = 86_400
 HASH_BYTES = 32
@@ -67,7 +68,8 @@ _REACHABILITY_FROM_WIRE = {number: reachability for reachability, number in _REA
 def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
     message = _required_fields(record)
     sharing, placement = _sharing_fields(record.sharing), _placement_fields(record.placement)
-    for optional in (sharing, placement, _switch_fields(record), _machine_fields(record.machine)):
+    layout = peer_pb2.PeerRecord(layout=one_line(record.machine.layout, MAX_LAYOUT_BYTES).encode())
+    for optional in (sharing, placement, _switch_fields(record), _machine_fields(record.machine), layout):
         # Every release refuses a larger record, and long addresses may leave no space.
         if message.ByteSize() + optional.ByteSize() <= MAX_RECORD_BYTES:
             message.MergeFrom(optional)
@@ -75,8 +77,13 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
 
 
 def _sharing_fields(sharing: SharingInfo) -> peer_pb2.PeerRecord:
-    root = bytes.fromhex(sharing.root)
-    return peer_pb2.PeerRecord(shares_weights=sharing.is_on, is_hashing=sharing.is_hashing, weights_root=root)
+    return peer_pb2.PeerRecord(
+        shares_weights=sharing.is_on,
+        is_hashing=sharing.is_hashing,
+        weights_root=bytes.fromhex(sharing.root),
+        gateway_drafter=_model_name(sharing.drafter.encode(errors="replace")).encode(),
+        drafter_root=bytes.fromhex(sharing.drafter_root),
+    )
 
 
 def _switch_fields(record: PeerRecord) -> peer_pb2.PeerRecord:
@@ -98,6 +105,7 @@ def _placement_fields(placement: PlacementInfo) -> peer_pb2.PeerRecord:
         layer_bytes=placement.layer_bytes,
         end_bytes=placement.end_bytes,
         model_bytes=placement.model_bytes,
+        is_leaving=placement.is_leaving,
     )
 
 
@@ -296,12 +304,19 @@ def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
         layer_bytes=said.layer_bytes,
         end_bytes=said.end_bytes,
         model_bytes=said.model_bytes,
+        is_leaving=said.is_leaving,
     )
 
 
 def _sharing(said: peer_pb2.PeerRecord) -> SharingInfo:
-    root = said.weights_root.hex() if len(said.weights_root) == HASH_BYTES else ""
-    return SharingInfo(said.shares_weights, said.is_hashing, root)
+    root, drafter_root = (each.hex() if len(each) == HASH_BYTES else "" for each in (said.weights_root, said.drafter_root))
+    return SharingInfo(said.shares_weights, said.is_hashing, root, _model_name(said.gateway_drafter), drafter_root)
+
+
+def _model_name(said: bytes) -> str:
+    """Decode the name of a hub model. An invalid one gives ""."""
+    is_valid = len(said) <= MAX_MODEL_CHARACTERS and said.isascii() and said.decode().isprintable()
+    return said.decode() if is_valid else ""
 
 
 def _machine(said: peer_pb2.PeerRecord) -> MachineInfo:
@@ -312,6 +327,7 @@ def _machine(said: peer_pb2.PeerRecord) -> MachineInfo:
         loaded_bytes=min(said.loaded_bytes, said.bytes_to_load),
         bytes_to_load=said.bytes_to_load,
         problem=_name(said.problem),
+        layout=one_line(said.layout[:MAX_LAYOUT_BYTES].decode(errors="ignore"), MAX_LAYOUT_BYTES),
     )
 
 

@@ -9,12 +9,14 @@ from dataclasses import replace
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.events import (
     Action,
     Event,
     Exchange,
     ExchangeFailed,
     ExchangeSucceeded,
+    ForwardedRecord,
     Found,
     Gossip,
     GossipReceived,
@@ -95,6 +97,16 @@ class Gossiper:
     def suspected(self) -> list[SignedRecord]:
         """The records of members that are suspected to have failed, but may still refute it."""
         return self._membership.suspected(_now())
+
+    @property
+    def last_records(self) -> list[ForwardedRecord]:
+        """The last record of each member that has left or is suspected, with the seconds since then. The latest is first."""
+        return self._membership.departures.recent(_now())
+
+    @property
+    def departed(self) -> list[Departure]:
+        """The same members, with times on this machine's clock."""
+        return [Departure(last.signed.record, time.time() - last.age_seconds) for last in self.last_records]
 
     def addresses_of(self, record: PeerRecord) -> tuple[Address, ...]:
         """Return the addresses in a member's record, followed by the one that reaches it if the record lacks that."""

@@ -49,10 +49,12 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
         wanted = request.manifest_hash.hex()
         alive = self._gossiper.records
         relays = [signed for signed in alive if signed.record.role is Role.RELAY][:MAX_LISTED_RELAYS]
+        departed = [last for last in self._gossiper.last_records if _is_listed(last.signed, wanted)]
         return peer_pb2.ListPeersResponse(
             records=_holders(alive, wanted),
             suspected=_holders(self._gossiper.suspected, wanted),
             relays=[signed_to_wire(signed, 0.0) for signed in relays],
+            departed=[signed_to_wire(last.signed, last.age_seconds) for last in departed],
         )
 
     async def DialBack(self, request: peer_pb2.DialBackRequest, context: Context) -> peer_pb2.DialBackResponse:
@@ -69,10 +71,13 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
 
 
 def _holders(records: Sequence[SignedRecord], manifest_hash: str) -> list[peer_pb2.SignedRecord]:
-    # Earlier clients warn about each record of a role that they do not know.
-    nodes = [signed for signed in records if signed.record.role is not Role.RELAY]
-    found = [signed for signed in nodes if manifest_hash in ("", signed.record.holding.manifest_hash)]
+    found = [signed for signed in records if _is_listed(signed, manifest_hash)]
     return [signed_to_wire(signed, 0.0) for signed in found[:MAX_RECORDS]]
+
+
+def _is_listed(signed: SignedRecord, manifest_hash: str) -> bool:
+    # Earlier clients warn about each record of a role that they do not know.
+    return signed.record.role is not Role.RELAY and manifest_hash in ("", signed.record.holding.manifest_hash)
 
 
 DIAL_SECONDS = 3.0

@@ -120,6 +120,7 @@ class PeerRecord(google.protobuf.message.Message):
     LOADED_BYTES_FIELD_NUMBER: builtins.int
     BYTES_TO_LOAD_FIELD_NUMBER: builtins.int
     PROBLEM_FIELD_NUMBER: builtins.int
+    LAYOUT_FIELD_NUMBER: builtins.int
     LAYER_MICROS_FIELD_NUMBER: builtins.int
     HEAD_MICROS_FIELD_NUMBER: builtins.int
     REACH_FIELD_NUMBER: builtins.int
@@ -133,9 +134,15 @@ class PeerRecord(google.protobuf.message.Message):
     SHARES_WEIGHTS_FIELD_NUMBER: builtins.int
     IS_HASHING_FIELD_NUMBER: builtins.int
     WEIGHTS_ROOT_FIELD_NUMBER: builtins.int
+    GATEWAY_DRAFTER_FIELD_NUMBER: builtins.int
+    DRAFTER_ROOT_FIELD_NUMBER: builtins.int
     ORDER_FIELD_NUMBER: builtins.int
     FOLLOWS_ORDERS_FIELD_NUMBER: builtins.int
     SWITCH_INFO_FIELD_NUMBER: builtins.int
+    PROFILE_FIELD_NUMBER: builtins.int
+    IS_SPEED_PROVISIONAL_FIELD_NUMBER: builtins.int
+    IS_LEAVING_FIELD_NUMBER: builtins.int
+    LINKS_FIELD_NUMBER: builtins.int
     peer: builtins.bytes
     """The peer's public key, 32 bytes."""
     swarm: builtins.bytes
@@ -166,6 +173,8 @@ class PeerRecord(google.protobuf.message.Message):
     bytes_to_load: builtins.int
     problem: builtins.bytes
     """An ASCII code for what keeps the peer from being useful, such as "copied_key". Readers ignore codes that they do not know."""
+    layout: builtins.bytes
+    """What lies in which memory, in UTF-8, for display only."""
     layer_micros: builtins.float
     """For planning a split of the model with this peer. First, one token's compute time in a layer and in the LM head."""
     head_micros: builtins.float
@@ -188,6 +197,9 @@ class PeerRecord(google.protobuf.message.Message):
     is_hashing: builtins.bool
     weights_root: builtins.bytes
     """SHA-256 of the hash list of the model in `holding`, 32 bytes."""
+    gateway_drafter: builtins.bytes
+    """The draft model that the peer fetches for its gateway, in ASCII, and the SHA-256 of that model's hash list."""
+    drafter_root: builtins.bytes
     order: builtins.bytes
     """The founder's latest order that the peer knows: an Ed25519 signature over "dsd-order-v1:" and a serialised Order, and then
     that Order.
@@ -196,6 +208,14 @@ class PeerRecord(google.protobuf.message.Message):
     """The peer changes its model when the founder orders it."""
     switch_info: builtins.bytes
     """A serialised SwitchInfo."""
+    profile: builtins.bytes
+    """A serialised Profile: what the spans in `reach` cost."""
+    is_speed_provisional: builtins.bool
+    """The peer has not timed its layers for long enough to rule out that it was only busy."""
+    is_leaving: builtins.bool
+    """The peer is about to stop, and serves only until others have taken over its layers."""
+    links: builtins.bytes
+    """A serialised Links."""
     @property
     def protocol_versions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     @property
@@ -238,6 +258,7 @@ class PeerRecord(google.protobuf.message.Message):
         loaded_bytes: builtins.int = ...,
         bytes_to_load: builtins.int = ...,
         problem: builtins.bytes = ...,
+        layout: builtins.bytes = ...,
         layer_micros: builtins.float = ...,
         head_micros: builtins.float = ...,
         reach: builtins.bytes = ...,
@@ -251,14 +272,125 @@ class PeerRecord(google.protobuf.message.Message):
         shares_weights: builtins.bool = ...,
         is_hashing: builtins.bool = ...,
         weights_root: builtins.bytes = ...,
+        gateway_drafter: builtins.bytes = ...,
+        drafter_root: builtins.bytes = ...,
         order: builtins.bytes = ...,
         follows_orders: builtins.bool = ...,
         switch_info: builtins.bytes = ...,
+        profile: builtins.bytes = ...,
+        is_speed_provisional: builtins.bool = ...,
+        is_leaving: builtins.bool = ...,
+        links: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gpu", b"gpu", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_ready", b"is_ready", "is_spare", b"is_spare", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "ttl_seconds", b"ttl_seconds", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "ttl_seconds", b"ttl_seconds", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
+
+@typing.final
+class Profile(google.protobuf.message.Message):
+    """How fast a peer would serve a span, and with how long a context, by the span's length. See dsd_core/pipelines/tiers.py."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Curve(google.protobuf.message.Message):
+        """Values between two points are interpolated."""
+
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        LENGTHS_FIELD_NUMBER: builtins.int
+        CENTILAYERS_FIELD_NUMBER: builtins.int
+        CONTEXT_TOKENS_FIELD_NUMBER: builtins.int
+        @property
+        def lengths(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+        @property
+        def centilayers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+            """One token's time in the span, in hundredths of `layer_micros`."""
+
+        @property
+        def context_tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+        def __init__(
+            self,
+            *,
+            lengths: collections.abc.Iterable[builtins.int] | None = ...,
+            centilayers: collections.abc.Iterable[builtins.int] | None = ...,
+            context_tokens: collections.abc.Iterable[builtins.int] | None = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["centilayers", b"centilayers", "context_tokens", b"context_tokens", "lengths", b"lengths"]) -> None: ...
+
+    FIRST_FIELD_NUMBER: builtins.int
+    MIDDLE_FIELD_NUMBER: builtins.int
+    LAST_FIELD_NUMBER: builtins.int
+    @property
+    def first(self) -> global___Profile.Curve:
+        """Spans from the first layer, between the ends, and up to the last layer."""
+
+    @property
+    def middle(self) -> global___Profile.Curve: ...
+    @property
+    def last(self) -> global___Profile.Curve: ...
+    def __init__(
+        self,
+        *,
+        first: global___Profile.Curve | None = ...,
+        middle: global___Profile.Curve | None = ...,
+        last: global___Profile.Curve | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle"]) -> None: ...
+
+global___Profile = Profile
+
+@typing.final
+class Links(google.protobuf.message.Message):
+    """A peer's network adapters on local networks."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Link(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        IP_FIELD_NUMBER: builtins.int
+        PREFIX_LENGTH_FIELD_NUMBER: builtins.int
+        PORT_FIELD_NUMBER: builtins.int
+        KIND_FIELD_NUMBER: builtins.int
+        MEGABITS_FIELD_NUMBER: builtins.int
+        PEERS_FIELD_NUMBER: builtins.int
+        ip: builtins.bytes
+        """An IPv4 address, 4 bytes."""
+        prefix_length: builtins.int
+        port: builtins.int
+        kind: builtins.str
+        """Such as "Ethernet". Readers ignore links of a kind that they do not know."""
+        megabits: builtins.int
+        """The adapter's negotiated speed in Mbit/s; 0 if unknown."""
+        peers: builtins.bytes
+        """The peers that it calls over this link: the first 10 bytes of each key, concatenated."""
+        def __init__(
+            self,
+            *,
+            ip: builtins.bytes = ...,
+            prefix_length: builtins.int = ...,
+            port: builtins.int = ...,
+            kind: builtins.str = ...,
+            megabits: builtins.int = ...,
+            peers: builtins.bytes = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["ip", b"ip", "kind", b"kind", "megabits", b"megabits", "peers", b"peers", "port", b"port", "prefix_length", b"prefix_length"]) -> None: ...
+
+    LINKS_FIELD_NUMBER: builtins.int
+    @property
+    def links(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Links.Link]: ...
+    def __init__(
+        self,
+        *,
+        links: collections.abc.Iterable[global___Links.Link] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["links", b"links"]) -> None: ...
+
+global___Links = Links
 
 @typing.final
 class Order(google.protobuf.message.Message):
@@ -347,6 +479,7 @@ class SwitchInfo(google.protobuf.message.Message):
     BYTES_TO_LOAD_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
     EXIT_CODE_FIELD_NUMBER: builtins.int
+    PROFILE_FIELD_NUMBER: builtins.int
     sequence: builtins.int
     """The order's sequence number."""
     reach: builtins.bytes
@@ -360,6 +493,7 @@ class SwitchInfo(google.protobuf.message.Message):
     error: builtins.str
     """Why the peer could not get or load the model, and the exit code of that error."""
     exit_code: builtins.int
+    profile: builtins.bytes
     def __init__(
         self,
         *,
@@ -374,8 +508,9 @@ class SwitchInfo(google.protobuf.message.Message):
         bytes_to_load: builtins.int = ...,
         error: builtins.str = ...,
         exit_code: builtins.int = ...,
+        profile: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bytes_to_load", b"bytes_to_load", "end_layer", b"end_layer", "error", b"error", "exit_code", b"exit_code", "first_layer", b"first_layer", "head_micros", b"head_micros", "is_ready", b"is_ready", "layer_micros", b"layer_micros", "loaded_bytes", b"loaded_bytes", "reach", b"reach", "sequence", b"sequence"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bytes_to_load", b"bytes_to_load", "end_layer", b"end_layer", "error", b"error", "exit_code", b"exit_code", "first_layer", b"first_layer", "head_micros", b"head_micros", "is_ready", b"is_ready", "layer_micros", b"layer_micros", "loaded_bytes", b"loaded_bytes", "profile", b"profile", "reach", b"reach", "sequence", b"sequence"]) -> None: ...
 
 global___SwitchInfo = SwitchInfo
 
@@ -638,6 +773,7 @@ class ListPeersResponse(google.protobuf.message.Message):
     RECORDS_FIELD_NUMBER: builtins.int
     SUSPECTED_FIELD_NUMBER: builtins.int
     RELAYS_FIELD_NUMBER: builtins.int
+    DEPARTED_FIELD_NUMBER: builtins.int
     @property
     def records(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]: ...
     @property
@@ -650,14 +786,19 @@ class ListPeersResponse(google.protobuf.message.Message):
     def relays(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]:
         """A few dedicated relays. They list peers too, and may be the only members that a client can keep as seeds."""
 
+    @property
+    def departed(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]:
+        """The last records of the peers that have recently left or failed. `age_millis` is the time since then."""
+
     def __init__(
         self,
         *,
         records: collections.abc.Iterable[global___SignedRecord] | None = ...,
         suspected: collections.abc.Iterable[global___SignedRecord] | None = ...,
         relays: collections.abc.Iterable[global___SignedRecord] | None = ...,
+        departed: collections.abc.Iterable[global___SignedRecord] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["records", b"records", "relays", b"relays", "suspected", b"suspected"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["departed", b"departed", "records", b"records", "relays", b"relays", "suspected", b"suspected"]) -> None: ...
 
 global___ListPeersResponse = ListPeersResponse
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from dsd_core.address import Address
 from dsd_core.membership.names import MAX_NAME_CHARACTERS, clean_name, distinct_names
-from dsd_core.membership.record import MachineInfo, PlacementInfo
+from dsd_core.membership.record import MachineInfo, PlacementInfo, SharingInfo
 from dsd_core.network.identity import Identity
 from dsd_core.wire.records import record_from_wire, record_to_wire, signed_from_wire, signed_to_wire
 from dsd_core.wire.v1 import peer_pb2
@@ -70,6 +70,15 @@ def test_machine_and_placement_arrive_as_signed() -> None:
 def test_invalid_placement_fields_are_ignored(change: dict[str, object]) -> None:
     said = record_to_wire(record_of(ALICE, placement=replace(PLACEMENT, **change)))
     assert record_from_wire(said) == record_of(ALICE)
+
+
+def test_layout_and_drafter_arrive_as_signed_and_invalid_ones_are_cleaned() -> None:
+    sharing = SharingInfo(drafter="owner/small:Q8_0", drafter_root="ab" * 32)
+    record = record_of(ALICE, machine=MachineInfo(layout="20 layers on the GPU"), sharing=sharing)
+    said = record_to_wire(record)
+    assert record_from_wire(said) == record
+    said.layout, said.gateway_drafter, said.drafter_root = b"a\x1b\xffb", b"\xff", b"short"
+    assert record_from_wire(said) == record_of(ALICE, machine=MachineInfo(layout="a b"))
 
 
 def test_progress_never_exceeds_its_total() -> None:

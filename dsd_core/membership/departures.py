@@ -1,0 +1,63 @@
+"""Which members have left the swarm or stopped answering, and when, so that users can be told which machine is missing."""
+
+from dataclasses import dataclass
+
+from dsd_core.membership.events import ForwardedRecord
+from dsd_core.membership.ids import Handle
+from dsd_core.membership.record import PeerRecord, SignedRecord, State
+from dsd_core.membership.table import Member
+
+MAX_DEPARTURES = 8
+"""The most departures that a node remembers. Each is a whole record in every peer list."""
+REMEMBER_SECONDS = 86_400.0
+
+
+@dataclass(frozen=True, slots=True)
+class Departure:
+    """A machine that has left, or that no member can reach."""
+
+    record: PeerRecord
+    """Its last record, with its name and its layers."""
+    at: float
+    """When it announced that it leaves, or else was last heard from, in Unix time on this machine's clock."""
+
+    @property
+    def is_announced(self) -> bool:
+        """Whether it was paused or stopped. Otherwise it has crashed, or lost its power or its network."""
+        return self.record.state is State.DRAINING or self.record.placement.is_leaving
+
+
+class DepartureLog:
+    """One peer's memory of departures. A departure begins with the first suspicion, and ends with a newer record."""
+
+    def __init__(self) -> None:
+        self._contact_at: dict[Handle, float] = {}
+        """When this peer last exchanged gossip with each member."""
+        self._departed: dict[Handle, tuple[SignedRecord, float]] = {}
+
+    def recent(self, now: float) -> list[ForwardedRecord]:
+        """Return the last record of each departed member, with the seconds since it left. The latest is first."""
+        found = (ForwardedRecord(signed, now - at) for signed, at in self._departed.values() if now - at < REMEMBER_SECONDS)
+        return sorted(found, key=lambda last: last.age_seconds)
+
+    def note_contact(self, handle: Handle, now: float) -> None:
+        self._contact_at[handle] = now
+
+    def note_record(self, signed: SignedRecord, now: float) -> None:
+        """Note a member's new record, which either announces that it leaves, or shows that it is there."""
+        earlier = self._departed.pop(signed.record.handle, None)
+        if signed.record.state is State.DRAINING:
+            self._add(signed, earlier[1] if earlier else now)
+
+    def note_silence(self, member: Member) -> None:
+        handle = member.record.handle
+        if handle not in self._departed:
+            self._add(member.signed, max(member.signed_at, self._contact_at.get(handle, member.signed_at)))
+
+    def note_removal(self, handle: Handle) -> None:
+        self._contact_at.pop(handle, None)
+
+    def _add(self, signed: SignedRecord, at: float) -> None:
+        self._departed[signed.record.handle] = signed, at
+        if len(self._departed) > MAX_DEPARTURES:
+            del self._departed[min(self._departed, key=lambda handle: self._departed[handle][1])]

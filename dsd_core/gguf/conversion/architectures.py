@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -28,6 +28,9 @@ LAYER_TENSORS = {
     "mlp.down_proj.weight": "ffn_down.weight",
 }
 """GGUF's names for the tensors of a layer."""
+FUSED_EXPERTS, EXPERT_HALVES = "ffn_gate_up_exps.weight", ("ffn_gate_exps.weight", "ffn_up_exps.weight")
+"""A tensor in which each expert's gate rows precede its up rows, and the two tensors that llama.cpp reads instead."""
+ROUTER = "ffn_gate_inp.weight"
 DERIVED = ".rotary_emb.inv_freq"
 """The ending of tensors that old checkpoints store although they follow from the config."""
 MAX_FLOAT_SETTING = 1e30
@@ -50,6 +53,10 @@ class Architecture:
     """Every n-th layer has no RoPE; 0 if all layers have it. llama.cpp hard-codes this for each architecture."""
     rope_base: float = 10_000.0
     """The RoPE base frequency used when the config has no `rope_theta`."""
+    counts: Mapping[str, str] = field(default_factory=dict)
+    """The config's keys of further integer hyperparameters, by their GGUF names."""
+    scales: Mapping[str, str] = field(default_factory=dict)
+    """The same for multipliers, which default to 1."""
 
 
 ARCHITECTURES = {
@@ -57,6 +64,28 @@ ARCHITECTURES = {
     "qwen2": Architecture({f"self_attn.{part}_proj.bias": f"attn_{part}.bias" for part in "qkv"}),
     "qwen3": Architecture({f"self_attn.{part}_norm.weight": f"attn_{part}_norm.weight" for part in "qk"}),
     "smollm3": Architecture({}, pairs_neighbours=True, ropeless=4, rope_base=2e6),
+    "olmo2": Architecture(
+        {
+            **{f"self_attn.{part}_norm.weight": f"attn_{part}_norm.weight" for part in "qk"},
+            "post_attention_layernorm.weight": "post_attention_norm.weight",
+            "post_feedforward_layernorm.weight": "post_ffw_norm.weight",
+        }
+    ),
+    "granitemoe": Architecture(
+        {
+            "block_sparse_moe.router.layer.weight": ROUTER,
+            "block_sparse_moe.input_linear.weight": FUSED_EXPERTS,
+            "block_sparse_moe.output_linear.weight": "ffn_down_exps.weight",
+        },
+        pairs_neighbours=True,
+        counts={"expert_count": "num_local_experts", "expert_used_count": "num_experts_per_tok"},
+        scales={
+            "attention.scale": "attention_multiplier",
+            "embedding_scale": "embedding_multiplier",
+            "residual_scale": "residual_multiplier",
+            "logit_scale": "logits_scaling",
+        },
+    ),
 }
 """Architectures that can be converted, by `model_type`, which is GGUF's name for them too."""
 
@@ -94,6 +123,8 @@ class Config:
             "attention.layer_norm_rms_epsilon": self._fraction(self._settings, "rms_norm_eps", 1e-6),
             "rope.dimension_count": self.head_size,
             "rope.freq_base": self._rope_base(),
+            **{name: self._number(key) for name, key in self._architecture.counts.items()},
+            **{name: self._fraction(self._settings, key, 1.0) for name, key in self._architecture.scales.items()},
         }
         return {f"{self.name}.{key}": value for key, value in values.items()}
 

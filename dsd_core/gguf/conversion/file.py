@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from dsd_core.errors import InvalidWeights, UnsupportedModel
 from dsd_core.gguf.conversion import vision
-from dsd_core.gguf.conversion.architectures import Config
+from dsd_core.gguf.conversion.architectures import EXPERT_HALVES, FUSED_EXPERTS, ROUTER, Config
 from dsd_core.gguf.conversion.numbers import F32, FLOATS, to_floats, to_type, type_for
 from dsd_core.gguf.conversion.tokenizer import TokenizerFiles
 from dsd_core.gguf.format import StoredFile, TensorShape, encode, lay_out
@@ -38,6 +38,15 @@ class Source:
     stored: safetensors_header.StoredTensor
     head_rows: int
     """Rows per attention head if the rows are permuted for RoPE, otherwise 1."""
+    half: int | None = None
+    """For a fused tensor [experts, 2 * rows, width], which half of each expert's rows is taken: 0 or 1."""
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        if self.half is None:
+            return self.stored.shape
+        experts, rows, width = self.stored.shape
+        return experts, rows // 2, width
 
     @property
     def width(self) -> int:
@@ -45,14 +54,24 @@ class Source:
 
     @property
     def rows(self) -> int:
-        return prod(self.stored.shape[:-1])
+        return prod(self.shape[:-1])
 
     def convert(self, rows: range, kind: int, read: Callable[[int, int], bytes]) -> bytes:
         """Read `rows`, which must cover whole attention heads, and encode them in the GGUF tensor type `kind`."""
-        row_bytes = self.stored.nbytes // self.rows
-        stored = read(self.stored.start + rows.start * row_bytes, len(rows) * row_bytes)
+        row_bytes = self.stored.nbytes // prod(self.stored.shape[:-1])
+        stored = b"".join(read(self.stored.start + run.start * row_bytes, len(run) * row_bytes) for run in self._runs(rows))
         weights = to_floats(stored, self.stored.dtype).reshape(len(rows), self.width)
         return to_type(_permute_for_rope(weights, self.head_rows), kind)
+
+    def _runs(self, rows: range) -> Iterator[range]:
+        """Yield the runs of checkpoint rows that hold `rows`."""
+        if self.half is None:
+            yield rows
+            return
+        per_expert = self.shape[1]
+        for expert in range(rows.start // per_expert, -(-rows.stop // per_expert)):
+            skipped = (expert + self.half) * per_expert
+            yield range(max(rows.start, expert * per_expert) + skipped, min(rows.stop, (expert + 1) * per_expert) + skipped)
 
 
 class ConvertedFile:
@@ -165,10 +184,15 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     for file, stored_name, stored in _stored_tensors(repository, open_file):
         text_name = vision.text_tensor(stored_name) if has_projector else stored_name
         if text_name is not None and (name := config.name_of(text_name)) is not None:
-            _require_convertible(file, stored_name, stored)
-            sources[name] = Source(file, stored, config.permuted_head_rows(name, stored.shape))
+            _require_convertible(file, stored_name, stored, ranks=(3,) if name.endswith("_exps.weight") else (1, 2))
+            if name.endswith(FUSED_EXPERTS):
+                for half, ending in enumerate(EXPERT_HALVES):
+                    sources[name.replace(FUSED_EXPERTS, ending)] = Source(file, stored, 1, half)
+            else:
+                sources[name] = Source(file, stored, config.permuted_head_rows(name, stored.shape))
+    # Routers stay exact, since a rounding error there selects another expert.
     shapes = {
-        name: TensorShape(type_for(quantisation, source.stored.shape), source.stored.shape[::-1])
+        name: TensorShape(F32 if name.endswith(ROUTER) else type_for(quantisation, source.shape), source.shape[::-1])
         for name, source in sources.items()
     }
     contents: dict[str, Source | bytes] = dict(sources)
@@ -205,9 +229,7 @@ def _stored_tensors(
             yield file, name, stored
 
 
-def _require_convertible(
-    file: StoredFile, name: str, stored: safetensors_header.StoredTensor, ranks: tuple[int, ...] = (1, 2)
-) -> None:
+def _require_convertible(file: StoredFile, name: str, stored: safetensors_header.StoredTensor, ranks: tuple[int, ...]) -> None:
     if stored.dtype not in FLOATS:
         raise UnsupportedModel(
             f"{file} stores {name} as {stored.dtype[:100]}, which is not converted; choose a checkpoint in BF16 or F32"

@@ -31,6 +31,7 @@ PRE_TOKENIZERS: Mapping[tuple[str, bool, str], str] = {
     ("", False, BY_WORD): "gpt-2",
     ("", False, BY_DIGIT): "smollm",
     ("", True, _WORDS % r"\p{N}{1,3}"): "llama-bpe",
+    ("", False, _WORDS % r"\p{N}{1,3}"): "dbrx",
     ("NFC", False, _WORDS % r"\p{N}"): "qwen2",
 }
 """llama.cpp's pre-tokenizer names, keyed by (normalizer, `ignore_merges`, pre-tokenization steps)."""
@@ -189,6 +190,7 @@ def _described(step: Mapping[str, Any]) -> str:
         return "digits"
     if step["type"] == "ByteLevel" and not step["add_prefix_space"]:
         return BY_WORD if step["use_regex"] else BY_BYTE
-    if step["type"] == "Split" and step["behavior"] == "Isolated" and not step["invert"] and "Regex" in step["pattern"]:
-        return str(step["pattern"]["Regex"])
+    # The known patterns match every character, so removing the text between matches is the same as isolating them.
+    if step["type"] == "Split" and (step["behavior"], step["invert"]) in (("Isolated", False), ("Removed", True)):
+        return str(step["pattern"].get("Regex", step))
     return str(step)

@@ -36,6 +36,8 @@ FAMILIES: dict[str, tuple[str, dict[str, Any]]] = {
     "qwen2": ("qwen2", {}),
     "qwen3": ("qwen3", {"tie_word_embeddings": True}),
     "smollm3": ("smollm3", {"tie_word_embeddings": True, "num_hidden_layers": 5}),
+    "olmo2": ("olmo2", {}),
+    "granitemoe": ("granitemoe", {"num_local_experts": 4, "embedding_multiplier": 3.0, "residual_multiplier": 0.5}),
 }
 KEYS_OF_16_BITS = 0.01
 """How far scores, which deviate by 2, lie from transformers' on average: llama.cpp keeps keys and values so."""

@@ -26,5 +26,13 @@ CATALOGUE = {
     "gpt-oss-120b": Entry("ggml-org/gpt-oss-120b-GGUF:MXFP4", 63.39, 0.8),
     "llama3.1-8b": Entry("bartowski/Meta-Llama-3.1-8B-Instruct-GGUF:Q4_K_M", 4.92, 2.1),
     "llama3.3-70b": Entry("bartowski/Llama-3.3-70B-Instruct-GGUF:Q4_K_M", 42.52, 5.4),
+    "nemotron3-super": Entry("ggml-org/Nemotron-3-Super-120B-GGUF:Q4_K", 69.91, 3.6),
+    "qwen3.5-122b": Entry("unsloth/Qwen3.5-122B-A10B-MTP-GGUF:UD-Q4_K_M", 78.26, 3.5),
+    "qwen3.8-flash-next": Entry("unsloth/Qwen3.8-Flash-Next-GGUF:UD-Q4_K_XL", 111.33, 2.9),
+    "minimax-m2.7": Entry("unsloth/MiniMax-M2.7-GGUF:UD-Q4_K_M", 140.0, 4.2),
+    "deepseek-v4-flash": Entry("ggml-org/DeepSeek-V4-Flash-0731-GGUF:MXFP4", 155.0, 1.6),
+    "glm5.3-flash": Entry("ggml-org/GLM-5.3-Flash-GGUF:Q4_K", 181.37, 3.4),
+    "minimax-m3": Entry("unsloth/MiniMax-M3-GGUF:UD-IQ4_XS", 208.5, 2.3),
+    "qwen3.5-397b": Entry("unsloth/Qwen3.5-397B-A17B-GGUF:Q4_K_M", 244.0, 4.4),
 }
 """Q4_K_M also selects a file named UD-Q4_K_M, if a repository has only that."""

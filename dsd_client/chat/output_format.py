@@ -8,9 +8,9 @@ from typing import Any
 
 from dsd_client.detokenizer import special_ids
 from dsd_core.chat.reasoning_formats import ReasoningTags, detect_reasoning_tags
-from dsd_core.chat.tool_formats import CallFormat
+from dsd_core.chat.tool_formats import NAMESPACE, CallFormat
 
-TAG = re.compile(r"｜DSML｜|<(?!/?｜DSML｜)[^<>\s]+>|\[/?[A-Z_]+\]")
+TAG = re.compile(rf"{re.escape(NAMESPACE)}|｜DSML｜|<(?!/?｜DSML｜)[^<>\s]+>|\[/?[A-Z_]+\]")
 """Matches a tag that may be a single token. In DeepSeek's DSML tags, only the namespace is a token."""
 
 
@@ -34,6 +34,8 @@ class OutputFormat:
     @property
     def content_headers(self) -> tuple[str, ...]:
         """The headers that may precede the content: `text`, or only its last tag, since Muse may name no recipient."""
+        if self.thoughts and self.thoughts.closes_alone:
+            return (self.thoughts.closes,)
         return (self.text, *TAG.findall(self.text)[-1:]) if self.text else ()
 
     def after(self, prompt: str) -> "OutputFormat":

@@ -16,12 +16,15 @@ class ReasoningTags:
     closes: str
     content: str = ""
     """The header of the content, in formats that write each part of a turn as a message with a header."""
+    closes_alone: bool = False
+    """Whether a turn without reasoning starts with the closing tag."""
 
 
 GPT_OSS_REASONING = ReasoningTags("<|channel|>analysis<|message|>", "<|end|><|start|>assistant", "<|channel|>final<|message|>")
 MUSE_REASONING = ReasoningTags(" to=self<|message|>", "<|eom|><|start|>assistant", " to=user<|message|>")
 REASONING_TAGS = {
     "<think:opensource>": ReasoningTags("<think:opensource>", "</think:opensource>"),
+    "<mm:think>": ReasoningTags("<mm:think>", "</mm:think>", closes_alone=True),
     "<think>": ReasoningTags("<think>", "</think>"),
     "[THINK]": ReasoningTags("[THINK]", "[/THINK]"),
     "<|channel>": ReasoningTags("<|channel>thought\n", "<channel|>"),

@@ -29,6 +29,8 @@ def apply_template(
     if " functools[" in source:  # FireFunction fails without these two variables.
         variables.setdefault("functions", json.dumps(list(tools), ensure_ascii=False, indent=2) if tools else "")
         variables.setdefault("datetime", date.today().strftime("%b %d %Y"))
+    if "<mm:think>" in source and "enable_thinking" in variables:  # MiniMax M3 has its own switch.
+        variables.setdefault("thinking_mode", "enabled" if variables["enable_thinking"] else "disabled")
     # Templates read reasoning under either name.
     named = [{**each, "thinking": each["reasoning_content"]} if each.get("reasoning_content") else each for each in messages]
     try:

@@ -16,6 +16,8 @@ Message = Mapping[str, Any]
 
 QUOTE = '<|"|>'
 """The token that Gemma 4 writes as a quotation mark."""
+NAMESPACE, ITEM = "]<]minimax[>[", "item"
+"""The token that MiniMax M3 writes before each tag of a call, and its tag for the items of an array."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +57,22 @@ class Braced:
 
 
 @dataclass(frozen=True, slots=True)
+class Nested:
+    """MiniMax M3's argument format: an XML element for each member and array item, at any depth. Nothing marks types."""
+
+    def written(self, value: Any) -> str:
+        """Return the content of an element, and the NAMESPACE of its closing tag."""
+        match value:
+            case Mapping():
+                children = [(name, child) for name, child in value.items() if child is not None]
+            case list() | tuple():
+                children = [(ITEM, child) for child in value]
+            case _:
+                return f"{'' if value is None else _raw(value)}{NAMESPACE}"
+        return "".join(f"{NAMESPACE}<{name}>{self.written(child)}</{name}>" for name, child in children) + NAMESPACE
+
+
+@dataclass(frozen=True, slots=True)
 class CallId:
     """An id that a model may write after a function's name. It is skipped: callers get a unique id instead."""
 
@@ -72,7 +90,7 @@ class CallFormat:
     closes: str
     tag: str = ""
     """The tag that starts a tool call anywhere in a completion. If it is empty, a call must be the whole completion."""
-    arguments: Keyed | Braced | None = None
+    arguments: Keyed | Braced | Nested | None = None
     first: str = ""
     between: str = "\n"
     last: str = ""
@@ -82,6 +100,8 @@ class CallFormat:
     """Follows a repetition of the name after `named`, in formats that write the name twice."""
     is_message: bool = False
     """Whether each call is a message of its own. `between` then also separates the content from the first call."""
+    is_name_last: bool = False
+    """Whether a call is OPENS arguments NAMED name CLOSES."""
 
     @property
     def tags(self) -> Sequence[str]:
@@ -97,6 +117,8 @@ class CallFormat:
 
     def written(self, name: str, arguments: str) -> str:
         """Format one tool call whose `arguments` are already serialised in the model family's syntax."""
+        if self.is_name_last:
+            return f"{self.first}{self.opens}{arguments}{self.named}{name}{self.closes}{self.last}"
         call_id = self.call_id.opens + self.call_id.example if self.call_id else ""
         return f"{self.first}{self.opens}{name}{call_id}{self.before_arguments(name)}{arguments}{self.closes}{self.last}"
 
@@ -220,10 +242,38 @@ HY3 = CallFormat(
     last="</tool_calls:opensource>",
 )
 """The tool call format of Hy3."""
+MINIMAX = CallFormat(
+    '<invoke name="',
+    '">\n',
+    "</invoke>\n",
+    tag="<minimax:tool_call>",
+    arguments=Keyed('<parameter name="', '">', "</parameter>\n"),
+    first="<minimax:tool_call>\n",
+    between="",
+    last="</minimax:tool_call>",
+)
+"""The tool call format of MiniMax M2 to M2.7."""
+MINIMAX_M3 = CallFormat(
+    f'{NAMESPACE}<invoke name="',
+    '">',
+    "</invoke>\n",
+    tag=f"{NAMESPACE}<tool_call>",
+    arguments=Nested(),
+    first=f"{NAMESPACE}<tool_call>\n",
+    between="",
+    last=f"{NAMESPACE}</tool_call>",
+)
+GRANITE = replace(PHI, tag="<|tool_call|>", first="<|tool_call|>[")
+"""The tool call format that Granite 3's templates ask for."""
+GRANITE_3_1 = CallFormat(
+    '{"arguments": ', ', "name": "', '"}', tag="<tool_call>", first="<tool_call>[", between=", ", last="]", is_name_last=True
+)
+"""The format that Granite 3.1 writes nevertheless."""
 
 TEMPLATES = {
     **{form: form for form in (TAGGED, WHOLE, FUNCTIONS, GLM, CLOSE_GLM, GEMMA, MISTRAL, DEEPSEEK, FENCED_DEEPSEEK)},
     **{form: form for form in (MISTRAL_WITH_ID, PHI, DSML, DSML_V4, DSML_V4_1, KIMI, SEED, MUSE, HY3)},
+    **{form: form for form in (MINIMAX, MINIMAX_M3, GRANITE, GRANITE_3_1)},
     CallFormat(" to=functions.", "<|channel|>commentary json<|message|>", "<|call|>"): GPT_OSS,
     CallFormat('[TOOL_CALLS] [{"name": "', '", "arguments": ', ', "id": "call00001"}]'): MISTRAL_LIST,
     CallFormat('[TOOL_CALLS][{"name": "', '", "arguments": ', ', "id": "call00001"}]'): MISTRAL_NEMO,
@@ -266,6 +316,8 @@ def detect_tool_format(tokenizer: Any) -> NativeToolFormat | None:
     source = template_source(tokenizer)
     if "<|tool|>" in source:
         return NativeToolFormat(PHI, describes=False, writes=False, tools_in_message=True)
+    if f"{GRANITE.tag} followed by a JSON list" in source:  # These templates omit past calls.
+        return NativeToolFormat(GRANITE if "available_tools" in source else GRANITE_3_1, describes=True, writes=False)
     # Some of Kimi's templates write a call's id in place of its name.
     call_id = f"functions.{PROBE}:0" if KIMI.tag in source else "call00001"
     for wants_text in (False, True) if source else ():

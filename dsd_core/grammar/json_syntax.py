@@ -117,7 +117,7 @@ class JsonSyntax:
         fixed = max(map(len, case.all_of("prefixItems")), default=0)
         items = list[str]()
         while len(items) < min(most, fixed + 1):
-            if item := self.value(case.item(len(items))):
+            if item := self._item(case.item(len(items))):
                 items.append(item)
             else:
                 most = len(items)
@@ -163,6 +163,9 @@ class JsonSyntax:
         if not self._flexible:
             return quoted(f"{sign} " if sign in ",:" else sign)
         return self._rules.terminal(f"/{SPACE}/ {quoted(sign)}" if sign in "]}" else f"{quoted(sign)} /{SPACE}/")
+
+    def _item(self, values: Sequence[Case]) -> str | None:
+        return self.value(values)
 
     def _member(self, key: str, values: Sequence[Case]) -> str | None:
         value = self.value(values)

@@ -1,10 +1,10 @@
-"""Grammars of tool arguments that are not written as JSON: one tag for each argument, or Gemma's braces."""
+"""Grammars of tool arguments that are not written as JSON: one tag for each argument, nested XML, or Gemma's braces."""
 
 from collections.abc import Mapping, Sequence
 
 from dsd_client.chat.output_format import tokens_in
 from dsd_client.chat.tools.argument_text import text_before
-from dsd_core.chat.tool_formats import QUOTE, Keyed
+from dsd_core.chat.tool_formats import ITEM, NAMESPACE, QUOTE, Keyed
 from dsd_core.errors import UsageError
 from dsd_core.grammar.cases import Case
 from dsd_core.grammar.json_syntax import JsonSyntax, intended_kinds
@@ -42,8 +42,9 @@ class TaggedRules(Rules):
             return f"{self.terminal(text) if text else 'TEXT?'} {self.closing(end, after_intersection=' & ' in text)}"
         terminal = self.terminal(f"({text or f'/{ANYTHING}/'}) {quoted(first)}")
         # Unless a tag token ends it, the text could swallow `end`, so the match must be lazy.
-        self.add(f"until_{terminal.lower()}{'' if rest else '[lazy]'}", terminal)
-        return f"until_{terminal.lower()} {self.closing(end.removeprefix(first), after_intersection=' & ' in text)}"
+        name = f"{'through' if rest else 'until'}_{terminal.lower()}"
+        self.add(name if rest else f"{name}[lazy]", terminal)
+        return f"{name} {self.closing(end.removeprefix(first), after_intersection=' & ' in text)}"
 
     def text_of(self, case: Case, end: str) -> str:
         return text_before(case, end, is_token=tokens_in(end, self._vocabulary) != [end])
@@ -126,3 +127,45 @@ class KeyedSyntax(_BareKeys):
         text = " | ".join(filter(None, [text, *scalars]))
         openers = "".join(r"\[" if kind == "array" else "{" for _, kind in nested)
         return f"({text}) & /([^{openers}]{ANYTHING})?/" if nested else text, nested
+
+
+class NestedSyntax(_BareKeys):
+    """The syntax with an XML element for each member and item. A value's rule ends with its closing tag's NAMESPACE."""
+
+    KEY = r"[^<>\/\x00-\x20][^<>\x00-\x1F]*"
+
+    def __init__(self, rules: TaggedRules, *, forced: bool) -> None:
+        super().__init__(rules, forced=forced)
+        self._namespace = rules.closing(NAMESPACE, after_intersection=True)
+        if self._namespace == quoted(NAMESPACE):
+            # Where a string and an element may both follow, the string's lazy match would win over a greedy one.
+            rules.add("namespace[lazy]", self._namespace)
+            self._namespace = "namespace"
+
+    def value(self, cases: Sequence[Case]) -> str | None:
+        kinds = [(case, kind) for case in cases for kind in intended_kinds(case)]
+        texts = [self._rules.text_of(case, NAMESPACE) for case, kind in kinds if kind == "string"]
+        options = [super().value(cases)]
+        if texts and all(texts):
+            # The lexer never backtracks, so scalars must share the terminal of constrained strings.
+            scalars = [self.scalar(case, kind) for case, kind in kinds if kind not in ("string", "array", "object")]
+            options.append(self._rules.until(NAMESPACE, " | ".join(f"({each})" for each in (*texts, *scalars) if each)))
+        elif texts:
+            options.append(self._rules.until(NAMESPACE))
+        return self._rules.rule(" | ".join(filter(None, options))) if any(options) else None
+
+    def of_kind(self, case: Case, kind: str) -> str | None:
+        content = None if kind == "string" else super().of_kind(case, kind)
+        return None if content is None else f"{content} {self._namespace}"
+
+    def _sign(self, sign: str) -> str:
+        return ""
+
+    def _item(self, values: Sequence[Case]) -> str | None:
+        element = self._member(quoted(ITEM), values)
+        return element and self._rules.rule(element)
+
+    def _member(self, key: str, values: Sequence[Case]) -> str | None:
+        opens, closes = (self._rules.terminal(f'{quoted(bracket)} {key} ">"') for bracket in ("<", "</"))
+        value = self.value(values)
+        return value and f"{self._namespace} {opens} {value} {closes}"

@@ -5,7 +5,8 @@ import re
 from typing import Protocol
 
 from dsd_client.chat.tools.argument_schema import ArgumentSchema
-from dsd_core.chat.tool_formats import QUOTE, Braced, CallFormat, Keyed
+from dsd_client.chat.tools.nested_arguments import NestedArguments
+from dsd_core.chat.tool_formats import QUOTE, Braced, CallFormat, Keyed, Nested
 
 
 class Arguments(Protocol):
@@ -24,6 +25,8 @@ def argument_parser(form: CallFormat, schema: ArgumentSchema) -> Arguments:
             return KeyedArguments(keyed, form.closes, schema)
         case Braced():
             return BracedArguments()
+        case Nested():
+            return NestedArguments(schema)
         case _:
             return JsonObject()
 

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 
 from dsd_client.chat.output_format import OutputFormat, tokens_in
-from dsd_client.chat.tools.argument_syntax import BracedSyntax, KeyedSyntax, TaggedRules
-from dsd_core.chat.tool_formats import CallFormat, Keyed
+from dsd_client.chat.tools.argument_syntax import BracedSyntax, KeyedSyntax, NestedSyntax, TaggedRules
+from dsd_core.chat.tool_formats import CallFormat, Keyed, Nested
 from dsd_core.grammar.json_syntax import JsonSyntax
 from dsd_core.grammar.schema import Schema
 from dsd_core.grammar.strings import ANYTHING, quoted
@@ -61,7 +61,10 @@ class _Rules(TaggedRules):
             return ""
         gap = "" if is_free and self._form.calls and self._form.calls.tag else r" /\n+/?"
         inner = self.until(thoughts.closes) + gap
-        return inner if self._form.is_thinking else f"({self.literal(thoughts.opens)} {inner})*"
+        if self._form.is_thinking:
+            return inner
+        blocks = f"({self.literal(thoughts.opens)} {inner})*"
+        return f"({blocks} | {self.literal(thoughts.closes)})" if thoughts.closes_alone else blocks
 
     def calls(self, form: CallFormat, tools: Mapping[str, Schema], parallel: bool) -> str:
         """Return the rule for one tool call, or for one or more if `parallel` is set and the format allows it."""
@@ -98,8 +101,9 @@ class _Rules(TaggedRules):
         If only the call tag is banned, a model imitates it or writes bare JSON, so the text may not start like either.
         """
         lookalike = rf'/\s*/ ("<" | "{{" | "[{{" | "[TOOL") /{ANYTHING}/'
-        if self._form.thoughts:
-            lookalike = rf"({lookalike}) & ~(/\s*/ {quoted(self._form.thoughts.opens)} /{ANYTHING}/)"
+        if thoughts := self._form.thoughts:
+            tags = " | ".join(map(quoted, (thoughts.opens, thoughts.closes) if thoughts.closes_alone else (thoughts.opens,)))
+            lookalike = rf"({lookalike}) & ~(/\s*/ ({tags}) /{ANYTHING}/)"
         text = f"TEXT & ~({lookalike})"
         if form.tag:
             text += f" & ~(/{ANYTHING}/ {quoted(form.tag)} /{ANYTHING}/)"
@@ -113,6 +117,9 @@ class _Rules(TaggedRules):
         for name, schema in tools.items():
             if (key := repr(schema)) not in documents:  # Among hundreds of tools, many take any object.
                 documents[key] = syntax.document(schema, "object")
+            if form.is_name_last:
+                calls.append(f"{self.literal(opens)} {documents[key]} {self.literal(form.named + name + form.closes)}")
+                continue
             header = self.literal(opens + name + form.before_arguments(name))
             if form.call_id:
                 call_id = f"({self.literal(form.call_id.opens)} /{form.call_id.pattern}/)?"
@@ -125,4 +132,6 @@ class _Rules(TaggedRules):
             return JsonSyntax(self, flexible=True, forced=self._forced)
         if isinstance(form.arguments, Keyed):
             return KeyedSyntax(self, form.arguments, forced=self._forced)
+        if isinstance(form.arguments, Nested):
+            return NestedSyntax(self, forced=self._forced)
         return BracedSyntax(self, forced=self._forced)

@@ -1,5 +1,6 @@
 """Splits a streamed completion into content and tool calls."""
 
+import json
 import re
 import secrets
 from collections.abc import Mapping
@@ -58,7 +59,8 @@ class ToolCallParser:
         self._form = form
         call_id = f"(?:{re.escape(form.call_id.opens)}{form.call_id.pattern})?" if form.call_id else ""
         renamed = f"(?P=name){re.escape(form.renamed)}" if form.renamed else ""
-        self._header = re.compile(f"(?P<name>{NAME.pattern}){call_id}{re.escape(form.named)}{renamed}")
+        name, named = f"(?P<name>{NAME.pattern})", re.escape(form.named)
+        self._header = re.compile(named + name if form.is_name_last else name + call_id + named + renamed)
         self._tools = tools or {}
         self._buffer = ""
         self._emitted_text = False
@@ -150,13 +152,26 @@ class ToolCallParser:
         opened = self._buffer.lstrip("\n") if self._may_begin else ""
         if not opened.startswith(self._opens):
             return None
-        header = self._header.match(opened, len(self._opens))
-        if header is None or header.end("name") == len(opened):
+        found = self._take_name(opened.removeprefix(self._opens))
+        if found is None:
             return None
-        self._buffer = opened[header.end() :]
-        self._arguments = argument_parser(self._form, ArgumentSchema(self._tools.get(header["name"])))
+        name, self._buffer = found
+        self._arguments = argument_parser(self._form, ArgumentSchema(self._tools.get(name)))
         self.calls += 1
-        return ToolCallFragment(self.calls - 1, "", header["name"], f"call_{secrets.token_hex(12)}")
+        return ToolCallFragment(self.calls - 1, "", name, f"call_{secrets.token_hex(12)}")
+
+    def _take_name(self, call: str) -> tuple[str, str] | None:
+        """Return a call's name and its text from the arguments on, without the name; None until the name is complete."""
+        start = 0
+        if self._form.is_name_last:
+            try:
+                start = json.JSONDecoder().raw_decode(call)[1]
+            except (ValueError, RecursionError):
+                return None
+        header = self._header.match(call, start)
+        if header is None or header.end("name") == len(call):
+            return None
+        return header["name"], call[:start] + call[header.end() :]
 
     def _more_arguments(self, arguments: Arguments) -> ToolCallFragment | None:
         fragment, self._buffer = arguments.take(self._buffer)

@@ -1,4 +1,4 @@
-"""Calls as Mistral, Kimi, DeepSeek, Seed and Hy3 write them pass the grammar and are parsed, unless calls are forbidden."""
+"""Calls as each model family writes them pass the grammar and are parsed, unless calls are forbidden."""
 
 import json
 import random
@@ -46,6 +46,12 @@ OUTPUTS = {
     "</tool_call:X>\n</tool_calls:X>".replace(":X", ":opensource"),
     "SEED": "<seed:tool_call>\n<function=count>\n<parameter=of>a</b</parameter>\n</function>\n</seed:tool_call>\n"
     "<seed:tool_call>\n<function=count>\n<parameter=most>35</parameter>\n</function>\n</seed:tool_call>",
+    "MINIMAX": '<minimax:tool_call>\n<invoke name="count">\n<parameter name="of">a</b</parameter>\n</invoke>\n'
+    '<invoke name="count">\n<parameter name="most">35</parameter>\n</invoke>\n</minimax:tool_call>',
+    "MINIMAX_M3": '~<tool_call>\n~<invoke name="count">~<of>a</b~</of>~</invoke>\n'
+    '~<invoke name="count">~<most>35~</most>~</invoke>\n~</tool_call>'.replace("~", forms.NAMESPACE),
+    "GRANITE": '<|tool_call|>[{"name": "count", "arguments": {"of": "a</b"}}, {"name": "count", "arguments": {"most": 35}}]',
+    "GRANITE_3_1": '<tool_call>[{"arguments": {"of": "a</b"}, "name": "count"}, {"arguments": {"most": 35}, "name": "count"}]',
 }
 pytestmark = [
     pytest.mark.parametrize("tags", ["text", "added", "special"]),
@@ -58,7 +64,7 @@ def tokenizer_of(family, tags):
     tokenizer = build_tokenizer() if family == "bpe" else build_sentencepiece(legacy=False)
     names = set(TAG.findall(" ".join(tag for form in forms.TEMPLATES.values() for tag in form.tags)))
     if tags != "text":
-        names -= {"</function>", "</parameter>", "</atem:parameter>"}
+        names -= {"</function>", "</parameter>", "</atem:parameter>", "</invoke>"}
         tokenizer.add_tokens([AddedToken(name, normalized=False, special=tags == "special") for name in sorted(names)])
     return tokenizer, read_vocabulary(tokenizer, len(tokenizer))
 

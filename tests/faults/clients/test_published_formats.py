@@ -9,8 +9,10 @@ import pytest
 from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.chat.output_format import detect_reasoning_format, tag_ids
 from dsd_client.chat.output_parser import OutputParser
+from dsd_client.chat.reasoning_effort import with_accepted_effort
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.detokenizer import Detokenizer
+from dsd_client.gateway.inference import reasoning_variables
 from dsd_core.chat.generation_settings import sampling_defaults
 from dsd_core.chat.support import chat_support, tool_support
 from dsd_core.chat.template import apply_template
@@ -28,7 +30,18 @@ MUSE = ["<|start|>", "<|message|>", "<|eom|>"], "<|eot|>"
 DEEPSEEK = ["<think>", "</think>", "｜DSML｜"], "<｜end▁of▁sentence｜>"
 HY3_TAGS = ("think", "tool_calls", "tool_call", "tool_sep", "arg_key", "arg_value")
 HY3 = [f"<{slash}{tag}:opensource>" for tag in HY3_TAGS for slash in ("", "/")], "<｜hy_eos:opensource｜>"
-TOKENS = {"muse_glimmer_v2": MUSE, "muse-glimmer": MUSE, "deepseekv4_1_flash_1017": DEEPSEEK, "tencent-Hy3": HY3}
+THINK_AND_CALL = ["<think>", "</think>", "<tool_call>", "</tool_call>"]
+GLM = [*THINK_AND_CALL, "<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"], "<|user|>"
+CHATML = THINK_AND_CALL, "<|im_end|>\n"
+TOKENS = {
+    **dict.fromkeys(("muse_glimmer_v2", "muse-glimmer"), MUSE),
+    **dict.fromkeys(("deepseekv4_1_flash_1017", "deepseek-ai-DeepSeek-V4-Flash-0731"), DEEPSEEK),
+    **dict.fromkeys(("glm5_3_flash", "glm5_3_flash_v3"), GLM),
+    **dict.fromkeys(("qwen3_5_think", "qwen3_8", "qwen3_8_v2", "nemotron_3_super"), CHATML),
+    "tencent-Hy3": HY3,
+    "MiniMax-M2": (["<think>", "</think>", "<minimax:tool_call>", "</minimax:tool_call>"], "[e~[\n"),
+    "MiniMax-M3": (["<mm:think>", "</mm:think>", "<tool_call>", "</tool_call>", "]<]minimax[>["], "[e~[\n"),
+}
 """For each template, the tags that are added to a tiny vocabulary as special tokens, and the tag that ends a turn."""
 
 
@@ -55,8 +68,9 @@ def test_a_rendered_turn_passes_the_grammar_and_is_parsed(sources, name, calls):
         {"role": "user", "content": "Hi"},
         {"role": "assistant", "reasoning_content": "Hm.", "content": content, "tool_calls": called},
     ]
-    prompt = apply_template(tokenizer, turns[:1], tools, add_generation_prompt=True, reasoning_effort="high")
-    output = apply_template(tokenizer, turns, tools, reasoning_effort="high").removeprefix(prompt).removesuffix(end)
+    variables = with_accepted_effort(tokenizer, reasoning_variables(True, "high"))
+    prompt = apply_template(tokenizer, turns[:1], tools, add_generation_prompt=True, **variables)
+    output = apply_template(tokenizer, turns, tools, **variables).removeprefix(prompt).removesuffix(end)
     tokens = tokenizer.encode(output, add_special_tokens=False)
 
     form = replace(detect_reasoning_format(tokenizer).after(prompt), calls=detect_tool_format(tokenizer).calls)
@@ -80,10 +94,23 @@ def test_a_rendered_turn_passes_the_grammar_and_is_parsed(sources, name, calls):
         ("tencent-Hy3", "hy_v3", True, True, 0.9),
         ("llama3_1", "llama", True, True, 0.0),
         ("gemma3", "gemma3", True, None, 0.0),
-        ("MiniMax-M3", "minimax-m3", False, False, 1.0),
+        ("glm5_3_flash", "glm5-next", True, True, 1.0),
+        ("deepseek-ai-DeepSeek-V4-Flash-0731", "deepseek4", True, True, 1.0),
+        ("qwen3_8_v2", "qwen4exp", True, True, 1.0),
+        ("nemotron_3_super", "nemotron_h_moe", True, True, 1.0),
+        ("MiniMax-M2", "minimax-m2", True, True, 1.0),
+        ("MiniMax-M3", "minimax-m3", True, True, 1.0),
+        ("Kimi-K3", "kimi-k3", False, False, 0.6),
     ],
 )
 def test_chat_and_tool_support_and_default_temperature_are_detected(sources, name, architecture, chat, tools, temperature):
     tokenizer = tokenizer_with(sources[name])
     assert (chat_support(tokenizer).understood, tool_support(tokenizer).understood) == (chat, tools)
     assert sampling_defaults({}, architecture, sources[name]).params.temperature == temperature
+
+
+@pytest.mark.parametrize(("enabled", "ending"), [(None, "ai\n"), (True, "\n<mm:think>"), (False, "\n</mm:think>")])
+def test_the_reasoning_switch_reaches_the_template_of_minimax_m3(sources, enabled, ending):
+    tokenizer, variables = tokenizer_with(sources["MiniMax-M3"]), reasoning_variables(enabled, None)
+    prompt = apply_template(tokenizer, [{"role": "user", "content": "Hi"}], add_generation_prompt=True, **variables)
+    assert prompt.endswith(ending)

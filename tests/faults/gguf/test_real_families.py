@@ -16,7 +16,7 @@ pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 
 GRANITE, OLMO = "ibm-granite/granite-3.1-1b-a400m-instruct", "allenai/OLMo-2-0425-1B-Instruct"
 CITY = {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}
-WEATHER = {"type": "function", "function": {"name": "get_weather", "description": "Tells a city's weather.", "parameters": CITY}}
+WEATHER = {"type": "function", "function": {"name": "get_weather", "description": "Tells the weather.", "parameters": CITY}}
 GREEDY = {"sampling": SamplingParams(), "max_new_tokens": 60}
 
 
@@ -45,13 +45,14 @@ async def test_granite_calls_tools_unforced_in_its_own_format_and_uses_their_res
     async with served(GRANITE) as client:
         asked = await client.chat([question], tools=[WEATHER], **GREEDY)
         assert asked.text == ""
-        assert [(call.name, call.values) for call in asked.calls] == [("get_weather", {"city": city}) for city in ("Paris", "Rome")]
+        assert [call.name for call in asked.calls] == ["get_weather"] * 2
+        assert [call.values for call in asked.calls] == [{"city": "Paris"}, {"city": "Rome"}]
 
         cut_off = await client.chat([question], tools=[WEATHER], **GREEDY | {"max_new_tokens": 12})
         assert (cut_off.text, cut_off.calls, cut_off.result.finish_reason.value) == ("", (), "length")
 
-        skies = "rain, 7 degrees", "sun, 23 degrees"
-        results = [{"role": "tool", "tool_call_id": call.id, "content": sky} for call, sky in zip(asked.calls, skies, strict=True)]
+        skies = zip(asked.calls, ("rain, 7 degrees", "sun, 23 degrees"), strict=True)
+        results = [{"role": "tool", "tool_call_id": call.id, "content": sky} for call, sky in skies]
         answer = await client.chat([question, asked.message, *results], tools=[WEATHER], **GREEDY)
         assert not answer.calls
         assert "7" in answer.text

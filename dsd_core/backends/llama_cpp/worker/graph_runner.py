@@ -114,8 +114,11 @@ class GraphRunner:
         self._error: Exception | None = None
 
     @contextmanager
-    def attaching(self) -> Iterator[None]:
-        """Record the backends of the context that is created in this block. llama.cpp's C API does not expose them."""
+    def attaching(self, on_backend: Callable[[int], None] | None = None) -> Iterator[None]:
+        """Record the backends of the context that is created in this block. llama.cpp's C API does not expose them.
+
+        `on_backend` is given the address of each one before llama.cpp uses it.
+        """
         self._computes, self._slots = {}, []
         with ExitStack() as undo:
             for index in range(self._calls.ggml_backend_dev_count()):
@@ -123,8 +126,8 @@ class GraphRunner:
                 pointers = (P * (DEVICE_REGISTRY + 1)).from_address(device)
                 if pointers[DEVICE_REGISTRY] != self._calls.ggml_backend_dev_backend_reg(device):
                     raise _unknown_layout()
-                recorder = self._recorder(_InitBackend(pointers[INIT_BACKEND] or 0))
-                undo.enter_context(_replaced(device, INIT_BACKEND, recorder))
+                recorder = self._recorder(_InitBackend(pointers[INIT_BACKEND] or 0), on_backend)
+                undo.enter_context(replaced(device, INIT_BACKEND, recorder))
             yield
         if not all(self._computes.values()):
             raise _unknown_layout()
@@ -144,13 +147,15 @@ class GraphRunner:
             raise self._error
         return code
 
-    def _recorder(self, init_backend: Callable[[int, int], int | None]) -> Any:
+    def _recorder(self, init_backend: Callable[[int, int], int | None], on_backend: Callable[[int], None] | None) -> Any:
         def record(device: int, params: int) -> int | None:
             if backend := init_backend(device, params):
                 pointers = (P * (BACKEND_DEVICE + 1)).from_address(backend)
                 is_known = pointers[BACKEND_DEVICE] == device
                 self._computes[backend] = _GraphCompute(pointers[GRAPH_COMPUTE] or 0) if is_known else None
                 self._slots.append((P.from_address(backend + GRAPH_COMPUTE * POINTER_BYTES), pointers[GRAPH_COMPUTE]))
+                if is_known and on_backend is not None:
+                    on_backend(backend)
             return backend
 
         return _InitBackend(record)
@@ -166,7 +171,7 @@ class GraphRunner:
 
 
 @contextmanager
-def _replaced(struct: int, index: int, function: Any) -> Iterator[None]:
+def replaced(struct: int, index: int, function: Any) -> Iterator[None]:
     """Replace a struct's function pointer for the duration of the block."""
     pointer = P.from_address(struct + index * C.sizeof(P))
     original, pointer.value = pointer.value, P.from_buffer(function).value

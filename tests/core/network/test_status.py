@@ -21,6 +21,7 @@ from dsd_core.network.transport import Plaintext
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 
 KINDS = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, DsdError)]
+KINDS.remove(errors.ProcessFailed)  # It has no exit code of its own.
 MESSAGES = ["too bad", "naïve 日本語 🙂", "100 % sure; try %20 again", "x" * 3000]
 
 

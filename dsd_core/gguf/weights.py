@@ -62,6 +62,9 @@ class Weights:
                 if name in places:
                     raise damaged(str(file), f"it repeats the tensor {name[:100]!r} of another part")
                 places[name] = Place(file, tensor)
+        if len(files) > 1 and (expected := headers[0].value("split.tensors.count")) not in (None, len(places)):
+            found = f"the parts of {files[0]} have {len(places)} tensors, and should have {str(expected)[:20]}"
+            raise InvalidWeights(f"{found}; one is from another model or upload, so download them again")
         return cls(files[0], headers[0], places, {file: header.nbytes for file, header in zip(files, headers, strict=True)})
 
     def with_files(self, substitutes: Mapping[StoredFile, StoredFile]) -> "Weights":

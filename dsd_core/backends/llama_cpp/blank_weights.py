@@ -1,25 +1,38 @@
-"""The inputs of a GGUF model's speed test: span files without real weights, and the LM head's share."""
+"""Span files without real weights, for the dry run and the speed test, and the LM head's share of a pass."""
 
 import math
 import re
+import sys
 from pathlib import Path
 
 import numpy as np
 
 from dsd_core.backends.llama_cpp.worker.tensor_placement import EXPERTS
 from dsd_core.gguf.cuts import Cut, Cutter
-from dsd_core.gguf.format import TENSOR_TYPES, lay_out
+from dsd_core.gguf.format import TENSOR_TYPES, Layout, lay_out
 
 ROUTER = "ffn_gate_inp"
 
 
+def write_hollow(path: Path, cut: Cut) -> Layout:
+    """Write a span file's header, and leave all of its tensors as a hole."""
+    layout = lay_out(cut.metadata, cut.tensors)
+    with path.open("wb", buffering=0) as file:
+        file.write(layout.header)
+        if sys.platform == "win32":  # There `truncate` writes the zeros.
+            from dsd_core.windows import kernel
+
+            kernel.set_file_size(file.fileno(), layout.nbytes)
+        else:
+            file.truncate(layout.nbytes)
+    return layout
+
+
 def write_blank(path: Path, cut: Cut) -> None:
     """Write a sparse span file whose matrices are zero. A pass over it reads and computes as much as over real weights."""
-    layout = lay_out(cut.metadata, cut.tensors)
+    layout = write_hollow(path, cut)
     noise = np.random.default_rng(0)
-    with path.open("wb") as file:
-        file.truncate(layout.nbytes)
-        file.write(layout.header)
+    with path.open("r+b") as file:
         for name, tensor in layout.tensors.items():
             # llama.cpp divides by some vectors. A zero router would pick the same experts, which would stay in the CPU cache.
             if TENSOR_TYPES[tensor.type].name == "F32" and (len(tensor.shape) == 1 or ROUTER in name):

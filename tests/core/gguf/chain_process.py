@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.devices import CPU, Device
+from dsd_core.backends.llama_cpp.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.library import Library, OnLog, open_library
 from dsd_core.backends.llama_cpp.library import find as find_library
 from dsd_core.backends.llama_cpp.messages import Message
@@ -134,6 +135,7 @@ def main() -> None:
         path = Path(sys.argv[1], f"{family}.gguf")
         try:
             make(library, family, path)
+            require_loadable(find(str(path)), even_if_small=True)
             answer: dict[str, float] | str = Comparison(library, path).differences()
         except (DsdError, AssertionError) as error:
             answer = str(error)

@@ -28,13 +28,14 @@ from typing import BinaryIO
 from dsd_core.backends.llama_cpp import devices
 from dsd_core.backends.llama_cpp.library import Library, open_library
 from dsd_core.backends.llama_cpp.messages import Message, RequestHandler, error_fields, read, write
-from dsd_core.backends.llama_cpp.worker import context, error_log, loaded_vocabulary, mtmd
+from dsd_core.backends.llama_cpp.worker import context, dry_run, error_log, loaded_vocabulary, mtmd
 from dsd_core.backends.llama_cpp.worker.sampler import WorkerSampler
 from dsd_core.errors import DsdError
 
 HANDLER_FACTORIES: tuple[Callable[[Library], dict[str, RequestHandler]], ...] = (
     devices.answers,
     context.answers,
+    dry_run.answers,
     loaded_vocabulary.answers,
     mtmd.answers,
 )

@@ -162,6 +162,8 @@ class SharingInfo:
     """The draft model that the peer fetches for its gateway; "" if there is none."""
     drafter_root: str = ""
     """The hex SHA-256 of the hash list of `drafter`; "" if the peer has none."""
+    hashed_percent: int = 0
+    """The progress while `is_hashing`."""
 
 
 @dataclass(frozen=True, slots=True)

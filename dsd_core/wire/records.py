@@ -80,6 +80,7 @@ def _sharing_fields(sharing: SharingInfo) -> peer_pb2.PeerRecord:
     return peer_pb2.PeerRecord(
         shares_weights=sharing.is_on,
         is_hashing=sharing.is_hashing,
+        hashed_percent=sharing.hashed_percent,
         weights_root=bytes.fromhex(sharing.root),
         gateway_drafter=_model_name(sharing.drafter.encode(errors="replace")).encode(),
         drafter_root=bytes.fromhex(sharing.drafter_root),
@@ -310,7 +311,8 @@ def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
 
 def _sharing(said: peer_pb2.PeerRecord) -> SharingInfo:
     root, drafter_root = (each.hex() if len(each) == HASH_BYTES else "" for each in (said.weights_root, said.drafter_root))
-    return SharingInfo(said.shares_weights, said.is_hashing, root, _model_name(said.gateway_drafter), drafter_root)
+    drafter, percent = _model_name(said.gateway_drafter), min(said.hashed_percent, 100)
+    return SharingInfo(said.shares_weights, said.is_hashing, root, drafter, drafter_root, percent)
 
 
 def _model_name(said: bytes) -> str:

@@ -133,6 +133,7 @@ class PeerRecord(google.protobuf.message.Message):
     MODEL_BYTES_FIELD_NUMBER: builtins.int
     SHARES_WEIGHTS_FIELD_NUMBER: builtins.int
     IS_HASHING_FIELD_NUMBER: builtins.int
+    HASHED_PERCENT_FIELD_NUMBER: builtins.int
     WEIGHTS_ROOT_FIELD_NUMBER: builtins.int
     GATEWAY_DRAFTER_FIELD_NUMBER: builtins.int
     DRAFTER_ROOT_FIELD_NUMBER: builtins.int
@@ -195,6 +196,8 @@ class PeerRecord(google.protobuf.message.Message):
     shares_weights: builtins.bool
     """The peer serves verified weights to its peers, or is still hashing them."""
     is_hashing: builtins.bool
+    hashed_percent: builtins.int
+    """How much of that is done, 0 to 100."""
     weights_root: builtins.bytes
     """SHA-256 of the hash list of the model in `holding`, 32 bytes."""
     gateway_drafter: builtins.bytes
@@ -271,6 +274,7 @@ class PeerRecord(google.protobuf.message.Message):
         model_bytes: builtins.int = ...,
         shares_weights: builtins.bool = ...,
         is_hashing: builtins.bool = ...,
+        hashed_percent: builtins.int = ...,
         weights_root: builtins.bytes = ...,
         gateway_drafter: builtins.bytes = ...,
         drafter_root: builtins.bytes = ...,
@@ -283,7 +287,7 @@ class PeerRecord(google.protobuf.message.Message):
         links: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "ttl_seconds", b"ttl_seconds", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "ttl_seconds", b"ttl_seconds", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 

@@ -126,7 +126,7 @@ async def prepare_chat(
         if images is not None:
             await history.read_images()
         if truncate_to is not None:
-            history = await asyncio.to_thread(truncate, history, truncate_to)
+            history = await asyncio.to_thread(truncate, history, truncate_to, context)
         prompt = await asyncio.to_thread(history.whole_prompt, context)
     except UsageError as error:
         raise InvalidRequest(str(error), "messages") from None

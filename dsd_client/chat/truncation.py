@@ -1,17 +1,35 @@
-"""Drops the oldest turns of a chat that does not fit the context (`truncation: "auto"`)."""
+"""Drops the oldest turns of a chat that does not fit the context (`truncation: "auto"`).
 
-from bisect import bisect_left
+Dropping as few as possible would change the prompt's beginning in every turn, and with it the whole prefix cache. So about half
+of them go at a time. The gateway keeps no state between requests: the cut is derived from the history alone.
+"""
+
+import json
+from bisect import bisect_left, bisect_right
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import accumulate
 from typing import Any
 
 from dsd_client.chat.history import ChatHistory
-from dsd_core.errors import PromptTooLong
+from dsd_core.errors import PromptTooLong, UsageError
+
+COMPLETION_DIVISOR = 8
+"""Truncation reserves at most the context length divided by this number for the completion."""
+STEP_SHARE = 0.55
+"""The distance between cuts, as a share of the turns that fill the context. Each cut prefills the rest again, so in the long
+run a token is prefilled 1 / STEP_SHARE times."""
+MAX_DROPPED_SHARE = 0.6
+"""The largest share of the turns that would still fit which is dropped to reach a cut."""
+MESSAGE_CHARACTERS, IMAGE_CHARACTERS = 16, 2048
+"""The characters of text that take about as many tokens as a message's tags, and as an image."""
 
 
-def truncate(history: ChatHistory, max_tokens: int) -> ChatHistory:
-    """Drop as few old turns as make the prompt fit `max_tokens`, or all that may be dropped.
+def truncate(history: ChatHistory, max_tokens: int, context: int | None = None) -> ChatHistory:
+    """Drop old turns to make the prompt fit `max_tokens`, or all that may be dropped.
 
-    System messages, the last user message and the last turn stay. A tool result goes with its call.
+    System messages, the last user message and the last turn stay. A tool result goes with its call. Requests for one `context`
+    length have the same cuts, whatever their `max_tokens`.
     """
     if _fits(history, max_tokens):
         return history
@@ -29,7 +47,54 @@ def truncate(history: ChatHistory, max_tokens: int) -> ChatHistory:
         return replace(history, messages=kept)
 
     fitting = bisect_left(starts[:-1], True, key=lambda start: _fits(starting_at(start), max_tokens))
-    return starting_at(starts[fitting])
+    if fitting == len(starts) - 1:
+        return starting_at(starts[-1])
+    offsets = list(accumulate(map(_size, history.messages), initial=0))
+    room = max_tokens if context is None else context - context // COMPLETION_DIVISOR
+    overflow = _first_overflow(history, room)
+    step = room if overflow is None else int(STEP_SHARE * offsets[overflow])
+    cut = stable_cut([offsets[start] for start in starts], offsets[-1], fitting, step=step, max_share=MAX_DROPPED_SHARE)
+    return starting_at(starts[cut])
+
+
+def stable_cut(offsets: Sequence[int], total: int, fitting: int, *, step: int, max_share: float) -> int:
+    """Return the index of the first item to keep: `fitting`, or a later one that stays the choice while items are appended.
+
+    `offsets` are the items' ascending positions in a text of `total` characters. Of the items that cost at most `max_share` of
+    what fits, the first after the roundest position is chosen: a multiple of `step` times the highest possible power of two.
+    """
+    if fitting == 0:
+        return 0
+    last = bisect_right(offsets, offsets[fitting] + max_share * (total - offsets[fitting])) - 1
+    grid = max(1, step) << total.bit_length()
+    while grid > 1 and offsets[last] // grid == offsets[fitting - 1] // grid:
+        grid //= 2
+    return bisect_left(offsets, offsets[last] // grid * grid, fitting, last)
+
+
+def _first_overflow(history: ChatHistory, max_tokens: int) -> int | None:
+    """Return the number of messages of the conversation's first request whose text exceeded `max_tokens`, if any did."""
+
+    def overflows(end: int) -> bool:
+        # Without an encoder, since old images may have been dropped from the request.
+        earlier = ChatHistory(history.target, history.system, history.messages[:end], history.tools, history.variables)
+        try:
+            return not _fits(earlier, max_tokens)
+        except UsageError:  # A template may refuse a beginning that was never a request, such as one before a greeting.
+            return False
+
+    ends = [index for index, message in enumerate(history.messages) if message["role"] == "assistant" and index]
+    ends.append(len(history.messages))
+    first = bisect_left(ends, True, key=overflows)
+    return ends[first] if first < len(ends) else None
+
+
+def _size(message: Mapping[str, Any]) -> int:
+    """Return about how many characters dropping a message saves. Reasoning is left out, as templates do in earlier turns."""
+    if message["role"] == "system":
+        return 0
+    calls = json.dumps([call["function"] for call in message["tool_calls"]]) if "tool_calls" in message else ""
+    return MESSAGE_CHARACTERS + len(message["content"]) + len(calls) + IMAGE_CHARACTERS * len(message.get("images", ()))
 
 
 def _fits(history: ChatHistory, max_tokens: int) -> bool:

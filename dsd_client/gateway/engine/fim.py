@@ -3,10 +3,12 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import accumulate
 from typing import Any
 
 from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.history import added_prefix
+from dsd_client.chat.truncation import stable_cut
 from dsd_client.prompt_length import refuse_oversized
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import PromptTooLong
@@ -35,6 +37,8 @@ REPOSITORY_TOKENS = ("<|repo_name|>", "<repo_name>", "<reponame>")
 FILE_TOKENS = ("<|file_sep|>", "<file_sep>", "<|file_separator|>")
 END_TOKENS = ("<|endoftext|>", "<|fim_pad|>", "<fim_pad>", "<fim-pad>", "<|EOT|>", "▁<EOT>")
 """Tokens that end an infill. A chat model's generation settings often list only the token that ends a turn."""
+MAX_DROPPED_SHARE = 0.25
+"""The largest share of the files that would still fit which is dropped to keep the prefix cache."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +62,7 @@ class FimTokens:
         max_tokens: int,
         context_length: int | None = None,
     ) -> list[int]:
-        """Return the prompt's token ids, with as many of the last `files` (name, text) as fit into `max_tokens`.
+        """Return the prompt's token ids, with the last `files` (name, text), within `max_tokens`.
 
         A control token that the text spells out stays text. Raises UsageError for invalid Unicode, and PromptTooLong if
         `prefix` and `suffix` have far more than `context_length` tokens.
@@ -78,16 +82,21 @@ class FimTokens:
         repository, separator = self._first_of(REPOSITORY_TOKENS), self._first_of(FILE_TOKENS)
         header = repository + encode("project\n") if repository and separator else []
         current = separator + encode("file\n") if separator else []
-        context: list[int] = []
+        chunks: list[list[int]] = []
+        room = max_tokens - len(bos) - len(header) - len(current) - len(gap)
         for name, text in reversed(files):
             try:
                 refuse_oversized(name + text, max_tokens, encode)
             except PromptTooLong:
                 break
             chunk = separator + encode(f"{name}\n{text}") if separator else encode(f"{text}\n\n")
-            if len(bos) + len(header) + len(chunk) + len(context) + len(current) + len(gap) > max_tokens:
+            if (room := room - len(chunk)) < 0:
                 break
-            context = chunk + context
+            chunks.append(chunk)
+        # Dropping only the files that do not fit would change the prompt's beginning whenever the cursor's text grows.
+        offsets = list(accumulate((len(name) + len(text) for name, text in files), initial=0))
+        first = stable_cut(offsets, offsets[-1], len(files) - len(chunks), step=1, max_share=MAX_DROPPED_SHARE)
+        context = [token for chunk in reversed(chunks[: len(files) - first]) for token in chunk]
         return bos + header + context + current + gap if context else bos + gap
 
     def _first_of(self, names: Sequence[str]) -> list[int]:

@@ -9,6 +9,7 @@ from functools import partial
 
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
+from dsd_client.chat.truncation import COMPLETION_DIVISOR
 from dsd_client.client import MAX_NEW_TOKENS, ConversationOptions, SamplingParams
 from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.engine.fim import detect_fim_tokens
@@ -20,8 +21,6 @@ from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequ
 from dsd_client.prompt_length import Encode, refuse_oversized
 from dsd_core.errors import PromptTooLong, UsageError
 
-TRUNCATION_DIVISOR = 8
-"""Prompt truncation reserves at most the context length divided by this number for the completion."""
 MAX_BATCH_SCORED_TOKENS = 1 << 18
 """Maximum number of prompt tokens with log-probabilities in one response, which is held in RAM."""
 
@@ -173,7 +172,7 @@ class Preprocessor:
 def _truncated_length(request: InferenceRequest, context: int) -> int:
     """Return the number of tokens to which a prompt is cut, in a context of `context` tokens, if the request allows that."""
     limit = request.max_tokens if request.max_tokens is not None and request.max_tokens >= 0 else context
-    return context - min(max(1, limit), context // TRUNCATION_DIVISOR)
+    return context - min(max(1, limit), context // COMPLETION_DIVISOR)
 
 
 def _require_batch_size(prompts: int, choices: int) -> None:

@@ -124,7 +124,7 @@ async def test_the_messages_api_states_the_excess_as_anthropic_does(small, strea
 async def test_truncation_and_infill_cut_to_the_swarms_context(small):
     turns = [{"role": role, "content": "the quick"} for _ in range(40) for role in ("user", "assistant")][:-1]
     chat = await small.post("/v1/chat/completions", json={"messages": turns, "truncation": "auto", "max_tokens": 1, **AT_ONCE})
-    assert SMALL // 2 < chat.json()["usage"]["prompt_tokens"] < SMALL
+    assert SMALL // 3 < chat.json()["usage"]["prompt_tokens"] < SMALL
     files = [{"filename": "a", "text": "the quick"}] * 100
     infill = await small.post("/infill", json={"input_prefix": "a", "input_suffix": "b", "input_extra": files, "n_predict": 1})
     assert SMALL // 2 < infill.json()["tokens_evaluated"] < SMALL

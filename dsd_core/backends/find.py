@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsd_core import embedded
 from dsd_core.backends.embedded_gguf import find_embedded_gguf, installed_variant
-from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.llama_cpp.source import GgufModel, find
 from dsd_core.backends.torch_support import TorchMissing, has_torch
 from dsd_core.errors import InvalidWeights, ModelNotFound, ModelUnavailable, UnsupportedModel
 from dsd_core.hub.local_models import LM_STUDIO, OLLAMA
@@ -44,6 +44,11 @@ def find_model(name: str, commit: str = "") -> Model:
         if (found := find_vision_checkpoint(exact)) is None:  # SmolVLM runs only on llama.cpp, so it needs no :Q8_0.
             raise
         return replace(found, name=name)
+
+
+def left_out(model: Model) -> list[str]:
+    """Return a phrase for each part of a model, such as a layer of Ollama's, that changes its answers and is not applied."""
+    return list(model.left_out) if isinstance(model, GgufModel) else []
 
 
 def pinnable(name: str) -> HubName | None:

@@ -25,6 +25,8 @@ from dsd_core.model.shape import ModelShape
 SAMPLE_BYTES = 1 << 14
 """Bytes of the last layer's query weights that the manifest hash covers."""
 SUPPRESS_TOKENS = "tokenizer.ggml.suppress_tokens"
+END_TOKENS = "tokenizer.ggml.eos_token_ids"
+"""The key of `overrides` that lists further tokens which end a completion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +41,10 @@ class GgufModel:
     revision: str = ""
     is_from_peers: bool = False
     """Whether its header came from peers, and so was chosen by the swarm's founder rather than by this user."""
+    overrides: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    """Encoded metadata that replaces the file's own chat template, sampling defaults or tokenizer settings."""
+    left_out: tuple[str, ...] = ()
+    """A phrase for each part of the named model that changes its answers, and that is not applied."""
 
     @classmethod
     def of(cls, name: str, weights: Weights, revision: str = "") -> "GgufModel":
@@ -75,7 +81,9 @@ class GgufModel:
     def vocabulary_file(self) -> Path:
         """Return a local GGUF file with the model's metadata and tokenizer. It may contain no tensors."""
         file = self.weights.file
-        return file.path if isinstance(file, LocalFile) else write_vocabulary(self.weights)
+        if isinstance(file, LocalFile) and not self.overrides:
+            return file.path
+        return write_vocabulary(self.weights, self.overrides)
 
     def tokenizer(self) -> Tokenizer:
         if self.weights.header.value("tokenizer.ggml.model") in (None, "none"):
@@ -83,7 +91,8 @@ class GgufModel:
         from dsd_core.backends.llama_cpp.template_process import MAX_TEMPLATE_BYTES
         from dsd_core.backends.llama_cpp.vocabulary import TEMPLATE, load_vocabulary
 
-        templates = (place for key, place in self.weights.header.places.items() if key.startswith(TEMPLATE))
+        stored: dict[str, range | bytes] = {**self.weights.header.places, **self.overrides}
+        templates = (value for key, value in stored.items() if key.startswith(TEMPLATE))
         if self.is_from_peers and max(map(len, templates), default=0) > MAX_TEMPLATE_BYTES:
             too_long = f"a chat template of more than {MAX_TEMPLATE_BYTES} bytes"
             raise UnsupportedModel(f"{self.weights.file} has {too_long}; name your own copy of the model with --model")
@@ -93,6 +102,9 @@ class GgufModel:
         from dsd_core.backends.llama_cpp.vocabulary import generation_settings
 
         settings = generation_settings(self.vocabulary_file())
+        if END_TOKENS in self.overrides:
+            ends = np.asarray(decode(self.overrides[END_TOKENS])).tolist()
+            settings = {**settings, "eos_token_id": sorted({*settings["eos_token_id"], *ends})}
         if (place := self.weights.header.places.get(SUPPRESS_TOKENS)) is None:
             return settings
         # Read from the header, since older builds of llama.cpp do not export this array.
@@ -124,11 +136,12 @@ def _manifest_tensor(model: Hyperparameters, weights: Weights) -> str:
 WEIGHT_LAYOUT_KEYS = ("split.", "general.alignment")
 
 
-def write_vocabulary(weights: Weights) -> Path:
+def write_vocabulary(weights: Weights, overrides: Mapping[str, bytes] | None = None) -> Path:
     """Cache a metadata-only GGUF file, named by its SHA-256, and return its path. Raises StorageFull if writing fails."""
     places = {key: place for key, place in weights.header.places.items() if not key.startswith(WEIGHT_LAYOUT_KEYS)}
     beginning = weights.file.beginning(max(place.stop for place in places.values()))
-    content = lay_out({key: beginning[place.start : place.stop] for key, place in places.items()}, {}).header
+    metadata = {key: beginning[place.start : place.stop] for key, place in places.items()}
+    content = lay_out({**metadata, **(overrides or {})}, {}).header
     path = Path(constants.HF_HOME, "dsd", "vocabularies", f"{hashlib.sha256(content).hexdigest()}.gguf")
     try:
         if not path.exists() or path.read_bytes() != content:

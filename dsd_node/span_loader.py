@@ -13,6 +13,7 @@ from dsd_core.model.interface import Progress, Span
 from dsd_core.tasks import cancel_all
 from dsd_node.draft_head import AUTO, OFF, load_with_head
 from dsd_node.node_status import LoadAbandoned, NodeStatus
+from dsd_node.placement.current_model import CurrentModel
 from dsd_node.placement.moves import Mover
 from dsd_node.placement.serving_plan import ServingPlan
 
@@ -21,54 +22,54 @@ Load: TypeAlias = Callable[[ServingPlan, range], Span]
 
 
 class SpanLoader:
-    """Loads and downloads the spans of `plan`, the last of them with a draft head. A switch of models replaces the plan."""
+    """Loads and downloads the spans of the current model, the last of them with a draft head."""
 
-    def __init__(self, load: Load, plan: ServingPlan, head: str, status: NodeStatus) -> None:
-        self.plan = plan
+    def __init__(self, load: Load, current: CurrentModel, head: str, status: NodeStatus) -> None:
+        self._current = current
         self._load = load
         self._head = head
-        self._first_model = plan.source.shape
         self._status = status
 
     def download(self, layers: range, progress: Progress) -> None:
         """Put the weights of `layers` on the disk. Runs in a thread."""
-        self.download_of(self.plan, layers, progress)
+        self.download_of(self._current.plan, layers, progress)
 
     def download_of(self, plan: ServingPlan, layers: range, progress: Progress) -> None:
         """Do the same for any plan."""
         load_with_head(lambda each, span: each.runtime.download(span, progress), plan, layers, self._head_of(plan))
 
-    async def load(self, layers: range, mover: Mover | None) -> Span:
-        """Load `layers`, or those that the swarm comes to need instead: a download can take an hour, and peers may join."""
+    async def load(self, mover: Mover | None) -> Span:
+        """Load the current layers, or those that the swarm comes to need: a download can take an hour, and peers may join."""
         if mover is None:
-            return await self._load_now(layers)
+            return await self._load_now(self._current.plan, self._current.layers)
         while True:
             await mover.wait_for_download()
-            outcome = await self._load_or_switch(layers, mover)
-            if not isinstance(outcome, range):
-                return outcome
-            layers = outcome
+            if (span := await self._load_unless_moved(mover)) is not None:
+                return span
             gc.collect()  # The next span needs the memory of the abandoned one.
 
-    async def _load_or_switch(self, layers: range, mover: Mover) -> Span | range:
-        loading, switching = asyncio.create_task(self._load_now(layers)), asyncio.create_task(mover.next_layers(layers))
+    async def _load_unless_moved(self, mover: Mover) -> Span | None:
+        layers = self._current.layers
+        loading = asyncio.create_task(self._load_now(self._current.plan, layers))
+        moving = asyncio.create_task(mover.next_move())
         try:
-            await asyncio.wait([loading, switching], return_when=asyncio.FIRST_COMPLETED)
-            if not switching.done():
+            await asyncio.wait([loading, moving], return_when=asyncio.FIRST_COMPLETED)
+            if not moving.done():
                 return loading.result()
-            mover.announce_move(switching.result())
+            mover.begin(moving.result())
             self._status.abandoned_layers = layers
             with suppress(LoadAbandoned, DsdError):
                 (await loading).close()
             self._status.abandoned_layers = None
-            return switching.result()
+            return None
         finally:
-            await cancel_all([loading, switching])
+            await cancel_all([loading, moving])
 
-    async def _load_now(self, layers: range) -> Span:
-        load = partial(load_with_head, self._load, self.plan, layers, self._head_of(self.plan))
+    async def _load_now(self, plan: ServingPlan, layers: range) -> Span:
+        load = partial(load_with_head, self._load, plan, layers, self._head_of(plan))
         return await self._status.retry(partial(asyncio.to_thread, load))
 
     def _head_of(self, plan: ServingPlan) -> str:
         """Return the --draft-head for a plan. A named head was trained for the model that the node started with."""
-        return self._head if self._head == OFF or is_same_model(plan.source.shape, self._first_model) else AUTO
+        is_first = is_same_model(plan.source.shape, self._current.first.source.shape)
+        return self._head if self._head == OFF or is_first else AUTO

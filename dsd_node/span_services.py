@@ -57,14 +57,22 @@ class SpanServices:
         await calibrate(scheduler)
         self._grant_kv_cache(plan, span)
         transport = self.transport.for_stage() if isinstance(self.transport, Secure) else self.transport
-        given = plan.source, scheduler, transport, self.quotas, self.metrics
         platform = await asyncio.to_thread(describe_platform, plan.runtime)
-        service = StageService(*given, keep_seconds=self.config.keep_seconds, activations=self.activations, platform=platform)
+        service = StageService(
+            source=plan.source,
+            scheduler=scheduler,
+            transport=transport,
+            quotas=self.quotas,
+            metrics=self.metrics,
+            keep_seconds=self.config.keep_seconds,
+            activations=self.activations,
+            platform=platform,
+        )
         cleanup.push_async_callback(service.close)
         health = HealthService(scheduler, self.is_reachable)
         cleanup.push_async_callback(health.drain)
         if self.config.role is Role.DRAFTER:
-            drafts = await asyncio.to_thread(DraftService, *given)
+            drafts = await asyncio.to_thread(DraftService, plan.source, scheduler, transport, self.quotas, self.metrics)
             drafter_pb2_grpc.add_DraftServiceServicer_to_server(drafts, self.late)  # type: ignore[arg-type]
         else:
             # LateServices implements the two server methods that this calls.

@@ -19,6 +19,7 @@ from dsd_core.pipelines.splits import MAX_SMALL_SWARM
 from dsd_core.pipelines.switching import followers_to_move
 from dsd_core.tasks import first_of
 from dsd_node.membership.own_record import OwnRecord
+from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.downloads import Downloader, Fetch
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
@@ -43,11 +44,8 @@ class OrderedMoves(Protocol):
     @property
     def is_downloading(self) -> bool: ...
 
-    async def next_move(self) -> tuple[ServingPlan, range]:
+    async def next_move(self) -> Move:
         """Wait until the node should load a span of another model, which is on its disk, and return it."""
-
-    def use(self, plan: ServingPlan) -> None:
-        """Download and load the spans of `plan` from now on."""
 
     def report_failure(self, error: DsdError) -> None: ...
 
@@ -58,7 +56,7 @@ class Mover:
     def __init__(
         self,
         choice: LayerChoice,
-        plan: ServingPlan,
+        current: CurrentModel,
         fetch: Fetch,
         claim: Callable[[range], OwnRecord],
         orders: OrderedMoves | None = None,
@@ -66,18 +64,22 @@ class Mover:
         self.decision = Decision()
         """The latest decision."""
         self._choice = choice
+        self._current = current
         self._downloader = Downloader(fetch)
         self._claim = claim
         self._orders = orders
         self._switched_at = self._published_at = self._changed_model_at = -math.inf
-        self._begin(plan, choice.placement.reach)
+        self._forget_plan()
 
-    def _begin(self, plan: ServingPlan, reach: bytes) -> None:
-        """Forget all that was learnt about placing another model."""
-        self.plan = self._next_plan = plan
-        self._rebalancer = plan.rebalancer(self._choice.peer)
-        self._reach = reach
-        self._speed = OwnSpeed(len(plan.all_layers), plan.runtime.head_layers())
+    @property
+    def plan(self) -> ServingPlan:
+        return self._current.plan
+
+    def _forget_plan(self) -> None:
+        """Forget all that was learnt about placing an earlier plan."""
+        self._rebalancer = self.plan.rebalancer(self._choice.peer)
+        self._reach = self._choice.placement.reach
+        self._speed = OwnSpeed(len(self.plan.all_layers), self.plan.runtime.head_layers())
         self._withdrawn_until = -math.inf
 
     def note_speed(self, layers: range, costs: PassCosts) -> None:
@@ -86,29 +88,27 @@ class Mover:
             speed = self._speed.observe(layers, curve.seconds(1))
             self._choice.advertise(layer_seconds=speed.layer_seconds, head_seconds=speed.head_seconds)
 
-    async def next_layers(self, layers: range, costs: PassCosts | None = None) -> range:
-        """Take part in placement until the node should switch from `layers`, and return the new span.
+    async def next_move(self, costs: PassCosts | None = None) -> Move:
+        """Take part in placement until the node should load another span, and return the move. The caller announces it.
 
-        `costs` are those of the span that is being served, or None while it loads. The caller announces the new span.
+        `costs` are those of the span that is being served, or None while it loads.
         """
         ordered = [self._orders.next_move()] if self._orders else []
-        plan, wanted = await first_of(*ordered, self._next_better_span(layers, costs))
-        if plan is self.plan:
-            log.info("moving from layers %d:%d to %d:%d", layers.start, layers.stop, wanted.start, wanted.stop)
+        move = await first_of(*ordered, self._next_better_span(costs))
+        old, new = self._current.layers, move.layers
+        if move.cause is Cause.SWITCH:
+            log.info("switching to layers %d:%d of %s", new.start, new.stop, move.plan.source.name)
         else:
-            log.info("switching to layers %d:%d of %s", wanted.start, wanted.stop, plan.source.name)
-            self.decision = Decision(wanted, switch=True, is_planned=True)
-        self._prepare(None)
-        self._next_plan, self._switched_at = plan, asyncio.get_running_loop().time()
-        return wanted
+            log.info("moving from layers %d:%d to %d:%d", old.start, old.stop, new.start, new.stop)
+        return move
 
-    async def _next_better_span(self, layers: range, costs: PassCosts | None) -> tuple[ServingPlan, range]:
+    async def _next_better_span(self, costs: PassCosts | None) -> Move:
         while True:
             if costs is not None:
-                self.note_speed(layers, costs)
+                self.note_speed(self._current.layers, costs)
             decision = self.decision = await self._decide()
             if decision.switch and decision.next_span:
-                return self.plan, decision.next_span
+                return Move(self.plan, decision.next_span, Cause.SPLIT if decision.is_planned else Cause.DEMAND)
             if costs is not None:
                 # A faster split of a model that is about to be replaced is not worth a download.
                 proposal = None if self._orders and self._orders.is_downloading else decision.next_span
@@ -116,24 +116,28 @@ class Mover:
                 self._choice.advertise(next_span=proposal, is_ready=is_ready, is_spare=decision.is_spare)
             await asyncio.sleep(self._choice.round_seconds)
 
-    def announce_move(self, layers: range) -> None:
-        """Claim the `layers` that `next_layers` has returned, and say that the node is reloading for a move."""
+    def begin(self, move: Move) -> None:
+        """Make `move` the current one, claim its layers, and say that the node is reloading for it."""
+        self._prepare(None)
         placement = self._choice.placement
-        is_ready = placement.is_ready and placement.next_span == layers
-        if self._orders and (plan := self._next_plan) is not self.plan:
-            is_ready, self._choice.placement = True, replace(plan.offer(), **plan.sizes())
-            self._orders.use(plan)
-            self._begin(plan, self._choice.placement.reach)
+        is_ready = placement.is_ready and placement.next_span == move.layers
+        if not self._current.holds(move.plan.source.shape):
             self._changed_model_at = self._rounds()
-        self._choice.announce(partial(self._claim, layers), next_span=layers, is_ready=is_ready)
+        self._current.begin(move)
+        self._switched_at = asyncio.get_running_loop().time()
+        if move.changes_plan:
+            is_ready, self._choice.placement = True, replace(move.plan.offer(), **move.plan.sizes())
+            self._forget_plan()
+            self.decision = Decision(move.layers, switch=True, is_planned=True)
+        self._choice.announce(partial(self._claim, move.layers), next_span=move.layers, is_ready=is_ready)
 
-    def go_back(self, plan: ServingPlan, layers: range, failed: range, error: DsdError) -> None:
-        """Claim the `layers` of `plan` again, because the span `failed` did not load."""
-        is_same_plan, self._next_plan = plan is self.plan, plan
-        self.announce_move(layers)
-        if self._orders and not is_same_plan:
+    def go_back(self, earlier: Move, error: DsdError) -> None:
+        """Begin `earlier`, which loads the span that was served last, because the current one did not load."""
+        failed, is_same_model = self._current.layers, self._current.holds(earlier.plan.source.shape)
+        self.begin(earlier if is_same_model else replace(earlier, cause=Cause.SWITCH))
+        if self._orders and not is_same_model:
             self._orders.report_failure(error)
-        else:
+        elif not earlier.changes_plan:
             self._withdraw(failed, error)
 
     async def wait_for_neighbours(self) -> None:

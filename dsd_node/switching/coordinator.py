@@ -1,26 +1,26 @@
-"""The founder's side of a switch: it proposes a model, orders it once all nodes are ready, and goes back if one fails."""
+"""The shell around `SwitchLeader`: the founder takes its owner's requests, signs the orders, and reports the progress."""
 
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, StorageFull, TimedOut, UsageError
+from dsd_core.errors import DsdError, OutOfCapacity, StorageFull, UsageError
 from dsd_core.hub.names import is_commit
-from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
+from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
 from dsd_core.model.interface import Model
 from dsd_core.network.founder import sign_order
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines import switching
-from dsd_core.pipelines.members import Member, members_of
-from dsd_core.sizes import format_bytes
+from dsd_core.pipelines.switch_leader import Downloads, SwitchLeader, TooLarge, Turn, machine_name
 from dsd_core.tasks import first_of, in_background
+from dsd_node.placement.current_model import CurrentModel
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.placement.shortfall_message import describe_shortfall
 from dsd_node.switching.follower import STEP_ROUNDS, as_switch_error
 from dsd_node.switching.order_book import OrderBook
 from dsd_node.switching.requests import Report, Step, read_report, write_report
@@ -29,19 +29,10 @@ log = logging.getLogger(__name__)
 
 POLL_ROUNDS = 0.5
 """The interval at which the request file is read, and the report is written."""
-GAP_ROUNDS = 30.0
-"""How long the nodes' spans may form no pipeline before the switch fails. They may still be agreeing, or replacing a node."""
-LOAD_ROUNDS = 1500.0
-"""The most time from the order until the model serves: a drain of up to 600 s, and a load from a slow disk."""
 MAX_NAMED_MACHINES = 8
-
-
-class NodeFailed(DsdError):
-    """A node could not get or load the model. The message and the exit code are that node's."""
-
-    def __init__(self, message: str, exit_code: int) -> None:
-        super().__init__(message)
-        self.exit_code = exit_code if 0 < exit_code < 100 else DsdError.exit_code
+TOO_LARGE_ADVICE = (
+    "add a machine, choose a smaller model or quantisation, or run `dsd up` with more --memory or a lower --context-length"
+)
 
 
 class Coordinator:
@@ -53,6 +44,7 @@ class Coordinator:
         proof: bytes,
         choice: LayerChoice,
         book: OrderBook,
+        current: CurrentModel,
         resolve: Callable[[str], ServingPlan],
         root_of: Callable[[Model], Awaitable[str]],
         on_switched: Callable[[str], None],
@@ -64,18 +56,18 @@ class Coordinator:
         self._resolve = resolve
         self._root_of = root_of
         self._on_switched = on_switched
-        self._current: ServingPlan | None = None
-        self._proposed: ServingPlan | None = None
+        self._current = current
+        self._resolved: tuple[ServingPlan, ...] = ()
+        """The plans of the two models of the latest switch. The node may have to load either."""
         self._report: Report | None = None
 
     def plan_of(self, model: OrderedModel) -> ServingPlan | None:
         """Return the plan of a model that was resolved here. An order may have only the start of its path."""
-        plans = filter(None, (self._proposed, self._current))
-        return next((plan for plan in plans if is_same_model(plan.source.shape, model)), None)
+        return next((plan for plan in self._resolved if is_same_model(plan.source.shape, model)), None)
 
-    async def run(self, plan: ServingPlan, data_dir: Path | None) -> None:
+    async def run(self, data_dir: Path | None) -> None:
         """Order the model that this node was started with, and then serve the requests in `data_dir`."""
-        self._current, known = plan, self._book.latest()
+        plan, known = self._current.first, self._book.latest()
         is_known = known is not None and is_same_model(known.current, plan.source.shape)
         self._order(_describe(plan, known.current.weights_root if known and is_known else ""))
         async with in_background(self._add_root(plan)):
@@ -132,16 +124,16 @@ class Coordinator:
             log.warning("not switching to %s: %s", name, error)
             self._say(Step.FAILED, " ".join(str(error).split()), exit_code=error.exit_code)
             return
-        self._current = plan
         self._on_switched(name)
-        others = ", ".join(map(_name, self._serving_another(plan)[:MAX_NAMED_MACHINES]))
+        others = ", ".join(map(machine_name, self._serving_another(plan)[:MAX_NAMED_MACHINES]))
         note = f"; not on {others} (started with a model or layers, too little memory, or an earlier release)" if others else ""
         self._say(Step.DONE, f"the swarm serves {name}{note}")
 
     async def _switch(self, name: str) -> ServingPlan:
         """Switch the swarm, and return once the model serves. Raises DsdError, and the old model is then ordered again."""
         self._say(Step.CHECKING, "reading the model")
-        plan = self._proposed = await asyncio.to_thread(self._resolve, name)
+        plan = await asyncio.to_thread(self._resolve, name)
+        self._resolved = plan, self._current.plan
         self._say(Step.CHECKING, "hashing the weights, so that the other machines can verify them")
         new = _describe(plan, await self._root_of(plan.source))
         old = self._latest().current
@@ -150,64 +142,32 @@ class Coordinator:
             return plan
         try:
             self._order(old, new)
-            await self._wait_for_downloads(plan, name)
-            self._order(new)
-            await self._wait_for_loads(plan)
+            await self._lead(name, plan, new)
         except BaseException:  # including the cancellation by a later request
             current = self._latest().current
             self._order(current if is_same_model(current, old) else old)
             raise
         return plan
 
-    async def _wait_for_downloads(self, plan: ServingPlan, name: str) -> None:
-        """Return once the nodes have spans on their disks that form a pipeline. Raises DsdError."""
+    async def _lead(self, name: str, plan: ServingPlan, new: OrderedModel) -> None:
+        """Perform the leader's actions until the proposed model serves. Raises DsdError."""
         self._say(Step.CHECKING, "asking the machines what fits")
-        began_at = busy_at = self._rounds()
-        checked: list[Member] | None = None
+        leader = SwitchLeader(name, plan.size, self._rounds())
         while True:
             await self._sleep(STEP_ROUNDS)
-            records, order = self._choice.known_records, self._latest()
-            _require_no_failure(records, order)
-            if not switching.have_all_answered(records, order) and self._rounds() < began_at + switching.ANSWER_ROUNDS:
-                busy_at = self._rounds()
-                continue
-            members = switching.prospective_members(records, order, len(plan.all_layers))
-            if members != checked and not await asyncio.to_thread(switching.can_hold, members, plan.size):
-                if checked is not None:
-                    raise PeerLost(f"a machine left during the download, and the rest cannot hold {name}; start it, and retry")
-                raise _too_large(name, plan, members, switching.answers(records, order))
-            checked, answers = members, [answer for _, answer in switching.answers(records, order) if any(answer.reach)]
-            if not all(answer.is_ready for answer in answers):
-                busy_at = self._rounds()
-                loaded, total = sum(each.loaded_bytes for each in answers), sum(each.bytes_to_load for each in answers)
-                detail = f"{sum(each.is_ready for each in answers)} of {len(answers)} machines have their layers"
-                self._say(Step.DOWNLOADING, detail, loaded, total)
-            elif switching.form_pipeline(members, len(plan.all_layers)):
-                return
-            elif self._rounds() > busy_at + GAP_ROUNDS:
-                raise OutOfCapacity(f"the machines found no split of {name}; add a machine, or choose a smaller model")
-
-    async def _wait_for_loads(self, plan: ServingPlan) -> None:
-        """Return once all nodes that were ready serve the model. Raises DsdError."""
-        self._say(Step.LOADING, "finishing the running requests, and loading the layers")
-        model, num_layers = plan.source.shape, len(plan.all_layers)
-        moving = switching.followers_to_move(self._choice.known_records, model)
-        awaited = {record.peer for record in moving if record.switch and record.switch.is_ready}
-        began_at = complete_at = self._rounds()
-        while self._rounds() < began_at + LOAD_ROUNDS:
-            records = self._choice.known_records
-            _require_no_failure([record for record in records if record.peer in awaited], self._latest())
-            held = members_of(each for each in switching.holders(records, model) if each.holding.num_layers == num_layers)
-            pending: set[str] = {each.peer for each in switching.followers_to_move(records, model)}
-            pending |= {each.peer for each in held if not each.is_serving}
-            if pending.isdisjoint(awaited) and switching.form_pipeline((each for each in held if each.is_serving), num_layers):
-                return
-            if switching.form_pipeline(held, num_layers):
-                complete_at = self._rounds()
-            elif self._rounds() > complete_at + GAP_ROUNDS:
-                raise PeerLost("a machine left while it loaded its layers, and no other has them; see its log, and try again")
-            await self._sleep(STEP_ROUNDS)
-        raise TimedOut("the machines have not loaded their layers in time; `dsd status` shows which, and its log says why")
+            match await asyncio.to_thread(leader.step, self._choice.known_records, self._latest(), self._rounds()):
+                case Downloads(ready, machines, loaded, total):
+                    self._say(Step.DOWNLOADING, f"{ready} of {machines} machines have their layers", loaded, total)
+                case Turn.ORDER:
+                    self._order(new)
+                    self._say(Step.LOADING, "finishing the running requests, and loading the layers")
+                case Turn.FINISH:
+                    return
+                case TooLarge(members):
+                    shortfall = describe_shortfall(members, plan.size)
+                    raise OutOfCapacity(f"{name} does not fit the swarm: {shortfall}; {TOO_LARGE_ADVICE}")
+                case DsdError() as error:
+                    raise error
 
     def _serving_another(self, plan: ServingPlan) -> list[PeerRecord]:
         serving = (each for each in self._choice.known_records if each.role is Role.TARGET and each.state is State.SERVING)
@@ -235,27 +195,3 @@ def _describe(plan: ServingPlan, root: str) -> OrderedModel:
     source, shape = plan.source, plan.source.shape
     revision = source.revision if is_commit(source.revision) else ""
     return OrderedModel(source.name, shape.manifest_hash, shape.fingerprint, revision, plan.runtime.dtype.value, root)
-
-
-def _name(record: PeerRecord) -> str:
-    return record.machine.name or str(record.addresses[0])
-
-
-def _require_no_failure(records: Sequence[PeerRecord], order: Order) -> None:
-    for record, answer in switching.answers(records, order):
-        if answer.error:
-            raise NodeFailed(f"on {_name(record)}: {answer.error}", answer.exit_code)
-
-
-def _too_large(
-    name: str, plan: ServingPlan, members: Sequence[Member], answers: Sequence[tuple[PeerRecord, SwitchInfo]]
-) -> OutOfCapacity:
-    """Return the refusal of a model, with the figures that `dsd-node plan` prints for it."""
-    num_layers, needed = len(plan.all_layers), format_bytes(plan.size.span_bytes(plan.all_layers))
-    memory = format_bytes(sum(record.machine.memory_bytes for record, _ in answers))
-    held = switching.layers_held(members, num_layers)
-    machines = "its 1 machine has" if len(answers) == 1 else f"its {len(answers)} machines have"
-    return OutOfCapacity(
-        f"{name} does not fit the swarm: it needs {needed} in all, and {machines} {memory}, for {held} of {num_layers} layers; "
-        "add a machine, lower --context-length, or choose a smaller model or quantisation"
-    )

@@ -11,6 +11,7 @@ from dsd_core.network.seeds import Seeds
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
+from dsd_node.placement.current_model import CurrentModel
 from dsd_node.placement.last_layers import read_last_layers
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
@@ -51,33 +52,32 @@ class Participation:
         return order.current if order else None
 
     def jobs(
-        self, choice: LayerChoice, loader: SpanLoader, planner: Planner, status: NodeStatus
+        self, choice: LayerChoice, current: CurrentModel, loader: SpanLoader, planner: Planner, status: NodeStatus
     ) -> list[Coroutine[Any, Any, None]]:
         """Create the follower, and return what must run for as long as the node does. It has not loaded anything yet."""
-        first, coordinator = loader.plan, None
+        coordinator = None
 
         def plan_later(model: str | OrderedModel) -> ServingPlan:
-            self._sharing.offer(loader.plan.source)  # or models that were only considered would displace it
+            self._sharing.offer(current.plan.source)  # or models that were only considered would displace it
             known = coordinator.plan_of(model) if coordinator and isinstance(model, OrderedModel) else None
-            plan = known or _with_memory_of(first, planner(model))
+            plan = known or planner(model)
             last = read_last_layers(self._config.data_dir, plan.source.shape.manifest_hash)
-            return replace(plan, last_layers=last, banned=first.banned)
+            return replace(plan, last_layers=last, banned=current.first.banned)
 
         jobs = [self._book.run(self._config.round_seconds)]
         if self._proof:
-            root_of = self._sharing.root_of
-            given = self._identity, self._proof, choice, self._book
-            coordinator = Coordinator(*given, plan_later, root_of, status.report_switch)
-            jobs.append(coordinator.run(first, self._config.data_dir))
+            coordinator = Coordinator(
+                identity=self._identity,
+                proof=self._proof,
+                choice=choice,
+                book=self._book,
+                current=current,
+                resolve=plan_later,
+                root_of=self._sharing.root_of,
+                on_switched=status.report_switch,
+            )
+            jobs.append(coordinator.run(self._config.data_dir))
         if self._follows:
-            self.follower = Follower(choice, self._membership.gossiper, self._book, loader, plan_later)
+            self.follower = Follower(choice, self._membership.gossiper, self._book, current, loader, plan_later)
             jobs.append(self.follower.run())
         return jobs
-
-
-def _with_memory_of(first: ServingPlan, later: ServingPlan) -> ServingPlan:
-    """Give a later plan the memory that was free before any model was loaded, since the present one will be unloaded."""
-    is_same_device = (first.runtime.device == "cpu") == (later.runtime.device == "cpu")
-    memory = max(first.memory, later.memory) if is_same_device else later.memory
-    host_memory = later.host_memory and max(later.host_memory, first.host_memory or 0)
-    return replace(later, memory=memory, host_memory=host_memory)

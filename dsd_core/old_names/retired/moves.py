@@ -9,9 +9,10 @@ StartSettings: TypeAlias = tuple[Any, Any]
 
 async def wait_for_rebalance(choice: Any, plan: Any, layers: range) -> range:
     """Wait until the node should switch from `layers` to another span, and return it."""
-    mover = import_module("dsd_node.placement.moves").Mover(choice, plan, plan.runtime.download, claim=None)
+    current = import_module("dsd_node.placement.current_model").CurrentModel(plan, layers, config=None)
+    mover = import_module("dsd_node.placement.moves").Mover(choice, current, plan.runtime.download, claim=None)
     try:
-        wanted: range = await mover.next_layers(layers, import_module("dsd_node.stage.pass_costs").PassCosts())
+        wanted: range = (await mover.next_move(import_module("dsd_node.stage.pass_costs").PassCosts())).layers
     finally:
         await mover.close()
     return wanted

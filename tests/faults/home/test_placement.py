@@ -80,7 +80,7 @@ async def test_no_request_fails_while_a_boundary_moves(target, nodes):
 async def test_no_request_fails_while_two_serving_nodes_move_together(target, nodes, monkeypatch):
     """The second node looks as slow as the first until it has served for a while."""
     is_known, observe = False, OwnSpeed.observe
-    monkeypatch.setattr("dsd_node.node.measure_speed", lambda plan: Speed(2 * SLOW))
+    monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", lambda plan: Speed(2 * SLOW))
     monkeypatch.setattr(OwnSpeed, "observe", lambda *given: observe(*given) if is_known else Speed(SLOW))
     async with stopped(nodes):
         (cpu,) = await nodes.start(machine(target, SLOW, 3))
@@ -161,7 +161,7 @@ async def test_a_peer_that_lies_about_its_speed_is_reported_and_a_ban_restores_t
     target, nodes, monkeypatch, caplog, tmp_path
 ):
     observe = OwnSpeed.observe
-    monkeypatch.setattr("dsd_node.node.measure_speed", lambda plan: Speed(FAST))
+    monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", lambda plan: Speed(FAST))
     monkeypatch.setattr(OwnSpeed, "observe", lambda *given: Speed(FAST) if len(given[1]) == 3 else observe(*given))
     monkeypatch.setattr(speed_check, "SLOW_FRAMES", 4)
     async with stopped(nodes):

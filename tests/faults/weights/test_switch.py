@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import threading
 import time
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -25,79 +25,13 @@ from dsd_core.sizes import format_bytes
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.switching import order_book
-from dsd_node.switching.requests import Step, read_report, submit
+from dsd_node.switching.requests import Step, submit
 from tests import releases
 from tests.conftest import eventually
-from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, stopped
-from tests.ports import free_port
+from tests.node.placement.test_newcomers import ROUND_SECONDS
+from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SMALL, started
 
-SMALL, LARGE = "dsd-embedded-drafter:F16", "dsd-embedded:F16"
-MEMORY = int(0.065 * 2**30)
-"""Holds all of SMALL, but only five of the eight layers of LARGE."""
-PROMPT = list(range(5, 12))
-
-
-class Swarm:
-    """The founder is the machine "desktop"."""
-
-    def __init__(self, nodes, directory):
-        self.nodes = nodes
-        self.directory = directory
-        self.token = None
-        self._configs = {}
-        self._tasks = {}
-        self._peers = {}
-
-    async def start(self, name, **settings):
-        """Start a machine, with its earlier settings if it has run before, and return its ready message."""
-        listen = replace(config(()).listen, port=free_port())
-        given = {"data_dir": self.directory / name, "name": name, "memory": MEMORY, "listen": listen, "private": not self.token}
-        first = config([self.token] if self.token else (), **given)
-        self._configs[name] = replace(self._configs.get(name, first), **settings)
-        self.nodes.heard = self.nodes._count()
-        (ready,) = await self.nodes.start(self._configs[name])
-        self._tasks[name], self._peers[name] = self.nodes.running[-1], ready["peer_id"]
-        self.token = self.token or ready["join"]
-        await asyncio.sleep(3 * ROUND_SECONDS)  # for its record to spread
-        return ready
-
-    async def stop(self, name):
-        await self.nodes.end(self.nodes.running.index(self._tasks[name]))
-
-    def loads(self, name):
-        """Return the models that a machine has become ready with, in order."""
-        self.nodes._count()
-        return [ready["model"] for ready in self.nodes.ready if ready["peer_id"] == self._peers[name]]
-
-    @property
-    def report(self):
-        self.nodes._count()  # raises the error of a node that has ended
-        return read_report(self.directory / "desktop")
-
-    async def use(self, model):
-        submit(self.directory / "desktop", model)
-        await eventually(lambda: self.report.has_ended, seconds=60)
-        return self.report
-
-    async def answer(self, model, tokens=8):
-        async with Client([self.token], model, "none") as client:
-            return list((await client.generate(PROMPT, max_new_tokens=tokens)).token_ids)
-
-
-@pytest.fixture
-def started(capsys, tmp_path, monkeypatch):
-    monkeypatch.setattr(span_files, "root", lambda: tmp_path / "spans")
-
-    @asynccontextmanager
-    async def start(model=SMALL, others=("laptop",)):
-        swarm = Swarm(Nodes(lambda: capsys.readouterr().out), tmp_path)
-        async with stopped(swarm.nodes):
-            await swarm.start("desktop", model=model)
-            for name in others:
-                await swarm.start(name)
-            yield swarm
-
-    return start
+__all__ = ["started"]
 
 
 async def test_all_nodes_switch_and_switching_back_downloads_nothing(started, monkeypatch):
@@ -182,8 +116,8 @@ async def test_a_model_that_does_not_fit_or_exist_is_refused(started, monkeypatc
     async with started(others=()) as swarm:
         report = await swarm.use(LARGE)
         plan = plan_serving(LARGE, "cpu", "auto", MEMORY, ())
-        needed = format_bytes(plan.size.span_bytes(plan.all_layers))
-        assert f"it needs {needed} in all, and its 1 machine has 67 MiB, for 5 of 8 layers" in report.detail
+        needed = format_bytes(plan.size.span_bytes(range(5, 8)))
+        assert f"its 1 machine holds 5 of the 8 layers, and the other 3 need {needed} more; " in report.detail
         assert report.exit_code == OutOfCapacity.exit_code
         assert (await swarm.use(str(swarm.directory / "missing.gguf"))).exit_code == ModelNotFound.exit_code
         with monkeypatch.context() as patch:

@@ -1,0 +1,240 @@
+"""The swarm half of a node: gossip, its relay, its reachability, shared weights, and its part in placement and switches."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+
+import grpc.aio
+
+from dsd_core.address import Address
+from dsd_core.backends.find import pinnable
+from dsd_core.errors import DsdError
+from dsd_core.membership.orders import OrderedModel
+from dsd_core.membership.record import PeerRecord, Role
+from dsd_core.network.banned_peers import BannedPeers
+from dsd_core.network.channels import RELAYED_SERVER_OPTIONS
+from dsd_core.network.join_token import JoinToken
+from dsd_core.network.seeds import Seeds
+from dsd_core.network.transport import Secure
+from dsd_core.tasks import cancel_all, first_of, in_background
+from dsd_core.wire.activations import Activations
+from dsd_core.wire.v1 import peer_pb2_grpc
+from dsd_node.limits.quotas import Quotas
+from dsd_node.listening import bind
+from dsd_node.membership.activations_choice import ActivationsChoice
+from dsd_node.membership.endpoints import Endpoints
+from dsd_node.membership.machine_report import MachineReport
+from dsd_node.membership.own_record import OwnRecord, joining_record, serving_record
+from dsd_node.membership.peer_service import PeerService
+from dsd_node.membership.swarm_membership import SwarmMembership
+from dsd_node.membership.usefulness import UsefulnessWatch
+from dsd_node.metrics import Metrics
+from dsd_node.node_config import NodeConfig, parse_layers
+from dsd_node.node_status import NodeStatus
+from dsd_node.placement.current_model import CurrentModel, Move
+from dsd_node.placement.last_layers import read_last_layers
+from dsd_node.placement.layer_choice import LayerChoice
+from dsd_node.placement.model_choice import choose_model
+from dsd_node.placement.moves import Mover
+from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.placement.speed_test import measure_speed
+from dsd_node.presence import Presence
+from dsd_node.reachability.monitor import ReachabilityMonitor
+from dsd_node.relay.server import Relay
+from dsd_node.rpc.interceptor import Admission
+from dsd_node.rpc.late_services import LateServices
+from dsd_node.sharing.weight_sharing import WeightSharing
+from dsd_node.span_loader import SpanLoader
+from dsd_node.span_services import Loaded
+from dsd_node.switching.participation import Participation, Planner
+
+SEED_ROUNDS = 30.0
+"""Gossip rounds that a node waits to learn the swarm's model and layers from its seeds, which may still be starting."""
+LAN_ROUNDS = 3.0
+"""Gossip rounds that a node waits to discover LAN peers. The wait is short because the first node of a swarm finds none."""
+REVISION_ROUNDS = 5.0
+"""Rounds of gossip that a node waits for named peers if it needs only the model's revision from them."""
+
+
+class SwarmPresence(Presence):
+    """A node with an identity. All of this keeps running while the node moves to other layers or models."""
+
+    sharing: WeightSharing
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        transport: Secure,
+        status: NodeStatus,
+        *,
+        seeds: Seeds,
+        late: LateServices,
+        admission: Admission,
+        quotas: Quotas,
+        banned: BannedPeers,
+        metrics: Metrics,
+        is_busy: Callable[[], bool],
+    ) -> None:
+        super().__init__(config, transport, status)
+        self._transport = transport
+        self._seeds = seeds
+        self._late = late
+        self._admission = admission
+        self._quotas = quotas
+        self._banned = banned
+        self._metrics = metrics
+        self._membership = membership = SwarmMembership(transport, seeds, config.data_dir, config.round_seconds)
+        self._choice = LayerChoice(transport.peer_id, membership.gossiper, config.round_seconds)
+        self._report = MachineReport(config, status, membership.gossiper, is_private=seeds.secret is not None)
+        self.sharing = WeightSharing(config, transport, seeds, self.records, is_busy)
+        self._switching = Participation(config, seeds, transport.identity, membership, self.sharing) if seeds.secret else None
+        self._activations: ActivationsChoice | None = None
+        self._reachability: ReachabilityMonitor
+        self._membership_task: asyncio.Task[None]
+        """Runs gossip, peer discovery and the reachability tests. Both exist once `join` has returned."""
+
+    @property
+    def endpoints(self) -> Endpoints:
+        return self._reachability.endpoints
+
+    @property
+    def is_switching(self) -> bool:
+        return bool(self._switching and self._switching.follower and self._switching.follower.is_preparing)
+
+    def records(self) -> list[PeerRecord]:
+        return self._choice.all_records
+
+    def activations(self) -> Activations | None:
+        return self._activations.current() if self._activations else super().activations()
+
+    # -- join ----------------------------------------------------------------------------------------------------------
+
+    async def join(self, port: int, cleanup: AsyncExitStack) -> None:
+        config, membership, transport = self._config, self._membership, self._transport
+        relay = Relay(transport, membership.swarm, config.relay, self._metrics, membership.is_diallable)
+        relay.add_to(self._late)  # type: ignore[arg-type]
+        peer_pb2_grpc.add_PeerServiceServicer_to_server(PeerService(membership.gossiper), self._late)  # type: ignore[arg-type]
+        self.sharing.add_to(self._late)
+        membership.gossiper.sharing = self.sharing.info
+        await cleanup.enter_async_context(self.sharing.running())
+        # Relayed connections need other timeouts, which gRPC sets per server.
+        server = grpc.aio.server(options=RELAYED_SERVER_OPTIONS, interceptors=[self._admission], handlers=[self._late])
+        relayed = Address("127.0.0.1", bind(server, transport, Address("127.0.0.1", 0)))
+        await server.start()
+        cleanup.push_async_callback(server.stop, None)  # Its tunnels have ended by then.
+        await cleanup.enter_async_context(relay.beside(Address(config.listen.host, port)))
+        self._reachability = ReachabilityMonitor(config, transport, membership, port, relay, relayed)
+        self._membership_task = asyncio.create_task(self._stay_in_swarm())
+        cleanup.push_async_callback(cancel_all, [self._membership_task, asyncio.create_task(self._report.run())])
+        address = self.endpoints.addresses[0]
+        self._status.report_listening(address, transport.peer_id, membership.token(address))
+        watch = UsefulnessWatch(config, self._seeds.peers, transport, membership, self._status)
+        await cleanup.enter_async_context(watch.running())
+
+    async def _stay_in_swarm(self) -> None:
+        await first_of(self._membership.run(self.endpoints.addresses[0], on_lan=self._config.lan), self._reachability.run())
+
+    async def require_reachable(self) -> None:
+        await self._status.retry(self._reachability.require_reachable)
+
+    async def watch(self) -> None:
+        await asyncio.shield(self._membership_task)  # It outlives the span.
+
+    # -- choose --------------------------------------------------------------------------------------------------------
+
+    async def choose_model(self) -> tuple[str | OrderedModel | None, list[PeerRecord]]:
+        rounds = self._discovery_rounds()
+        model, records = await choose_model(self._config, self._membership, self._choice, self._status, rounds)
+        ordered = self._switching.first_model() if self._switching else None
+        return ordered or model, records
+
+    def _discovery_rounds(self) -> float:
+        """Return how many gossip rounds to wait for peers before starting alone."""
+        config, membership = self._config, self._membership
+        is_configured = config.model is not None and config.layers is not None
+        if is_configured and not pinnable(config.model or ""):
+            return 0.0  # no choice depends on other peers
+        if membership.has_code and (config.model or membership.model):
+            return LAN_ROUNDS  # It may be the founder, or restart at the same time as its peers, which then have no record.
+        if membership.has_seeds or membership.has_code:
+            return REVISION_ROUNDS if is_configured else SEED_ROUNDS
+        return LAN_ROUNDS if config.lan and not config.listen.is_loopback else 0.0
+
+    async def claim_layers(self, plan: ServingPlan, records: list[PeerRecord]) -> tuple[ServingPlan, range]:
+        config, membership = self._config, self._membership
+        self._activations = ActivationsChoice(config.activations, plan.source.shape, self.records, joins=membership.has_seeds)
+        membership.gossiper.activations = self._activations.current
+        claim = partial(self._claim, plan)
+        if config.layers is not None:
+            layers = parse_layers(config.layers)
+        else:
+            plan = await asyncio.to_thread(self._measured, plan, is_alone=not plan.members(records))
+            layers = await self._choice.settle(plan, claim)
+        membership.model = plan.source.name
+        self._choice.announce(partial(claim, layers), **plan.sizes())
+        return plan, layers
+
+    def claim_drafter(self, plan: ServingPlan) -> None:
+        self._membership.gossiper.announce(partial(self._claim, plan, plan.all_layers))
+
+    def _claim(self, plan: ServingPlan, layers: range) -> OwnRecord:
+        return joining_record(self._config.role, self.endpoints.addresses, plan, layers)
+
+    def _measured(self, plan: ServingPlan, *, is_alone: bool) -> ServingPlan:
+        """Add this machine's speed, its earlier layers and its bans to `plan`. Runs in a thread."""
+        # Alone and with nothing to download, a node has timed its real layers before any peer needs to know its speed.
+        speed = None if is_alone and plan.runtime.is_at_hand(plan.all_layers) else measure_speed(plan)
+        last = read_last_layers(self._config.data_dir, plan.source.shape.manifest_hash)
+        return replace(plan, speed=speed, last_layers=last, banned=self._banned)
+
+    # -- serve and move ------------------------------------------------------------------------------------------------
+
+    async def follow(self, current: CurrentModel, loader: SpanLoader, planner: Planner, cleanup: AsyncExitStack) -> None:
+        self._report.use(current.plan.runtime.gpus, current.plan.memory)
+        follower = None
+        if self._switching:
+            for job in self._switching.jobs(self._choice, current, loader, planner, self._status):
+                await cleanup.enter_async_context(in_background(job))
+            follower = self._switching.follower
+        if self._config.role is Role.TARGET and self._config.layers is None:
+            self.mover = Mover(self._choice, current, loader.download, lambda span: self._claim(current.plan, span), follower)
+            cleanup.push_async_callback(self.mover.close)
+        cleanup.push_async_callback(self._membership.gossiper.leave)
+
+    def offer_weights(self, plan: ServingPlan) -> None:
+        self.sharing.offer(plan.source)
+
+    def announce_serving(self, current: CurrentModel, loaded: Loaded) -> JoinToken:
+        config, addresses = self._config, self.endpoints.addresses
+        source, scheduler, service = loaded.plan.source, loaded.scheduler, loaded.service
+        drafter = None if current.has_switched else config.recommend_drafter
+        self._membership.model = source.name
+        self._report.use(loaded.plan.runtime.gpus, loaded.plan.memory)
+
+        def own_record() -> OwnRecord:
+            record = serving_record(config.role, addresses, service.state, source, scheduler, self._quotas)
+            return record.recommending(drafter, self.records())
+
+        if self.mover:
+            self.mover.note_speed(scheduler.span.layers, scheduler.costs)
+        self._choice.announce(own_record, next_span=None, is_ready=False)
+        return self._membership.token(addresses[0])
+
+    def begin(self, current: CurrentModel, move: Move) -> None:
+        if self.mover:
+            self.mover.begin(move)
+        else:
+            current.begin(move)
+            self._choice.announce(partial(self._claim, move.plan, move.layers), **move.plan.sizes())
+
+    def go_back(self, current: CurrentModel, earlier: Move, error: DsdError) -> None:
+        if self.mover:
+            self.mover.go_back(earlier, error)
+        else:
+            self.begin(current, earlier)
+
+    async def leave(self) -> None:
+        self._choice.advertise(next_span=None, is_ready=False)
+        await self._membership.gossiper.leave()  # Peers can fill the gap while sessions are migrating.

@@ -1,0 +1,82 @@
+"""Nodes of a private swarm in this process."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+
+from dsd_client import Client
+from dsd_core.gguf import span_files
+from dsd_node.switching.requests import read_report, submit
+from tests.conftest import eventually
+from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, stopped
+from tests.ports import free_port
+
+SMALL, LARGE = "dsd-embedded-drafter:F16", "dsd-embedded:F16"
+MEMORY = int(0.065 * 2**30)
+"""Holds all of SMALL, but only five of the eight layers of LARGE."""
+PROMPT = list(range(5, 12))
+
+
+class Swarm:
+    """The founder is the machine "desktop"."""
+
+    def __init__(self, nodes, directory):
+        self.nodes = nodes
+        self.directory = directory
+        self.token = None
+        self._configs = {}
+        self._tasks = {}
+        self._peers = {}
+
+    async def start(self, name, **settings):
+        """Start a machine, with its earlier settings if it has run before, and return its ready message."""
+        listen = replace(config(()).listen, port=free_port())
+        given = {"data_dir": self.directory / name, "name": name, "memory": MEMORY, "listen": listen, "private": not self.token}
+        first = config([self.token] if self.token else (), **given)
+        self._configs[name] = replace(self._configs.get(name, first), **settings)
+        self.nodes.heard = self.nodes._count()
+        (ready,) = await self.nodes.start(self._configs[name])
+        self._tasks[name], self._peers[name] = self.nodes.running[-1], ready["peer_id"]
+        self.token = self.token or ready["join"]
+        await asyncio.sleep(3 * ROUND_SECONDS)  # for its record to spread
+        return ready
+
+    async def stop(self, name):
+        await self.nodes.end(self.nodes.running.index(self._tasks[name]))
+
+    def loads(self, name):
+        """Return the models that a machine has become ready with, in order."""
+        self.nodes._count()
+        return [ready["model"] for ready in self.nodes.ready if ready["peer_id"] == self._peers[name]]
+
+    @property
+    def report(self):
+        self.nodes._count()  # raises the error of a node that has ended
+        return read_report(self.directory / "desktop")
+
+    async def use(self, model):
+        submit(self.directory / "desktop", model)
+        await eventually(lambda: self.report.has_ended, seconds=60)
+        return self.report
+
+    async def answer(self, model, tokens=8):
+        async with Client([self.token], model, "none") as client:
+            return list((await client.generate(PROMPT, max_new_tokens=tokens)).token_ids)
+
+
+@pytest.fixture
+def started(capsys, tmp_path, monkeypatch):
+    monkeypatch.setattr(span_files, "root", lambda: tmp_path / "spans")
+
+    @asynccontextmanager
+    async def start(model=SMALL, others=("laptop",)):
+        swarm = Swarm(Nodes(lambda: capsys.readouterr().out), tmp_path)
+        async with stopped(swarm.nodes):
+            await swarm.start("desktop", model=model)
+            for name in others:
+                await swarm.start(name)
+            yield swarm
+
+    return start

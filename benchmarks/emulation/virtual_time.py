@@ -12,7 +12,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 
 import numpy as np
@@ -240,20 +240,27 @@ class World:
         self._later(milliseconds, partial(self._step, Drafted(draft.request, branches)))
 
     def _branches(self, draft: Draft) -> tuple[Branch, ...]:
-        return tuple(branch for parent in draft.parents for branch in self._branches_after(parent, draft))
-
-    def _branches_after(self, parent: TreeTokenId, draft: Draft) -> list[Branch]:
+        """Grow the first branches together while any is likely enough, as `MultiStep` does."""
         tree = self.session.tree
-        below, right, position = tree[parent], True, tree[parent].position
-        while right and below.position > tree.tip.position:
-            right, below = below.token == RIGHT, tree[below.parent]
-        if draft.candidates > 1:
-            return [Branch(parent, (token,), rank) for rank, token in enumerate(self._candidates(position, right, draft))]
-        chain: list[DraftedToken] = []
-        while len(chain) < draft.steps and math.prod(drafted.confidence for drafted in chain) >= draft.least:
-            chain.append(self._candidates(position + len(chain), right, draft)[0])
-            right = right and chain[-1].token == RIGHT
-        return [Branch(parent, tuple(chain))]
+        firsts = {parent: self._candidates(tree[parent].position, self._is_right(parent), draft) for parent in draft.parents}
+        runs = {parent: candidates[:1] for parent, candidates in firsts.items()}
+        for level in range(1, draft.steps):
+            if all(math.prod(drafted.confidence for drafted in run) < draft.least for run in runs.values()):
+                break
+            for parent, run in runs.items():
+                right = self._is_right(parent) and all(drafted.token == RIGHT for drafted in run)
+                best, *others = self._candidates(tree[parent].position + level, right, draft)
+                run.append(replace(best, siblings=tuple(others) or None))
+        proposals = [[tuple(runs[parent]), *((other,) for other in firsts[parent][1:])] for parent in draft.parents]
+        return draft.answered(proposals).branches
+
+    def _is_right(self, row: TreeTokenId) -> bool:
+        """Return whether the target will commit a tree token."""
+        tree = self.session.tree
+        below = tree[row]
+        while below.position > tree.tip.position and below.token == RIGHT:
+            below = tree[below.parent]
+        return below.position <= tree.tip.position
 
     def _candidates(self, position: int, right: bool, draft: Draft) -> list[DraftedToken]:
         place = position % len(self._acceptance.ranks)

@@ -1,7 +1,7 @@
 """The events that drive the session state machine, and the actions that it returns."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
@@ -65,6 +65,8 @@ class DraftedToken:
     token: TokenId
     confidence: float
     kind: DraftKind = DraftKind.MODEL
+    siblings: "tuple[DraftedToken, ...] | None" = field(default=None, repr=False)
+    """The other candidates for its position, best first; None if unknown. Those of a branch's first token are branches."""
 
 
 @dataclass(frozen=True, slots=True)

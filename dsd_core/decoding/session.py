@@ -239,15 +239,15 @@ class Session:
         if request is None or drafted.request != request.id:
             return  # A stale response: the request became obsolete while the drafter worked on it.
         self._drafting = None
-        before = self.counts.drafted
         for branch in drafted.branches:
             if branch.parent in request.parents and branch.rank < request.candidates:
-                self._builder.add_branch(branch, request.steps)
+                self._builder.add_branch(branch, request.steps, request.candidates)
         for parent in request.parents:
             if parent in self.tree:
                 self.tree[parent].expanded = True
         if not request.is_prompt:
-            self._policy.on_drafted(self.counts.drafted - before, now - request.asked_at)
+            levels = max((len(branch.tokens) for branch in drafted.branches), default=0)
+            self._policy.on_drafted(min(levels, request.steps), now - request.asked_at)
 
     def _take_verdicts(self, arrived: VerdictsArrived, now: float) -> None:
         lane = self._lanes.get(arrived.lane)

@@ -28,8 +28,11 @@ class DraftBuilder:
         """Return whether the verdicts for this tree token's children would fall beyond the token limit."""
         return row.position + 1 >= self.last_position
 
-    def add_branch(self, branch: Branch, steps: int) -> None:
-        """Add up to `steps` tokens of a drafter's branch. Positions that were committed meanwhile are only compared."""
+    def add_branch(self, branch: Branch, steps: int, candidates: int = 1) -> None:
+        """Add up to `steps` tokens of a drafter's branch, with up to `candidates` for each position.
+
+        Positions that were committed meanwhile are only compared.
+        """
         if branch.parent not in self._tree:
             return
         parent: TreeToken | None = self._tree[branch.parent]
@@ -39,6 +42,12 @@ class DraftBuilder:
             row = self._tree.child(parent.id, drafted.token)
             if row is None and parent.position >= self._tree.tip.position and self._allows(parent, drafted.token):
                 row = self._add(parent, drafted, branch.rank if offset == 0 else 0)
+            siblings = () if candidates == 1 else drafted.siblings
+            if siblings is not None and parent.position >= self._tree.tip.position:
+                parent.expanded = True
+                for rank, sibling in enumerate(siblings[: candidates - 1], start=1):
+                    if self._allows(parent, sibling.token):
+                        self._add(parent, sibling, rank)
             parent = row
 
     def add_head_drafts(self, steps: Sequence[Sequence[DraftedToken]]) -> None:

@@ -54,7 +54,8 @@ class Drafter(Protocol):
     def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
         """Return up to `candidates` branches per context: the first of up to `steps` tokens, the others of one token.
 
-        The first branches keep growing while any of them has a joint probability of at least `least`.
+        The first branches keep growing while any of them has a joint probability of at least `least`. With several
+        candidates, their later tokens may carry their `siblings`.
         """
         ...
 

@@ -1,6 +1,7 @@
 """N-gram lookup, alone or combined with a draft model, and an adapter from single-step to multi-step drafting."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from math import prod
 
 from dsd_core.decoding.drafting.belief import HitRates
@@ -87,7 +88,9 @@ class MultiStep:
         for _ in range(1, steps):
             if not any(run and prod(drafted.confidence for drafted in run) >= least for run in runs):
                 break
-            further = self._guesser.guess(contexts.beyond(runs), 1)
+            further = self._guesser.guess(contexts.beyond(runs), candidates)
+            if candidates > 1:
+                further = tuple((replace(guess[0], siblings=guess[1:]),) if guess else () for guess in further)
             runs = [(*run, *guess) for run, guess in zip(runs, further, strict=True)]
         return tuple(
             (run, *((other,) for other in first[1:])) if run else () for run, first in zip(runs, firsts, strict=True)

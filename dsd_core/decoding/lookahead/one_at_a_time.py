@@ -157,9 +157,9 @@ class OneAtATime(Lookahead):
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         self.in_flight.advertised[lane] = costs
 
-    def on_drafted(self, tokens: int, seconds: float, *, branches: int = 1) -> None:
+    def on_drafted(self, levels: int, seconds: float, *, branches: int = 1) -> None:
         if not self.is_prefilling:
-            self._estimates.on_drafted(branches, seconds / max(1, tokens), alone=not self.in_flight.load)
+            self._estimates.on_drafted(branches, seconds / max(1, levels), alone=not self.in_flight.load)
 
     def on_verdicts(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         self.in_flight.answer(lane, rows, time, now)

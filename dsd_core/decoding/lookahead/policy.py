@@ -114,8 +114,8 @@ class Lookahead:
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         """A lane has opened on a pipeline that advertises `costs`."""
 
-    def on_drafted(self, tokens: int, seconds: float) -> None:
-        """The drafter proposed `tokens` tokens in `seconds`. Requests made during the prefill are not reported."""
+    def on_drafted(self, levels: int, seconds: float) -> None:
+        """The drafter drafted `levels` tokens deep in `seconds`. Requests made during the prefill are not reported."""
 
     def on_verdicts(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         """Verdicts arrived for these rows (None for a forgotten one), on which the stages spent `time`."""

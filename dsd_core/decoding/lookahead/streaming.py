@@ -27,6 +27,8 @@ from dsd_core.decoding.tree import TreeToken
 
 MAX_STEP_BRANCHES, MAX_DRAFTS = 8, 1024
 """The most tree tokens that one draft step continues from, and the most drafts in a session's tree."""
+MAX_LEVELS = 4
+"""The most levels of one draft request. A longer one delays the next request when a verdict comes early."""
 LIKELY_PARENT = 0.05
 """A less likely token is drafted after only if its child can join a frame. This halves the draft steps at the same speed."""
 
@@ -94,25 +96,42 @@ class Streaming(Lookahead):
         return self._lookahead or self._fallback.plan.frame_rows
 
     def _propose(self, view: View, queue: DraftQueue) -> list[Propose]:
-        """Draft one step after the likeliest leaf, and after others that gain more than the longer step loses."""
+        """Draft after the likeliest leaf, and after others that gain more than the longer step loses."""
         if view.drafting or not self._fallback.may_draft(view) or len(view.tree) - len(view.tree.tokens) > MAX_DRAFTS:
             return []
         plan, acceptance = self._fallback.plan, self._fallback.measured.acceptance
         enough = max(plan.first_threshold, min(plan.threshold / acceptance, LIKELY_PARENT))
         enough = enough if view.tip_sent else min(enough, plan.hold)
         tip, deepest, cost, leaves = view.tree.tip.position, view.deepest, self._estimates.drafter.seconds, self._leaves
+        needed = enough
         while len(leaves) < MAX_STEP_BRANCHES:
             leaf = queue.best_end(lambda token: token.expanded or not tip <= token.position < deepest)
-            if leaf is None or leaf.probability < enough:
+            if leaf is None or leaf.probability < needed:
                 break
             queue.take_end()
             leaves.append(leaf)
             lost = sum(each.probability for each in leaves) * (cost(len(leaves) + 1) / cost(len(leaves)) - 1)
-            enough = max(plan.threshold, lost)
+            needed = max(enough, plan.threshold, lost)
         if not leaves:
             return []
-        self._fallback.expect_drafts(view, steps=1)
-        return [Propose(tuple(leaf.token.id for leaf in leaves), 1, self._candidates)]
+        levels = min(self._levels_in_time(view), deepest - max(leaf.token.position for leaf in leaves))
+        self._fallback.expect_drafts(view, levels)
+        least = min(enough / leaves[0].probability, 1.0) if levels > 1 else 0.0
+        return [Propose(tuple(leaf.token.id for leaf in leaves), levels, self._candidates, least)]
+
+    def _levels_in_time(self, view: View) -> int:
+        """Return how many levels can be drafted before a frame could take them or a verdict refute them.
+
+        One request for all of them saves the drafter from waiting for the client after each.
+        """
+        estimates, stages = self._estimates, [self._in_flight.stages[lane.id] for lane in view.lanes]
+        if view.is_prompt or not estimates.drafter.passes:
+            return 1
+        if view.is_sent(view.tree.tip.id):
+            seconds = min(min(stage.free_at, stage.next_due(view.now)) for stage in stages) - view.now
+        else:  # The tip leaves now, unless it waits for this very request.
+            seconds = estimates.service(1) if self._fallback.plan.hold > 1 else 0.0
+        return min(max(round(seconds / estimates.drafter.seconds(len(self._leaves))), 1), MAX_LEVELS)
 
     def _verify(self, view: View, queue: DraftQueue) -> list[Verify]:
         """Send an unsent tip without pacing (the paper's non-SI thread), then the frames of drafts that pay now."""
@@ -183,8 +202,8 @@ class Streaming(Lookahead):
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         self._fallback.on_lane_opened(lane, costs)
 
-    def on_drafted(self, tokens: int, seconds: float) -> None:
-        self._fallback.on_drafted(1 if self._leaves else tokens, seconds, branches=len(self._leaves) or 1)
+    def on_drafted(self, levels: int, seconds: float) -> None:
+        self._fallback.on_drafted(levels, seconds, branches=len(self._leaves) or 1)
 
     def on_verdicts(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         self._fallback.on_verdicts(lane, rows, time, now)

@@ -81,8 +81,8 @@ class WithHead(Lookahead):
         head_seconds, self._head_seconds = min(self._head_seconds, self._estimates.round_trip(1)), 0.0
         self._policy.on_verdicts(lane, rows, time, now - head_seconds)
 
-    def on_drafted(self, tokens: int, seconds: float) -> None:
-        self._policy.on_drafted(tokens, seconds)
+    def on_drafted(self, levels: int, seconds: float) -> None:
+        self._policy.on_drafted(levels, seconds)
 
     def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         self._policy.on_committed(candidates, choice)

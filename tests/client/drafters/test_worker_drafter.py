@@ -56,7 +56,12 @@ def requests(source, monkeypatch):
 
 
 def tokens_of(proposals):
-    return [[[(draft.token, draft.kind) for draft in branch] for branch in proposal] for proposal in proposals]
+    """Leave out the confidences, which depend on what the model's earlier sessions have learnt."""
+
+    def described(drafts):
+        return [(draft.token, draft.kind, described(draft.siblings or ())) for draft in drafts]
+
+    return [list(map(described, proposal)) for proposal in proposals]
 
 
 async def test_the_worker_drafts_what_the_same_model_drafts_through_its_span(twin, source):

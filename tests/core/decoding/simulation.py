@@ -158,7 +158,7 @@ class Flood(Lookahead):
             moves.append(Propose((leaf.id,), self._chance.randint(1, room), candidates=3))
         return moves
 
-    def on_drafted(self, tokens: int, seconds: float) -> None:
+    def on_drafted(self, levels: int, seconds: float) -> None:
         assert seconds >= 0
 
 
@@ -401,6 +401,9 @@ class World:
         contexts = self.session.tree.contexts((parent,))
         chains = self._drafter.propose((*contexts.trunk, *contexts.tails[0]), steps)
         drafted = [tuple(DraftedToken(token, 0.5) for token in chain) for chain in chains]
+        if len(drafted) > 1:  # The other branches' tokens are as good a guess as any for the first one's later positions.
+            siblings = tuple(tokens[0] for tokens in drafted[1:])
+            drafted[0] = (drafted[0][0], *(DraftedToken(each.token, 0.5, siblings=siblings) for each in drafted[0][1:]))
         return [Branch(parent, tokens, rank) for rank, tokens in enumerate(drafted)]
 
     def _open_lane(self) -> None:

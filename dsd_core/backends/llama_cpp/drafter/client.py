@@ -129,7 +129,7 @@ class DraftSession:
             least=least,
         )
         self._committed = trunk
-        return tuple(tuple(map(_branch, proposal)) for proposal in reply.fields["proposals"])
+        return tuple(tuple(map(_decode, proposal)) for proposal in reply.fields["proposals"])
 
     async def close(self) -> None:
         if self._process is not None and not self._process.ended:
@@ -141,5 +141,8 @@ class DraftSession:
         return await self._worker.ask(self._process, Message(kind, {"session": self._id, **fields}))
 
 
-def _branch(encoded: Sequence[tuple[TokenId, float, str]]) -> tuple[DraftedToken, ...]:
-    return tuple([DraftedToken(token, confidence, _KINDS[kind]) for token, confidence, kind in encoded])
+def _decode(encoded: Sequence[Sequence[Any]]) -> tuple[DraftedToken, ...]:
+    return tuple(
+        DraftedToken(token, confidence, _KINDS[kind], None if siblings is None else _decode(siblings))
+        for token, confidence, kind, siblings in encoded
+    )

@@ -7,10 +7,11 @@ neither a pipe nor the client's GIL.
     drafter open     session, sampler, capacity: reserves a session's KV cache
     drafter prefill  session; kept, added: the committed tokens, as a change of those of the session's previous request
     drafter propose  the same, and tails, steps, candidates, least: as for `Drafter.propose`
-                     -> proposals: for each tail, its branches of [token, confidence, kind]
+                     -> proposals: for each tail, its branches of [token, confidence, kind, siblings]
     drafter close    session
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
@@ -19,6 +20,7 @@ from dsd_core.backends.llama_cpp.worker.sampler import sampler_of
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter
 from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
+from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.prefix import Trunk
 from dsd_core.model.drafter import ModelDrafter
@@ -83,13 +85,13 @@ class DraftServer:
         proposals = session.drafter.propose(
             contexts, steps=fields["steps"], candidates=fields["candidates"], least=fields["least"]
         )
-        encoded = [
-            [[(draft.token, draft.confidence, draft.kind.value) for draft in branch] for branch in proposal]
-            for proposal in proposals
-        ]
-        return Message("proposed", {"proposals": encoded})
+        return Message("proposed", {"proposals": [list(map(_encode, proposal)) for proposal in proposals]})
 
     def _close(self, request: Message) -> Message:
         if (session := self._sessions.pop(request.fields["session"], None)) is not None:
             session.drafter.close()
         return Message("done")
+
+
+def _encode(drafts: Sequence[DraftedToken]) -> list[tuple[object, ...]]:
+    return [(each.token, each.confidence, each.kind.value, each.siblings and _encode(each.siblings)) for each in drafts]

@@ -6,7 +6,7 @@ import pytest
 
 from dsd_core.decoding.counts import Counts
 from dsd_core.decoding.drafting.builder import DraftBuilder
-from dsd_core.decoding.events import DraftedToken, DraftKind
+from dsd_core.decoding.events import Branch, DraftedToken, DraftKind
 from dsd_core.decoding.tree import TokenTree
 
 HEAD, COPY, MEMORY = DraftKind.HEAD, DraftKind.COPY, DraftKind.MEMORY
@@ -42,3 +42,24 @@ def test_a_draft_that_the_grammar_forbids_ends_the_heads_branch():
 
 def test_the_last_token_is_not_drafted():
     assert {draft[0] for draft in built(STEPS, last_position=2)} == {1}
+
+
+@pytest.mark.parametrize(
+    ("siblings", "candidates", "second_level", "is_expanded"),
+    [
+        ((DraftedToken(4, 0.2), DraftedToken(5, 0.1)), 2, [(3, 0), (4, 1)], True),
+        ((), 2, [(3, 0)], True),
+        (None, 2, [(3, 0)], False),
+        (None, 1, [(3, 0)], True),
+    ],
+)
+def test_a_token_inside_a_branch_is_asked_about_again_only_if_candidates_are_missing(
+    siblings, candidates, second_level, is_expanded
+):
+    tree = TokenTree()
+    tree.commit(tree.add(tree.tip.id, 0))
+    branch = Branch(tree.tip.id, (DraftedToken(1, 0.9), DraftedToken(3, 0.6, siblings=siblings)), 0)
+    DraftBuilder(tree, Counts(), None, None).add_branch(branch, 2, candidates)
+    first, *others = tree.drafts()
+    assert [(draft.token, draft.rank) for draft in others] == second_level
+    assert [draft.expanded for draft in (first, *others)] == [is_expanded] + [False] * len(others)

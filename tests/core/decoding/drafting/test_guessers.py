@@ -90,7 +90,8 @@ def test_lookup_confidence_depends_on_the_match_length() -> None:
 def test_only_the_first_candidate_is_extended_over_several_steps() -> None:
     proposals = MultiStep(Fixed((7, 0.5), (8, 0.25))).propose(Contexts(COPY, (text(), text(9))), steps=3, candidates=2)
     one, other = (DraftedToken(TokenId(7), 0.5),), (DraftedToken(TokenId(8), 0.25),)
-    assert proposals == (((one * 3), other),) * 2
+    later = (DraftedToken(TokenId(7), 0.5, siblings=other),)
+    assert proposals == ((one + later * 2, other),) * 2
 
 
 @pytest.mark.parametrize(("least", "length"), [(0.0, 6), (0.1, 4), (0.125, 4), (0.2, 3), (0.5, 2), (0.6, 1), (1.0, 1)])

@@ -324,3 +324,17 @@ def test_no_frame_exceeds_the_limit_on_verdict_rows(monkeypatch: pytest.MonkeyPa
 def test_two_lanes_are_faster_where_the_fixed_cost_dominates() -> None:
     cell = Cell(1, 10, 1, 20, 1)
     assert run(cell, 0.7, tokens=600, lanes=2).milliseconds < run(cell, 0.7, tokens=600).milliseconds
+
+
+@pytest.mark.parametrize(("cell", "fewest", "most"), [(Cell(2, 1, 4, 27, 1.2), 1.5, 4), (Cell(2, 1, 12, 7, 1), 1, 1.05)])
+def test_a_draft_request_has_as_many_levels_as_fit_before_the_next_frame(cell: Cell, fewest: float, most: float) -> None:
+    levels: list[int] = []
+
+    class Counting(Streaming):
+        def on_drafted(self, drafted_levels: int, seconds: float) -> None:
+            if self._is_pipelined:
+                levels.append(drafted_levels)
+            super().on_drafted(drafted_levels, seconds)
+
+    World(Counting(), cell, acceptance(0.75)).run(100)
+    assert fewest <= sum(levels) / len(levels) <= most

@@ -10,11 +10,15 @@ SESSION_POSITIONS = 4096
 
 @dataclass(frozen=True, slots=True)
 class Sizing:
-    """Layer placement leaves KV capacity for `sessions` sessions of `context_length` tokens. With more, fewer layers fit."""
+    """A node leaves KV capacity for `sessions` sessions of `context_length` tokens, as far as that costs it no layer."""
 
     context_length: int = SESSION_POSITIONS
     sessions: int = SESSIONS
     options: MemoryOptions = DEFAULT_MEMORY_OPTIONS
+    min_sessions: int = 1
+    """The sessions that are kept even if that costs layers, or makes them spill to the host."""
+    drafter: str | None = None
+    """The draft model to leave memory for: a name, "auto" for the model's sibling, or None."""
 
 
 DEFAULT_SIZING = Sizing()

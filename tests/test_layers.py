@@ -19,7 +19,10 @@ IMPURE = {
     "uuid",
 }
 """Of the standard library: clocks, chance, threads, the outside world, and ways around this test."""
-CORE = ("dsd_core.decoding", "dsd_core.membership", "dsd_core.pipelines", "dsd_core.errors", "dsd_core.address", "numpy")
+CORE = (
+    "dsd_core.decoding", "dsd_core.membership", "dsd_core.pipelines", "dsd_core.errors", "dsd_core.address", "dsd_core.sizes",
+    "numpy",
+)  # fmt: skip
 
 BACKENDS = (
     "dsd_core.gguf",

@@ -34,7 +34,7 @@ class SpanFile:
     window_position_bytes: int = 0
     """The part of `position_bytes` that belongs to those layers."""
     layer_weight_bytes: tuple[int, ...] = ()
-    """Device bytes of each layer's weights. The last includes the tensors outside the layers."""
+    """GPU bytes of each layer's weights. The last includes the tensors outside the layers."""
     layer_cache_bytes: tuple[int, ...] = ()
     """Each layer's KV cache bytes for a typical session."""
     host_weight_bytes: int = 0
@@ -43,6 +43,10 @@ class SpanFile:
     """Names of the tensors that the span never reads, and that need no memory."""
     on_host: tuple[str, ...] = ()
     """Names of the tensors that are neither offloaded nor repacked, because the span skips the LM head."""
+    stored_layers: int = 0
+    """The layers that llama.cpp counts in the file, MTP layers included; 0 if they are just the span's."""
+    lazy_bytes: int = 0
+    """The bytes of lookup tables that llama.cpp reads from the disk row by row. They are not part of `weight_bytes`."""
     head: HeadFile | None = None
     max_blas_features: int = 0
     """The most output features of a matrix that BLAS may multiply by; 0 if the span runs without BLAS."""

@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import mmap
+import os
 import re
 import sys
 from importlib import import_module
@@ -20,13 +21,22 @@ OWN_GROUPS = Path("/proc/self/cgroup")
 
 
 HEADROOM = 0.15
-"""The fraction of free memory set aside for activations and other processes."""
+"""The fraction of free memory set aside for errors of the estimate and for other processes, up to the limits below."""
+MAX_HEADROOM_BYTES = 1 << 30
+"""The limit for each memory under llama.cpp, which keeps the same margin when it fits a model by itself."""
+MAX_TORCH_HEADROOM_BYTES = 2 << 30
+"""The limit under PyTorch, whose activations the estimate leaves out."""
+
+
+def without_headroom(free: int, limit: int = MAX_HEADROOM_BYTES) -> int:
+    return free - min(int(free * HEADROOM), limit)
 
 
 def usable_bytes(device: "torch.device | None" = None) -> int | None:
-    """Return the available bytes on a device minus HEADROOM, as a node's memory budget, or None if unknown."""
+    """Return the available bytes on a device minus the headroom, as a node's memory budget, or None if unknown."""
     available = available_bytes(device)
-    return None if available is None else int(available * (1 - HEADROOM))
+    limit = MAX_HEADROOM_BYTES if device is None else MAX_TORCH_HEADROOM_BYTES
+    return None if available is None else without_headroom(available, limit)
 
 
 def available_bytes(device: "torch.device | None" = None) -> int | None:
@@ -35,6 +45,15 @@ def available_bytes(device: "torch.device | None" = None) -> int | None:
         return _available_on_cuda(device)
     limits = _available_in_machine(), bytes_left(CGROUP, OWN_GROUPS)  # a container's limit is not in MemAvailable
     return min((limit for limit in limits if limit is not None), default=None)
+
+
+def total_bytes() -> int | None:
+    """Return the host memory that the operating system manages, or None if unknown."""
+    with contextlib.suppress(AttributeError, ValueError, OSError):  # Windows has no sysconf
+        return os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
+    with contextlib.suppress(ImportError):
+        return int(import_module("psutil").virtual_memory().total)
+    return None
 
 
 def _available_on_cuda(device: "torch.device") -> int:

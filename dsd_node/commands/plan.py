@@ -1,16 +1,17 @@
 """`dsd-node plan`: whether a model is supported and what memory it takes, from its header and tokenizer alone."""
 
 import json
+from collections.abc import Sequence, Set
 from dataclasses import asdict, dataclass
 
 from dsd_core.backends.capabilities import gguf_architecture, with_draft_head
+from dsd_core.backends.llama_cpp.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.projector.source import image_support
 from dsd_core.chat.generation_settings import sampling_defaults
 from dsd_core.chat.support import FormatSupport, chat_support, tool_support
 from dsd_core.chat.template import template_source
 from dsd_core.errors import DsdError
 from dsd_core.model.interface import Model
-from dsd_core.pipelines.placement import shortest_pipeline
 from dsd_core.sizes import format_bytes
 from dsd_node.draft_head import AUTO, OFF
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
@@ -36,6 +37,10 @@ class Estimate:
     machines: int | None
     """How many such machines hold the model; None if some part fits none."""
     spans: list[tuple[int, int]]
+    layout: str
+    """Where the parts of the widest span lie; "" if none fits."""
+    request_tokens: int
+    """The longest request that the widest span leaves memory for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +57,11 @@ class Report:
     max_context_length: int
     device: str
     memory_bytes: int
+    host_memory_bytes: int
+    """The further memory into which layers may spill."""
     sessions: int
+    min_sessions: int
+    """The sessions that the layers that fit are sure to leave memory for."""
     context_length: int
     draft_head_bytes: int
     """A draft head's memory on the last stage at `context_length`. The estimates leave it out, as layer placement does."""
@@ -64,7 +73,8 @@ def print_plan(
 ) -> None:
     """Print the report for a model. Raises UnsupportedModel, with the reason, if it cannot be served."""
     plan = plan_serving(model, device, dtype, memory, [], sizing=sizing)
-    shape = plan.source.shape
+    require_loadable(plan.source, even_if_small=True)
+    shape, hardware = plan.source.shape, plan.planner.hardware
     lengths = {min(length, shape.max_positions) for length in (*CONTEXT_LENGTHS, sizing.context_length, shape.max_positions)}
     chosen = min(sizing.context_length, shape.max_positions)
     chat, tools, sampling = _generation(plan.source)
@@ -80,7 +90,9 @@ def print_plan(
         max_context_length=shape.max_positions,
         device=plan.runtime.device,
         memory_bytes=plan.memory,
+        host_memory_bytes=(hardware.total_bytes or 0) - (hardware.fast_bytes or 0) if hardware.total_bytes else 0,
         sessions=sizing.sessions,
+        min_sessions=sizing.min_sessions,
         context_length=chosen,
         draft_head_bytes=_draft_head_bytes(plan, draft_head, chosen, sizing.sessions),
         estimates=[_estimate(plan, length, sizing.sessions) for length in sorted(lengths)],
@@ -96,7 +108,7 @@ def _support(plan: ServingPlan) -> str:
     if (architecture := gguf_architecture(plan.source)) is None:
         return f"yes, on PyTorch; it {splits}"
     if not architecture.is_listed:
-        return f"untested: {architecture.name} is served unsplit if llama.cpp loads it and it passes a self-test"
+        return f"untested: {architecture.name} is served unsplit, if it passes a self-test with its weights"
     return f"yes, {architecture.name} on llama.cpp; it {splits}"
 
 
@@ -112,9 +124,10 @@ def _generation(model: Model) -> tuple[FormatSupport, FormatSupport, str]:
 
 def _estimate(plan: ServingPlan, length: int, sessions: int) -> Estimate:
     size, whole = plan.runtime.size(length, sessions), plan.all_layers
-    spans = size.allowed or [range(start, stop + 1) for start in whole for stop in whole[start:]]
-    widest = max((span for span in spans if size.fits(span, plan.memory, plan.host_memory)), key=len, default=None)
-    pipeline = shortest_pipeline(size, plan.memory, plan.host_memory) or []
+    planner = plan.planner.for_context(length)
+    reach = [planner.widest(start) for start in whole]
+    widest, pipeline = max(reach, key=len), _shortest_pipeline(reach, size.refused)
+    layout = planner.layout(widest) if widest else None
     return Estimate(
         context_length=length,
         kv_cache_bytes=sum(size.layers) - sum(plan.runtime.size(0).layers),
@@ -123,7 +136,19 @@ def _estimate(plan: ServingPlan, length: int, sessions: int) -> Estimate:
         layers=(widest.start, widest.stop) if widest else None,
         machines=len(pipeline) or None,
         spans=[(span.start, span.stop) for span in pipeline],
+        layout=layout.describe() if layout else "",
+        request_tokens=planner.context_tokens(layout) if layout else 0,
     )
+
+
+def _shortest_pipeline(reach: Sequence[range], refused: Set[range]) -> list[range]:
+    """Return the spans of the fewest machines that hold the model, given the widest span from each layer; empty if none do."""
+    rests: dict[int, list[range]] = {len(reach): []}
+    for start in reversed(range(len(reach))):
+        spans = (span for stop in rests if stop <= reach[start].stop and (span := range(start, stop)) not in refused)
+        if pipelines := [[span, *rests[span.stop]] for span in spans]:
+            rests[start] = min(pipelines, key=len)
+    return rests.get(0, [])
 
 
 def _draft_head_bytes(plan: ServingPlan, name: str, length: int, sessions: int) -> int:
@@ -138,6 +163,9 @@ def _draft_head_bytes(plan: ServingPlan, name: str, length: int, sessions: int) 
 
 def _format(report: Report) -> str:
     sessions = f"{report.sessions} sessions" if report.sessions > 1 else "1 session"
+    fewer = "; layers that fit need only one" if report.min_sessions < report.sessions else ""
+    spill = f", and {format_bytes(report.host_memory_bytes)} of host memory" if report.host_memory_bytes else ""
+    chosen = next(each for each in report.estimates if each.context_length == report.context_length)
     lines = [
         f"model       {report.model} ({report.quantisation}), {report.num_layers} layers",
         f"supported   {report.support}",
@@ -145,8 +173,8 @@ def _format(report: Report) -> str:
         f"tools       {UNDERSTOOD[report.tools.understood]}: {report.tools.detail}",
         f"images      {'yes' if report.images.understood else 'no'}: {report.images.detail}",
         f"sampling    {report.sampling}",
-        f"memory      {format_bytes(report.memory_bytes)} on {report.device}",
-        f"KV cache    for {sessions} at the full context length (--sessions)",
+        f"memory      {format_bytes(report.memory_bytes)} on {report.device}{spill}",
+        f"KV cache    for {sessions} at the full context length (--sessions){fewer}",
     ]
     if report.draft_head_bytes:
         lines.append(f"draft head  {format_bytes(report.draft_head_bytes)} more on the last stage")
@@ -159,8 +187,8 @@ def _format(report: Report) -> str:
         rows = [row[:3] + row[4:] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = ["   ".join(map(str.rjust, row, widths)) for row in rows]
-    spans = next(each.spans for each in report.estimates if each.context_length == report.context_length)
-    advice = f"--layers {', '.join(f'{start}:{stop}' for start, stop in spans)}"
-    if not spans:
+    here = [f"on this machine: {chosen.layout}; a request may have {chosen.request_tokens:,} tokens"] if chosen.layout else []
+    advice = f"--layers {', '.join(f'{start}:{stop}' for start, stop in chosen.spans)}"
+    if not chosen.spans:
         advice = "a part of the model is too large for this machine; try fewer --sessions or a smaller quantisation"
-    return "\n".join([*lines, "", *table, "", f"at --context-length {report.context_length}: {advice}"])
+    return "\n".join([*lines, "", *table, "", *here, f"at --context-length {report.context_length}: {advice}"])

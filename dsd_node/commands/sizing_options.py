@@ -21,10 +21,8 @@ _OPTIONS = [
     click.option(
         "--sessions",
         type=click.IntRange(1, 128),
-        default=SESSIONS,
-        show_default=True,
         metavar="N",
-        help="Number of such sessions to leave KV cache for.",
+        help=f"Number of such sessions to leave KV cache for. [default: {SESSIONS}, or one if that fits more layers]",
     ),
     click.option(
         "--kv-cache-type",
@@ -35,6 +33,7 @@ _OPTIONS = [
     ),
     click.option("--cpu-moe", is_flag=True, help="Keep a mixture's experts in host memory, not on the GPU. GGUF only."),
     click.option("--swa-full", is_flag=True, help="Keep all tokens in sliding-window layers, for more prefix cache hits."),
+    click.option("--reserve-for-drafter", metavar="auto|NAME", hidden=True, help="Leave memory free for this draft model."),
 ]
 
 
@@ -43,9 +42,17 @@ def with_sizing_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(command)
     def sized(
-        *args: Any, context_length: int, sessions: int, kv_cache_type: str, cpu_moe: bool, swa_full: bool, **given: Any
+        *args: Any,
+        context_length: int,
+        sessions: int | None,
+        kv_cache_type: str,
+        cpu_moe: bool,
+        swa_full: bool,
+        reserve_for_drafter: str | None,
+        **given: Any,
     ) -> Any:
-        sizing = Sizing(context_length, sessions, MemoryOptions(kv_cache_type, cpu_moe, swa_full))
+        options = MemoryOptions(kv_cache_type, cpu_moe, swa_full)
+        sizing = Sizing(context_length, sessions or SESSIONS, options, sessions or 1, reserve_for_drafter)
         return command(*args, sizing=sizing, **given)
 
     wrapped: Callable[..., Any] = sized

@@ -2,35 +2,43 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any, Protocol
 
 from dsd_core.backends.find import find_pinned, find_wanted
+from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
+from dsd_core.backends.siblings import drafter_bytes
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
 from dsd_core.model.host_memory import usable_bytes
-from dsd_core.model.interface import Model, Runtime
+from dsd_core.model.interface import Model, Runtime, Span
 from dsd_core.network.banned_peers import BannedPeers
+from dsd_core.pipelines.layout import Layout
 from dsd_core.pipelines.members import Member, Speed, median_speed, members_of
+from dsd_core.pipelines.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.needs import SwarmModel, held_models, ordered_model
 from dsd_core.pipelines.placement import ModelSize
 from dsd_core.pipelines.rebalancing import Rebalancer
 from dsd_core.pipelines.splits import reach_of
+from dsd_core.pipelines.tiers import SpanEstimate
 from dsd_core.wire.orders import MAX_REACH_LAYERS
+from dsd_node.placement.blank_timing import time_blank_layers
 from dsd_node.sizing import DEFAULT_SIZING, SESSION_POSITIONS, SESSIONS, Sizing
 
 __all__ = ["SESSIONS", "SESSION_POSITIONS", "ServingPlan", "plan_serving"]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ServingPlan:
     """A model, with the runtime and the memory budget that this machine has for it."""
 
     source: Model
     runtime: Runtime
     size: ModelSize
+    """The model's memory with the fewest sessions, if nothing spills."""
     memory: int
-    """The memory budget for weights and KV cache, in bytes."""
+    """The budget for weights and KV cache on the GPUs, or else on the one device, in bytes."""
     host_memory: int | None = None
     """The budget for what a span needs of the host's memory at its peak; None if `memory` is the only limit."""
     speed: Speed | None = None
@@ -41,10 +49,72 @@ class ServingPlan:
     """The peers that this node refuses, and so cannot form a pipeline with."""
     weight_bytes: int = 0
     """The whole model's weights, on the device and beside it."""
+    sizing: Sizing = DEFAULT_SIZING
+    drafter_bytes: int = 0
+    """The memory of the draft model that `sizing` names."""
 
     @property
     def all_layers(self) -> range:
         return range(self.source.shape.num_layers)
+
+    @cached_property
+    def planner(self) -> MemoryPlanner:
+        return planner_of(self.runtime, _workload(self.source, self.sizing, self.drafter_bytes), self.memory)
+
+    def fits(self, span: range) -> bool:
+        """Return whether the node can serve `span` in any way."""
+        return self.planner.fits(span)
+
+    def fits_fully(self, span: range) -> bool:
+        """Return whether the node can serve `span` with all sessions, and without spilling."""
+        return self.planner.fits_fully(span)
+
+    def estimate(self, span: range) -> SpanEstimate | None:
+        if (layout := self.planner.layout(span)) is None:
+            return None
+        return SpanEstimate(layout.layer_units, self.planner.context_tokens(layout), layout.spills)
+
+    def slowdown(self, span: range) -> float:
+        estimate = self.estimate(span)
+        return estimate.layer_units / len(span) if estimate else 1.0
+
+    def context_tokens(self, span: range) -> int:
+        estimate = self.estimate(span)
+        return estimate.context if estimate else 0
+
+    def layout_of(self, span: Span) -> Layout | None:
+        """Return the layout with which a span was loaded, or None if it exceeds the plan."""
+        return getattr(span, "layout", None) or self.planner.layout(span.layers)
+
+    def summary(self, span: Span) -> dict[str, Any]:
+        """Say where the parts of a loaded span lie, how long a request may be, and what is left for a draft model."""
+        if (layout := self.layout_of(span)) is None:
+            where = f"{span.layers.start}:{span.layers.stop} on {self.runtime.device}"
+            return {"layout": where, "context_tokens": 0, "drafter_bytes": 0}
+        reserved = layout.reserved_bytes if self.planner.workload.drafter_bytes else self.drafter_bytes
+        return {"layout": layout.describe(), "context_tokens": self.planner.context_tokens(layout), "drafter_bytes": reserved}
+
+    def kv_budget(self, span: Span, measured: int, memory: int | None) -> int:
+        """Return the KV cache budget of a loaded span, given a safe share of the `measured` free bytes, and `--memory`.
+
+        That share is cautious, since it knows nothing of the model. The node keeps to its plan if the memory is really there.
+        """
+        budget = measured if memory is None else min(measured, memory - span.weight_bytes)
+        if (layout := self.layout_of(span)) is None:
+            return max(0, budget)
+        # A GPU has allocated its compute buffers by now, whereas a CPU has yet to touch them.
+        unseen = layout.reserved_bytes + self.planner.large_pass_bytes(layout) * (memory is not None or not layout.gpus)
+        planned, free = span.kv_bytes(layout.tokens), span.free_bytes()
+        return max(budget - unseen, planned if free is None else min(planned, free))
+
+    def with_memory_of(self, first: "ServingPlan") -> "ServingPlan":
+        """Return the plan with the memory that was free for `first`, since the span that is loaded now will be unloaded."""
+        runtime, earlier = with_memory_of(self.runtime, first.runtime), first.runtime
+        is_same_device = (earlier.device == "cpu") == (runtime.device == "cpu")
+        is_same_budget = self.sizing.options.budget == first.sizing.options.budget
+        memory = max(first.memory, self.memory) if is_same_device and is_same_budget else self.memory
+        host_memory = self.host_memory and max(self.host_memory, first.host_memory or 0)
+        return replace(self, runtime=runtime, memory=memory, host_memory=host_memory)
 
     def layers(
         self, peer: PeerId, records: Iterable[PeerRecord] = (), elders: frozenset[PeerId] = frozenset()
@@ -115,11 +185,24 @@ def plan_serving(
         source = find_pinned(model, held, last_commit) if model else find_wanted(wanted)
     joins = wanted is not None and is_same_model(wanted, source.shape)
     runtime = source.runtime(device, wanted.dtype if wanted and joins and dtype == "auto" else dtype)
-    runtime = runtime.with_memory(replace(sizing.options, budget=memory))
-    size = runtime.size(min(source.shape.max_positions, sizing.context_length), sizing.sessions)
+    sizing = replace(sizing, options=replace(sizing.options, budget=memory))
+    return plan_runtime(source, runtime.with_memory(sizing.options), sizing)
+
+
+def plan_runtime(source: Model, runtime: Runtime, sizing: Sizing) -> ServingPlan:
+    """Plan the memory of a runtime that has the options of `sizing`. It may time blank layers on each device."""
+    memory, drafter = sizing.options.budget, drafter_bytes(source, sizing.drafter) if sizing.drafter else 0
+    workload = _workload(source, sizing, drafter)
+    runtime, usable = filling_machine(runtime, workload, time_blank_layers)
+    size = runtime.size(workload.context_length, workload.min_sessions)
     host_memory = None if memory is not None and size.is_in_host else usable_bytes()
-    usable = runtime.usable_bytes() if memory is None else memory
-    enough = size.span_bytes(range(source.shape.num_layers))
-    bare = runtime.size(0)
-    weights = sum(part.span_bytes(range(len(part.layers))) - part.buffers for part in (bare, bare.host) if part)
-    return ServingPlan(source, runtime, size, enough if usable is None else usable, host_memory, weight_bytes=weights)
+    whole, bare = range(source.shape.num_layers), runtime.size(0)
+    enough = runtime.size(source.shape.max_positions, sizing.sessions).span_bytes(whole) + drafter
+    budget = next(each for each in (memory, usable, enough) if each is not None)
+    weights = sum(part.span_bytes(whole) - part.buffers for part in (bare, bare.host) if part)
+    return ServingPlan(source, runtime, size, budget, host_memory, weight_bytes=weights, sizing=sizing, drafter_bytes=drafter)
+
+
+def _workload(source: Model, sizing: Sizing, drafter: int) -> Workload:
+    most = source.shape.max_positions
+    return Workload(min(most, sizing.context_length), sizing.sessions, min(sizing.min_sessions, sizing.sessions), most, drafter)

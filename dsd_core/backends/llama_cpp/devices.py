@@ -18,6 +18,11 @@ CPU, GPU, INTEGRATED, ACCELERATOR = 0, 1, 2, 3
 NAMES = {"mtl": "metal"}
 """A map from llama.cpp's device names to `--device` names, where they differ."""
 
+MAX_DEVICE_BYTES = 1 << 44
+"""More memory than any device has."""
+MAX_FREE_SHARE = 1.05
+"""A driver may count free and total memory from different heaps, so the former can be slightly larger."""
+
 
 @dataclass(frozen=True, slots=True)
 class Device:
@@ -37,6 +42,11 @@ class Device:
     @property
     def backend(self) -> str:
         return self.name.partition(":")[0]
+
+    @property
+    def has_plausible_memory(self) -> bool:
+        """Whether its figures can be true. Some drivers report zeros, or a difference that has wrapped around."""
+        return self.free_bytes <= self.total_bytes * MAX_FREE_SHARE and 0 < self.total_bytes <= MAX_DEVICE_BYTES
 
     @property
     def shares_host_memory(self) -> bool:
@@ -79,7 +89,7 @@ def has_accelerator(library: Library) -> bool:
 def choose(devices: Sequence[Device], wanted: str) -> Device:
     """Select a device by name; `auto` is the emptiest GPU, else the CPU. Raises UsageError for an unknown name."""
     if wanted == "auto":
-        return max(_preferred(devices), key=lambda device: device.free_bytes)
+        return max(choose_all(devices, "all"), key=lambda device: device.free_bytes)
     name = wanted.lower().removesuffix(":0")
     for device in devices:
         if device.name == name:
@@ -90,13 +100,15 @@ def choose(devices: Sequence[Device], wanted: str) -> Device:
 
 
 def choose_all(devices: Sequence[Device], wanted: str) -> list[Device]:
-    """Select the devices of `--device`: one, a comma-separated list of GPUs, or `all` GPUs. Raises UsageError."""
+    """Select the GPUs of `--device`, or else the CPU: one, a comma-separated list, or `all`. Raises UsageError."""
     if wanted == "all":
-        return _preferred(devices)
+        return _preferred([device for device in devices if device.kind == CPU or device.has_plausible_memory])
     chosen = list(dict.fromkeys(choose(devices, name) for name in _names(wanted)))
-    if len(chosen) > 1 and any(device.kind == CPU for device in chosen):
-        raise UsageError("a list of devices can only name GPUs; use --cpu-moe, or start a second node with --device cpu")
-    return chosen
+    return [device for device in chosen if device.kind != CPU] or chosen
+
+
+def lists_cpu(wanted: str) -> bool:
+    return "cpu" in _names(wanted)
 
 
 def _preferred(devices: Sequence[Device]) -> list[Device]:

@@ -1,17 +1,19 @@
 """How a span's layers are divided between devices, and how much device and host memory is left for its KV cache."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import accumulate, pairwise
 from typing import Any
 
 from dsd_core.backends.llama_cpp.devices import CPU, Device
+from dsd_core.backends.llama_cpp.machine import dedicated_bytes, pages_out
 from dsd_core.errors import OutOfCapacity
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.host_memory import available_bytes
 from dsd_core.model.memory_options import MemoryOptions
 
-MAX_DEVICE_FILL = 0.9
-"""The share of a GPU's free memory that the KV cache may take. The attention masks grow with it."""
+MASK_SHARE, MAX_MASK_BYTES = 0.1, 512 << 20
+"""The part of a GPU's free memory that the KV cache leaves for the attention masks, which grow with it."""
 
 
 def split_layers(layer_bytes: Sequence[int], free_bytes: Sequence[int]) -> list[range]:
@@ -31,60 +33,99 @@ def split_layers(layer_bytes: Sequence[int], free_bytes: Sequence[int]) -> list[
 
 
 class Offload:
-    """A span's place on the CPU or on GPUs. Construction raises OutOfCapacity if its weights do not fit."""
+    """A span's place on the CPU and on GPUs. Construction raises OutOfCapacity if its weights do not fit."""
 
     def __init__(self, file: SpanFile, devices: Sequence[Device], options: MemoryOptions) -> None:
         self._file = file
         self._pass_rows = options.pass_rows
-        self._cpu_moe = options.cpu_moe and devices[0].kind != CPU
-        self._shares_host_memory = any(device.shares_host_memory for device in devices)
+        self._device_name = devices[0].name
+        gpus, layout = [device for device in devices if device.kind != CPU], options.layout
         weights = file.layer_weight_bytes or (file.weight_bytes,)
-        split = split_layers(weights, [device.free_bytes for device in devices])
-        self._layers = {device: layers for device, layers in zip(devices, split, strict=True) if layers}
-        self._require(file.weight_bytes if self._shares_host_memory else file.host_weight_bytes, available_bytes(), "")
-        for device, layers in self._layers.items():
-            if device.kind != CPU:
-                self._require(sum(weights[layers.start : layers.stop]), device.free_bytes, f" on {device.name}")
-        self._device_free: int | None = None
+        if layout is not None:
+            self._cpu_layers, self._host_experts = layout.cpu_layers, layout.host_experts
+            split = [range(*ends) for ends in pairwise(accumulate([layout.cpu_layers, *(gpu.layers for gpu in layout.gpus)]))]
+        else:
+            self._cpu_layers, self._host_experts = 0 if gpus else len(weights), len(weights) * (options.cpu_moe and bool(gpus))
+            split = split_layers(weights, [gpu.free_bytes for gpu in gpus]) if gpus else []
+        self._layers = {gpu: layers for gpu, layers in zip(gpus, split, strict=True) if layers}
+        self._free = {gpu: gpu.free_bytes for gpu in self._layers}
+        self._counts_host = not pages_out(gpus) or bool(self._cpu_layers or self._host_experts)
+
+        on_gpus = {gpu: sum(weights[layers.start : layers.stop]) for gpu, layers in self._layers.items()}
+        on_host = file.host_weight_bytes if gpus else file.weight_bytes
+        on_host += sum(max(0, nbytes - self._dedicated(gpu)) for gpu, nbytes in on_gpus.items() if gpu.shares_host_memory)
+        self._require(on_host, self._host_free(), "")
+        for gpu, nbytes in on_gpus.items():
+            self._require(nbytes, gpu.free_bytes if gpu.has_plausible_memory else None, f" on {gpu.name}")
 
     def request(self) -> dict[str, Any]:
         """Return the fields of the worker's `load` request that place the tensors."""
-        # llama.cpp counts the LM head as one more layer. The half keeps each border clear of rounding.
-        split = [float(len(layers)) for layers in self._layers.values()]
-        split[0] -= 0.5
-        split[-1] += 1.5
-        return {
-            "device": ",".join(device.name for device in self._layers),
-            "tensor_split": split,
-            "holes": self._file.holes,
-            "on_host": self._file.on_host,
-            "cpu_moe": self._cpu_moe,
+        file = self._file
+        fields = {
+            "device": ",".join(gpu.name for gpu in self._layers) or self._device_name,
+            "holes": file.holes,
+            "on_host": file.on_host,
+            "lazy": file.lazy_bytes > 0,
+            "host_experts": self._host_experts,
+            "cpu_moe": bool(self._layers and (self._cpu_layers or self._host_experts)),
             "pass_rows": self._pass_rows,
         }
+        if not self._layers:
+            return fields
+        # llama.cpp counts MTP layers and the LM head as further layers. The half keeps each border clear of rounding.
+        split = [float(len(layers)) for layers in self._layers.values()]
+        split[0] -= 0.5
+        split[-1] += 1.5 + max(0, file.stored_layers - len(file.layers))
+        return fields | {"tensor_split": split} | ({"gpu_layers": round(sum(split))} if self._cpu_layers else {})
 
     def update(self, free_bytes: Sequence[int]) -> None:
-        """Record each GPU's free bytes. The KV cache lies with its layers, so the first GPU to fill up limits it."""
-        cache = self._file.layer_cache_bytes or (1,)
-        shares = [sum(cache[layers.start : layers.stop]) / max(1, sum(cache)) for layers in self._layers.values()]
-        limits = [int(free / share) for free, share in zip(free_bytes, shares, strict=False) if share]
-        self._device_free = min(limits, default=None)
+        """Record each GPU's free bytes."""
+        self._free = dict(zip(self._layers, free_bytes, strict=True))
 
     def max_cache_bytes(self, allocated: int) -> int | None:
         """Return the size to which a full KV cache of now `allocated` bytes can grow, or None if free memory is unknown.
 
         A resize copies the contents through host memory. That halves the limit only if the cache is there too.
         """
-        limits = [] if self._device_free is None else [self._device_free + allocated]
-        if (host := available_bytes()) is not None:
-            limits.append((host + allocated) // 2 if self._shares_host_memory else host)
+        limits = self._gpu_limits(allocated)
+        if (host := self._host_free()) is not None:
+            share, dedicated = self._cache_in_host()
+            room = host + share * allocated
+            limits.append(max(allocated, int(min(room, (room + dedicated) / (1 + share)))))
         return min(limits, default=None)
 
     def fits(self, nbytes: int, allocated: int, copied: int) -> bool:
         """Return whether a KV cache of `nbytes` can replace one of `allocated` bytes, of which `copied` are in use."""
-        if self._device_free is not None and nbytes > MAX_DEVICE_FILL * (self._device_free + allocated):
+        if any(nbytes > limit for limit in self._gpu_limits(allocated)):
             return False
-        host = available_bytes()
-        return host is None or copied + (nbytes - allocated) * self._shares_host_memory <= host
+        host, (share, dedicated) = self._host_free(), self._cache_in_host()
+        growth = share * (nbytes - allocated)
+        return host is None or copied + min(growth, max(0, growth - dedicated)) <= host
+
+    def _gpu_limits(self, allocated: int) -> list[int]:
+        """Return the size of the whole KV cache at which each GPU is full. The cache of a layer lies with the layer."""
+        limits = []
+        for gpu, layers in self._layers.items():
+            if (share := self._cache_share(layers)) and gpu.has_plausible_memory:
+                room = self._free[gpu] + share * allocated
+                limits.append(int((room - min(MASK_SHARE * room, MAX_MASK_BYTES)) / share))
+        return limits
+
+    def _cache_in_host(self) -> tuple[float, int]:
+        """Return the share of the KV cache that may lie in host memory, and the dedicated bytes that it fills first."""
+        unified = [gpu for gpu in self._layers if gpu.shares_host_memory]
+        share = sum(map(self._cache_share, [range(self._cpu_layers), *(self._layers[gpu] for gpu in unified)]))
+        return share if self._layers else 1.0, sum(map(self._dedicated, unified))
+
+    def _cache_share(self, layers: range) -> float:
+        cache = self._file.layer_cache_bytes or (1,)
+        return sum(cache[layers.start : layers.stop]) / max(1, sum(cache))
+
+    def _dedicated(self, gpu: Device) -> int:
+        return dedicated_bytes(replace(gpu, free_bytes=self._free[gpu]))
+
+    def _host_free(self) -> int | None:
+        return available_bytes() if self._counts_host else None
 
     def _require(self, nbytes: int, free: int | None, where: str) -> None:
         if free is not None and nbytes > free:

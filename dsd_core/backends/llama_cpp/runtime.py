@@ -1,9 +1,11 @@
 """The llama.cpp runtime of a GGUF model: device selection, memory estimates and loading of span files."""
 
+import logging
+import re
 import shutil
 import tempfile
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,26 +13,34 @@ from pathlib import Path
 from dsd_core.backends.llama_cpp import blank_weights
 from dsd_core.backends.llama_cpp.devices import CPU, Device, choose_all, devices_in
 from dsd_core.backends.llama_cpp.footprint import Footprint, require_quantisable_cache
+from dsd_core.backends.llama_cpp.machine import Machine
 from dsd_core.backends.llama_cpp.process import WorkerProcess
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_rollback, check_state_reset
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
-from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.errors import UsageError
+from dsd_core.backends.llama_cpp.span import MIN_CELLS, LlamaSpan
+from dsd_core.errors import DsdError, OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.gguf import span_files
 from dsd_core.gguf.cuts import Cut, Cutter
 from dsd_core.gguf.draft_heads import HeadPlan
 from dsd_core.gguf.lease import Lease
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.gguf.weights import Weights
-from dsd_core.model.host_memory import HEADROOM, usable_bytes
 from dsd_core.model.interface import Progress
 from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_core.model.shape import ModelShape
+from dsd_core.pipelines.hardware import Hardware
+from dsd_core.pipelines.layout import Layout
+from dsd_core.pipelines.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.model_parts import ModelParts
 from dsd_core.pipelines.placement import ModelSize
 from dsd_core.wire.hidden import DType
 
+log = logging.getLogger(__name__)
+
 DTYPES = ("auto", "fp32", "float32")
+OUT_OF_MEMORY = re.compile(r"out ?of ?\w* ?memory|(failed|unable) to allocate", re.IGNORECASE)
+"""The last words of a worker that a failed allocation has ended."""
 
 
 def require_dtype(dtype: str) -> None:
@@ -55,6 +65,9 @@ class GgufRuntime:
     """The GPUs that share a span's layers with `chosen`."""
     options: MemoryOptions = DEFAULT_MEMORY_OPTIONS
     build: str = "llama.cpp"
+    machine: Machine | None = field(default=None, repr=False)
+    workload: Workload | None = None
+    """What a node plans its memory for. Without one, a span goes to the selected devices whole."""
 
     @classmethod
     def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
@@ -67,7 +80,18 @@ class GgufRuntime:
             raise UsageError("this llama.cpp cannot serve hybrids on a GPU; install a newer one, or use --device cpu")
         others = [device.name for device in devices if device not in chosen]
         cutter = cutter.with_quirks(worker.quirks)
-        return cls(chosen[0], shape, weights, cutter, others, further_gpus=chosen[1:], build=worker.build)
+        machine = Machine.of(wanted, devices)
+        return cls(chosen[0], shape, weights, cutter, others, further_gpus=chosen[1:], build=worker.build, machine=machine)
+
+    def planned(self, machine: Machine, workload: Workload) -> "GgufRuntime":
+        """Return a runtime that fills `machine`: the memory planner lays out each span that it loads."""
+        chosen = machine.gpus or [machine.cpu]
+        others = [device.name for device in machine.devices if device not in chosen]
+        return replace(self.on_devices(chosen), other_devices=others, machine=machine, workload=workload)
+
+    def on_devices(self, devices: Sequence[Device]) -> "GgufRuntime":
+        """Return a runtime that loads spans whole onto `devices`."""
+        return replace(self, chosen=devices[0], further_gpus=devices[1:], workload=None)
 
     @property
     def device(self) -> str:
@@ -110,17 +134,70 @@ class GgufRuntime:
         drafting = self.head.own_bytes + self.head.file.position_bytes * positions * sessions if self.head else 0
         return replace(size, head=size.head + drafting, buffers=size.buffers * (1 + len(self.further_gpus)))
 
+    def parts(self) -> ModelParts:
+        """Return the model as the memory planner sees it, with the draft head if there is one."""
+        parts = self._footprint.parts
+        if self.head is None:
+            return parts
+        *layers, last = parts.layers
+        layers.append(replace(last, token_bytes=last.token_bytes + self.head.file.position_bytes))
+        ends = replace(parts.cpu_ends, last=parts.cpu_ends.last + self.head.own_bytes)
+        return replace(parts, layers=tuple(layers), cpu_ends=ends, gpu_head=parts.gpu_head + self.head.own_bytes)
+
+    def planner(self) -> MemoryPlanner | None:
+        """Return the planner for the memory that was free when the runtime was planned, or None if it is not."""
+        if self.machine is None or self.workload is None:
+            return None
+        return MemoryPlanner(self.parts(), self._hardware(self.machine), self.workload)
+
+    def _hardware(self, machine: Machine) -> Hardware:
+        return machine.hardware(self.options.budget, cpu_moe=self.options.cpu_moe)
+
     def usable_bytes(self) -> int | None:
-        host = usable_bytes()
-        if self.chosen.kind == CPU:
-            return host
-        usable = int(sum(device.free_bytes for device in (self.chosen, *self.further_gpus)) * (1 - HEADROOM))
-        return min(usable, host) if host is not None and self.chosen.shares_host_memory else usable
+        return Machine.of(self.device, [self.chosen, *self.further_gpus]).hardware().fast_bytes
 
     def is_at_hand(self, layers: range) -> bool:
         return self.weights.are_local
 
     def load(self, layers: range, progress: Progress | None = None) -> LlamaSpan:
+        """Load a span as the planner lays it out. If memory runs out, try its next smaller layout."""
+        if self.workload is None:
+            return self._load(layers, progress)
+        self.download(layers, progress)  # It may take an hour, after which other memory is free.
+        attempts = self._attempts(layers)
+        if (layout := next(attempts, None)) is None:
+            return self._load(layers, progress)  # Offload says what is missing.
+        while True:
+            try:
+                return self._laid_out(layout)._load(layers, progress)
+            except DsdError as error:
+                if not _is_out_of_memory(error) or (layout := next(attempts, None)) is None:
+                    raise
+                cause = str(error).rpartition("; ")[0] or str(error)
+                log.warning("%s; trying a smaller plan: %s, passes of %d rows", cause, layout.describe(), layout.pass_rows)
+
+    def _attempts(self, layers: range) -> Iterator[Layout]:
+        """Return the layouts to try, for the memory that is free now."""
+        assert self.machine is not None
+        assert self.workload is not None
+        before, workload = self.machine, self.workload
+        now = Machine.probe(before.wanted) if before.gpus else Machine.of(before.wanted, before.devices)
+        hardware = self._hardware(replace(now, speeds=before.speeds))
+        # What has gone since the plan may be the draft model itself, which must not be counted twice.
+        gone = (self._hardware(before).fast_bytes or 0) - (hardware.fast_bytes or 0)
+        hardware = hardware.without(-min(max(0, gone), workload.drafter_bytes))
+        planner = MemoryPlanner(self.parts(), hardware, workload)
+        if not planner.fits(layers):  # Layers that the user has named are served with whatever KV cache is left.
+            planner = MemoryPlanner(self.parts(), hardware, replace(workload, context_length=MIN_CELLS, min_sessions=1))
+        return planner.attempts(layers)
+
+    def _laid_out(self, layout: Layout) -> "GgufRuntime":
+        assert self.machine is not None
+        named = {device.name: device for device in self.machine.devices}
+        devices = [named[gpu.name] for gpu in layout.gpus] or [self.machine.cpu]
+        return replace(self.on_devices(devices), options=replace(self.options, layout=layout, pass_rows=layout.pass_rows))
+
+    def _load(self, layers: range, progress: Progress | None) -> LlamaSpan:
         with ExitStack() as leases:
             file, lease = self.span_file(layers, progress)
             if lease is not None:
@@ -141,12 +218,13 @@ class GgufRuntime:
             lease.close()
 
     def load_blank(self, layers: range) -> LlamaSpan:
+        """Load a span with zero weights onto the first device, which is the fastest."""
         with ExitStack() as cleanup:
             cut, path = self.cutter.cut(layers), Path(tempfile.mkdtemp(prefix="dsd-"), "blank.gguf")
             cleanup.callback(shutil.rmtree, path.parent, ignore_errors=True)
             blank_weights.write_blank(path, cut)
             file = self._describe(layers, cut, path)
-            span = _span_class(file)(file, self.device, options=self.options)
+            span = _span_class(file)(file, self.chosen.name, options=self.options)
             weakref.finalize(span, cleanup.pop_all().close)
         return span
 
@@ -165,7 +243,8 @@ class GgufRuntime:
         else:
             directory = span_files.root() / (self.shape.manifest_hash + (f"-{self.head.file.kind}" if self.head else ""))
             path, lease = span_files.provide(directory, layers, cut, self.weights, progress or (lambda loaded, total: None))
-        return self._describe(layers, cut, path), lease
+        file = self._describe(layers, cut, path)
+        return file if lease else replace(file, stored_layers=self.cutter.model.stored_layers), lease
 
     def _describe(self, layers: range, cut: Cut, path: Path) -> SpanFile:
         span_file = SpanFile(
@@ -181,8 +260,13 @@ class GgufRuntime:
             exit=cut.exit,
             state_bytes=sum(self.cutter.state_bytes[layers.start : layers.stop]),
             family=self.cutter.family,
+            stored_layers=len({name.split(".")[1] for name in cut.tensors if name.startswith("blk.")}),
         )
         return self._footprint.describe(span_file, cut)
+
+
+def _is_out_of_memory(error: DsdError) -> bool:
+    return isinstance(error, OutOfCapacity) or (isinstance(error, UnsupportedModel) and bool(OUT_OF_MEMORY.search(str(error))))
 
 
 def _span_class(file: SpanFile) -> type[LlamaSpan]:

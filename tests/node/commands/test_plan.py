@@ -34,7 +34,7 @@ def test_llama_70b_needs_three_to_six_16_gib_machines_depending_on_context(tmp_p
     assert found[131_072]["kv_cache_bytes"] == 40 * GIB
     assert 38 < found[4096]["total_bytes"] / GIB < 40
     assert [each["machines"] for each in found.values()] == [3, 3, 3, 4, 6]
-    assert len(range(*found[4096]["layers"])) == 33
+    assert len(range(*found[4096]["layers"])) == 34, "the last one only with smaller passes"
     for each in found.values():
         assert [layer for span in each["spans"] for layer in range(*span)] == list(range(80))
 
@@ -63,8 +63,13 @@ def test_the_plan_reports_a_machine_too_small_for_any_layer(tmp_path: Path) -> N
 
 def test_an_unlisted_architecture_is_served_unsplit_unless_it_is_recurrent(tmp_path: Path) -> None:
     settings, shapes = real_sizes.attention(256, 2, 2, 128)
-    unlisted = real_sizes.write_header(tmp_path / "olmo.gguf", "olmo", 99, settings, [shapes] * 2)
-    assert "untested: olmo is served unsplit" in plan(unlisted)
+    settings |= {"feed_forward_length": 256, "attention.layer_norm_epsilon": 1e-5}
+    shapes |= real_sizes.mlp(256, 256) | real_sizes.norms(256, "attn", "ffn")
+    unlisted = real_sizes.write_header(tmp_path / "xverse.gguf", "xverse", 99, settings, [shapes] * 2)
+    unknown = real_sizes.write_header(tmp_path / "new.gguf", "newcomer", 99, settings, [shapes] * 2)
+    with pytest.raises(UnsupportedModel, match=r"cannot load layers 0:2 of .*unknown model architecture: 'newcomer'"):
+        plan(unknown)
+    assert "untested: xverse is served unsplit" in plan(unlisted)
     recurrent = real_sizes.write_header(tmp_path / "k3.gguf", "kimi-k3", 99, settings | {"kda.head_dim": 16}, [shapes] * 2)
     with pytest.raises(UnsupportedModel, match="kimi-k3 keeps a recurrent state"):
         plan(recurrent)
@@ -80,6 +85,8 @@ def test_a_hub_model_is_not_downloaded(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr("dsd_core.hub.remote_file.SMALL_GAP", 64)
     monkeypatch.setattr("dsd_core.gguf.format.INITIAL_READ_BYTES", 1024)
     settings, shapes = real_sizes.attention(2048, 16, 2, 128)
+    settings["feed_forward_length"] = 256
+    shapes |= real_sizes.mlp(2048, 256) | real_sizes.norms(2048, "attn", "ffn")
     (tmp_path / "repository").mkdir()
     path = real_sizes.write_header(tmp_path / "repository" / "small-Q4_K_M.gguf", "llama", 99, settings, [shapes] * 2)
     with serving(path.parent, tmp_path / "home", monkeypatch) as hub:

@@ -17,6 +17,9 @@ from dsd_core.model.host_memory import private_block, release_pages
 EXPERTS = r"\.ffn_(up|down|gate|gate_up)_(ch)?exps"
 """A pattern for the names of the routed experts' tensors."""
 
+LAZY_MODE_ON = 2
+"""The llama_lazy_mode in which large lookup tables are read from the disk."""
+
 BUFFER_TYPE_POINTERS = 16
 """An upper bound on the size of ggml_backend_buffer_type. In all releases it starts with `get_name` and `alloc_buffer`."""
 
@@ -52,6 +55,10 @@ class TensorPlacement:
         params.devices = self._pointer((C.c_void_p * (len(handles) + 1))(*handles))
         if len(handles) > 1:
             params.tensor_split = self._pointer((C.c_float * 128)(*self._fields["tensor_split"]))
+        if "gpu_layers" in self._fields:
+            params.n_gpu_layers = self._fields["gpu_layers"]
+        if self._fields.get("lazy"):  # By default, an integrated GPU would have the tables loaded.
+            params.lazy_mode = LAZY_MODE_ON
         if overrides := self._overrides():
             params.tensor_buft_overrides = self._pointer((_Override * (len(overrides) + 1))(*overrides))
         params.progress_callback = self._pointer(OnProgress(self._release_holes))
@@ -65,8 +72,9 @@ class TensorPlacement:
             overrides.append(_Override(_any_of(holes), self._pointer(buffer_type)))
         if on_host := self._fields.get("on_host"):
             overrides.append(_Override(_any_of(on_host), self._pointer(self._host_buffer_type(b"CPU_PLAIN"))))
-        if self._fields.get("cpu_moe"):
-            overrides.append(_Override(EXPERTS.encode(), self._calls.ggml_backend_cpu_buffer_type()))
+        if count := self._fields.get("host_experts"):
+            pattern = rf"^blk\.({'|'.join(map(str, range(count)))}){EXPERTS}"
+            overrides.append(_Override(pattern.encode(), self._calls.ggml_backend_cpu_buffer_type()))
         return overrides
 
     def _host_buffer_type(self, name: bytes) -> "C.Array[C.c_void_p]":

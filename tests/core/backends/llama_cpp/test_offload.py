@@ -1,5 +1,6 @@
 """How a span is divided between GPUs, and how much memory is left for its KV cache."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -8,9 +9,11 @@ import pytest
 from dsd_core.backends.llama_cpp import offload
 from dsd_core.backends.llama_cpp.devices import CPU, GPU, INTEGRATED, Device, choose_all
 from dsd_core.backends.llama_cpp.offload import Offload, split_layers
-from dsd_core.errors import OutOfCapacity, UsageError
+from dsd_core.errors import OutOfCapacity
 from dsd_core.gguf.span_file import SpanFile
+from dsd_core.model import host_memory
 from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.pipelines.layout import GpuShare, Layout
 
 HOST_BYTES = 10_000
 FILE = SpanFile(Path(), range(6), 6, 1, 1, 1, 1, 600, "", "", layer_weight_bytes=(100,) * 6, layer_cache_bytes=(1,) * 6)
@@ -31,8 +34,7 @@ def test_auto_is_the_gpu_with_most_free_memory_and_all_is_every_gpu_of_one_backe
     assert choose_all(devices, "all") == devices[:2]
     assert choose_all(devices, "cuda:1, CUDA:0") == devices[1::-1]
     assert choose_all(devices[3:], "all") == devices[3:]
-    with pytest.raises(UsageError, match="can only name GPUs"):
-        choose_all(devices, "cuda,cpu")
+    assert choose_all(devices, "cuda,cpu") == devices[:1]
 
 
 def test_layers_are_split_by_free_memory() -> None:
@@ -57,7 +59,7 @@ def test_weights_that_do_not_fit_a_gpu_are_refused() -> None:
 def test_the_kv_cache_may_fill_a_gpu_because_a_resize_copies_through_the_host() -> None:
     place = Offload(FILE, [device("cuda", 5000)], MemoryOptions())
     place.update([4000])
-    assert place.max_cache_bytes(allocated=400) == 4400
+    assert place.max_cache_bytes(allocated=400) == 3960, "a tenth is left for the attention masks"
     assert place.fits(3900, allocated=400, copied=400)
     assert not place.fits(4400, allocated=400, copied=400)
     place.update([9 * HOST_BYTES])
@@ -65,7 +67,7 @@ def test_the_kv_cache_may_fill_a_gpu_because_a_resize_copies_through_the_host() 
     assert not place.fits(3 * HOST_BYTES, allocated=2 * HOST_BYTES, copied=2 * HOST_BYTES)
 
 
-@pytest.mark.parametrize("shared", [device("metal", 10**6), device("vulkan", 10**6, INTEGRATED), device("cpu", 0, CPU)])
+@pytest.mark.parametrize("shared", [device("vulkan", 10**6, INTEGRATED), device("cpu", 0, CPU)])
 def test_a_device_in_host_memory_leaves_half_of_it_for_the_copy(shared: Device) -> None:
     place = Offload(FILE, [shared], MemoryOptions())
     place.update([] if shared.kind == CPU else [10**6])
@@ -75,4 +77,31 @@ def test_a_device_in_host_memory_leaves_half_of_it_for_the_copy(shared: Device) 
 def test_the_first_gpu_to_fill_up_limits_the_kv_cache() -> None:
     place = Offload(FILE, [device("cuda", 1000), device("cuda:1", 1000)], MemoryOptions())
     place.update([700, 100])
-    assert place.max_cache_bytes(allocated=0) == 200
+    assert place.max_cache_bytes(allocated=0) == 180
+
+
+def test_metal_is_limited_by_its_working_set_alone() -> None:
+    place = Offload(FILE, [device("metal", 10**6)], MemoryOptions())
+    place.update([10**6])
+    assert place.max_cache_bytes(allocated=0) == 900_000
+
+
+def test_the_host_is_charged_only_beyond_an_integrated_gpus_dedicated_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_memory, "total_bytes", lambda: 2 * HOST_BYTES)
+    large = replace(FILE, weight_bytes=60_000, layer_weight_bytes=(10_000,) * 6)
+    place = Offload(large, [device("vulkan", 10 * HOST_BYTES, INTEGRATED)], MemoryOptions())
+    place.update([4 * HOST_BYTES])
+    assert place.max_cache_bytes(allocated=0) == HOST_BYTES, "only the copy takes host memory"
+    with pytest.raises(OutOfCapacity, match="need 20000 bytes and 10000 are free"):
+        Offload(large, [device("vulkan", 6 * HOST_BYTES, INTEGRATED)], MemoryOptions())
+
+
+@pytest.mark.parametrize("mtp_layers", [0, 1])
+def test_llama_cpp_leaves_the_first_layers_of_a_layout_on_the_cpu(mtp_layers: int) -> None:
+    layout = Layout(range(6), (GpuShare("cuda", 3, 0), GpuShare("cuda:1", 1, 0)), 2, 6, 512, 0, 0, 6.0, spills=True)
+    file, devices = replace(FILE, stored_layers=6 + mtp_layers), [device("cuda", 1000), device("cuda:1", 1000)]
+    request = Offload(file, devices, MemoryOptions(layout=layout)).request()
+    shares, count = np.cumsum(request["tensor_split"]), request["gpu_layers"]
+    places = np.searchsorted(shares / shares[-1], np.arange(count) / count, side="right")
+    assert "".join(map(str, places)).rjust(7 + mtp_layers, "c") == "cc00011" + "1" * mtp_layers
+    assert (request["host_experts"], request["cpu_moe"]) == (6, True)

@@ -1,0 +1,43 @@
+"""Memory planning for callers that know a runtime only through `dsd_core/model/interface.py`.
+
+llama.cpp can spread a span over GPUs and the host, and its runtime has a planner of its own. PyTorch has one device.
+"""
+
+from dataclasses import replace
+
+from dsd_core.backends.llama_cpp.device_speeds import Timer, with_speeds
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.model.interface import Runtime
+from dsd_core.pipelines.hardware import Hardware
+from dsd_core.pipelines.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.model_parts import ModelParts
+
+
+def filling_machine(runtime: Runtime, workload: Workload, timer: Timer) -> tuple[Runtime, int | None]:
+    """Return a runtime that fills this machine, and the usable bytes of its GPUs, or else of its one device."""
+    if not isinstance(runtime, GgufRuntime) or runtime.machine is None:
+        return runtime, runtime.usable_bytes()
+    runtime.machine.warn_of_nonsense()
+    machine = with_speeds(runtime.planned(runtime.machine, workload), timer)
+    usable, memory = machine.hardware().fast_bytes, runtime.options.budget
+    if memory is not None and (usable is None or usable - memory >= workload.drafter_bytes):
+        workload = replace(workload, drafter_bytes=0)  # It fits beside --memory.
+    return runtime.planned(machine, workload), usable
+
+
+def planner_of(runtime: Runtime, workload: Workload, memory: int) -> MemoryPlanner:
+    """Return the runtime's own planner, or else one for a single device with a budget of `memory` bytes."""
+    if isinstance(runtime, GgufRuntime) and (planner := runtime.planner()):
+        return planner
+    tokens = workload.context_length
+    parts = ModelParts.of_sizes(runtime.size(0), runtime.size(tokens), tokens)
+    return MemoryPlanner(parts, Hardware(memory, counts_transients=False, host_name=runtime.device), workload)
+
+
+def with_memory_of(runtime: Runtime, earlier: Runtime) -> Runtime:
+    """Return a runtime that plans with the memory that was free for an `earlier` one, wherever that was more."""
+    if not (isinstance(runtime, GgufRuntime) and isinstance(earlier, GgufRuntime)):
+        return runtime
+    if not (runtime.machine and runtime.workload and earlier.machine):
+        return runtime
+    return runtime.planned(runtime.machine.with_most_of(earlier.machine), runtime.workload)

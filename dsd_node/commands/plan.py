@@ -5,6 +5,7 @@ from collections.abc import Sequence, Set
 from dataclasses import asdict, dataclass
 
 from dsd_core.backends.capabilities import gguf_architecture, with_draft_head
+from dsd_core.backends.find import left_out
 from dsd_core.backends.llama_cpp.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.projector.source import image_support
 from dsd_core.chat.generation_settings import sampling_defaults
@@ -53,6 +54,7 @@ class Report:
     images: FormatSupport
     sampling: str
     """The sampling parameters of requests that set none, and where they come from."""
+    left_out: list[str]
     num_layers: int
     max_context_length: int
     device: str
@@ -86,6 +88,7 @@ def print_plan(
         tools=tools,
         images=image_support(plan.source),
         sampling=sampling,
+        left_out=left_out(plan.source),
         num_layers=shape.num_layers,
         max_context_length=shape.max_positions,
         device=plan.runtime.device,
@@ -173,6 +176,7 @@ def _format(report: Report) -> str:
         f"tools       {UNDERSTOOD[report.tools.understood]}: {report.tools.detail}",
         f"images      {'yes' if report.images.understood else 'no'}: {report.images.detail}",
         f"sampling    {report.sampling}",
+        *(f"left out    {part}" for part in report.left_out),
         f"memory      {format_bytes(report.memory_bytes)} on {report.device}{spill}",
         f"KV cache    for {sessions} at the full context length (--sessions){fewer}",
     ]

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from dsd_core.pipelines.hardware import Hardware
 from dsd_core.pipelines.layout import PASS_ROWS, Layout
 from dsd_core.pipelines.model_parts import ModelParts
-from dsd_core.pipelines.packing import Demand, Packer
+from dsd_core.pipelines.packing import INITIAL_CACHE_TOKENS, Demand, Packer
 
 TARGET_CONTEXT = 32_768
 """The tokens of one request that a node aims at. A coding agent's first prompt alone has up to half as many."""
@@ -63,7 +63,11 @@ class MemoryPlanner:
         self.workload = workload
         self._packer = Packer(parts)
         self._refused = parts.refused
-        self._least = Demand(workload.context_length * workload.min_sessions, workload.min_sessions, PASS_ROWS)
+        tokens = workload.context_length * workload.min_sessions
+        # Without spare sessions, add the share that a request cannot reserve. For a short context, the headroom covers it.
+        if workload.min_sessions < workload.sessions and tokens > INITIAL_CACHE_TOKENS:
+            tokens = max(tokens, _cache_for(workload.context_length))
+        self._least = Demand(tokens, workload.min_sessions, PASS_ROWS)
 
     def for_context(self, context_length: int) -> "MemoryPlanner":
         return MemoryPlanner(self._packer.parts, self.hardware, replace(self.workload, context_length=context_length))

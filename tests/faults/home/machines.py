@@ -15,7 +15,7 @@ from tests.faults.nat.programs import ROOT, SECONDS, wait_until
 
 MODEL = "dsd-embedded:F16"
 MEMORY_GIB = "0.065"
-"""Holds five of the model's eight layers, so that an answer needs two machines."""
+"""With four sessions, it holds at most six of the model's eight layers, so that an answer needs two machines."""
 LIGHT_INSTALL = "import sys; sys.modules.update(torch=None, transformers=None)"
 
 
@@ -81,6 +81,7 @@ class Machine:
             "XDG_CONFIG_HOME": str(directory / "config"),
             "BROWSER": str(self.script("browser", f'echo "$1" >> {self._opened}')),
             "DSD_MEMORY": memory,
+            "DSD_SESSIONS": "4",
             "DSD_NAME": directory.name,
             "PYTHONPATH": f"{directory}:{ROOT}",
         }

@@ -140,9 +140,9 @@ def test_spare_sessions_are_given_up_before_layers_unless_the_user_names_them(tm
 
 
 def test_a_named_context_length_is_kept_although_layers_spill_for_it(tmp_path: Path) -> None:
-    layout = plan_of(qwen3_8b(tmp_path), pc(28, CARD_8), Sizing(context_length=30_000)).planner.layout(range(36))
-    assert layout.cpu_layers > 0
-    assert layout.tokens >= 30_000
+    estimate = plan_of(qwen3_8b(tmp_path), pc(28, CARD_8), Sizing(context_length=30_000)).estimate(range(36))
+    assert estimate.spills
+    assert estimate.context >= 30_000
 
 
 @pytest.mark.parametrize(

@@ -47,6 +47,7 @@ from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.placement.revision_pin import read_pin
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from dsd_node.reachability.hosts import resolve
+from dsd_node.reachability.system_firewall import check_system_firewall
 from dsd_node.reachability.trial import ask_running_node, try_paths
 from dsd_node.stage.scheduler import Scheduler
 
@@ -77,7 +78,7 @@ class Finding:
 
 async def doctor(config: NodeConfig) -> bool:
     """Run all checks and print the findings. Return True if none of them is an error."""
-    found = [*await _machine(config), *await _network(config)]
+    found = [*await _machine(config), *await asyncio.to_thread(_firewall, config), *await _network(config)]
     if config.json:
         print(json.dumps({"well": _has_no_errors(found), "findings": list(map(asdict, found))}), flush=True)
     else:
@@ -255,6 +256,12 @@ def _cut(plan: ServingPlan) -> Finding:
 
 
 # -- the network -------------------------------------------------------------------------------------------------------
+
+
+def _firewall(config: NodeConfig) -> list[Finding]:
+    """Check the system's own blocks. They cannot stop a node on loopback, but `dsd up` on this machine would meet them."""
+    levels = {True: Level.OK, None: Level.WARNING, False: Level.WARNING if config.listen.is_loopback else Level.WRONG}
+    return [Finding("firewall", levels[is_open], says) for is_open, says in check_system_firewall()]
 
 
 async def _network(config: NodeConfig) -> list[Finding]:

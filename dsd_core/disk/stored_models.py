@@ -1,0 +1,144 @@
+"""The disk space that DSD takes, by model, and the removal of a model's layers. Only DSD's own folders are touched."""
+
+import os
+import shutil
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path, PureWindowsPath
+
+from dsd_core import data_dirs
+from dsd_core.errors import ModelNotFound, StorageFull, UsageError
+from dsd_core.gguf import span_files
+from dsd_core.gguf.lease import Lease
+from dsd_core.hub.cache import download_directory
+from dsd_core.hub.names import HubName, expand_short_name, strip_hub_url
+from dsd_core.hub.suggestions import suggest_name
+
+NAME_FILE = "name"
+MAX_NAME_BYTES = 4096
+LOCK_SUFFIXES = (".lock", ".served")
+
+
+@dataclass(frozen=True, slots=True)
+class StoredModel:
+    """The layers of one model on this machine, finished or not."""
+
+    name: str
+    """The argument for `dsd rm`. Earlier releases stored no name, so it may be the start of the model's hash."""
+    size_bytes: int
+    is_in_use: bool
+    last_used: float
+    """A Unix time."""
+    folders: tuple[Path, ...]
+
+
+def root() -> Path:
+    return span_files.root().parent
+
+
+def stored_models() -> list[StoredModel]:
+    """Return the models of which DSD has stored layers, the largest first."""
+    by_name: dict[str, list[Path]] = {}
+    for folder in sorted(span_files.root().glob("*")):
+        if folder.is_dir() and not folder.is_symlink():
+            by_name.setdefault(_name_in(folder), []).append(folder)
+    models = []
+    for name, folders in by_name.items():
+        locks = [lock for folder in folders for lock in _locks_in(folder)]
+        last_used = max(map(_modified_at, [*folders, *locks]))
+        models.append(StoredModel(name, sum(map(size_of, folders)), any(map(Lease.is_held, locks)), last_used, tuple(folders)))
+    return sorted(models, key=lambda model: -model.size_bytes)
+
+
+def other_bytes() -> dict[str, int]:
+    """Return the size of what DSD stores besides layers, by a description."""
+    caches = sum(size_of(folder) for folder in root().glob("*") if folder != span_files.root())
+    return {"projectors, headers and checksums": caches, "GPU builds": size_of(data_dirs.default("llama.cpp"))}
+
+
+def size_of(directory: Path) -> int:
+    """Return the bytes that deleting a directory would free. A download takes only what has arrived, and a link nothing."""
+    total = 0
+    for parent, _, files in os.walk(directory):
+        for file in files:
+            with suppress(OSError):
+                found = Path(parent, file).lstat()
+                allocated = 512 * getattr(found, "st_blocks", found.st_size)
+                total += min(found.st_size, allocated) if found.st_nlink <= 1 else 0
+    return total
+
+
+def remove_model(name: str) -> list[StoredModel]:
+    """Delete the stored layers of a model, and return what was deleted.
+
+    Raises ModelNotFound if there are none, UsageError if they are in use or the name is ambiguous, and StorageFull.
+    """
+    stored = stored_models()
+    found = [model for model in stored if _full_name(model.name) == _full_name(name)]
+    found = found or [model for model in stored if name in _short_names(model.name)]
+    if not found:
+        raise ModelNotFound(f"DSD stores no layers of {name[:200]}; {_where_else(name, stored)}")
+    if len({_full_name(model.name) for model in found}) > 1:
+        raise UsageError(f"{name} may be {' or '.join(model.name for model in found)}; name one of them")
+    folders = [folder for model in found for folder in model.folders]
+    in_use = UsageError(f"{name} is in use on this machine; switch with `dsd use`, or run `dsd down`, and try again")
+    with ExitStack() as leases:
+        try:
+            for lock in (lock for folder in folders for lock in _locks_in(folder)):
+                if Lease.is_held(lock) or (lease := Lease.try_take(lock)) is None:
+                    raise in_use
+                leases.callback(lease.close)
+            for path in (path for folder in folders for path in folder.iterdir() if path.suffix not in LOCK_SUFFIXES):
+                shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink(missing_ok=True)
+        except OSError as error:
+            raise StorageFull(f"{error.filename} cannot be deleted ({error.strerror}); check its permissions") from None
+    for folder in folders:
+        _remove_locks(folder)
+    return found
+
+
+def _remove_locks(folder: Path) -> None:
+    """Delete a folder that holds only locks, unless a node has begun to fill it again."""
+    with suppress(OSError):
+        for lock in _locks_in(folder):
+            if lease := Lease.try_take(lock):
+                lease.remove()
+        folder.rmdir()
+
+
+def _where_else(name: str, stored: list[StoredModel]) -> str:
+    full = expand_short_name(strip_hub_url(name))
+    if os.path.exists(full):
+        return "its file is your own, and DSD never deletes that"
+    if (hub := HubName.parse(full)) and download_directory(hub.repository_id).is_dir():
+        return f"the Hugging Face cache, which other programs share, has files of it: `hf cache rm model/{hub.repository_id}`"
+    return suggest_name(name, (model.name for model in stored), "`dsd models` lists what it stores")
+
+
+def _full_name(name: str) -> str:
+    full = expand_short_name(strip_hub_url(name))
+    return os.path.realpath(full) if os.path.exists(full) else full.lower()
+
+
+def _short_names(name: str) -> tuple[str, ...]:
+    """Return a model's name without its folder, or without its quantisation and revision."""
+    if hub := HubName.parse(expand_short_name(name)):
+        return (hub.repository_id,)
+    return PureWindowsPath(name).name, PureWindowsPath(name).stem
+
+
+def _name_in(folder: Path) -> str:
+    with suppress(OSError), (folder / NAME_FILE).open("rb") as file:
+        if name := file.read(MAX_NAME_BYTES).decode(errors="replace").strip():
+            return name
+    return folder.name[:12]
+
+
+def _locks_in(folder: Path) -> list[Path]:
+    return sorted(path for path in folder.glob("*") if path.suffix in LOCK_SUFFIXES)
+
+
+def _modified_at(path: Path) -> float:
+    with suppress(OSError):
+        return path.stat().st_mtime
+    return 0.0

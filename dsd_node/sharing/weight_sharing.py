@@ -9,18 +9,23 @@ from dataclasses import replace
 
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.backends.shared_models import PeerModels, root_of, served_as
+from dsd_core.cli.events import Events
 from dsd_core.errors import ModelNotFound
+from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Holding, PeerRecord, Role, SharingInfo
 from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import BannedPeers
+from dsd_core.network.founder import latest_order
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Transport
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.sharing.peer_weights import PeerWeights
+from dsd_core.tasks import in_background
 from dsd_core.wire.v1 import weights_pb2_grpc
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.revision_pin import read_root, write_root
 from dsd_node.rpc.late_services import LateServices
+from dsd_node.sharing.gateway_drafter import GatewayDrafter
 from dsd_node.sharing.offers import Offers
 from dsd_node.sharing.service import WeightService
 
@@ -57,6 +62,13 @@ class WeightSharing:
         self._offers = Offers(config.draft_head, self._was_busy_lately)
         self._service = WeightService(self._offers, transport, config.upload_megabits, is_busy)
 
+        def founder() -> PeerId | None:
+            order = latest_order(records(), seeds.secret)
+            return order.founder if order and order.founder != transport.peer_id else None
+
+        events = Events(as_json=config.json and config.wait)
+        self.drafter = GatewayDrafter(self._models, self._offers if self._is_on else None, records, founder, events)
+
     def add_to(self, services: LateServices) -> None:
         weights_pb2_grpc.add_WeightServiceServicer_to_server(self._service, services)  # type: ignore[arg-type]
 
@@ -64,14 +76,15 @@ class WeightSharing:
     async def running(self) -> AsyncIterator[None]:
         self._fetcher.attach()
         try:
-            yield
+            async with in_background(self.drafter.run()):
+                yield
         finally:
             self._offers.close()
             await self._fetcher.close()
 
     def info(self, holding: Holding) -> SharingInfo:
         """Return the sharing fields of the record in which this node announces `holding`."""
-        return self._offers.info(holding) if self._is_on else SharingInfo()
+        return self.drafter.stated_in(self._offers.info(holding), holding) if self._is_on else SharingInfo()
 
     def find(self, name: str | None, held: Sequence[SwarmModel], last_commit: str = "") -> Model:
         """Find the model `name`, or without one the first of the swarm's, or the embedded one. Raises DsdError."""

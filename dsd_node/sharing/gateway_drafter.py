@@ -1,0 +1,228 @@
+"""Fetches a draft model for this machine's gateway while the node serves, and offers it to the other machines.
+
+The node does this because it knows which memory is left, and because only nodes send weights to peers. Each step is a
+`drafter` event, from which `dsd up` tells the user and the gateway.
+"""
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import PureWindowsPath
+
+from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES, cached_drafter
+from dsd_core.backends.find import find_model, pinnable
+from dsd_core.backends.shared_models import PeerModels
+from dsd_core.backends.siblings import AUTO, drafter_bytes, find_sibling, have_same_tokens, vocabulary_of
+from dsd_core.cli.events import Events
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, VocabularyMismatch
+from dsd_core.fetched_drafter import FetchedDrafter
+from dsd_core.hub.names import HubName, is_hub_name
+from dsd_core.membership.ids import PeerId
+from dsd_core.membership.recommendation import recommended_drafter
+from dsd_core.membership.record import ModelIdentity, PeerRecord, SharingInfo, State, is_same_model
+from dsd_core.model.interface import Model
+from dsd_core.sizes import format_bytes
+from dsd_core.tasks import first_of
+from dsd_node.sharing.offers import Offers
+
+POLL_SECONDS = 1.0
+"""The interval at which the founder's record is read."""
+FOUNDER_SECONDS = 900.0
+"""How long a machine waits for the founder's copy before it asks the hub. The founder first downloads its own layers."""
+RETRY_SECONDS = 600.0
+"""The pause after a failed download. The hub or the network may be back by then."""
+PROGRESS_SECONDS = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A loaded model that may get a drafter."""
+
+    target: Model
+    choice: str
+    """The drafter that the user named, or AUTO."""
+    device: str
+    has_memory: bool
+    """Whether the node has left memory for a drafter."""
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    name: str
+    root: str = ""
+    """The root that the founder has signed, if the weights come from peers."""
+
+    @property
+    def title(self) -> str:
+        return self.name if is_hub_name(self.name) else PureWindowsPath(self.name).name
+
+
+def next_candidate(own: str, held: Candidate | None, founder: PeerRecord | None, *, may_wait: bool) -> Candidate | None:
+    """Return the drafter to fetch now for "auto", or None to keep what is `held` or to wait.
+
+    `own` is this machine's own pick, or "". `founder` is the record of another machine that founded the swarm and holds the
+    same model. Its drafter comes first, since that needs no hub.
+    """
+    if founder and founder.sharing.drafter and founder.sharing.drafter_root:
+        offered = Candidate(founder.sharing.drafter, founder.sharing.drafter_root)
+        return None if held and held.title == offered.title else offered
+    is_coming = founder is not None and (founder.state is State.JOINING or bool(founder.sharing.drafter))
+    return None if held or not own or (is_coming and may_wait) else Candidate(own)
+
+
+class GatewayDrafter:
+    """Keeps a drafter for the node's present model on the disk. Its methods are called on the event loop."""
+
+    def __init__(
+        self,
+        models: PeerModels,
+        offers: Offers | None,
+        records: Callable[[], Sequence[PeerRecord]],
+        founder: Callable[[], PeerId | None],
+        events: Events,
+    ) -> None:
+        """`offers` is None if the node shares no weights. `founder` returns the founder's id, unless it is this node's."""
+        self._models = models
+        self._offers = offers
+        self._records = records
+        self._founder = founder
+        self._events = events
+        self._request: Request | None = None
+        self._changed = asyncio.Event()
+        self._shared: Candidate | None = None
+        """What peers are told: a drafter that is being fetched, and then also its root."""
+        self.is_fetching = False
+
+    def follow(self, request: Request | None) -> None:
+        """Supply a drafter for a model that has just been loaded, or none. A move to other layers changes nothing."""
+        if _key(request) != _key(self._request):
+            self._request, self._shared = request, None
+            self._changed.set()
+
+    def stated_in(self, info: SharingInfo, model: ModelIdentity) -> SharingInfo:
+        """Add the drafter to the sharing fields of the record that announces `model`."""
+        if self._shared is None or self._request is None or not is_same_model(self._request.target.shape, model):
+            return info
+        return replace(info, drafter=self._shared.title, drafter_root=self._shared.root)
+
+    async def run(self) -> None:
+        await self._changed.wait()
+        while True:
+            self._changed.clear()
+            self._events.emit("drafter", state="none")
+            await first_of(self._changed.wait(), self._supply_and_wait())
+
+    async def _supply_and_wait(self) -> None:
+        if request := self._request:
+            try:
+                await self._supply(request)
+            except DsdError as error:
+                self._events.emit("drafter", state="failed", message=f"no draft model: {_cause(error)}")
+        await self._changed.wait()
+
+    async def _supply(self, request: Request) -> None:
+        """Fetch the named drafter if it suits the model, and otherwise follow the founder's or fetch the sibling."""
+        if not request.has_memory and (needed := await asyncio.to_thread(drafter_bytes, request.target, request.choice)):
+            raise OutOfCapacity(f"the model needs the {format_bytes(needed)} of memory that one would take")
+        if request.choice != AUTO and await self._fetch_named(request):
+            return
+        own = await asyncio.to_thread(_own_pick, request.target, recommended_drafter(self._records(), request.target.shape))
+        held: Candidate | None = None
+        retry_at: dict[Candidate, float] = {}
+        began = time.monotonic()
+        while True:
+            may_wait = time.monotonic() < began + FOUNDER_SECONDS
+            candidate = next_candidate(own, held, self._founders_record(request.target), may_wait=may_wait)
+            if candidate and time.monotonic() < retry_at.get(candidate, 0.0):  # The founder's has failed, or this one.
+                candidate = next_candidate(own, held, None, may_wait=False)
+            if candidate and time.monotonic() >= retry_at.get(candidate, 0.0):
+                if await self._try(request, candidate, is_quiet=candidate in retry_at) is None:
+                    held = candidate
+                else:
+                    retry_at[candidate] = time.monotonic() + RETRY_SECONDS
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _fetch_named(self, request: Request) -> bool:
+        """Fetch the drafter that the user named. Return False if it is of another family, as after a switch."""
+        is_quiet = False
+        while error := await self._try(request, Candidate(request.choice), is_quiet=is_quiet):
+            if isinstance(error, VocabularyMismatch):
+                return False
+            is_quiet = True
+            await asyncio.sleep(RETRY_SECONDS)
+        return True
+
+    def _founders_record(self, target: Model) -> PeerRecord | None:
+        founder = self._founder()
+        records = (record for record in self._records() if record.peer == founder)
+        return next((record for record in records if is_same_model(record.holding, target.shape)), None)
+
+    async def _try(self, request: Request, candidate: Candidate, *, is_quiet: bool) -> Exception | None:
+        """Fetch, announce and offer a drafter. Return the error if that fails, which is reported unless `is_quiet`."""
+        cancelled, shared = threading.Event(), self._shared
+        self._shared, self.is_fetching = Candidate(candidate.name) if self._offers else None, True
+        try:
+            model, fetched = await asyncio.to_thread(self._fetch, request, candidate, cancelled)
+        except (DsdError, OSError, ImportError) as error:
+            self._shared = shared
+            if not is_quiet:
+                self._events.emit("drafter", state="failed", message=f"cannot use {candidate.title}: {_cause(error)}")
+            return error
+        finally:
+            cancelled.set()
+            self.is_fetching = False
+        self._events.emit("drafter", state="ready", drafter=fetched.encode())
+        root = await asyncio.shield(asyncio.wrap_future(self._offers.add(model))) if self._offers else ""
+        self._shared = Candidate(candidate.name, root) if root else None
+        return None
+
+    def _fetch(self, request: Request, candidate: Candidate, cancelled: threading.Event) -> tuple[Model, FetchedDrafter]:
+        """Put a drafter's weights on the disk. Runs in a thread, which ends soon after `cancelled` is set."""
+        model, name = self._open(candidate)
+        if not have_same_tokens(vocabulary_of(model), vocabulary_of(request.target)):
+            raise VocabularyMismatch("it uses different token ids than the model")
+        runtime, layers = model.runtime("cpu"), range(model.shape.num_layers)
+        size = runtime.size(0)
+        if candidate.name != request.choice and size.span_bytes(layers) - size.buffers > MAX_DRAFTER_BYTES:
+            raise OutOfCapacity(f"it is larger than {MAX_DRAFTER_BYTES / 1e9:g} GB")
+        reported_at = -math.inf
+
+        def on_progress(loaded: int, total: int) -> None:
+            nonlocal reported_at
+            if cancelled.is_set():
+                raise PeerLost("the drafter is no longer needed")
+            if loaded < total and time.monotonic() >= reported_at + PROGRESS_SECONDS:
+                reported_at = time.monotonic()
+                fields = {"name": candidate.title, "loaded_bytes": loaded, "total_bytes": total}
+                self._events.emit("drafter", state="downloading", from_peers=bool(candidate.root), **fields)
+
+        runtime.download(layers, on_progress)
+        return model, FetchedDrafter(name, candidate.title, candidate.root, request.device, request.target.shape.manifest_hash)
+
+    def _open(self, candidate: Candidate) -> tuple[Model, str]:
+        """Return a drafter, and the name under which the gateway finds the same files."""
+        if candidate.root:
+            return self._models.open(candidate.name, candidate.root), candidate.name
+        hub = pinnable(candidate.name)
+        if local := hub and cached_drafter(hub):
+            return find_model(local), local
+        model = find_model(candidate.name)
+        return model, str(replace(hub, revision=model.revision)) if hub and model.revision else candidate.name
+
+
+def _own_pick(target: Model, recommended: str) -> str:
+    """Return the swarm's recommendation if it names a hub repository, or else the target's sibling, or ""."""
+    hub = HubName.parse(recommended)
+    return str(hub) if hub and "/" in hub.repository_id else find_sibling(target, vocabulary_of(target))
+
+
+def _key(request: Request | None) -> object:
+    return request and (request.target.shape, request.choice, request.device, request.has_memory)
+
+
+def _cause(error: Exception) -> str:
+    """Return an error without its advice, which is meant for a model that the node has to serve."""
+    return " ".join(str(error).split()).partition("; ")[0]

@@ -15,7 +15,7 @@ from pathlib import PureWindowsPath
 from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES, cached_drafter
 from dsd_core.backends.find import find_model, pinnable
 from dsd_core.backends.shared_models import PeerModels
-from dsd_core.backends.siblings import AUTO, drafter_bytes, find_sibling, have_same_tokens, vocabulary_of
+from dsd_core.backends.siblings import AUTO, find_sibling, have_same_tokens, vocabulary_of
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, VocabularyMismatch
 from dsd_core.fetched_drafter import FetchedDrafter
@@ -45,8 +45,8 @@ class Request:
     choice: str
     """The drafter that the user named, or AUTO."""
     device: str
-    has_memory: bool
-    """Whether the node has left memory for a drafter."""
+    lacking_bytes: int
+    """The drafter's memory if the node could not leave it free, or else 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,8 +125,8 @@ class GatewayDrafter:
 
     async def _supply(self, request: Request) -> None:
         """Fetch the named drafter if it suits the model, and otherwise follow the founder's or fetch the sibling."""
-        if not request.has_memory and (needed := await asyncio.to_thread(drafter_bytes, request.target, request.choice)):
-            raise OutOfCapacity(f"the model needs the {format_bytes(needed)} of memory that one would take")
+        if request.lacking_bytes:
+            raise OutOfCapacity(f"the model needs the {format_bytes(request.lacking_bytes)} of memory that one would take")
         if request.choice != AUTO and await self._fetch_named(request):
             return
         own = await asyncio.to_thread(_own_pick, request.target, recommended_drafter(self._records(), request.target.shape))
@@ -220,7 +220,7 @@ def _own_pick(target: Model, recommended: str) -> str:
 
 
 def _key(request: Request | None) -> object:
-    return request and (request.target.shape, request.choice, request.device, request.has_memory)
+    return request and (request.target.shape, request.choice, request.device, bool(request.lacking_bytes))
 
 
 def _cause(error: Exception) -> str:

@@ -13,7 +13,7 @@ from dsd_core.cli.events import Events
 from dsd_core.errors import ModelNotFound
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Holding, PeerRecord, Role, SharingInfo
-from dsd_core.model.interface import Model
+from dsd_core.model.interface import Model, Span
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.founder import latest_order
 from dsd_core.network.seeds import Seeds
@@ -24,8 +24,9 @@ from dsd_core.tasks import in_background
 from dsd_core.wire.v1 import weights_pb2_grpc
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.revision_pin import read_root, write_root
+from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.rpc.late_services import LateServices
-from dsd_node.sharing.gateway_drafter import GatewayDrafter
+from dsd_node.sharing.gateway_drafter import GatewayDrafter, Request
 from dsd_node.sharing.offers import Offers
 from dsd_node.sharing.service import WeightService
 
@@ -103,6 +104,12 @@ class WeightSharing:
         """Offer a model in the background. Call it again when more of its layers are on the disk. It is thread-safe."""
         if self._is_on:
             self._offers.add(model)
+
+    def supply_drafter(self, plan: ServingPlan, span: Span) -> None:
+        """Fetch the draft model that the plan names, if any, now that `span` is loaded. Call it on the event loop."""
+        choice, device = plan.sizing.drafter, plan.runtime.device.partition(",")[0]
+        lacking = 0 if plan.summary(span)["drafter_bytes"] else plan.drafter_bytes
+        self.drafter.follow(Request(plan.source, choice, device, lacking) if choice else None)
 
     async def root_of(self, model: Model) -> str:
         """Offer a model and return its root once it is hashed, or "" if it is not shared."""

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -29,6 +30,8 @@ class WeightService(weights_pb2_grpc.WeightServiceServicer):
         self._bandwidth = Bandwidth(megabits or math.inf)
         self._is_busy = is_busy
         self._reads = asyncio.Semaphore(CONCURRENT_READS)
+        self.read_at = -math.inf
+        """When a peer last read anything, by `time.monotonic`."""
 
     async def Read(self, request: weights_pb2.ReadRequest, context: Any) -> weights_pb2.ReadResponse:
         if len(request.key) != HASH_BYTES or request.length > CHUNK_BYTES:
@@ -39,6 +42,7 @@ class WeightService(weights_pb2_grpc.WeightServiceServicer):
         count = min(request.length, len(item) - request.offset)
         if count <= 0:
             return weights_pb2.ReadResponse(size=len(item), is_busy=self._is_busy())
+        self.read_at = time.monotonic()
         now = asyncio.get_running_loop().time()
         await asyncio.sleep(self._bandwidth.spend(self._transport.caller(context), count, now))
         if isinstance(item, FileRange):

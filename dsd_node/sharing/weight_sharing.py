@@ -33,6 +33,7 @@ from dsd_node.sharing.service import WeightService
 HASHING_WAIT_SECONDS = 3600.0
 """How long a node waits for its founder to hash the only copy: a few hundred gigabytes on a hard disk."""
 BUSY_CHECK_SECONDS = 0.1
+TRANSFER_GAP_SECONDS = 5.0
 
 
 class WeightSharing:
@@ -69,6 +70,11 @@ class WeightSharing:
 
         events = Events(as_json=config.json and config.wait)
         self.drafter = GatewayDrafter(self._models, self._offers if self._is_on else None, records, founder, events)
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether the drafter is being fetched, or a peer is downloading from this node."""
+        return self.drafter.is_fetching or time.monotonic() - self._service.read_at < TRANSFER_GAP_SECONDS
 
     def add_to(self, services: LateServices) -> None:
         weights_pb2_grpc.add_WeightServiceServicer_to_server(self._service, services)  # type: ignore[arg-type]

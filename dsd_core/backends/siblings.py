@@ -96,11 +96,11 @@ def _sibling_of(target: Model, vocabulary: Mapping[str, int]) -> Sibling | None:
 
 def vocabulary_of(model: Model) -> Mapping[str, int]:
     """Return the id of each token. A GGUF model's are read from its header, which needs no worker. Raises DsdError."""
-    if not isinstance(model, GgufModel):
-        return model.tokenizer().get_vocab()
-    place = model.weights.header.places.get("tokenizer.ggml.tokens")
-    tokens = decode(model.weights.file.beginning(place.stop)[place.start : place.stop]) if place else None
-    return {token: number for number, token in enumerate(tokens)} if isinstance(tokens, list) else {}
+    if isinstance(model, GgufModel) and (place := model.weights.header.places.get("tokenizer.ggml.tokens")):
+        tokens = decode(model.weights.file.beginning(place.stop)[place.start : place.stop])
+        if isinstance(tokens, list):
+            return {token: number for number, token in enumerate(tokens)}
+    return model.tokenizer().get_vocab()  # The toy models have their tokenizer beside the file.
 
 
 def have_same_tokens(draft_ids: Mapping[str, int], target_ids: Mapping[str, int]) -> bool:

@@ -11,29 +11,23 @@ from importlib import import_module
 from dsd_core.cli.command import TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
-    "overhead": (
-        "loopback", "first_token", "footprint", "gateway", "links", "tls", "uplink", "relay", "sampling", "installed_size",
-        "windows", "home_start", "thin",
-    ),
-    "speculation": ("gpu_like", "real_pair", "own_machines", "simulated", "latency", "shared_cores", "ablation"),
+    "overhead": ("thin", "relay", "uplink", "home_start", "installed_size", "windows"),
+    "speculation": ("simulated", "ablation"),
     "placement": ("homes", "settling"),
     "papers": ("law", "table1", "communication"),
-    "acceptance": ("adaptive", "adaptive_speed", "adaptive_recall", "margins", "activations"),
-    "drafts": ("drafters", "second_edit", "record", "recall", "heads", "fit_ranking"),
+    "acceptance": ("margins", "activations"),
+    "drafts": ("drafters", "heads", "record", "fit_ranking"),
     "images": ("images",),
-    "serving": (
-        "gguf", "hybrid", "memory", "passes", "structured", "oversized", "threads", "fairness", "streams", "switch",
-    ),
+    "serving": ("fairness", "streams", "oversized", "memory", "big_moe", "passes", "switch"),
 }
 MODULES = {
     "devices": "benchmarks.devices",
     "real_models": "benchmarks.real_models",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
-    "talks": "benchmarks.serving.conversations",
     "weights": "benchmarks.weights.transfer",
 }
 """The module whose `main` runs each benchmark."""
-NEED_INPUT_FILES = ("real_models", "record", "recall", "adaptive_recall", "fit_ranking", "weights")
+NEED_INPUT_FILES = ("real_models", "record", "fit_ranking", "weights")
 NEED_TOOLS = ("devices", "installed_size", "windows", "home_start")
 
 

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from pathlib import Path
 from statistics import fmean, median
 
 from rich.console import Console
@@ -25,11 +26,17 @@ from benchmarks.devices.settings import Setting
 from benchmarks.emulation.home import Home, home
 from benchmarks.emulation.thin_model import LLAMA_VOCAB_SIZE, ThinPair, cached_pair
 from benchmarks.option_types import list_of, names_from, not_negative, positive
-from benchmarks.workload import WIDTH
 from dsd_client.client import Client
+from dsd_client.conversation_options import ConversationOptions
 
 PUBLISHED = (Setting("dense", 2), Setting("moe", 2), Setting("dense", 3, 10), Setting("dense", 3, 50))
-SPECULATION = {"off": "off", "blocking": "blocking", "default": "streaming"}
+MODES: dict[str, ConversationOptions] = {
+    "off": {"speculation": "off"},
+    "blocking": {"speculation": "blocking"},
+    "steady": {"lookahead": 4},
+    "default": {},
+}
+"""`steady` limits the default's frames to four rows, so that more passes have equal shapes and reuse their graph."""
 LAYERS, DRAFTER_LAYERS = 12, 1
 """The client estimates a draft step from the sizes of the two models, so their ratio must be realistic."""
 PROMPT_TOKENS = 16
@@ -37,6 +44,7 @@ PLAIN_TOKENS = 12
 """The length of a completion without speculation, whose TPOT hardly varies."""
 WARM_UP_TOKENS = 64
 FINALISTS = 2
+TABLE_WIDTH = 150
 PLAIN_RPC = "no drafts"
 
 
@@ -48,18 +56,23 @@ class Measured:
     rpc: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
-    settings.add_options(parser)
+def _parser() -> argparse.ArgumentParser:
+    parser = settings.step_parser("decode", __doc__)
+    settings.add_grid_options(parser)
+    settings.add_rpc_option(parser)
     add = parser.add_argument
-    add("--modes", type=names_from(SPECULATION), default=list(SPECULATION), metavar=",".join(SPECULATION))
+    add("--modes", type=names_from(MODES), default="off,blocking,default", metavar=",".join(MODES), help="(%(default)s)")
     add("--repeats", type=positive, default=3, metavar="N", help="prompts per mode (%(default)s)")
     add("--tokens", type=positive, default=96, metavar="N", help="of each completion (%(default)s)")
     add("--rpc-drafts", type=list_of(RpcDrafts.parse), default="3,6,12@0.4", metavar="K[@P],...", help=RpcDrafts.__doc__)
     add("--rebuild-share", type=not_negative, default=0.0, metavar="X", help="the cost of a new graph, in one-row passes (0)")
     add("--vocabulary", type=positive, default=LLAMA_VOCAB_SIZE, metavar="N", help="(%(default)s)")
+    add("--models", type=Path, default=Path("build/models"), metavar="DIR", help="reused or made (%(default)s)")
+    return parser
 
 
-async def run(given: argparse.Namespace) -> None:
+async def main(arguments: Sequence[str]) -> None:
+    given = _parser().parse_args(arguments)
     pair = cached_pair(given.models, given.vocabulary, layers=LAYERS, drafter_layers=DRAFTER_LAYERS)
     results = {}
     for group in settings.selected(given, PUBLISHED):
@@ -68,7 +81,7 @@ async def run(given: argparse.Namespace) -> None:
             async with home(str(pair.target), first.machines, has_links=first.delay_ms > 0, rpc_programs=given.rpc) as machines:
                 for setting in group:
                     results[setting] = await _measure(machines, log, pair, setting, given)
-    Console(width=WIDTH).print(_speed_table(results, given.modes), _work_table(results))
+    Console(width=TABLE_WIDTH).print(_speed_table(results, given.modes), _work_table(results))
 
 
 async def _measure(machines: Home, log: PassLog, pair: ThinPair, setting: Setting, given: argparse.Namespace) -> Measured:
@@ -81,12 +94,12 @@ async def _measure(machines: Home, log: PassLog, pair: ThinPair, setting: Settin
         for mode in given.modes:
             drafter, tokens = ("none", 2) if mode == "off" else (pair.drafter, min(WARM_UP_TOKENS, given.tokens))
             clients[mode] = await stack.enter_async_context(Client(machines.swarm.joins, pair.target, drafter, keep=False))
-            await timed_request(clients[mode], log, random_prompt(0, PROMPT_TOKENS), tokens, speculation=SPECULATION[mode])
+            await timed_request(clients[mode], log, random_prompt(0, PROMPT_TOKENS), tokens, **MODES[mode])
         for number in range(1, given.repeats + 1):
             prompt = random_prompt(number, PROMPT_TOKENS)
             for mode, client in clients.items():
                 tokens = PLAIN_TOKENS if mode == "off" else given.tokens
-                request = await timed_request(client, log, prompt, tokens, speculation=SPECULATION[mode])
+                request = await timed_request(client, log, prompt, tokens, **MODES[mode])
                 measured.dsd[mode].append(request)
                 print(f"{setting}, prompt {number}: {mode} {request.tpot_ms:.1f} ms", file=sys.stderr)
             if machines.rpc is None:
@@ -120,8 +133,8 @@ def _speed_table(results: Mapping[Setting, Measured], modes: Sequence[str]) -> T
 
 
 def _work_table(results: Mapping[Setting, Measured]) -> Table:
-    columns = ("accepted", "drafted per token", "draft passes per token", "rows per token", "rows per pass", "graph reused")
-    table = Table("setting", *columns, "drafter's graph reused", "CPU overrun", title="Work after the first token")
+    columns = ("accepted", "draft step, ms", "drafts per token", "draft passes per token", "rows per token", "rows per pass")
+    table = Table("setting", *columns, "graph reused", "the drafter's", "CPU overrun", title="Work after the first token")
     table.columns[0].no_wrap = True
     for setting, measured in results.items():
         for mode, requests in measured.dsd.items():
@@ -136,6 +149,7 @@ def _work_table(results: Mapping[Setting, Measured]) -> Table:
             table.add_row(
                 f"{setting}, {mode}",
                 f"{fmean(each.acceptance for each in stats):.2f}",
+                f"{1000 * fmean(each.policy['draft_seconds'] for each in stats):.1f}",
                 f"{sum(each.drafted for each in stats) / tokens:.1f}",
                 f"{len(drafted) / tokens:.1f}",
                 f"{sum(piece.rows for piece in verified) / setting.machines / tokens:.1f}",

@@ -54,6 +54,7 @@ class Piece:
     started: float
     """A reading of `time.monotonic`."""
     is_stage: bool
+    """False for a drafter or a draft head."""
     begins_pass: bool
     reuses_graph: bool
     rows: int

@@ -10,8 +10,9 @@ one. Times are medians over the prompts.
 import argparse
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from statistics import median
 
 from rich.console import Console
@@ -41,17 +42,22 @@ class Measured:
     rpc: dict[int, list[float]] = field(default_factory=lambda: defaultdict(list))
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
-    settings.add_options(parser)
+def _parser() -> argparse.ArgumentParser:
+    parser = settings.step_parser("prefill", __doc__)
+    settings.add_grid_options(parser)
+    settings.add_rpc_option(parser)
     add = parser.add_argument
     add("--repeats", type=positive, default=3, metavar="N", help="prompts per setting (%(default)s)")
     add("--tokens", type=positive, default=4000, metavar="N", help="of each prompt (%(default)s)")
     add("--rpc-rows", type=list_of(positive), metavar="N,...", help="RPC's rows per pass (three that suit the profile)")
     add("--width", type=positive, default=4096, metavar="N", help="of the hidden states (%(default)s)")
     add("--vocabulary", type=positive, default=1024, metavar="N", help="(%(default)s)")
+    add("--models", type=Path, default=Path("build/models"), metavar="DIR", help="reused or made (%(default)s)")
+    return parser
 
 
-async def run(given: argparse.Namespace) -> None:
+async def main(arguments: Sequence[str]) -> None:
+    given = _parser().parse_args(arguments)
     results = {}
     for group in settings.selected(given, PUBLISHED):
         first = group[0]

@@ -29,8 +29,12 @@ class Request:
 
     @property
     def tpot_ms(self) -> float:
-        stats = self.result.stats
-        return 1000 * (stats.seconds - stats.seconds_to_first_token) / max(1, stats.new_tokens - 1)
+        return tpot_ms(self.result)
+
+
+def tpot_ms(result: Result) -> float:
+    stats = result.stats
+    return 1000 * (stats.seconds - stats.seconds_to_first_token) / max(1, stats.new_tokens - 1)
 
 
 async def timed_request(
@@ -60,7 +64,7 @@ def passes(pieces: Sequence[Piece], *, of_stages: bool = True) -> list[Piece]:
 def overrun(pieces: Sequence[Piece]) -> float:
     """Return by what share the passes took longer than on their devices, because the CPU had not finished."""
     late = sum(max(0.0, piece.cpu_seconds - piece.device_seconds) for piece in pieces)
-    return late / sum(piece.device_seconds for piece in pieces)
+    return late / (sum(piece.device_seconds for piece in pieces) or 1.0)
 
 
 def random_prompt(seed: int, tokens: int) -> str:

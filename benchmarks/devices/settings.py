@@ -20,13 +20,20 @@ class Setting:
         return f"{self.profile}, {self.machines} machine{'s' * (self.machines > 1)}, {self.delay_ms:g} ms"
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add the options that `selected` reads, and those for files."""
+def step_parser(step: str, description: str | None) -> argparse.ArgumentParser:
+    program = f"python -m benchmarks devices {step}"
+    return argparse.ArgumentParser(program, description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+
+
+def add_rpc_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--rpc", type=Path, metavar="DIR", help="also run llama.cpp's RPC, whose programs are in DIR")
+
+
+def add_grid_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that `selected` reads."""
     parser.add_argument("--profiles", type=names_from(PROFILES), metavar=",".join(PROFILES))
     parser.add_argument("--machines", type=list_of(positive), metavar="N,...")
     parser.add_argument("--delays", type=list_of(not_negative), metavar="MS,...", help="one way")
-    parser.add_argument("--rpc", type=Path, metavar="DIR", help="also run llama.cpp's RPC, whose programs are in DIR")
-    parser.add_argument("--models", type=Path, default=Path("build/models"), metavar="DIR", help="reused or made (%(default)s)")
 
 
 def selected(given: argparse.Namespace, published: Sequence[Setting]) -> list[list[Setting]]:

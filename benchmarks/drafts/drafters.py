@@ -15,9 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.drafts.record import chat_prompt
-from benchmarks.drafts.replay import Totals
 from benchmarks.emulation.linked_swarm import linked_swarm
-from benchmarks.emulation.recorded import spread
 from benchmarks.workload import WIDTH, first_prompts
 from dsd_client.client import Client
 from dsd_client.results import Result
@@ -36,7 +34,8 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--threads", type=int, default=1, metavar="N", help="threads per node")
     parser.add_argument("--warm", action="store_true", help="keep one client per drafter, which learns from each request")
     given = parser.parse_args(arguments)
-    questions, names = spread(first_prompts(given.file, None), given.prompts), given.drafters.split(",")
+    questions, names = first_prompts(given.file, None), given.drafters.split(",")
+    questions = questions[:: max(1, len(questions) // given.prompts)][: given.prompts]  # A file may be sorted by category.
     results: dict[str, list[Result]] = {name: [] for name in names}
     async with linked_swarm(given.stages, model=given.model, threads=given.threads) as linked, AsyncExitStack() as lasting:
         await linked.links.set_delay(given.delay / 1e3)
@@ -58,14 +57,14 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 def _table(title: str, results: dict[str, list[Result]], baseline: str) -> Table:
     table = Table("drafter", "tokens", "TPOT, ms", "same texts", f"speedup over {baseline}", title=title)
     for name, own in results.items():
-        total = _totals(own)
+        tokens, tpot = sum(result.stats.new_tokens - 1 for result in own), _tpot_ms(own)
         same = sum(ours.text == theirs.text for ours, theirs in zip(own, results[baseline], strict=True))
-        speedup = _totals(results[baseline]).tpot_ms / total.tpot_ms
-        table.add_row(name, f"{total.tokens}", f"{total.tpot_ms:.1f}", f"{same} of {len(own)}", f"{speedup:.2f}")
+        speedup = _tpot_ms(results[baseline]) / tpot
+        table.add_row(name, f"{tokens}", f"{tpot:.1f}", f"{same} of {len(own)}", f"{speedup:.2f}")
     return table
 
 
-def _totals(results: Sequence[Result]) -> Totals:
-    """Add up the tokens after each completion's first, and the time that they took."""
-    stats = [result.stats for result in results]
-    return sum((Totals(each.new_tokens - 1, 1e3 * (each.seconds - each.seconds_to_first_token)) for each in stats), Totals())
+def _tpot_ms(results: Sequence[Result]) -> float:
+    """Return the TPOT over the tokens after each completion's first."""
+    seconds = sum(result.stats.seconds - result.stats.seconds_to_first_token for result in results)
+    return 1e3 * seconds / sum(result.stats.new_tokens - 1 for result in results)

@@ -8,18 +8,19 @@ with the model's bundled cache and without, so that the weights suit all four.
 
 import argparse
 from collections.abc import Sequence
-from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
 import numpy as np
 
-from benchmarks.drafts.replay import cache_factory
 from benchmarks.emulation.recorded import Trace, read_recording
 from benchmarks.emulation.verdicts import rule_at
+from dsd_client.drafters.recall import load_initial_cache
+from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.ranking import INITIAL_WEIGHTS, OTHER, Evidence, Ranker
 from dsd_core.decoding.drafting.recall import DraftCache, Recall
+from dsd_core.decoding.drafting.successors import Successors
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.tree import TokenTree
 
@@ -47,10 +48,13 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     given = parser.parse_args(arguments)
     collector = Collector()
     recordings = [(given.recorded, 0.0), *([(given.sampled, 1.0)] if given.sampled else [])]
-    for (file, temperature), new_cache, is_warm in product(recordings, (cache_factory(given.model), DraftCache), (False, True)):
-        cache = replace(new_cache(), ranker=collector)
+    bundled = load_initial_cache(TargetModel.load(given.model))
+    for (file, temperature), initial, is_warm in product(recordings, (bundled, None), (False, True)):
+        cache = DraftCache(Successors(beneath=initial), ranker=collector)
         for trace in read_recording(file):
-            follow(trace, cache if is_warm else replace(new_cache(), ranker=collector), rule_at(temperature))
+            if not is_warm:
+                cache = DraftCache(Successors(beneath=initial), ranker=collector)
+            follow(trace, cache, rule_at(temperature))
     for feature, weight in fit(collector.samples).items():
         print(f'    "{feature}": {weight:.2f},')
 

@@ -1,10 +1,9 @@
 """Record a model's completions of chat prompts, with its top eight tokens at each position.
 
-    python -m benchmarks record --file QUESTIONS.jsonl --out ANSWERS.jsonl [--model smollm2] [--tokens N] [--drafts N]
+    python -m benchmarks record --file QUESTIONS.jsonl --out ANSWERS.jsonl [--model smollm2] [--tokens N]
 
 Decoding is greedy unless `--temperature` is given. A completion ends once 12 tokens repeat, because loops are trivial to
-draft. `recall`, `own_machines` and `adaptive_recall` replay the recording. `--drafts N` also records the verdicts on rejected
-drafts of N completions, for `own_machines`.
+draft. `fit_ranking` reads the recording.
 """
 
 import argparse
@@ -13,17 +12,13 @@ from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
-from benchmarks.drafts.replay import cache_factory
-from benchmarks.emulation.recorded import spread, write_recording
-from benchmarks.emulation.rejected_drafts import with_drafts
-from benchmarks.emulation.verdicts import Tokens, VerdictCache, generate, rule_at
-from benchmarks.emulation.virtual_time import SLACK
+from benchmarks.emulation.recorded import write_recording
+from benchmarks.emulation.verdicts import Tokens, generate, rule_at
 from dsd_client.bench.questions import read_prompts
 from dsd_client.chat.history import ChatHistory
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.find import find_model
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.lookahead.streaming import WarmState
 
 BATCH_SIZE = 16
 """The number of completions that are decoded in one batch."""
@@ -37,7 +32,6 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--prompts", type=int, default=40, metavar="N", help="number of prompts")
     parser.add_argument("--tokens", type=int, default=160, metavar="N", help="maximum new tokens per request")
     parser.add_argument("--temperature", type=float, default=0.0, metavar="T", help="sampling temperature")
-    parser.add_argument("--drafts", type=int, default=0, metavar="N", help="record rejected drafts of N completions (slow)")
     given = parser.parse_args(arguments)
     target = TargetModel.load(given.model)
     prompts = [chat_prompt(target, question) for question in read_prompts(given.file, given.prompts)]
@@ -48,13 +42,6 @@ async def main(arguments: Sequence[str] | None = None) -> None:
             recorded.append(answer)
             write_recording(recorded, given.out)
             await asyncio.sleep(0)  # Allow cancellation between completions; the file is complete so far.
-        if given.drafts:
-            verdicts = VerdictCache(span, max(len(answer.tokens) for answer in recorded) + SLACK)
-            cache, state = cache_factory(given.model)(), WarmState()
-            for answer in spread(recorded, given.drafts):
-                recorded[recorded.index(answer)] = with_drafts(answer, verdicts, cache, state)
-                write_recording(recorded, given.out)
-                await asyncio.sleep(0)
 
 
 def chat_prompt(target: TargetModel, question: str) -> Tokens:

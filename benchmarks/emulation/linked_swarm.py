@@ -3,7 +3,6 @@
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
 from benchmarks.emulation.link_process import LinkProcess
 from benchmarks.emulation.sleeping_drafter import SleepingDrafts
@@ -49,24 +48,11 @@ async def linked_swarm(
 
 
 @asynccontextmanager
-async def sleeping_swarm(
-    stages: int,
-    time: StageTime,
-    *,
-    lanes: int = 1,
-    texts: Path | None = None,
-    model: str = str(embedded.TARGET),
-    more: Sequence[str] = (),
-) -> AsyncIterator[LinkedSwarm]:
-    """Start a linked swarm of nodes that sleep instead of computing.
-
-    They follow `texts` if given (see RecordedModel). `more` holds further options for benchmarks/emulation/sleeping_node.py.
-    """
-    options = ["--frame-ms", f"{time.frame * 1e3}", "--node-ms", f"{time.node * 1e3}", "--text-seed", f"{TEXT_SEED}", *more]
-    if texts is not None:
-        options += ["--texts", str(texts)]
+async def sleeping_swarm(stages: int, time: StageTime, *, lanes: int = 1) -> AsyncIterator[LinkedSwarm]:
+    """Start a linked swarm of nodes that sleep instead of computing."""
+    options = ["--frame-ms", f"{time.frame * 1e3}", "--node-ms", f"{time.node * 1e3}", "--text-seed", f"{TEXT_SEED}"]
     program = "benchmarks.emulation.sleeping_node"
-    async with linked_swarm(stages, lanes=lanes, model=model, options=options, program=program) as linked:
+    async with linked_swarm(stages, lanes=lanes, options=options, program=program) as linked:
         yield linked
 
 

@@ -19,7 +19,7 @@ CHAT_TEMPLATE = (
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
 NORMAL, CONTROL = 1, 3
-F32, Q4_K, Q6_K = 0, 12, 14
+F32, Q4_0, Q4_K, Q6_K = 0, 2, 12, 14
 _silence = OnLog(lambda level, text, data: None)
 
 
@@ -44,10 +44,11 @@ def write_random_model(
     settings: Mapping[str, Value],
     vocab_size: int,
     *,
+    layer_type: int = Q4_K,
     outer_type: int = Q4_K,
     distinct_rows: int | None = None,
 ) -> int:
-    """Write a model with Q4_K layers, and return its number of parameters.
+    """Write a quantised model, and return its number of parameters.
 
     Its LM head is its embedding shifted by one row, so it counts upwards. With `distinct_rows`, each matrix repeats that many
     rows, which is quicker to write.
@@ -60,12 +61,12 @@ def write_random_model(
     tensors = {}
     for name, shape in wanted_tensors(library, path).items():
         if not re.search(r"(?<!ssm_dt)\.bias|scale$|^cls\.|rope_f", name):
-            matrix_type = Q4_K if name.startswith("blk.") else outer_type
-            tensors[name] = TensorShape(matrix_type if len(shape) == 2 and shape[0] % 256 == 0 else F32, shape)
+            matrix_type = layer_type if name.startswith("blk.") else outer_type
+            tensors[name] = TensorShape(matrix_type if len(shape) >= 2 and shape[0] % 256 == 0 else F32, shape)
 
     @cache
     def quantised(tensor: TensorShape, deviation: float) -> NDArray[np.uint8]:
-        width, rows = tensor.shape
+        width, rows = tensor.shape[0], prod(tensor.shape[1:])
         matrix = deviation * random.standard_normal((min(rows, distinct_rows or rows), width), np.float32)
         blocks = np.empty((len(matrix), tensor.nbytes // rows), np.uint8)
         library.calls.ggml_quantize_chunk(tensor.type, matrix.ctypes.data, blocks.ctypes.data, 0, *matrix.shape, None)
@@ -81,8 +82,9 @@ def write_random_model(
                 continue
             deviation = 0.5 * tensor.shape[0] ** -0.5 if name.startswith("blk.") else 1.0
             blocks = np.roll(quantised(tensor, deviation), int(name == "output.weight"), axis=0)
-            for start in range(0, tensor.shape[1], len(blocks)):
-                file.write(blocks[: tensor.shape[1] - start].data)
+            rows = prod(tensor.shape[1:])
+            for start in range(0, rows, len(blocks)):
+                file.write(blocks[: rows - start].data)
         file.truncate(layout.nbytes)
     return sum(prod(tensor.shape) for tensor in tensors.values())
 

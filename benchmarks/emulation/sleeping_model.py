@@ -4,21 +4,13 @@ The target's choice, and its rank among the drafter's candidates, are hashes of 
 therefore meets the same rejections, and a stage that mixed up paths, slots or sessions would change the output.
 """
 
-import json
-import pathlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache, reduce
-from math import exp, log
+from functools import cache
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
-
-from benchmarks.emulation.recorded import Trace
-from dsd_core.decoding.drafting.successors import Successor
-from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import TokenId
 
 Path = int
 """A 64-bit hash of all tokens from the root to a tree token."""
@@ -133,95 +125,6 @@ class SleepingModel:
             (token + _FIRST_TOKEN, confidence)
             for token, confidence in zip(tokens[:count], agreement.confidences(confidence), strict=False)
         ]
-
-
-@dataclass(frozen=True)
-class RecordedModel(SleepingModel):
-    """A model that follows recorded texts, and chooses pseudo-random tokens elsewhere."""
-
-    next_tokens: Mapping[Path, int]
-    """The next token after each recorded prefix."""
-
-    @staticmethod
-    def write(texts: Iterable[Sequence[int]], file: pathlib.Path) -> None:
-        """Write token sequences as JSON, for `read`."""
-        file.write_text(json.dumps(list(texts)))
-
-    @classmethod
-    def read(cls, file: pathlib.Path, seed: int, vocab_size: int) -> "RecordedModel":
-        paths_of, next_tokens = SleepingModel(seed, vocab_size).paths, dict[Path, int]()
-        for tokens in json.loads(file.read_text()):
-            next_tokens.update(zip(paths_of(tokens), tokens[1:], strict=False))
-        return cls(seed, vocab_size, next_tokens)
-
-    def choice(self, path: Path) -> int:
-        known = self.next_tokens.get(path)
-        return super().choice(path) if known is None else known
-
-
-@dataclass(frozen=True)
-class TraceModel(SleepingModel):
-    """A model that replays recorded top tokens.
-
-    Off the recorded paths it predicts from the last two tokens, or the last one, using other completions and the initial
-    draft cache. Verdicts on rejected drafts thus neither leak the completion to the client's draft cache nor fill it with
-    noise.
-    """
-
-    top_tokens: dict[Path, Mapping[int, float]]
-    """The top tokens and their leads in nats after each recorded prefix."""
-    fallbacks: dict[int, Mapping[int, float]]
-    """The top tokens and their leads after one or two tokens, used off the recorded paths."""
-
-    @classmethod
-    def of(
-        cls,
-        answers: Sequence[Trace],
-        others: Sequence[Trace],
-        seed: int,
-        vocab_size: int,
-        remembered: Iterable[tuple[TokenId | None, TokenId, Sequence[Successor]]] = (),
-    ) -> "TraceModel":
-        """Build a model that replays `answers`, with fallbacks from `others` and from the draft cache entries `remembered`."""
-        model = cls(seed, vocab_size, {}, {})
-        for answer in answers:
-            paths = model.paths(answer.tokens)[len(answer.prompt) - 1 :]
-            model.top_tokens.update(zip(paths, map(model._leads, map(_best, answer.verdicts)), strict=False))
-            for draft in answer.drafts:
-                path = reduce(model.extend, draft.tokens, paths[draft.offset])
-                model.top_tokens[path] = model._leads(_best(draft.verdict))
-        for before, last, best in remembered:
-            model.fallbacks[last if before is None else _pair(before, last)] = model._leads(best)
-        for text, verdict in (each for other in others for each in other.after()):
-            before, last = (TokenId(0), *text)[-2:]
-            model.fallbacks[last] = model.fallbacks[_pair(before, last)] = model._leads(_best(verdict))
-        return model
-
-    def extend(self, path: Path, token: int) -> Path:
-        """Extend the path hash, keeping the last two tokens in its lower 32 bits."""
-        return super().extend(path, token) >> 32 << 32 | _pair(path & 0xFFFF, token)
-
-    def choice(self, path: Path) -> int:
-        return next(iter(self.best(path)))
-
-    def best(self, path: Path) -> Mapping[int, float]:
-        known = self.top_tokens.get(path) or self.fallbacks.get(path & 0xFFFFFFFF) or self.fallbacks.get(path & 0xFFFF)
-        return known or {super().choice(path): MARGIN}
-
-    def _leads(self, best: Sequence[Successor]) -> Mapping[int, float]:
-        """Convert log probabilities to leads over the other tokens, which share the remaining probability equally."""
-        left = max(1e-6, 1 - sum(exp(log_prob) for _, log_prob in best))
-        other = log(left / self.vocab_size)
-        return {token: log_prob - other for token, log_prob in best}
-
-
-def _best(verdict: Verdict) -> Sequence[Successor]:
-    return [(best.token, best.log_prob) for best in verdict.top]
-
-
-def _pair(before: int, last: int) -> int:
-    """Pack two tokens into 32 bits. Nothing follows token 0, so a pair never collides with a single token."""
-    return (before & 0xFFFF) << 16 | last & 0xFFFF
 
 
 @cache

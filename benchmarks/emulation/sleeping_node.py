@@ -24,9 +24,6 @@ def cli() -> None:
 @click.option("--frame-ms", type=float, default=5.0, show_default=True, help="Fixed time per frame (tau0).")
 @click.option("--node-ms", type=float, default=0.25, show_default=True, help="Additional time per row (tau1).")
 @click.option("--text-seed", type=int, default=1, show_default=True, help="Seed of the generated text.")
-@click.option("--texts", type=click.Path(path_type=Path), metavar="FILE", help="Recorded token sequences to follow.")
-@click.option("--recording", type=click.Path(path_type=Path), metavar="FILE", help="Recording whose verdicts are replayed.")
-@click.option("--asked", type=int, default=1, show_default=True, help="Number of recorded completions to replay.")
 def start(
     model: str | None,
     layers: str | None,
@@ -38,16 +35,10 @@ def start(
     frame_ms: float,
     node_ms: float,
     text_seed: int,
-    texts: Path | None,
-    recording: Path | None,
-    asked: int,
 ) -> None:
     """Serve a span that takes FRAME_MS + NODE_MS * n milliseconds for a frame of n rows."""
-    from benchmarks.emulation.recorded import read_recording
-    from benchmarks.emulation.sleeping_model import RecordedModel, SleepingModel, TraceModel
+    from benchmarks.emulation.sleeping_model import SleepingModel
     from benchmarks.emulation.sleeping_span import SleepingSpan, StageTime
-    from dsd_client.drafters.recall import load_initial_cache
-    from dsd_client.target_model import TargetModel
     from dsd_core import embedded
     from dsd_core.address import Address
     from dsd_core.cli import command, logs
@@ -56,14 +47,8 @@ def start(
     from dsd_node.placement.serving_plan import ServingPlan
 
     def load(plan: ServingPlan, layers: range) -> SleepingSpan:
-        return SleepingSpan(plan.source, layers, text(plan.source.shape.vocab_size), StageTime(frame_ms / 1e3, node_ms / 1e3))
-
-    def text(vocab_size: int) -> SleepingModel:
-        if recording:
-            answers = read_recording(recording)
-            remembered = load_initial_cache(TargetModel.load(model or str(embedded.TARGET)))
-            return TraceModel.of(answers[:asked], answers[asked:], text_seed, vocab_size, remembered or ())
-        return RecordedModel.read(texts, text_seed, vocab_size) if texts else SleepingModel(text_seed, vocab_size)
+        text = SleepingModel(text_seed, plan.source.shape.vocab_size)
+        return SleepingSpan(plan.source, layers, text, StageTime(frame_ms / 1e3, node_ms / 1e3))
 
     logs.configure()
     config = NodeConfig(

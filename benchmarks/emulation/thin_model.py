@@ -54,8 +54,13 @@ def write_pair(
     width: int = INNER_WIDTH,
     layers: int = LAYERS,
     drafter_layers: int = LAYERS,
+    *,
+    marker: tuple[str, int] | None = None,
 ) -> ThinPair:
-    """Write a target and its drafter into `folder`. `width` is the hidden size, which stages send to each other."""
+    """Write a target and its drafter into `folder`. `width` is the hidden size, which stages send to each other.
+
+    `marker` is a token and its id, by which the pair passes for a known family. It replaces a byte that no prompt has.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     pair = ThinPair(folder / "target.gguf", folder / "drafter.gguf")
     random = np.random.default_rng(0)
@@ -79,13 +84,16 @@ def write_pair(
     models = (pair.target, layers, weights, head), (pair.drafter, drafter_layers, drafter_weights, noisy_head)
     for path, depth, body, output in models:
         output[: len(RESERVED_TOKENS)] = 0  # so that a text neither ends nor holds a partial character
-        metadata = {key: encode(value) for key, value in _metadata(vocab_size, width, depth).items()}
+        metadata = {key: encode(value) for key, value in _metadata(vocab_size, width, depth, marker).items()}
         _write(path, metadata, body | {"output": output})
     return pair
 
 
-def _metadata(vocab_size: int, width: int, layers: int) -> dict[str, Value]:
+def _metadata(vocab_size: int, width: int, layers: int, marker: tuple[str, int] | None) -> dict[str, Value]:
     words = [f"▁w{number}" for number in range(vocab_size - len(RESERVED_TOKENS))]
+    tokens, types = [*RESERVED_TOKENS, *words], [UNKNOWN, CONTROL, CONTROL] + [BYTE] * 256 + [NORMAL] * len(words)
+    if marker is not None:
+        tokens[marker[1]], types[marker[1]] = marker[0], CONTROL
     return {
         "general.architecture": "llama",
         "llama.context_length": 131_072,
@@ -99,9 +107,9 @@ def _metadata(vocab_size: int, width: int, layers: int) -> dict[str, Value]:
         "llama.attention.layer_norm_rms_epsilon": 1e-5,
         "llama.rope.dimension_count": INNER_WIDTH,
         "tokenizer.ggml.model": "llama",
-        "tokenizer.ggml.tokens": [*RESERVED_TOKENS, *words],
+        "tokenizer.ggml.tokens": tokens,
         "tokenizer.ggml.scores": np.zeros(vocab_size, np.float32),
-        "tokenizer.ggml.token_type": np.array([UNKNOWN, CONTROL, CONTROL] + [BYTE] * 256 + [NORMAL] * len(words), np.int32),
+        "tokenizer.ggml.token_type": np.array(types, np.int32),
         "tokenizer.ggml.bos_token_id": 1,
         "tokenizer.ggml.eos_token_id": 2,
         "tokenizer.chat_template": CHAT_TEMPLATE,

@@ -1,10 +1,7 @@
-"""Compute a whole model's verdicts in this process, for recordings and virtual-time simulations."""
+"""Compute a whole model's verdicts in this process, for recordings."""
 
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, field
-
-import numpy as np
-from numpy.typing import NDArray
 
 from benchmarks.emulation.recorded import Trace
 from dsd_core.decoding.choice.sampling import SamplingParams
@@ -14,11 +11,11 @@ from dsd_core.decoding.frames import Frame, FrameRow, Verdict
 from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.model.interface import Output, Span, TreeRows, compute_alone
+from dsd_core.model.interface import Output, Span, TreeRows
 
 
 def rule_at(temperature: float) -> ChoiceRule:
-    """Return the sampling rule that recording and replay share."""
+    """Return the sampling rule that a recording and its readers share."""
     return ChoiceRule(SamplingParams(temperature=temperature, seed=0), top_count=WIDTH)
 
 
@@ -54,27 +51,6 @@ class Line:
         frame = Frame(tuple(new), self._nodes[-1])
         self._tree.register(frame)
         return TreeRows.placed(self.memory, frame, self._tree.place(frame))
-
-    def logits(self, text: Tokens) -> NDArray[np.float32]:
-        """Compute the logits [vocab] that follow the text."""
-        scores = compute_alone(self._span, self.rows(text)).scores
-        assert scores is not None, "the span ends the model"
-        return scores.reshape(-1)
-
-
-class VerdictCache:
-    """Computes a model's greedy verdict after a prefix, once per prefix."""
-
-    def __init__(self, span: Span, positions: int, known: Sequence[Trace] = ()) -> None:
-        """Reserve a KV cache of `positions` tokens and preload the verdicts of the `known` traces."""
-        self._span = span
-        self._line = Line(span, positions)
-        self._known = {text: result for answer in known for text, result in answer.after()}
-
-    def after(self, text: Tokens) -> Verdict:
-        if text not in self._known:
-            [self._known[text]] = _verdicts(self._span, [self._line.rows(text)])
-        return self._known[text]
 
 
 @dataclass(slots=True)

@@ -111,7 +111,9 @@ def _up(namespace: str, directory: Path, memory: str, *arguments: str) -> Abstra
 @asynccontextmanager
 async def on_half_the_cores(*command: str) -> AsyncIterator[asyncio.StreamReader]:
     """Run one of two machines for the duration of the block, and yield its output."""
-    environment = {"OMP_NUM_THREADS": str(max(1, (psutil.cpu_count(logical=False) or 1) // 2)), **os.environ}
+    threads = max(1, (psutil.cpu_count(logical=False) or 1) // 2)
+    # A node that may give up sessions would take the whole model, and nothing would be split.
+    environment = {"OMP_NUM_THREADS": str(threads), "DSD_SESSIONS": "4", **os.environ}
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, env=environment)
     assert process.stdout
     try:

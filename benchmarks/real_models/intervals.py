@@ -29,12 +29,6 @@ def mean_interval(values: Sequence[float]) -> tuple[float, float, float]:
     return mean, mean - margin, mean + margin
 
 
-def dataset_groups(datasets: Sequence[str]) -> list[Sequence[str]]:
-    """Return the groups that get an interval: each dataset alone, and all together if there are several."""
-    alone: list[Sequence[str]] = [[dataset] for dataset in datasets]
-    return [*alone, datasets] if len(datasets) > 1 else alone
-
-
 def mean_ratio(ratios: Sequence[float]) -> tuple[float, float, float]:
     """Return the geometric mean and its interval."""
     mean, low, high = mean_interval(list(map(math.log, ratios)))

@@ -1,5 +1,6 @@
 """Measure requests on computing nodes behind emulated links, all on this machine."""
 
+import argparse
 import gc
 import sys
 from collections.abc import AsyncGenerator, Sequence
@@ -8,58 +9,58 @@ from itertools import product
 from pathlib import Path
 
 from benchmarks.baselines.llama_rpc import LlamaRpc, RpcDrafts
-from benchmarks.emulation.linked_swarm import linked_swarm
+from benchmarks.emulation.home import home
 from benchmarks.real_models.model_files import Pair
-from benchmarks.real_models.options import Options
-from benchmarks.real_models.pinning import CLIENT_CORE, CORES, NODE_CORE, on_core
-from benchmarks.real_models.prompts import Prompt
-from benchmarks.real_models.results import OFF, Measurement, Mode, Timing, read_measurements
+from benchmarks.real_models.options import pair_files
+from benchmarks.real_models.prompts import Prompt, load_prompts
+from benchmarks.real_models.results import OFF, Measurement, Mode, Timing
 from dsd_client.client import Client
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.ids import TokenId
 
-LIVE_LOOKAHEADS = (1, 2, 3, 5, 7)
+MACHINES = 3
+MODES = ("off", "blocking", "default", "recall")
 
 
-async def run_live(options: Options, results: Path) -> list[Measurement]:
+async def run_live(given: argparse.Namespace, results: Path) -> list[Measurement]:
     """Measure the selected grid, appending each request to `results` as soon as it ends."""
-    pair = options.model_files()
+    pair = pair_files(given)
     target = TargetModel.load(pair.target)
-    prompts = options.load_prompts(target)
-    warm_up = options.load_prompts(target, range(options.prompts, options.prompts + 1))[0]
-    setting = "deterministic" if options.deterministic else "live"
-    # `off` has a constant TPOT, so it decodes a whole answer only once, for the comparison of texts.
-    decoded = {each.request for each in read_measurements(results) if (each.setting, each.mode) == (setting, OFF)}
+    prompts = load_prompts(given.data, given.datasets, range(given.prompts), target)
+    [warm_up] = load_prompts(given.data, given.datasets[:1], range(given.prompts, given.prompts + 1), target)
     measurements = []
-    flags = ["--deterministic"] if options.deterministic else []
-    async with AsyncExitStack() as stack:
-        with on_core(NODE_CORE if options.pinned else None):
-            swarm = linked_swarm(options.stages, model=pair.target, options=flags, threads=None)
-            linked = await stack.enter_async_context(swarm)
-            if options.rpc is not None:
-                threads = 1 if options.pinned else len(CORES)
-                rpc = await stack.enter_async_context(LlamaRpc(options.rpc, pair.target, options.stages, threads))
-        stack.enter_context(on_core(CLIENT_CORE if options.pinned else None))
-        joins = linked.swarm.joins
+    async with home(pair.target, MACHINES, has_links=any(given.delays), rpc_programs=given.rpc, threads=None) as machines:
+        joins = machines.swarm.joins
         async with _client(joins, pair, OFF) as first:
             await _request(first, OFF, warm_up, 0.0, tokens=2)  # The first pass pages the weights in.
-        for delay, temperature in product(options.delays, options.temperatures):
-            await linked.links.set_delay(delay / 1000)
-            modes = options.live_modes(LIVE_LOOKAHEADS)
-            async with aclosing(_turns(joins, pair, modes, prompts, warm_up)) as turns:
+        for delay, temperature in product(given.delays, given.temperatures):
+            await machines.set_delay(delay / 1000)
+            async with aclosing(_turns(joins, pair, _modes(given), prompts, warm_up)) as turns:
                 async for client, mode, prompt in turns:
-                    request = prompt.dataset, prompt.index, temperature
-                    is_short = mode == OFF and request in decoded
-                    tokens = min(options.off_tokens, options.tokens) if is_short else options.tokens
-                    if client is None:
-                        timing = await _rpc_request(rpc, target, options, mode, prompt, temperature, delay)
-                    else:
+                    # The TPOT of plain decoding hardly varies.
+                    tokens = min(given.off_tokens, given.tokens) if mode in (OFF, Mode("rpc")) else given.tokens
+                    if client is not None:
                         timing = await _request(client, mode, prompt, temperature, tokens)
+                    elif machines.rpc is not None and prompt.index < (given.rpc_prompts or given.prompts):
+                        timing = await _rpc_request(machines.rpc, target, pair, mode, prompt, temperature, tokens, delay)
+                    else:
+                        continue
                     if prompt is not warm_up:
-                        measurements.append(Measurement(setting, delay, mode, *request, timing))
+                        measurements.append(Measurement(delay, mode, prompt.dataset, prompt.index, temperature, timing))
                         _save(measurements[-1], results)
-            decoded |= {each.request for each in measurements if each.mode == OFF}
     return measurements
+
+
+def _modes(given: argparse.Namespace) -> list[Mode]:
+    """Expand modes by lookahead and client. `off` and `blocking` learn nothing, so they run only cold."""
+    modes = []
+    for name in given.modes:
+        lookaheads = given.lookaheads if name == "blocking" else [None]
+        clients = ["cold"] if name in ("off", "blocking") else given.clients
+        modes += [Mode(name, lookahead, client == "warm") for lookahead in lookaheads for client in clients]
+    if given.rpc is not None:
+        modes += [Mode("rpc"), *(Mode("rpc", each.length, min_probability=each.min_probability) for each in given.rpc_drafts)]
+    return modes
 
 
 async def _turns(
@@ -86,8 +87,7 @@ async def _turns(
 
 def _client(joins: Sequence[str], pair: Pair, mode: Mode) -> Client:
     """Make a client without a data directory and without prefix caching."""
-    drafter = {"off": "none", "recall": "recall", "ngram": "ngram"}.get(mode.name, pair.drafter or "recall")
-    return Client(joins, pair.target, drafter, keep=False)
+    return Client(joins, pair.target, {"off": "none", "recall": "recall"}.get(mode.name, pair.drafter), keep=False)
 
 
 async def _request(client: Client, mode: Mode, prompt: Prompt, temperature: float, tokens: int) -> Timing:
@@ -98,22 +98,17 @@ async def _request(client: Client, mode: Mode, prompt: Prompt, temperature: floa
         sampling=prompt.sampling(temperature),
         speculation=mode.name if mode.name in ("off", "blocking") else "streaming",
         lookahead=mode.lookahead,
-        acceptance="adaptive" if mode.is_adaptive else "exact",
     )
     stats = result.stats
-    if mode.is_adaptive and stats.acceptance_mode == "exact":
-        print(f"acceptance stayed exact: {stats.acceptance_note}", file=sys.stderr)
     assert not stats.cached_tokens, "every request prefills its whole prompt"
     tpot = (stats.seconds - stats.seconds_to_first_token) / max(1, stats.new_tokens - 1)
     return Timing(1000 * stats.seconds_to_first_token, 1000 * tpot, stats.wasted, list(map(TokenId, result.token_ids)))
 
 
 async def _rpc_request(
-    rpc: LlamaRpc, target: TargetModel, options: Options, mode: Mode, prompt: Prompt, temperature: float, delay_ms: float
+    rpc: LlamaRpc, target: TargetModel, pair: Pair, mode: Mode, prompt: Prompt, temperature: float, tokens: int, delay_ms: float
 ) -> Timing:
-    pair = options.model_files()
-    drafts = RpcDrafts(mode.lookahead) if pair.drafter and mode.lookahead else None
-    tokens = options.tokens if drafts else min(options.off_tokens, options.tokens)
+    drafts = RpcDrafts(mode.lookahead, mode.min_probability) if mode.lookahead else None
     text = target.tokenizer.decode(prompt.tokens, skip_special_tokens=False)
     answer = await rpc.generate(
         text, tokens, temperature=temperature, delay=delay_ms / 1000, drafter=pair.drafter, drafts=drafts
@@ -122,8 +117,8 @@ async def _rpc_request(
     return Timing(1000 * answer.ttft_seconds, 1000 * answer.tpot_seconds, 0, list(map(TokenId, answered)))
 
 
-def _save(measured: Measurement, results: Path) -> None:
-    measured.append_to(results)
-    request = f"{measured.delay_ms:g} ms, {measured.dataset} {measured.index}, temperature {measured.temperature:g}"
-    timing = measured.timing
-    print(f"{request}, {measured.mode}: TTFT {timing.ttft_ms:.0f} ms, TPOT {timing.tpot_ms:.1f} ms", file=sys.stderr)
+def _save(measurement: Measurement, results: Path) -> None:
+    measurement.append_to(results)
+    request, timing = f"{measurement.dataset} {measurement.index}", measurement.timing
+    figures = f"TTFT {timing.ttft_ms:.0f} ms, TPOT {timing.tpot_ms:.1f} ms"
+    print(f"{measurement.delay_ms:g} ms, {request}, {measurement.mode}: {figures}", file=sys.stderr)

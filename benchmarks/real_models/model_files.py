@@ -17,20 +17,20 @@ PUBLISHER = "HuggingFaceTB"
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A target and its draft model, if it has one."""
+    """A target and its draft model."""
 
     target: str
-    drafter: str | None
+    drafter: str
 
     def __str__(self) -> str:
-        names = [Path(name).name.removesuffix(".gguf") for name in (self.target, self.drafter) if name]
+        names = [Path(name).name.removesuffix(".gguf") for name in (self.target, self.drafter)]
         return " drafted by ".join(names).replace("-Instruct-", " ")
 
 
 PAIRS = {
     "main": Pair("SmolLM2-1.7B-Instruct-Q4_K_M", "SmolLM2-135M-Instruct-Q8_0"),
     "untuned": Pair("SmolLM2-1.7B-Instruct-Q8_0", "SmolLM2-360M-Instruct-Q8_0"),
-    "small": Pair("SmolLM2-135M-Instruct-Q4_1", None),
+    "small": Pair("SmolLM2-360M-Instruct-Q8_0", "SmolLM2-135M-Instruct-Q8_0"),
 }
 """Policies are never tuned on `untuned`, which checks that the results carry over."""
 

@@ -1,4 +1,4 @@
-"""Draw the speed-ups over plain decoding, with live and replayed results in separate panels."""
+"""Draw the speed-ups over plain decoding."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -9,15 +9,8 @@ from dsd_client.bench.report import require_plots
 from dsd_core.errors import UsageError
 
 if TYPE_CHECKING:
-    from matplotlib.artist import Artist
     from matplotlib.axes import Axes
 
-PANELS = {
-    "live": ("Live", "the nodes share one CPU, emulated links"),
-    "shared": ("Replayed in virtual time", "the nodes share one CPU, measured costs"),
-    "cpu": ("Replayed in virtual time", "one machine per stage, measured CPU costs"),
-    "gpu": ("Replayed in virtual time", "one machine per stage, assumed GPU-like costs"),
-}
 BARS = {
     "rpc": ("llama.cpp RPC", "#c4c4c4"),
     "rpc with a drafter": ("llama.cpp RPC with the draft model", "#7a7a7a"),
@@ -35,20 +28,17 @@ def draw(title: str, measurements: Sequence[Measurement], path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    cold = [each for each in measurements if not each.mode.is_warm and not each.mode.is_adaptive]
-    settings = [setting for setting in PANELS if any(each.setting == setting for each in cold)]
-    if not settings:
-        raise UsageError("there is nothing to plot; measure cold clients live, or replay them with --settings cpu,gpu")
-    figure = Figure(figsize=(max(10, 3.7 * len(settings)), 4.6), layout="constrained")
-    panels = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
-    legend: dict[str, Artist] = {}
-    for axes, setting in zip(panels, settings, strict=True):
-        _draw_panel(axes, setting, [each for each in cold if each.setting == setting])
-        handles, labels = axes.get_legend_handles_labels()
-        legend |= dict(zip(labels, handles, strict=True))
-    panels[0].set_ylabel("decode speed-up (geometric mean)")
+    cold = [each for each in measurements if not each.mode.is_warm]
+    if not cold:
+        raise UsageError("there is nothing to plot; measure with --clients cold")
+    figure = Figure(figsize=(10, 4.6), layout="constrained")
+    axes = figure.subplots()
+    _draw_bars(axes, cold)
+    handles, labels = axes.get_legend_handles_labels()
+    legend = dict(zip(labels, handles, strict=True))
+    axes.set_ylabel("decode speed-up (geometric mean)")
     datasets = ", ".join(DATASET_TITLES[name] for name in sorted({each.dataset for each in cold}))
-    figure.suptitle(f"{title}; {datasets}; cold client\n", fontsize=12)
+    figure.suptitle(f"{title}; {datasets}; cold client", fontsize=12)
     figure.legend(handles=legend.values(), loc="outside lower center", ncols=3, frameon=False)
     with rc_context({"svg.hashsalt": "dsd"}):  # The same results give the same file.
         figure.savefig(path, metadata={"Date": None})
@@ -59,7 +49,7 @@ def _bar_name(mode: Mode) -> str:
     return "rpc with a drafter" if mode.name == "rpc" and mode.lookahead else mode.name
 
 
-def _draw_panel(axes: "Axes", setting: str, measurements: Sequence[Measurement]) -> None:
+def _draw_bars(axes: "Axes", measurements: Sequence[Measurement]) -> None:
     delays = sorted({each.delay_ms for each in measurements})
     axes.axhline(1.0, color="#555555", linestyle="--", linewidth=1, label="DSD without speculation", zorder=0)
     for place, delay in enumerate(delays):
@@ -71,9 +61,7 @@ def _draw_panel(axes: "Axes", setting: str, measurements: Sequence[Measurement])
             centre = place + (number - (len(bars) - 1) / 2) * width
             bar = axes.bar(centre, speedup, width * 0.94, color=colour, label=label)
             axes.bar_label(bar, fmt="%.2f", fontsize=8, padding=2, bbox={"color": "white", "pad": 0})
-    heading, detail = PANELS[setting]
-    axes.set_title(heading, fontweight="bold", fontsize=11, pad=20)
-    axes.text(0.5, 1.02, detail, transform=axes.transAxes, ha="center", fontsize=9.5)
+    axes.set_title("The nodes share one CPU, and the links are emulated", fontsize=9.5)
     axes.set_xticks(range(len(delays)), [f"{delay:g} ms" for delay in delays])
     prompts = len({(each.dataset, each.index) for each in measurements})
     temperatures = " and ".join(sorted({f"{each.temperature:g}" for each in measurements}))

@@ -39,7 +39,7 @@ class Prompt:
     tokens: Tokens
 
     def sampling(self, temperature: float) -> SamplingParams:
-        """Return the parameters that every mode uses for this prompt, live or replayed."""
+        """Return the parameters that every mode uses for this prompt."""
         return SamplingParams(temperature=temperature, seed=self.index)
 
 

@@ -1,4 +1,4 @@
-"""Measured requests, live or replayed: their file of JSON lines, and the ratios between modes."""
+"""Measured requests: their file of JSON lines, and the ratios between modes."""
 
 import json
 from collections import defaultdict
@@ -10,30 +10,22 @@ from statistics import geometric_mean
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.prefix import common_prefix
 
-SETTINGS = {
-    "live": "live, all nodes on one machine",
-    "deterministic": "live, --deterministic nodes on one machine",
-    "cpu": "replayed, one machine per stage, measured CPU costs",
-    "gpu": "replayed, one machine per stage, assumed GPU-like costs",
-    "shared": "replayed, shared cores, measured CPU costs",
-}
-
 
 @dataclass(frozen=True, slots=True)
 class Mode:
-    """`name` is off, blocking, default (streaming with the draft model), recall, ngram, or rpc for llama.cpp's RPC.
+    """`name` is off, blocking, default (streaming with the draft model), recall, or rpc for llama.cpp's RPC.
 
-    Blocking has a lookahead, and so has rpc with the draft model.
+    Blocking has a lookahead, and so has rpc with the draft model, which also has a `min_probability` of its drafts.
     """
 
     name: str
     lookahead: int | None = None
     is_warm: bool = False
-    is_adaptive: bool = False
+    min_probability: float = 0.0
 
     def __str__(self) -> str:
-        words = (self.name, self.lookahead and f"k={self.lookahead}", self.is_warm and "warm", self.is_adaptive and "adaptive")
-        return " ".join(word for word in words if word)
+        drafts = self.lookahead and f"k={self.lookahead}", self.min_probability and f"p={self.min_probability:g}"
+        return " ".join(word for word in (self.name, *drafts, self.is_warm and "warm") if word)
 
 
 OFF = Mode("off")
@@ -53,7 +45,6 @@ class Timing:
 class Measurement:
     """One request of the grid."""
 
-    setting: str
     delay_ms: float
     mode: Mode
     dataset: str
@@ -75,7 +66,7 @@ def read_measurements(path: Path) -> list[Measurement]:
     latest = {}
     for fields in map(json.loads, path.read_text().splitlines() if path.exists() else ()):
         each = Measurement(**fields | {"mode": Mode(**fields["mode"]), "timing": Timing(**fields["timing"])})
-        latest[each.setting, each.delay_ms, each.mode, each.request] = each
+        latest[each.delay_ms, each.mode, each.request] = each
     return list(latest.values())
 
 
@@ -90,7 +81,6 @@ class Summary:
     """Over `off`."""
     over_blocking: float | None
     """Over the fastest lookahead of the sweep."""
-    over_ngram: float | None
     over_rpc: float | None
     """Over the fastest of llama.cpp's RPC, with or without the draft model."""
     worst_speedup: float | None
@@ -104,7 +94,7 @@ Timings = dict[tuple[str, int, float], Timing]
 
 
 def by_mode(measurements: Iterable[Measurement]) -> dict[Mode, Timings]:
-    """Group the measurements of one setting and delay. Those of a single token, which has no TPOT, are left out."""
+    """Group the measurements of one delay. Those of a single token, which has no TPOT, are left out."""
     modes = defaultdict[Mode, Timings](dict)
     for each in measurements:
         if len(each.timing.tokens) > 1:
@@ -113,14 +103,13 @@ def by_mode(measurements: Iterable[Measurement]) -> dict[Mode, Timings]:
 
 
 def summarise(measurements: Iterable[Measurement]) -> list[Summary]:
-    """Compare the modes of one setting and delay. Of a blocking sweep only the best lookahead is returned."""
+    """Compare the modes of one delay. Of a blocking sweep only the best lookahead is returned."""
     modes = by_mode(measurements)
     off = modes.get(OFF, {})
     rpc = _fastest(modes, [mode for mode in modes if mode.name == "rpc"])
     summaries = []
     for mode, timings in modes.items():
-        # A warm client may use a cold one's lookahead too.
-        sweep = [each for each in modes if each.name == "blocking" and each.is_warm <= mode.is_warm and not each.is_adaptive]
+        sweep = [each for each in modes if each.name == "blocking"]
         blocking = _fastest(modes, sweep)
         if mode in sweep and mode != blocking:
             continue
@@ -131,7 +120,6 @@ def summarise(measurements: Iterable[Measurement]) -> list[Summary]:
             tpot_ms=geometric_mean(each.tpot_ms for each in timings.values()),
             speedup=_mean(speedups(timings, off)),
             over_blocking=_mean(speedups(timings, modes[blocking])) if blocking else None,
-            over_ngram=_mean(speedups(timings, modes.get(Mode("ngram", is_warm=mode.is_warm), {}))),
             over_rpc=_mean(speedups(timings, modes[rpc])) if rpc else None,
             worst_speedup=min(speedups(timings, off), default=None),
             ttft_ratio=_mean([each.ttft_ms / off[key].ttft_ms for key, each in timings.items() if key in off]),
@@ -159,8 +147,8 @@ def _mean(ratios: Sequence[float]) -> float | None:
 
 
 def divergences(measurements: Sequence[Measurement]) -> list[tuple[Measurement, int]]:
-    """Find DSD's exact answers that differ from the longest one to the same request, and the first token that does."""
-    measurements = [each for each in measurements if each.mode.name != "rpc" and not each.mode.is_adaptive]
+    """Find DSD's answers that differ from the longest one to the same request, and the first token that does."""
+    measurements = [each for each in measurements if each.mode.name != "rpc"]
     references: dict[tuple[str, int, float], Sequence[TokenId]] = {}
     for each in sorted(measurements, key=lambda each: (-len(each.timing.tokens), each.mode != OFF)):
         references.setdefault(each.request, each.timing.tokens)

@@ -99,10 +99,10 @@ async def two_machines(directory: Path, model: str, memory: str) -> AsyncIterato
     async with up(homes[0], f"--memory={memory}", model) as first:
         code = await asyncio.wait_for(printed(first, r" +dsd up --join (\S+@\S+)"), STEP_SECONDS)
         async with up(homes[1], f"--memory={memory}", "--join", code):
-            yield await _url_once_serving(homes[0]), await _url_once_serving(homes[1])
+            yield await url_once_serving(homes[0]), await url_once_serving(homes[1])
 
 
-async def _url_once_serving(directory: Path) -> str:
+async def url_once_serving(directory: Path) -> str:
     async with asyncio.timeout(STEP_SECONDS):
         while (state := Home(directory).read_state()).phase != Phase.SERVING or not (state.url and state.model):  # noqa: ASYNC110
             await asyncio.sleep(0.1)

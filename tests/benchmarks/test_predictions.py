@@ -1,7 +1,6 @@
 """The predictions and ratios that the benchmarks derive from their measurements."""
 
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -9,7 +8,6 @@ from benchmarks.emulation.sleeping_model import Agreement
 from benchmarks.emulation.virtual_time import Cell, plain
 from benchmarks.papers.law import GAP, Prediction, law_ms, simulated_ms, texts
 from benchmarks.papers.table1 import ROWS, speedup
-from benchmarks.speculation import latency
 from benchmarks.workload import Workload
 from dsd_client.bench.comparison import Comparison, Figure
 
@@ -68,10 +66,3 @@ def test_table1_speedup_charges_si_a_forward_pass_per_rejection() -> None:
 def test_table1_rows_have_the_published_speedups() -> None:
     assert len(ROWS) == 10
     assert [row.published for row in ROWS] == [1.47, 1.41, 1.29, 1.70, 1.92, 1.66, 1.41, 1.37, 1.39, 1.60]
-
-
-async def test_the_latency_plot_labels_each_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    await latency.main(["--tokens", "40", "--out", str(tmp_path / "latency.svg")])
-    drawn = (tmp_path / "latency.svg").read_text()
-    assert all(f"<!-- {name} -->" in drawn for name in ("plain decoding", "streaming", "TPOT, ms"))
-    assert "271.0" in capsys.readouterr().out, "five hops of 50 ms and four stages of 5.25"

@@ -7,14 +7,13 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from benchmarks.emulation.recorded import Trace
 from benchmarks.emulation.sleeping_drafter import SleepingDrafts, SleepingGuesser
-from benchmarks.emulation.sleeping_model import Agreement, SleepingModel, TraceModel
+from benchmarks.emulation.sleeping_model import Agreement, SleepingModel
 from benchmarks.emulation.sleeping_span import SleepingSpan, StageTime
 from dsd_core import embedded
 from dsd_core.backends.pytorch.model import resolve
 from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.frames import Candidate, Frame, FrameRow, Verdict
+from dsd_core.decoding.frames import Frame, FrameRow
 from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.interface import Output, TreeRows, compute_alone
@@ -93,29 +92,6 @@ def test_sleeping_stages_choose_each_token_from_its_own_branch(cuts: tuple[int, 
     assert choices(first) == [model.choice(model.paths(path)[-1]) for path in ([50], [50, 60], [50, 61], [50, 61, 70])]
     second = Frame(_nodes((5, 2, 80), (6, 5, 90), (7, 2, 81)), TreeTokenId(2))
     assert choices(second) == [model.choice(model.paths(path)[-1]) for path in ([50, 60, 80], [50, 60, 80, 90], [50, 60, 81])]
-
-
-def test_a_trace_model_replays_its_recording_and_falls_back_to_other_answers() -> None:
-    def recorded(prompt: list[int], answer: list[int], seconds: list[int]) -> Trace:
-        best = [((choice, -0.2), (second, -2.0)) for choice, second in zip(answer, seconds, strict=True)]
-        tops = [tuple(Candidate(TokenId(token), log_prob, log_prob) for token, log_prob in pair) for pair in best]
-        verdicts = tuple(Verdict(ROOT, top[0].token, 1.8, top) for top in tops)
-        return Trace(_tokens(prompt), _tokens(answer), verdicts)
-
-    asked, other = recorded([20, 21], [30, 31, 32], [40, 41, 42]), recorded([20], [50, 51, 52], [60, 61, 62])
-    remembered = [(None, TokenId(51), [(TokenId(70), -0.1)]), (TokenId(7), TokenId(8), [(TokenId(71), -0.1)])]
-    model = TraceModel.of([asked], [other], 3, 4096, remembered)
-    on_the_way = [list(model.best(model.paths(text)[-1])) for text in ([20, 21], [20, 21, 30], [20, 21, 30, 31])]
-    assert on_the_way == [[30, 40], [31, 41], [32, 42]]
-    assert list(model.best(model.paths([9, 50, 51])[-1])) == [52, 62], "as after the same two tokens"
-    assert list(model.best(model.paths([9, 9, 51])[-1])) == [52, 62], "as after the same one"
-    assert list(model.best(model.paths([7, 8])[-1])) == [71], "as the client remembers, where no answer says more"
-    assert model.choice(model.paths([20, 21, 40])[-1]) not in (30, 31, 32), "it never says what nobody has asked for yet"
-    heights = np.full(4096, 0.0)
-    for token, lead in model.best(model.paths([20, 21])[-1]).items():
-        heights[token] = lead
-    shares = np.exp(heights) / np.exp(heights).sum()
-    assert np.log(shares[[30, 40]]) == pytest.approx([-0.2, -2.0], abs=0.01)
 
 
 def _nodes(*rows: tuple[int, int, int]) -> tuple[FrameRow, ...]:

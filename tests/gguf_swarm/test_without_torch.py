@@ -6,7 +6,8 @@ import subprocess
 import urllib.request
 from pathlib import Path
 
-from benchmarks.serving.gguf import resident_bytes
+import psutil
+
 from tests.core.gguf.twin import Twin
 from tests.end_to_end.conftest import Commands, commands, ended  # noqa: F401  # a fixture
 from tests.ports import free_port
@@ -38,7 +39,9 @@ def test_gguf_commands_run_without_torch(commands: Commands, target: Twin, tmp_p
     assert gateway.stderr is not None
     assert gateway.stderr.readline().startswith("ready")
     assert completion(port, str(target)) == json.loads(generated.out)["text"]
-    assert resident_bytes(node.pid) < 150e6, "beside a model, whose weights and keys take next to nothing here"
+    processes = [psutil.Process(node.pid), *psutil.Process(node.pid).children(recursive=True)]
+    resident = sum(process.memory_full_info().pss for process in processes)
+    assert resident < 150e6, "beside a model, whose weights and keys take next to nothing here"
     for each in (gateway, node):
         each.send_signal(signal.SIGTERM)
         assert "Traceback" not in ended(each).err

@@ -1,24 +1,19 @@
-"""Answers of a real target under several acceptance rules, recorded without a network.
+"""Answers of a real target under several acceptance rules, computed without a network.
 
 Each position is decided by the session's own rule and gain guard, from the target's verdict and the drafter's candidates. Only
 the timing is assumed: which candidates are in flight when the verdict arrives. So no row is spent on a rejected draft.
-
-In the recording a verdict's `choice` is the committed token, which is always among its `top`. The first of those is the
-target's greedy choice.
 """
 
-import math
 from collections import deque
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
-from benchmarks.real_models.adaptive_batch import Batcher, Prefix, PrefixTree
 from benchmarks.real_models.prompts import Prompt
-from benchmarks.real_models.recording import DraftScores, RecordedRequest
+from benchmarks.real_models.quality_batch import Batcher, Prefix, PrefixTree
 from dsd_core.decoding.choice.acceptance import Acceptance, contenders
 from dsd_core.decoding.choice.coupling import scores
 from dsd_core.decoding.choice.gain import Gain
@@ -27,7 +22,7 @@ from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule, verdict
 from dsd_core.decoding.drafting.belief import Belief, Sharpness
 from dsd_core.decoding.drafting.contexts import CANDIDATES, Candidates, Contexts
 from dsd_core.decoding.drafting.guessers import WithNgrams
-from dsd_core.decoding.frames import Candidate, Verdict
+from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import ROOT, TokenId
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.tree import TokenTree
@@ -39,27 +34,9 @@ PARALLEL_ANSWERS = 48
 """Answers in progress at once: enough rows to fill a pass, in about 3 GB of KV cache for a 1.7B target."""
 MIN_SENT_CONFIDENCE = 0.2
 """The first candidate is always taken to be in flight, the others from this confidence on."""
-FLY_ROWS_PER_TOKEN = 3
-"""The KV capacity for an answer under FLy, which also computes the windows that it rejects. It needs about 1.5."""
 
 Logits = Sequence[NDArray[np.float32]]
 """[vocab] of the target and of the drafter."""
-
-
-@dataclass(frozen=True, slots=True)
-class Fly:
-    """FLy's rule (arXiv 2511.22972) with vLLM's defaults: accept any mismatch where the target is unsure, if the `window`
-    drafts after it all match."""
-
-    min_entropy: float = 0.3
-    top_k: int = 3
-    window: int = 6
-
-    def is_unsure(self, said: Verdict) -> bool:
-        """Return whether the entropy of the `top_k` tokens, renormalised and scaled to [0, 1], reaches the threshold."""
-        shares = np.exp([each.log_prob for each in said.top[: self.top_k]])
-        shares /= shares.sum()
-        return float(-shares @ np.log(shares)) / math.log(self.top_k) >= self.min_entropy
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +46,7 @@ class Sampled:
     temperature: float = 0.7
 
 
-Rule = Acceptance | Fly | Sampled
+Rule = Acceptance | Sampled
 
 
 @dataclass
@@ -86,14 +63,15 @@ class _ComputedGuess:
         pass
 
 
-class _Answer:
+class Answer:
     """One prompt's answer under one rule, as a new client would get it. `wanted` is the prefix whose logits it needs next."""
 
     def __init__(self, prompt: Prompt, rule: Rule, max_tokens: int, end_tokens: frozenset[TokenId]) -> None:
         self.tokens = prompt.tokens
-        self._verdicts: list[Verdict] = []
-        self._drafts: dict[Prefix, DraftScores] = {}
-        self.recorded = RecordedRequest(prompt, 0.0, self._verdicts, self._drafts)
+        self.prompt = prompt
+        self.log_probs: list[float] = []
+        """The target's log-probability of each generated token at temperature 1, in nats."""
+        self.not_greedy = 0
         self._drift = 0.0
         self._gain = Gain()
         self._sharpness = Sharpness()
@@ -101,6 +79,10 @@ class _Answer:
         self._drafter = WithNgrams(self._model)
         self._steps = self._decode(rule, max_tokens, end_tokens)
         self.wanted: Prefix | None = next(self._steps)
+
+    @property
+    def completion(self) -> Prefix:
+        return self.tokens[len(self.prompt.tokens) :]
 
     def advance(self, computed: Mapping[Prefix, Logits]) -> None:
         """Decode as far as the computed logits allow."""
@@ -118,15 +100,13 @@ class _Answer:
             draft_scores = scores(draft_logits, NO_HISTORY, GREEDY.params, position=position, choice_index=0, normalised=False)
             belief = self._model.belief = self._sharpness.believe(draft_scores, 0.0)
             if isinstance(rule, Sampled):
-                sampling = ChoiceRule(self.recorded.prompt.sampling(rule.temperature))
+                sampling = ChoiceRule(self.prompt.sampling(rule.temperature))
                 token = verdict(ROOT, target_logits, sampling, position=position).choice
-            elif isinstance(rule, Fly):
-                token = yield from self._fly_token(rule, said, belief.tokens[0])
             else:
                 token = self._accepted_token(rule, said)
             self._sharpness.learn(belief, token)
-            self._drafts[self.recorded.answer] = DraftScores.summarise(draft_scores, 0.0)
-            self._verdicts.append(_with_choice(said, token, target_logits))
+            self.log_probs.append(said.top[0].log_prob + float(target_logits[token] - target_logits[said.choice]))
+            self.not_greedy += token != said.choice
             self.tokens += (token,)
             if token in end_tokens:
                 return
@@ -142,25 +122,6 @@ class _Answer:
         self._drift += relaxed.drift if relaxed else 0.0
         return token
 
-    def _fly_token(self, rule: Fly, said: Verdict, draft: TokenId) -> Generator[Prefix, Logits, TokenId]:
-        if draft == said.choice or not rule.is_unsure(said):
-            return said.choice
-        branch = (*self.tokens, draft)
-        for _ in range(rule.window):
-            target_logits, draft_logits = yield branch
-            if target_logits.argmax() != draft_logits.argmax():
-                return said.choice
-            branch += (TokenId(int(draft_logits.argmax())),)
-        return draft
-
-
-def _with_choice(said: Verdict, token: TokenId, logits: NDArray[np.float32]) -> Verdict:
-    """Make `token` the choice of a greedy verdict, and add it to the top tokens if it is missing."""
-    if any(each.token == token for each in said.top):
-        return replace(said, choice=token)
-    log_prob = said.top[0].log_prob + float(logits[token] - logits[said.choice])
-    return replace(said, choice=token, top=(*said.top, Candidate(token, log_prob, log_prob)))
-
 
 def answer_all(
     target: Model,
@@ -170,31 +131,30 @@ def answer_all(
     *,
     max_tokens: int,
     end_tokens: frozenset[TokenId],
-) -> Iterator[dict[str, RecordedRequest]]:
+) -> Iterator[dict[str, Answer]]:
     """Yield each prompt's answer under every rule, in the order in which they finish."""
-    rows = sum(FLY_ROWS_PER_TOKEN * max_tokens if isinstance(rule, Fly) else max_tokens for rule in rules.values())
     with ExitStack() as stack:
         spans = [stack.enter_context(closing(each.runtime().load(range(each.shape.num_layers)))) for each in (target, drafter)]
         first = prompts[0].tokens
         batcher = Batcher(spans, first[: min(common_prefix(first, prompt.tokens[:-1]) for prompt in prompts)])
         waiting = deque(prompts)
-        running: dict[PrefixTree, dict[str, _Answer]] = {}
+        running: dict[PrefixTree, dict[str, Answer]] = {}
         while waiting or running:
             while waiting and len(running) * len(rules) < PARALLEL_ANSWERS:
                 prompt = waiting.popleft()
-                tree = batcher.open(len(prompt.tokens) + rows)
+                tree = batcher.open(len(prompt.tokens) + len(rules) * max_tokens)
                 tree.request(prompt.tokens)
-                running[tree] = {name: _Answer(prompt, rule, max_tokens, end_tokens) for name, rule in rules.items()}
+                running[tree] = {name: Answer(prompt, rule, max_tokens, end_tokens) for name, rule in rules.items()}
             batcher.step(list(running))
             for tree, answers in list(running.items()):
                 _advance(tree, list(answers.values()))
                 if not tree.pending:
                     tree.close()
                     del running[tree]
-                    yield {name: answer.recorded for name, answer in answers.items()}
+                    yield answers
 
 
-def _advance(tree: PrefixTree, answers: Sequence[_Answer]) -> None:
+def _advance(tree: PrefixTree, answers: Sequence[Answer]) -> None:
     """Decode from the new logits and queue the next rows. Logits stay while an answer that lags behind may need them."""
     for answer in answers:
         answer.advance(tree.logits)

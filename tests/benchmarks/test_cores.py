@@ -1,14 +1,12 @@
-"""Shared CPU cores in virtual time, and the replay of a swarm on them."""
+"""Shared CPU cores in virtual time."""
 
 import heapq
 import itertools
-import re
 from collections.abc import Callable
 
 import pytest
 
 from benchmarks.emulation.cores import Cores
-from benchmarks.speculation import shared_cores
 
 
 class Agenda:
@@ -46,11 +44,3 @@ def test_cores_are_shared_evenly_with_at_most_one_per_job() -> None:
 
 def test_the_clients_threads_share_one_interpreter() -> None:
     assert ends(4, [(10, True), (10, True), (10, False)]) == (pytest.approx([20, 20, 10]), pytest.approx(30))
-
-
-@pytest.mark.faults("benchmarks")
-async def test_more_cores_do_not_slow_blocking_mode(capsys: pytest.CaptureFixture[str]) -> None:
-    await shared_cores.main(["--cores", "1,8", "--prompts", "1", "--tokens", "24", "--stages", "2", "--delay", "1"])
-    rows = re.findall(r"│ (\d+) +│ ([\d.]+) \((\d+)\)", capsys.readouterr().out)
-    assert [cores for cores, _, _ in rows] == ["1", "8"]
-    assert float(rows[1][1]) <= float(rows[0][1])

@@ -4,17 +4,21 @@ import math
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise, permutations
 
 from dsd_core.pipelines.members import Member, Speed
+from dsd_core.pipelines.own_speed import PROVISIONAL_ROUNDS, OwnSpeed
 from dsd_core.pipelines.placement import ModelSize
 from dsd_core.pipelines.rebalancing import Rebalancer
 from dsd_core.pipelines.splits import STAGE_SECONDS, reach_of
+from dsd_core.pipelines.tiers import SpanEstimate, profile_of
 
 CLAIM_ROUNDS, MAX_CLAIMS = 3, 8
 LOAD_ROUNDS = 3
 """The time to drain, to load from the disk and to calibrate."""
 MAX_GOSSIP_ROUNDS = 2
+MIN_CONTEXT, MAX_CONTEXT = 4096, 131_072
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +37,22 @@ class Computer:
     """The layers of a node with --layers, or of an earlier release."""
     layers_per_round: float = 2.0
     """The download rate."""
+    gpu: str = ""
+    fast_memory: float = math.inf
+    """The part of `memory` with the speed `speed`. Layers beyond it take `spill_factor` times as long."""
+    spill_factor: float = 1.0
+    kv_bytes: float = 0.0
+    """The KV cache of one token in one layer, beyond the MIN_CONTEXT tokens that a layer's size includes."""
+    is_earlier_release: bool = False
+
+    def estimate(self, size: ModelSize, span: range) -> SpanEstimate | None:
+        nbytes = size.span_bytes(span)
+        if nbytes > self.memory or span in size.refused:
+            return None
+        spilled = max(0.0, 1 - self.fast_memory / nbytes)
+        free = max(0.0, min(self.memory, self.fast_memory) - nbytes)
+        context = min(MAX_CONTEXT, MIN_CONTEXT + free / self.kv_bytes / len(span)) if self.kv_bytes else MAX_CONTEXT
+        return SpanEstimate(len(span) * (1 + spilled * (self.spill_factor - 1)), int(context), spilled > 0)
 
 
 @dataclass(slots=True)
@@ -51,13 +71,21 @@ class SimulatedNode:
     is_spare: bool = False
     is_obedient: bool = True
     """If false, the node decides nothing, and a test sets its record."""
+    load: float = 1.0
+    """The factor by which other programs slow it down at present."""
+    own_speed: OwnSpeed | None = None
+    """Its timings, if a test lets it time its layers in every round."""
+    serves_since: float = math.inf
+    fetched_layers: int = 0
 
 
 class Home:
     """The nodes of one model. Each sees the others' records one or two rounds late."""
 
-    def __init__(self, size: ModelSize, seed: int = 0) -> None:
+    def __init__(self, size: ModelSize, seed: int = 0, layer_bytes: float = 0.0) -> None:
+        """`layer_bytes` is what a layer's download weighs in the decisions, whatever unit `size` has."""
         self.size = size
+        self._layer_bytes = layer_bytes
         self.nodes: dict[str, SimulatedNode] = {}
         self.now = 0
         self.changed_at = 0
@@ -70,6 +98,9 @@ class Home:
         reach = b"" if computer.is_fixed_to else reach_of(self.size, computer.memory)
         rebalancer = Rebalancer(computer.name, self.size, computer.memory)
         record = Member(computer.name, range(0), speed, reach, is_serving=False)
+        if reach and not computer.is_earlier_release:
+            profile = profile_of(partial(computer.estimate, self.size), reach)
+            record = replace(record, profile=profile, gpu=computer.gpu, is_provisional=True, layer_bytes=self._layer_bytes)
         node = self.nodes[computer.name] = SimulatedNode(computer, rebalancer, record, frozenset(self.nodes))
         node.record = replace(record, span=computer.is_fixed_to or rebalancer.first_span(self._view(node), node.elders))
         node.busy_until, self.changed_at = self.now + CLAIM_ROUNDS, self.now
@@ -96,12 +127,12 @@ class Home:
         """Return every complete pipeline of serving nodes."""
         serving = {name: node.record.span for name, node in self.nodes.items() if node.record.is_serving}
         complete: list[dict[str, range]] = []
-        partial: list[tuple[dict[str, range], int]] = [({}, 0)]
-        while partial:
-            stages, boundary = partial.pop()
+        unfinished: list[tuple[dict[str, range], int]] = [({}, 0)]
+        while unfinished:
+            stages, boundary = unfinished.pop()
             if boundary == len(self.size.layers):
                 complete.append(stages)
-            partial += [(stages | {name: span}, span.stop) for name, span in serving.items() if span.start == boundary]
+            unfinished += [(stages | {name: span}, span.stop) for name, span in serving.items() if span.start == boundary]
         return complete
 
     def seconds_per_token(self) -> float:
@@ -119,14 +150,20 @@ class Home:
                 self._revise_claim(node)
             return
         if is_done and not node.record.is_serving:
-            node.on_disk |= set(node.record.span)
+            _store(node, node.record.span)
+            node.serves_since = min(node.serves_since, self.now)
             speed = computer.speed.scaled(computer.calibration_error)
             node.record = replace(node.record, speed=speed, is_serving=True, next_span=None, is_ready=False)
             self.changed_at = self.now
         elif is_done and node.record.next_span:
-            node.on_disk |= set(node.record.next_span)
+            _store(node, node.record.next_span)
             node.record = replace(node.record, is_ready=True)
-        if not computer.is_fixed_to:
+        if node.own_speed and node.record.is_serving:
+            seconds = computer.speed.seconds(node.record.span, len(self.size.layers), node.record.profile) * node.load
+            node.record = replace(node.record, speed=node.own_speed.observe(node.record.span, seconds))
+        if self.now - node.serves_since >= PROVISIONAL_ROUNDS:
+            node.record = replace(node.record, is_provisional=False)
+        if not (computer.is_fixed_to or node.record.is_leaving):
             self._rebalance(node)
 
     def _revise_claim(self, node: SimulatedNode) -> None:
@@ -151,6 +188,11 @@ class Home:
         others = (other.published for other in self.nodes.values() if other is not node and other.published)
         seen = [records[-self._delays.randint(1, MAX_GOSSIP_ROUNDS) :][0] for records in others]
         return sorted([node.record, *seen], key=lambda member: member.peer)
+
+
+def _store(node: SimulatedNode, span: range) -> None:
+    node.fetched_layers += len(set(span) - node.on_disk)
+    node.on_disk |= set(span)
 
 
 def _download_rounds(node: SimulatedNode, span: range) -> float:

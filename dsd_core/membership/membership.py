@@ -111,6 +111,8 @@ class Membership:
         self._news: dict[Handle, float] = {}
         """The signing times of recent records, which may not have reached every member yet."""
         self._outsiders: dict[PeerId, tuple[Address, ...]] = {}
+        self._arriving: dict[Handle, float] = {}
+        """The peers that gossip but have no record yet, each with the time of the last exchange. The latest is last."""
 
     def records(self, now: float) -> list[SignedRecord]:
         """Return the unexpired records of all members that are not suspected, including this peer.
@@ -125,6 +127,11 @@ class Membership:
         """Return the unexpired records of the suspected members."""
         members = (self.table[handle] for handle in self.table.suspected)
         return [member.signed for member in members if not member.is_expired(now)]
+
+    def has_arrivals(self, now: float) -> bool:
+        """Return whether a peer takes part in gossip without a record, as a node does until it has chosen its layers."""
+        recent = now - self.config.spread_seconds(len(self.table))
+        return any(at > recent and self.table.get(handle) is None for handle, at in self._arriving.items())
 
     def step(self, event: Event, now: float) -> list[Action]:
         match event:
@@ -247,8 +254,13 @@ class Membership:
         return actions
 
     def _note_contact(self, handle: Handle, now: float) -> None:
+        self._arriving.pop(handle, None)
         if self.table.get(handle) is not None:
             self.departures.note_contact(handle, now)
+            return
+        self._arriving[handle] = now
+        if len(self._arriving) > MAX_OUTSIDERS:
+            del self._arriving[next(iter(self._arriving))]
 
     def _addresses(self, peer: PeerId) -> tuple[Address, ...]:
         member = self.table.get(handle_of(peer))

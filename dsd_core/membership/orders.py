@@ -10,6 +10,7 @@ Every member repeats the latest order in its record, so a node that returns lear
 from dataclasses import dataclass, field
 
 from dsd_core.membership.ids import PeerId
+from dsd_core.membership.profile import Profile
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,3 +65,5 @@ class SwitchInfo:
     """Why the node could not get or load the model, in one line."""
     exit_code: int = 0
     """The exit code of that error."""
+    profile: Profile | None = None
+    """The speed and the context that the spans within `reach` would have."""

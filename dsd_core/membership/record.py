@@ -8,6 +8,7 @@ from typing import Protocol
 from dsd_core.address import Address
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.orders import SwitchInfo
+from dsd_core.membership.profile import Profile
 
 
 class Role(Enum):
@@ -148,6 +149,10 @@ class PlacementInfo:
     """The size of the whole model's weights."""
     is_leaving: bool = False
     """The node is about to stop, and serves only until others have taken over its layers."""
+    profile: Profile | None = None
+    """The speed and the context that the spans within `reach` would have; None from earlier releases."""
+    is_provisional: bool = False
+    """The node has not timed its layers for long enough to rule out that it was only busy."""
 
 
 @dataclass(frozen=True, slots=True)

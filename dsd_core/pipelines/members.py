@@ -4,12 +4,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
+from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.pipelines.flow import HeldSpan
 from dsd_core.pipelines.needs import DEFAULT_LAYER_SECONDS
+from dsd_core.pipelines.tiers import layer_units
 
 MIN_LAYER_SECONDS, MAX_LAYER_SECONDS = 1e-6, 60.0
 """Advertised compute times are clamped to these. No real layer is outside them."""
+SPEED_NOISE, PROVISIONAL_SPEED_NOISE = 1.15, 4.0
+"""The factor by which timings of equal machines may differ: after some time, and while one may just be busy."""
+DEFAULT_BYTES_PER_SECOND = 50e6
+"""The assumed download rate of a node whose link is unknown: good Wi-Fi."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,8 +25,9 @@ class Speed:
     layer_seconds: float
     head_seconds: float = 0.0
 
-    def seconds(self, span: range, num_layers: int) -> float:
-        return len(span) * self.layer_seconds + self.head_seconds * (span.stop == num_layers)
+    def seconds(self, span: range, num_layers: int, profile: Profile | None = None) -> float:
+        """Return one token's time in `span`. With a `profile`, layers that spill into slower memory take longer."""
+        return layer_units(profile, span, num_layers) * self.layer_seconds + self.head_seconds * (span.stop == num_layers)
 
     def scaled(self, factor: float) -> "Speed":
         return Speed(self.layer_seconds * factor, self.head_seconds * factor)
@@ -43,6 +50,17 @@ class Member:
     """The weights of `next_span` are on the node's disk."""
     round_trips: Mapping[str, float] = field(default_factory=dict, hash=False)
     """The round-trip times that the node has measured to other members, in seconds."""
+    profile: Profile | None = None
+    """The speed and the context of the spans within `reach`. `speed` is that of the node's fastest memory."""
+    gpu: str = ""
+    """The GPUs that the node computes on; "" on a CPU."""
+    is_provisional: bool = False
+    """`speed` may have been measured while the machine was busy."""
+    is_leaving: bool = False
+    layer_bytes: float = 0.0
+    """The mean size of a layer's weights."""
+    bytes_per_second: float = DEFAULT_BYTES_PER_SECOND
+    """The rate at which the node would download layers."""
 
     @property
     def target(self) -> range:
@@ -54,7 +72,7 @@ class Member:
         return replace(self, span=span, reach=b"", next_span=None)
 
     def holding(self, span: range, num_layers: int) -> HeldSpan:
-        return HeldSpan(span, 1 / self.speed.seconds(span, num_layers))
+        return HeldSpan(span, 1 / self.speed.seconds(span, num_layers, self.profile))
 
 
 def members_of(records: Iterable[PeerRecord]) -> list[Member]:
@@ -76,9 +94,38 @@ def members_of(records: Iterable[PeerRecord]) -> list[Member]:
             next_span=record.placement.next_span,
             is_ready=record.placement.is_ready,
             round_trips={peers[handle]: seconds for handle, seconds in record.round_trips.items() if handle in peers},
+            profile=record.placement.profile,
+            gpu=record.machine.gpu,
+            is_provisional=record.placement.is_provisional,
+            is_leaving=record.placement.is_leaving,
+            layer_bytes=record.placement.model_bytes / record.holding.num_layers,
         )
         for record in records
     ]
+
+
+def without_speed_noise(members: Sequence[Member]) -> list[Member]:
+    """Give a node the speed of a faster one with the same kind of processor, if noise or load can explain the difference.
+
+    Load only ever adds time. Equal machines thus get equal speeds, so that they split evenly and have no reason to swap.
+    """
+    if not all(member.profile for member in members if member.reach):
+        return list(members)  # Nodes of earlier releases plan with the speeds as they are.
+    distinct: list[Member] = []
+    speeds: dict[str, Speed] = {}
+    for member in sorted((each for each in members if each.profile), key=lambda each: each.speed.layer_seconds):
+        least = member.speed.layer_seconds / (PROVISIONAL_SPEED_NOISE if member.is_provisional else SPEED_NOISE)
+        if equal := next((each for each in distinct if each.gpu == member.gpu and each.speed.layer_seconds >= least), None):
+            speeds[member.peer] = equal.speed
+        else:
+            distinct.append(member)
+    return [replace(member, speed=speeds.get(member.peer, member.speed)) for member in members]
+
+
+def may_be_equal(members: Sequence[Member]) -> bool:
+    """Return whether the nodes have the same kind of processor, and a busy spell could explain their different speeds."""
+    times = [member.speed.layer_seconds for member in members]
+    return len({member.gpu for member in members}) == 1 and max(times) <= PROVISIONAL_SPEED_NOISE * min(times)
 
 
 def median_speed(members: Iterable[Member]) -> Speed:

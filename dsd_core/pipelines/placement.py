@@ -11,7 +11,7 @@ Counting replicas per layer would be wrong: a span that connects to no other cov
 """
 
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
 
 from dsd_core.errors import OutOfCapacity
@@ -77,6 +77,8 @@ class Machine:
     """The compute time per frame and layer, in seconds."""
     host_memory: int | None = None
     """The budget for `ModelSize.peak_host_bytes`, if there is one."""
+    fit_tests: Sequence[Callable[[range], bool]] = ()
+    """A memory planner's tests of a span, in place of the budgets. A later one counts only if no span passes the earlier."""
 
     def holding(self, span: range) -> HeldSpan:
         return HeldSpan(span, 1 / (self.layer_seconds * len(span)))
@@ -119,7 +121,8 @@ def choose_span(machine: Machine, size: ModelSize, held: Sequence[HeldSpan]) -> 
         return holes, -round(gain, 9), -len(span), _tie_breaker(machine.peer, span)
 
     spans = list(_all_spans(len(size.layers))) if allowed is None else allowed
-    fitting = {span for span in spans if size.fits(span, machine.memory, machine.host_memory)}
+    tests = machine.fit_tests or [lambda span: size.fits(span, machine.memory, machine.host_memory)]
+    fitting = next(filter(None, (set(filter(fits, spans)) for fits in tests)), None)
     if not fitting:
         smallest = min(spans, key=lambda span: (size.span_bytes(span), len(span)))
         what = "a layer" if len(smallest) == 1 else f"the smallest part, {len(smallest)} layers,"

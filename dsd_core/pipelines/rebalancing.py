@@ -1,47 +1,37 @@
 """When a node changes its layers, and how neighbours move a shared boundary together. All times are in gossip rounds.
 
-There is no coordinator. Each node computes the same split from the peer records, and acts on its own part:
+There is no coordinator. Each node computes the same split from the peer records (split_choice.py), and acts on its own part:
 
     propose    it advertises `next_span`, and downloads those layers while it serves the old ones
     ready      it advertises that the download is complete
     switch     once the ready and the unmoved nodes form the better pipeline, it drains and reloads
 
-If the model is not served anyway, a node switches at once. A node that the pipeline does not need is a spare. Spares, and all
-nodes of a large swarm, go where they add the most throughput (placement.py).
+If the model is not served anyway, a node switches at once. The layers of a node that is leaving, or that flaps, are taken over
+without delay. A node that the pipeline does not need is a spare. Spares, and all nodes of a large swarm, go where they add the
+most throughput (placement.py).
 """
 
 import hashlib
 import math
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
 
-from dsd_core.pipelines.members import Member
+from dsd_core.pipelines.members import Member, may_be_equal, without_speed_noise
 from dsd_core.pipelines.placement import LayerClaim, Machine, ModelSize, better_span, choose_span, fixed_spans, uncovered_layers
 from dsd_core.pipelines.recent_minimum import RecentMinimum
-from dsd_core.pipelines.splits import MAX_SMALL_SWARM, Split, SplitSearch
-
-MIN_SPEEDUP, MIN_GAIN_SECONDS = 1.08, 0.001
-"""Serving nodes move only if both the ratio and the difference between the two times per token are at least these."""
-AGREEMENT_MARGIN = 1.04
-"""A node follows its peers' proposals if they are within this factor of its own best split, since views differ a little."""
-DOWNLOAD_SHARE = 0.02
-"""The fraction of the time per token that is worth downloading the whole model for. It decides between nearly equal splits."""
+from dsd_core.pipelines.reliability import Reliability
+from dsd_core.pipelines.split_choice import AGREEMENT_MARGIN, AGREEMENT_SLACK, SplitChoice
+from dsd_core.pipelines.splits import MAX_SMALL_SWARM, Bounds, Split, SplitSearch
 
 PROPOSAL_ROUNDS = 6.0
 """How long a faster split must persist before a node proposes it."""
 SLOWDOWN_ROUNDS = 300.0
-"""How long a peer or a link must be slow before that counts."""
+"""How long a peer or a link must be slow before that counts, and how long a faster split must persist if it only shifts layers
+between machines that may be equal."""
 REPAIR_ROUNDS = 30.0
 """How long nodes wait for a lost stage to return if the model is not served without it. Clients wait for 60 s by default."""
 AWAY_ROUNDS = 300.0
 """How long they wait if a slower pipeline serves the model meanwhile. A reboot takes less."""
-FOLLOW_ROUNDS, DISTRUST_ROUNDS = 15.0, 1800.0
-"""A peer that leaves the model unserved by not taking its part within the first is not counted on to move for the second."""
-MAX_DESERTIONS = 2
-"""A stage that has forced this many repairs within DISTRUST_ROUNDS, by changing its layers unasked, is avoided if possible."""
-LOAD_ROUNDS = 120.0
-"""After a peer has been loading for this long, the others do without it if they can."""
 PAUSE_ROUNDS = (0.0, 0.0, 5.0, 15.0, 45.0, 135.0, 405.0, 1215.0, 3600.0)
 """The rest before a node's next move, by the number of its recent moves. It bounds what false advertisements can cause."""
 MOVE_HISTORY_ROUNDS, REPAIR_HISTORY_ROUNDS = 86_400.0, 600.0
@@ -66,25 +56,47 @@ class Decision:
     """The node has its part of a split, but the advertised spans form no pipeline until others have moved."""
 
 
-class Rebalancer:
-    """The placement decisions of the node `peer`, which has the budgets `memory` and `host_memory` in bytes."""
+@dataclass(frozen=True, slots=True)
+class _Outlook:
+    """What the records of one round imply."""
 
-    def __init__(self, peer: str, size: ModelSize, memory: int, host_memory: int | None = None) -> None:
+    serving: Split | None = None
+    """The fastest pipeline that serves now."""
+    split: Split | None = None
+    """The split to aim for."""
+    is_claimed: bool = False
+    """A pipeline serves or is loading."""
+    is_hand_over: bool = False
+    """Every such pipeline has a stage that is leaving or flapping."""
+
+
+class Rebalancer:
+    """The placement decisions of the node `peer`, which has the budgets `memory` and `host_memory` in bytes.
+
+    `fit_tests` are those of `Machine`.
+    """
+
+    def __init__(
+        self,
+        peer: str,
+        size: ModelSize,
+        memory: int,
+        host_memory: int | None = None,
+        fit_tests: Sequence[Callable[[range], bool]] = (),
+    ) -> None:
         self._peer = peer
-        self._memory, self._host_memory = memory, host_memory
+        self._memory, self._host_memory, self._fit_tests = memory, host_memory, fit_tests
         self._size = size
         self._num_layers = len(size.layers)
         self._search = SplitSearch(self._num_layers, size.refused)
+        self._choice = SplitChoice(self._num_layers, size.refused)
+        self._reliability = Reliability(peer)
         self._minima: dict[tuple[str, str | range], RecentMinimum] = {}
-        self._planned: tuple[object, Split | None, Split | None, bool] = None, None, None, False
+        self._planned: tuple[object, _Outlook] = None, _Outlook()
         """The inputs and results of the last `_plan`. Most rounds change nothing."""
         self._needed_at: dict[str, float] = {}
         """When each peer was last a stage of the fastest serving pipeline."""
         self._last_served: Split | None = None
-        self._desertions: list[tuple[str, float]] = []
-        self._loading_since: dict[str, float] = {}
-        self._awaited_since: dict[str, float] = {}
-        self._distrusted_until: dict[str, float] = {}
         self._faster_since: float | None = None
         self._moves = _MoveHistory(MOVE_HISTORY_ROUNDS)
         self._repairs = _MoveHistory(REPAIR_HISTORY_ROUNDS)
@@ -99,12 +111,13 @@ class Rebalancer:
 
         `elders` had made their claims when it arrived. `last` is a span whose weights it may still have.
         """
+        members = [member for member in members if not member.is_leaving]
         me = next(member for member in members if member.peer == self._peer)
         if len(members) <= MAX_SMALL_SWARM:
             if last and (last.stop > len(me.reach) or len(last) > me.reach[last.start] or last in self._size.refused):
                 last = None
             remembering = replace(me, span=me.span or last or range(0))
-            split = self._choose_split([remembering if each is me else each for each in members])
+            split = self._choice.choose(without_speed_noise([remembering if each is me else each for each in members]))
             if wanted := (split and split.spans.get(self._peer)) or last:
                 return wanted
         if len(members) == 1 and (wanted := self._end_span(me.reach, with_head=on_gpu)):
@@ -113,30 +126,47 @@ class Rebalancer:
         claims = [LayerClaim(each.peer, each.holding(each.span, self._num_layers), not each.is_serving) for each in claimants]
         return choose_span(self._machine(me), self._size, fixed_spans(claims, self._peer, elders))
 
-    def step(self, members: Sequence[Member], now: float) -> Decision:
-        """Decide from the current records, which include this node's own. Call it every round, and obey each `switch`."""
-        serving, split, is_claimed = None, None, False
-        if len(members) <= MAX_SMALL_SWARM:
-            members = self._without_brief_slowdowns(members, now)
-            serving, split, is_claimed = self._plan(members, now)
-        self._needed_at = {peer: at for peer, at in self._needed_at.items() if now - at < AWAY_ROUNDS}
-        if serving:
-            self._needed_at |= dict.fromkeys(serving.spans, now)
-            self._last_served = serving
+    def step(self, members: Sequence[Member], now: float, left: Set[str] = frozenset()) -> Decision:
+        """Decide from the current records, which include this node's own. Call it every round, and obey each `switch`.
 
-        me = next(member for member in members if member.peer == self._peer)
+        `left` are peers that have announced their leave and are no longer members.
+        """
+        outlook, guessed = _Outlook(), set[str]()
+        if len(members) <= MAX_SMALL_SWARM:
+            self._reliability.observe(members, now)
+            measured = self._without_brief_slowdowns(members, now)
+            members = without_speed_noise(measured)
+            guessed = {each.peer for each, was in zip(members, measured, strict=True) if each.speed != was.speed}
+            outlook = self._plan(members, now)
+        avoided = self._avoided(members)
+        if outlook.serving:
+            self._needed_at |= dict.fromkeys(outlook.serving.spans, now)
+            self._last_served = outlook.serving
+        awaited = self._needed_at.keys() - avoided - left
+        self._needed_at = {peer: at for peer, at in self._needed_at.items() if peer in awaited and now - at < AWAY_ROUNDS}
+
+        me, split = next(member for member in members if member.peer == self._peer), outlook.split
         if split is None or me.peer not in split.spans:
             self._faster_since = None
-            self._awaited_since.clear()
-            return replace(self._seek_throughput(me, members, now), is_spare=split is not None)
+            self._reliability.wait_for((), now)
+            is_needed = split is None or (outlook.serving is not None and me.peer in outlook.serving.spans)
+            return replace(self._seek_throughput(me, members, now), is_spare=not is_needed)
         self._checks = None, None
-        if not is_claimed:
+        if not outlook.is_claimed:
             self._faster_since = None
             return self._repair(me, members, split, now)
-        self._awaited_since.clear()
-        return self._speed_up(me, members, split, now)
+        self._reliability.wait_for((), now)
+        if outlook.is_hand_over:
+            return self._take_over(me, [each for each in members if each.peer not in avoided], split, now)
+        # Wait for the timings of stages that may just be busy, and of newcomers that were given the benefit of the doubt.
+        weighed = {*(outlook.serving.spans if outlook.serving else split.spans), *(guessed & split.spans.keys())}
+        is_unsure = any(each.is_provisional for each in members if each.peer in weighed)
+        is_reshuffle = outlook.serving is not None and outlook.serving.spans.keys() == split.spans.keys()
+        is_among_equals = is_reshuffle and may_be_equal([each for each in members if each.peer in split.spans])
+        evidence = math.inf if is_unsure else SLOWDOWN_ROUNDS if is_among_equals else PROPOSAL_ROUNDS
+        return self._speed_up(me, members, split, now, evidence)
 
-    # -- the three reasons to move -------------------------------------------------------------------------------------
+    # -- the four reasons to move --------------------------------------------------------------------------------------
 
     def _repair(self, me: Member, members: Sequence[Member], split: Split, now: float) -> Decision:
         """Take this node's part of `split` while no pipeline serves the model or is being loaded."""
@@ -145,10 +175,7 @@ class Rebalancer:
         if not has_begun and self._absence(members, now) < REPAIR_ROUNDS:
             return Decision(is_planned=True)
         awaited = [stage.peer for stage in stages if stage.span != split.spans[stage.peer] and stage is not me]
-        self._awaited_since = {peer: self._awaited_since.get(peer, now) for peer in awaited}
-        for peer, since in self._awaited_since.items():
-            if now - since >= FOLLOW_ROUNDS:
-                self._distrusted_until[peer] = now + DISTRUST_ROUNDS
+        self._reliability.wait_for(awaited, now)
         wanted = split.spans[me.peer]
         if wanted == me.span:
             return Decision(is_planned=True, awaits_peers=bool(awaited))
@@ -162,8 +189,18 @@ class Rebalancer:
             return Decision(is_planned=True)
         return Decision(wanted, switch=True, is_planned=True)
 
-    def _speed_up(self, me: Member, members: Sequence[Member], split: Split, now: float) -> Decision:
-        """Propose this node's part of `split` while there is another pipeline, and switch when all are ready."""
+    def _take_over(self, me: Member, staying: Sequence[Member], split: Split, now: float) -> Decision:
+        """Propose this node's part of `split` while a stage that is about to go still serves, and switch when all are ready."""
+        wanted = split.spans[me.peer]
+        if wanted == me.span or not self._repairs.is_rested(now):
+            return Decision(is_planned=True)
+        switch = self._may_switch(me, staying, split)
+        if switch:
+            self._repairs.add(now)
+        return Decision(wanted, switch, is_planned=True)
+
+    def _speed_up(self, me: Member, members: Sequence[Member], split: Split, now: float, evidence: float) -> Decision:
+        """Propose this node's part of `split` once that has been better for `evidence` rounds. Switch when all are ready."""
         wanted = split.spans[me.peer]
         # A newcomer's speed is an estimate until it serves, and it may never do so.
         has_newcomer = any(each.peer in split.spans and not (each.is_serving or each.is_ready) for each in members)
@@ -173,18 +210,27 @@ class Rebalancer:
             return Decision(is_planned=True)
         if self._faster_since is None:
             self._faster_since = now
-        if now - self._faster_since < PROPOSAL_ROUNDS or not self._moves.is_rested(now):
+        # A node that is still downloading may drop layers, since that wastes nothing.
+        only_drops = not (me.is_serving or me.is_ready) and me.span.start <= wanted.start < wanted.stop <= me.span.stop
+        if only_drops or wanted == me.next_span:
+            evidence = PROPOSAL_ROUNDS
+        if now - self._faster_since < evidence or not self._moves.is_rested(now):
             return Decision(is_planned=True)
-        switch = not me.is_serving or (me.next_span == wanted and me.is_ready and self._is_agreed(members, split))
+        switch = self._may_switch(me, members, split)
         if switch:
             self._moves.add(now)
         return Decision(wanted, switch, is_planned=True)
 
-    def _is_agreed(self, members: Sequence[Member], split: Split) -> bool:
+    def _may_switch(self, me: Member, members: Sequence[Member], split: Split) -> bool:
         """Return whether the ready and the serving nodes would form a pipeline through this one that is as good as `split`."""
+        if not me.is_serving:
+            return True
+        if not me.is_ready or me.next_span != split.spans[me.peer]:
+            return False
         able = (each for each in members if each.is_ready or each.is_serving)
-        agreed = self._search.fastest([each.pinned(each.target if each.is_ready else each.span) for each in able])
-        return agreed is not None and self._peer in agreed.spans and agreed.seconds <= AGREEMENT_MARGIN * split.seconds
+        pinned = [each.pinned(each.target if each.is_ready else each.span) for each in able]
+        agreed = self._search.fastest(pinned, Bounds(split.context / AGREEMENT_SLACK if split.context < math.inf else 0.0))
+        return agreed is not None and me.peer in agreed.spans and agreed.seconds <= AGREEMENT_MARGIN * split.seconds
 
     def _seek_throughput(self, me: Member, members: Sequence[Member], now: float) -> Decision:
         """Move alone to where the swarm needs this node much more."""
@@ -215,56 +261,29 @@ class Rebalancer:
         return max((span for span in spans if len(span) <= reach[span.start]), key=len, default=None)
 
     def _machine(self, me: Member) -> Machine:
-        return Machine(me.peer, self._memory, me.speed.layer_seconds, self._host_memory)
+        return Machine(me.peer, self._memory, me.speed.layer_seconds, self._host_memory, self._fit_tests)
 
     # -- the split -----------------------------------------------------------------------------------------------------
 
-    def _plan(self, members: Sequence[Member], now: float) -> tuple[Split | None, Split | None, bool]:
-        """Return the fastest pipeline that serves now, the split to aim for, and whether a pipeline serves or is loading.
-
-        The split relies on as few doubtful peers as possible.
-        """
-        loading = [each.peer for each in members if not each.is_serving and each.peer != self._peer]
-        self._loading_since = {peer: self._loading_since.get(peer, now) for peer in loading}
-        self._distrusted_until = {peer: until for peer, until in self._distrusted_until.items() if now < until}
-        wary = [each.pinned(each.span) if each.peer in self._distrusted_until else each for each in members]
-        self._desertions = [(peer, at) for peer, at in self._desertions if now - at < DISTRUST_ROUNDS]
-        desertions = Counter(peer for peer, _ in self._desertions)
-        prompt = (each for each in wary if now - self._loading_since.get(each.peer, now) < LOAD_ROUNDS)
-        reliable = [each for each in prompt if desertions[each.peer] < MAX_DESERTIONS]
-        choices = reliable, wary, members
-        if choices != self._planned[0]:
+    def _plan(self, members: Sequence[Member], now: float) -> _Outlook:
+        """Find the split that relies on as few doubtful peers as possible, and on no leaving one."""
+        avoided, everyone = self._avoided(members), self._reliability.choices(members, now)
+        choices = [[each for each in choice if each.peer not in avoided] for choice in everyone]
+        choices.append([each for each in members if not each.is_leaving])  # A flapping peer is better than none.
+        if (everyone, choices) != self._planned[0]:
+            distinct = (choice for index, choice in enumerate(choices) if choice and choice not in choices[:index])
+            split = next(filter(None, map(self._choice.choose, distinct)), None)
             serving = self._search.fastest([each.pinned(each.span) for each in members if each.is_serving])
-            split = next(filter(None, map(self._choose_split, choices)), None)
-            held = [each.holding(each.span, self._num_layers) for each in reliable]
-            self._planned = choices, serving, split, not uncovered_layers(self._num_layers, held)
-        return self._planned[1:]
+            is_claimed, is_lasting = (self._form_pipeline(choice[0]) for choice in (everyone, choices))
+            is_hand_over = not is_lasting and split is not None and avoided.isdisjoint(split.spans)
+            self._planned = (everyone, choices), _Outlook(serving, split, is_claimed, is_hand_over)
+        return self._planned[1]
 
-    def _choose_split(self, members: Sequence[Member]) -> Split | None:
-        """Return a split near the fastest that disturbs the swarm least, or None if the members cannot cover the model."""
-        best = self._search.fastest(members)
-        if best is None:
-            return None
+    def _avoided(self, members: Sequence[Member]) -> frozenset[str]:
+        return self._reliability.flapping | {each.peer for each in members if each.is_leaving}
 
-        def within(limit: float, candidates: Sequence[Member]) -> Split | None:
-            split = self._search.fastest(candidates, new_layer_seconds=DOWNLOAD_SHARE * best.seconds / self._num_layers)
-            return split if split and split.seconds <= limit else None
-
-        limit = max(MIN_SPEEDUP * best.seconds, best.seconds + MIN_GAIN_SECONDS)
-        if unchanged := within(limit, [each.pinned(each.span) for each in members]):
-            return unchanged
-        candidates = [each.pinned(each.span) if each.is_serving else each for each in members]
-        split = within(limit, candidates)
-        if split is None:
-            limit, candidates = AGREEMENT_MARGIN * best.seconds, list(members)
-            split = within(limit, candidates) or best
-        # Proposals and claims are adopted in the order of the peer ids, so that conflicting ones converge.
-        for index, each in enumerate(candidates):
-            if each.reach and each.target and (each.next_span or not each.is_serving):
-                trial = [*candidates[:index], each.pinned(each.target), *candidates[index + 1 :]]
-                if adopted := (split if split.spans.get(each.peer) == each.target else within(limit, trial)):
-                    candidates, split = trial, adopted
-        return split
+    def _form_pipeline(self, members: Sequence[Member]) -> bool:
+        return not uncovered_layers(self._num_layers, [each.holding(each.span, self._num_layers) for each in members])
 
     # -- history -------------------------------------------------------------------------------------------------------
 
@@ -289,7 +308,7 @@ class Rebalancer:
         """Blame the stages that have changed their layers, unless the loss of a stage explains that."""
         served, spans = self._last_served.spans if self._last_served else {}, {each.peer: each.span for each in members}
         if served.keys() <= spans.keys():
-            self._desertions += [(peer, now) for peer, span in served.items() if spans[peer] != span and peer != self._peer]
+            self._reliability.note_desertions((peer for peer, span in served.items() if spans[peer] != span), now)
         self._last_served = None
 
     def _absence(self, members: Sequence[Member], now: float) -> float:

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from dsd_core.pipelines.members import Member
 from dsd_core.pipelines.placement import ModelSize
+from dsd_core.pipelines.tiers import span_tables
 
 MAX_SMALL_SWARM = 8
 """The most nodes for which splits are searched. A larger swarm has many requests at a time, and maximises throughput."""
@@ -25,6 +26,8 @@ LAN_RTT_SECONDS = 0.002
 """The assumed round-trip time while no node has measured any."""
 LOADING_RTT_SECONDS = 0.05
 """The part of a round trip to a joining node that may be due to its start and its download, and so does not count."""
+EVEN_SHARE = 1e-4
+"""The weight of a stage's time multiplied by its share of the layers. It only picks the most even of equally fast splits."""
 
 Seconds = NDArray[np.float64]
 
@@ -36,6 +39,32 @@ class Split:
     spans: Mapping[str, range]
     seconds: float
     """The predicted time per token."""
+    context: float = math.inf
+    """The tokens that one session may use; infinite if no stage says."""
+    slowest_stage_seconds: float = 0.0
+    """One token's time in the slowest stage, which limits the rate of a prefill."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bounds:
+    """What every stage of a split must meet."""
+
+    context: float = 0.0
+    stage_seconds: float = math.inf
+    slowdown: float = math.inf
+    """The most by which spilling into slower memory may multiply a stage's time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prices:
+    """What a node's change of span adds to the cost of a split, in seconds per token."""
+
+    new_layer: float = 0.0
+    """For each layer that it must download."""
+    reload: float = 0.0
+
+
+UNBOUNDED = Bounds()
 
 
 def reach_of(size: ModelSize, memory: int, host_memory: int | None = None) -> bytes:
@@ -61,36 +90,47 @@ class SplitSearch:
         for span in refused:
             self._allowed[span.start, span.stop] = False
 
-    def fastest(self, members: Sequence[Member], *, new_layer_seconds: float = 0.0) -> Split | None:
-        """Return the fastest split over any subset of `members`, or None if they cannot cover the model.
+    def fastest(
+        self, members: Sequence[Member], bounds: Bounds = UNBOUNDED, prices: Sequence[Prices] = (), *, in_order: bool = False
+    ) -> Split | None:
+        """Return the fastest split within `bounds` over any subset of `members`, or None if there is none.
 
-        Among nearly equal splits, `new_layer_seconds` favours those that change least. It is charged for each layer that a node
-        would have to download, and once for any change of span. It is not part of the result's time.
+        `prices`, one for each member, favour splits that change little. They are not part of the result's time. With
+        `in_order`, the stages are all the members, in their order.
         """
         hops = _hop_seconds(members)
-        stages = [self._stage_seconds(member, new_layer_seconds) for member in members]
+        if in_order:
+            hops = np.where(np.roll(np.eye(len(members), dtype=bool), 1, axis=1), hops, math.inf)
+        prices = prices or [Prices()] * len(members)
+        stages = [self._stage_costs(member, bounds, price) for member, price in zip(members, prices, strict=True)]
         cost, path = math.inf, list[tuple[int, range]]()
-        for first in range(len(members)):
+        for first in range(1 if in_order else len(members)):
             cost, path = self._fastest_from(first, stages, hops, cost) or (cost, path)
         if not path:
             return None
-        order = [index for index, _ in path]
-        seconds = sum(members[index].speed.seconds(span, self._num_layers) + STAGE_SECONDS for index, span in path)
-        seconds += hops[order, np.roll(order, -1)].sum()
-        return Split({members[index].peer: span for index, span in path}, float(seconds))
+        order, count = [index for index, _ in path], self._num_layers
+        compute = [members[index].speed.seconds(span, count, members[index].profile) for index, span in path]
+        seconds = sum(compute) + STAGE_SECONDS * len(path) + hops[order, np.roll(order, -1)].sum()
+        context = min(span_tables(members[index].profile, count)[1][span.start, span.stop] for index, span in path)
+        return Split({members[index].peer: span for index, span in path}, float(seconds), float(context), max(compute))
 
-    def _stage_seconds(self, member: Member, new_layer_seconds: float) -> Seconds:
+    def _stage_costs(self, member: Member, bounds: Bounds, prices: Prices) -> Seconds:
         """Return the member's cost for each span, shape [first layer, end layer]; infinite for those that it cannot serve."""
         fits = np.zeros_like(self._allowed)
         if member.reach:
             fits = self._allowed & (self._lengths <= np.array([*member.reach, 0])[:, None])
-        held, target = member.span, member.target
+        held, target, speed = member.span, member.target, member.speed
         fits[held.start, held.stop] = bool(held)
+        units, contexts = span_tables(member.profile, self._num_layers)
+        compute = units * speed.layer_seconds + (self._stops == self._num_layers) * speed.head_seconds
+        fits &= (contexts >= bounds.context) & (compute <= bounds.stage_seconds)
+        fits &= units / self._lengths.clip(1) <= bounds.slowdown
+
         kept = np.maximum(0, np.minimum(self._stops, held.stop) - np.maximum(self._starts, held.start))
-        changes = 1 + self._lengths - kept
-        changes[held.start, held.stop] = changes[target.start, target.stop] = 0
-        compute = self._lengths * member.speed.layer_seconds + (self._stops == self._num_layers) * member.speed.head_seconds
-        return np.where(fits, compute + STAGE_SECONDS + changes * new_layer_seconds, math.inf)
+        change = prices.reload + (self._lengths - kept) * prices.new_layer
+        change[held.start, held.stop] = change[target.start, target.stop] = 0
+        unevenness = EVEN_SHARE * compute * self._lengths / self._num_layers
+        return np.where(fits, compute + STAGE_SECONDS + change + unevenness, math.inf)
 
     def _fastest_from(
         self, first: int, stages: Sequence[Seconds], hops: Seconds, best: float

@@ -1,6 +1,22 @@
-"""What a span costs on a machine whose first layers lie in fast memory and whose later ones spill into slower memory."""
+"""What a span costs on a machine whose first layers lie in fast memory and whose later ones spill into slower memory.
 
+A node samples its own memory planner by span length, and advertises the few points that describe the result.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.membership.profile import MAX_POINTS, Curve, Point, Profile
+
+TOLERANCE = 0.005
+"""The relative error of interpolation below which a curve needs no further point."""
+
+Table = NDArray[np.float64]
+"""A value for each span, shape [first layer, end layer]."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -13,3 +29,66 @@ class SpanEstimate:
     """The tokens that one session may use."""
     spills: bool = False
     """A part of the span lies in slower memory."""
+
+
+def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes) -> Profile:
+    """Describe a machine by the estimates for one span of each length and kind. `estimate` gives None for an unusable span."""
+    count = len(reach)
+
+    def curve(spans_of: Callable[[int], Iterable[range]]) -> Curve:
+        points = []
+        for length in range(1, count + 1):
+            estimates = (estimate(span) for span in spans_of(length) if length <= reach[span.start])
+            if found := next(filter(None, estimates), None):
+                # Rounded as on the wire, so that a node plans with the same figures as its peers.
+                points.append(Point(length, max(0.01, round(found.layer_units, 2)), max(1, found.context)))
+        return _simplified(points)
+
+    def middle_spans(length: int) -> list[range]:
+        starts = sorted(range(1, count - length), key=lambda start: abs(2 * start + length - count))
+        return [range(start, start + length) for start in starts]
+
+    first = curve(lambda length: [range(length)] if length < count else [])
+    return Profile(first, curve(middle_spans), curve(lambda length: [range(count - length, count)]))
+
+
+@lru_cache(maxsize=32)
+def span_tables(profile: Profile | None, num_layers: int) -> tuple[Table, Table]:
+    """Return the layer units and the context of every span. Without a profile, nothing spills and the context is unlimited."""
+    boundaries = np.arange(num_layers + 1)
+    starts, stops = boundaries[:, None], boundaries[None, :]
+    profile, lengths = profile or Profile(), np.maximum(1, stops - starts)
+    values = np.array([_interpolated(curve, boundaries.clip(1)) for curve in (profile.first, profile.middle, profile.last)])
+    kinds = np.where(stops == num_layers, 2, np.where(starts == 0, 0, 1))
+    return values[kinds, 0, lengths], values[kinds, 1, lengths]
+
+
+def layer_units(profile: Profile | None, span: range, num_layers: int) -> float:
+    """Return one token's time in `span`, in layers of the machine's fastest memory."""
+    return float(span_tables(profile, num_layers)[0][span.start, span.stop]) if profile and span else len(span)
+
+
+def _interpolated(curve: Sequence[Point], lengths: NDArray[np.int_]) -> tuple[Table, Table]:
+    """Return the layer units and the contexts at `lengths`. Beyond the curve's ends, the time per layer is constant."""
+    if not curve:
+        return lengths.astype(float), np.full(len(lengths), np.inf)
+    known = [point.length for point in curve]
+    units = np.interp(lengths, known, [point.layer_units for point in curve]) * lengths / lengths.clip(known[0], known[-1])
+    # The KV cache gets what the weights leave, so its bytes fall linearly with the length. Its tokens do not.
+    cells = np.interp(lengths, known, [point.context * point.length for point in curve])
+    return units, np.round(cells / lengths.clip(known[0], known[-1]))
+
+
+def _simplified(points: Sequence[Point]) -> Curve:
+    """Keep the first and the last point, and add the one that interpolation misses most until it misses none."""
+    if len(points) <= 2:
+        return tuple(points)
+    lengths = np.array([point.length for point in points])
+    exact = np.array([[point.layer_units for point in points], [point.context for point in points]])
+    kept = {0, len(points) - 1}
+    while True:
+        curve = tuple(points[index] for index in sorted(kept))
+        errors = np.abs(np.log(np.array(_interpolated(curve, lengths)) / exact)).max(axis=0)
+        if len(kept) == MAX_POINTS or errors.max() < TOLERANCE:
+            return curve
+        kept.add(int(errors.argmax()))

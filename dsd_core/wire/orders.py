@@ -9,6 +9,7 @@ from dsd_core.errors import UsageError
 from dsd_core.membership.ids import peer_id_of, public_bytes_of
 from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
 from dsd_core.wire.hidden import DType
+from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from dsd_core.wire.v1 import peer_pb2
 
 # These limits keep a record with an order and an answer below the size that every release accepts.
@@ -49,6 +50,7 @@ def switch_to_bytes(info: SwitchInfo) -> bytes:
         bytes_to_load=info.bytes_to_load,
         error=one_line(info.error, MAX_ERROR_BYTES),
         exit_code=info.exit_code,
+        profile=profile_to_bytes(info.profile),
     ).SerializeToString(deterministic=True)
 
 
@@ -71,6 +73,7 @@ def switch_from_bytes(content: bytes) -> SwitchInfo | None:
         bytes_to_load=said.bytes_to_load,
         error=one_line(said.error, MAX_ERROR_BYTES),
         exit_code=said.exit_code,
+        profile=profile_from_bytes(said.profile),
     )
 
 

@@ -23,6 +23,7 @@ from dsd_core.membership.record import (
 )
 from dsd_core.wire.hidden import DType, dtype_from_wire, dtype_to_wire
 from dsd_core.wire.orders import MAX_REACH_LAYERS, one_line, switch_from_bytes, switch_to_bytes
+from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 
 # Limits on a peer record, which every node stores and relays. The per-field limits keep it below MAX_RECORD_BYTES.
@@ -67,9 +68,15 @@ _REACHABILITY_FROM_WIRE = {number: reachability for reachability, number in _REA
 
 def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
     message = _required_fields(record)
-    sharing, placement = _sharing_fields(record.sharing), _placement_fields(record.placement)
-    layout = peer_pb2.PeerRecord(layout=one_line(record.machine.layout, MAX_LAYOUT_BYTES).encode())
-    for optional in (sharing, placement, _switch_fields(record), _machine_fields(record.machine), layout):
+    by_importance = (
+        _sharing_fields(record.sharing),
+        _placement_fields(record.placement),
+        _switch_fields(record),
+        peer_pb2.PeerRecord(profile=profile_to_bytes(record.placement.profile)),
+        _machine_fields(record.machine),
+        peer_pb2.PeerRecord(layout=one_line(record.machine.layout, MAX_LAYOUT_BYTES).encode()),
+    )
+    for optional in by_importance:
         # Every release refuses a larger record, and long addresses may leave no space.
         if message.ByteSize() + optional.ByteSize() <= MAX_RECORD_BYTES:
             message.MergeFrom(optional)
@@ -107,6 +114,7 @@ def _placement_fields(placement: PlacementInfo) -> peer_pb2.PeerRecord:
         end_bytes=placement.end_bytes,
         model_bytes=placement.model_bytes,
         is_leaving=placement.is_leaving,
+        is_speed_provisional=placement.is_provisional,
     )
 
 
@@ -306,6 +314,8 @@ def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
         end_bytes=said.end_bytes,
         model_bytes=said.model_bytes,
         is_leaving=said.is_leaving,
+        profile=profile_from_bytes(said.profile),
+        is_provisional=said.is_speed_provisional,
     )
 
 

@@ -108,6 +108,11 @@ class Gossiper:
         """The same members, with times on this machine's clock."""
         return [Departure(last.signed.record, time.time() - last.age_seconds) for last in self.last_records]
 
+    @property
+    def has_arrivals(self) -> bool:
+        """Whether a peer is starting that has no record yet."""
+        return self._membership.has_arrivals(_now())
+
     def addresses_of(self, record: PeerRecord) -> tuple[Address, ...]:
         """Return the addresses in a member's record, followed by the one that reaches it if the record lacks that."""
         return self._reached.of(record.peer, record.addresses)

@@ -11,6 +11,7 @@ from typing import Any
 
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role
+from dsd_core.pipelines.switching import form_pipeline
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.placement.serving_plan import ServingPlan
@@ -20,6 +21,9 @@ log = logging.getLogger(__name__)
 MAX_CLAIMS = 8
 """The maximum number of attempts to claim a span without a conflict. After that a joining node loads its last choice, even if
 this duplicates layers."""
+ARRIVAL_ROUNDS, NEEDED_ARRIVAL_ROUNDS = 8.0, 120.0
+"""How long a node puts off its download for a peer that is starting: if the model can be served without that, and if not. The
+peer may first have to wait for the founder to hash a large file."""
 
 
 class LayerChoice:
@@ -41,6 +45,11 @@ class LayerChoice:
     def known_records(self) -> list[PeerRecord]:
         """The same, and those of suspected members. A busy machine is suspected now and then, and refutes it within seconds."""
         return [signed.record for signed in (*self._gossiper.records, *self._gossiper.suspected)]
+
+    @property
+    def left(self) -> frozenset[PeerId]:
+        """The peers that have announced their leave, and have not returned."""
+        return frozenset(departure.record.peer for departure in self._gossiper.departed if departure.is_announced)
 
     @property
     def records(self) -> list[PeerRecord]:
@@ -76,17 +85,28 @@ class LayerChoice:
         return self.records
 
     async def settle(self, plan: ServingPlan, claim: Callable[[range], OwnRecord]) -> range:
-        """Claim a span, revise it against other claims until it is stable, and return it. Raises OutOfCapacity if none fits."""
-        self.placement = await asyncio.to_thread(plan.offer)
+        """Claim a span, revise it against other claims until it is stable, and return it. Raises OutOfCapacity if none fits.
+
+        Peers that are still starting are waited for, so that all agree on a split before any of them copies weights.
+        """
+        self.placement = replace(await asyncio.to_thread(plan.offer), **plan.sizes())
         elders = frozenset(record.peer for record in self.records)
         layers = await asyncio.to_thread(plan.layers, self.peer, self.records, elders)
-        for _ in range(MAX_CLAIMS):
-            self.announce(partial(claim, layers))
-            if not self._gossiper.has_met.is_set() or layers == plan.all_layers:
-                break  # No other claim can conflict with ours.
+        clock = asyncio.get_running_loop().time
+        began, claims = clock(), 1
+        self.announce(partial(claim, layers))
+        if layers == plan.all_layers and not self._gossiper.has_arrivals:
+            return layers  # No other claim can conflict with ours.
+        while claims <= MAX_CLAIMS:
             await asyncio.sleep(self.round_seconds * (math.log2(len(self.records) + 2) + 1))
+            is_arriving = self._gossiper.has_arrivals  # Read first, since a peer's first record ends its arrival.
             chosen = await asyncio.to_thread(plan.layers, self.peer, self.all_records, elders)
-            if chosen == layers:
+            if chosen != layers:
+                layers, claims = chosen, claims + 1
+                self.announce(partial(claim, layers))
+                continue
+            is_complete = form_pipeline(plan.members(self.all_records), len(plan.all_layers))
+            patience = self.round_seconds * (ARRIVAL_ROUNDS if is_complete else NEEDED_ARRIVAL_ROUNDS)
+            if not is_arriving or clock() - began > patience:
                 break
-            layers = chosen
         return layers

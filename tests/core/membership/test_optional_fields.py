@@ -10,8 +10,12 @@ from hypothesis import strategies as st
 
 from dsd_core.address import Address
 from dsd_core.membership.names import MAX_NAME_CHARACTERS, clean_name, distinct_names
+from dsd_core.membership.orders import SwitchInfo
+from dsd_core.membership.profile import Point, Profile
 from dsd_core.membership.record import MachineInfo, PlacementInfo, SharingInfo
 from dsd_core.network.identity import Identity
+from dsd_core.pipelines.tiers import span_tables
+from dsd_core.wire.profiles import profile_to_bytes
 from dsd_core.wire.records import record_from_wire, record_to_wire, signed_from_wire, signed_to_wire
 from dsd_core.wire.v1 import peer_pb2
 from tests.core.membership.conftest import HOLDING, record_of, signed_by
@@ -79,6 +83,27 @@ def test_layout_and_drafter_arrive_as_signed_and_invalid_ones_are_cleaned() -> N
     assert record_from_wire(said) == record
     said.layout, said.gateway_drafter, said.drafter_root = b"a\x1b\xffb", b"\xff", b"short"
     assert record_from_wire(said) == record_of(ALICE, machine=MachineInfo(layout="a b"))
+
+
+PROFILE = Profile((Point(1, 1.0, 8192), Point(3, 7.25, 4096)), (), (Point(2, 2.0, 512),))
+
+
+def test_a_profile_arrives_as_signed_in_a_record_and_in_an_answer_to_an_order() -> None:
+    placement = replace(PLACEMENT, profile=PROFILE, is_provisional=True, is_leaving=True)
+    record = record_of(ALICE, placement=placement, switch=SwitchInfo(1, profile=PROFILE))
+    assert record_from_wire(record_to_wire(record)) == record
+
+
+@settings(max_examples=100, derandomize=True, deadline=None)
+@given(st.integers(0, len(profile_to_bytes(PROFILE))), st.binary(max_size=4), st.integers(0, 4))
+def test_a_damaged_profile_is_ignored_or_gives_usable_costs(at: int, inserted: bytes, removed: int) -> None:
+    said, content = record_to_wire(record_of(ALICE, placement=PLACEMENT)), profile_to_bytes(PROFILE)
+    said.profile = content[:at] + inserted + content[at + removed :]
+    placement = record_from_wire(said).placement
+    assert replace(placement, profile=None) == PLACEMENT
+    units, contexts = span_tables(placement.profile, 4)
+    assert (units > 0).all()
+    assert (contexts >= 0).all()
 
 
 def test_progress_never_exceeds_its_total() -> None:

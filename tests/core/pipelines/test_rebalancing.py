@@ -7,10 +7,11 @@ import pytest
 
 from benchmarks.placement.homes import TARGET_RATIO, simulate
 from benchmarks.placement.simulation import LOAD_ROUNDS, MAX_GOSSIP_ROUNDS, Computer, Home
-from dsd_core.pipelines import rebalancing
+from dsd_core.pipelines import rebalancing, reliability
 from dsd_core.pipelines.members import Member, Speed
 from dsd_core.pipelines.placement import ModelSize
-from dsd_core.pipelines.rebalancing import AWAY_ROUNDS, FOLLOW_ROUNDS, REPAIR_ROUNDS, SLOWDOWN_ROUNDS, Rebalancer
+from dsd_core.pipelines.rebalancing import AWAY_ROUNDS, REPAIR_ROUNDS, SLOWDOWN_ROUNDS, Rebalancer
+from dsd_core.pipelines.reliability import FOLLOW_ROUNDS
 from dsd_core.pipelines.splits import MAX_SMALL_SWARM, reach_of
 
 SIZE = ModelSize((1,) * 36)
@@ -52,7 +53,7 @@ def test_a_gpu_takes_all_that_it_fits_from_a_cpu(order, apart):
 
 def test_neighbours_download_first_and_then_move_their_boundary_together():
     slow_download = Computer("b", 24, GPU, layers_per_round=0.25)
-    home = home_of(Computer("a", 24, CPU), replace(slow_download, speed=CPU, estimate_error=1.5), apart=60)
+    home = home_of(Computer("a", 24, CPU), replace(slow_download, speed=CPU.scaled(5)), apart=60)
     assert widths(home) == {"a": 24, "b": 12}
     home.nodes["b"].computer = slow_download
     lie(home, "b", speed=GPU)
@@ -73,7 +74,9 @@ def test_a_fast_machine_behind_a_slow_link_takes_no_layers_from_others():
 
 
 def test_a_small_gain_moves_no_node():
-    home = home_of(Computer("a", 30, CPU), Computer("b", 30, CPU.scaled(0.92)))
+    home = home_of(Computer("a", 30, GPU, gpu="one"), Computer("b", 30, GPU.scaled(1.5), gpu="other"))
+    lie(home, "b", speed=GPU.scaled(0.92))
+    home.run(2 * int(SLOWDOWN_ROUNDS))
     assert (widths(home), moves(home)) == ({"a": 30, "b": 6}, 0)
 
 
@@ -198,7 +201,7 @@ def test_the_layers_of_a_peer_that_never_finishes_loading_are_taken_over():
     lie(home, "liar", span=range(12, 36), next_span=range(12, 36), is_ready=True, is_serving=False)
     home.run(300)
     assert home.spans["honest"] == range(36)
-    assert home.unserved_rounds <= rebalancing.LOAD_ROUNDS + RELOAD
+    assert home.unserved_rounds <= reliability.LOAD_ROUNDS + RELOAD
 
 
 def test_a_peer_that_keeps_changing_its_claims_causes_ever_fewer_moves():

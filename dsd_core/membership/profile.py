@@ -1,0 +1,30 @@
+"""The part of a peer record that says what a span would cost on a machine. See `dsd_core/pipelines/tiers.py`."""
+
+from dataclasses import dataclass
+
+MAX_POINTS = 12
+"""The most points of a curve. A record with two profiles must stay below the size that every release accepts."""
+
+
+@dataclass(frozen=True, slots=True)
+class Point:
+    """The cost of the spans with `length` layers."""
+
+    length: int
+    layer_units: float
+    """One token's time in those layers. The unit is one layer in the machine's fastest memory."""
+    context: int
+    """The tokens that one session may use."""
+
+
+Curve = tuple[Point, ...]
+"""Points by increasing length. The values between them are interpolated."""
+
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    """The costs of spans from the first layer, between the ends, and up to the last layer, which has the LM head."""
+
+    first: Curve = ()
+    middle: Curve = ()
+    last: Curve = ()

@@ -1,0 +1,43 @@
+"""Converts a machine's profile to and from bytes. Empty and invalid bytes decode to None."""
+
+from itertools import pairwise
+
+from google.protobuf.message import DecodeError
+
+from dsd_core.membership.profile import MAX_POINTS, Curve, Point, Profile
+from dsd_core.wire.v1 import peer_pb2
+
+MAX_UINT32 = 2**32 - 1
+
+
+def profile_to_bytes(profile: Profile | None) -> bytes:
+    if profile is None:
+        return b""
+    first, middle, last = map(_curve_to_wire, (profile.first, profile.middle, profile.last))
+    return peer_pb2.Profile(first=first, middle=middle, last=last).SerializeToString(deterministic=True)
+
+
+def profile_from_bytes(content: bytes) -> Profile | None:
+    if not content:
+        return None
+    try:
+        said = peer_pb2.Profile.FromString(content)
+        return Profile(*map(_curve_from_wire, (said.first, said.middle, said.last)))
+    except (DecodeError, ValueError):
+        return None
+
+
+def _curve_to_wire(curve: Curve) -> peer_pb2.Profile.Curve:
+    return peer_pb2.Profile.Curve(
+        lengths=[point.length for point in curve],
+        centilayers=[min(round(100 * point.layer_units), MAX_UINT32) for point in curve],
+        context_tokens=[min(point.context, MAX_UINT32) for point in curve],
+    )
+
+
+def _curve_from_wire(said: peer_pb2.Profile.Curve) -> Curve:
+    """Raises ValueError unless the columns have one length, all values are positive, and the lengths increase."""
+    rows = list(zip(said.lengths, said.centilayers, said.context_tokens, strict=True))
+    if len(rows) > MAX_POINTS or not all(map(all, rows)) or any(one >= other for one, other in pairwise(said.lengths)):
+        raise ValueError("a curve of a profile is malformed")
+    return tuple(Point(length, centilayers / 100, context) for length, centilayers, context in rows)

@@ -1,0 +1,117 @@
+"""Splits over machines whose later layers spill into slower memory, and whose contexts depend on their layers."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from benchmarks.placement.simulation import Computer
+from dsd_core.membership.profile import MAX_POINTS
+from dsd_core.pipelines.members import Speed
+from dsd_core.pipelines.own_speed import OwnSpeed
+from dsd_core.pipelines.placement import Machine, ModelSize, choose_span
+from dsd_core.pipelines.split_choice import TARGET_CONTEXT
+from dsd_core.pipelines.splits import reach_of
+from dsd_core.pipelines.tiers import profile_of, span_tables
+from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
+from tests.core.pipelines.test_rebalancing import home_of, moves, widths
+
+SIZE = ModelSize((1000,) * 48, embedding=500, head=500)
+GPU = Speed(0.001, 0.001)
+PC = Computer("a", 28_500, GPU, gpu="RTX", kv_bytes=0.005, layers_per_round=8)
+"""It fits 28 layers with 4,096 tokens, and 24 with 37,429."""
+
+
+def profile(computer, size=SIZE):
+    return profile_of(partial(computer.estimate, size), reach_of(size, computer.memory))
+
+
+def context(home):
+    return max(
+        min(home.nodes[name].computer.estimate(home.size, span).context for name, span in stages.items())
+        for stages in home.pipelines()
+    )
+
+
+def test_a_short_profile_gives_the_time_and_context_of_every_span():
+    size = ModelSize((1000,) * 94, embedding=1500, head=3000)
+    computer = Computer("a", 100_000, GPU, fast_memory=24_000, spill_factor=8, kv_bytes=0.01)
+    found = profile(computer, size)
+    assert max(map(len, (found.first, found.middle, found.last))) <= MAX_POINTS
+    assert len(profile_to_bytes(found)) < 256
+    assert profile_from_bytes(profile_to_bytes(found)) == found
+    units, contexts = span_tables(found, 94)
+    for span in (range(start, stop) for start in range(0, 94, 3) for stop in range(start + 1, 95)):
+        exact = computer.estimate(size, span)
+        assert units[span.start, span.stop] == pytest.approx(exact.layer_units, rel=0.03), span
+        assert contexts[span.start, span.stop] == pytest.approx(exact.context, rel=0.03), span
+
+
+def test_a_span_that_spills_does_not_make_its_machine_look_slow():
+    spilling = replace(PC, memory=60_000, fast_memory=24_500, spill_factor=5)
+    seconds = 0.001 * (spilling.estimate(SIZE, range(48)).layer_units + 1)
+    assert OwnSpeed(48, 1.0, profile(spilling)).observe(range(48), seconds).layer_seconds == pytest.approx(0.001)
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (Computer("b", 24_500, GPU.scaled(2), gpu="GTX"), {"a": 24, "b": 24}),
+        (Computer("b", 24_500, GPU.scaled(10)), {"a": 48}),
+        (Computer("b", 24_500, GPU, gpu="RTX", link_seconds=0.15), {"a": 48}),
+    ],
+    ids=["faster than spilling", "slower than spilling", "behind a slow link"],
+)
+def test_a_second_machine_takes_the_layers_that_spill_only_if_that_is_faster(other, expected):
+    spilling = Computer("a", 60_000, GPU, gpu="RTX", fast_memory=24_500, spill_factor=5, layers_per_round=8)
+    home = home_of(spilling, other, size=SIZE)
+    assert {name: width for name, width in widths(home).items() if not home.nodes[name].is_spare} == expected
+
+
+@pytest.mark.parametrize("apart", [0, 5, 60], ids=["at once", "while the first downloads", "later"])
+@pytest.mark.parametrize("error", [0.4, 1.0, 2.5])
+def test_equal_machines_split_evenly_whatever_their_speed_tests_say(apart, error):
+    home = home_of(PC, replace(PC, name="b", estimate_error=error), size=SIZE, apart=apart)
+    assert widths(home) == {"a": 24, "b": 24}
+    assert context(home) >= TARGET_CONTEXT
+    assert home.nodes["b"].fetched_layers == 24
+    assert home.nodes["a"].fetched_layers == 24 if apart == 0 else home.nodes["a"].fetched_layers <= 28
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_equal_machines_split_evenly_where_every_split_has_the_whole_context(count):
+    size = ModelSize((1,) * 30)
+    home = home_of(*(Computer(name, 42 // count, GPU) for name in "abc"[:count]), size=size, apart=0)
+    assert set(widths(home).values()) == {30 // count}
+    assert moves(home) == 0
+
+
+def test_of_equally_fast_splits_the_one_with_the_longest_context_is_taken():
+    large, small = replace(PC, memory=40_500, kv_bytes=0.02), replace(PC, name="b", memory=20_500, kv_bytes=0.02)
+    home = home_of(large, small, size=SIZE, apart=0)
+    assert widths(home) == {"a": 32, "b": 16}
+
+
+@pytest.mark.parametrize(("slower", "reaches_target"), [(2.0, True), (20.0, False)])
+def test_some_speed_is_given_up_for_the_target_context_but_not_much(slower, reaches_target):
+    fast, slow = replace(PC, memory=40_500), replace(PC, name="b", gpu="GTX", speed=GPU.scaled(slower))
+    home = home_of(fast, slow, size=SIZE, apart=0)
+    assert (context(home) >= TARGET_CONTEXT) == reaches_target
+    assert widths(home)["a"] == (34 if reaches_target else 40)
+
+
+def test_a_machine_with_a_short_context_shares_its_layers_with_a_newcomer():
+    home = home_of(replace(PC, memory=49_000), replace(PC, name="b"), size=SIZE)
+    assert context(home) >= TARGET_CONTEXT
+    assert home.nodes["a"].fetched_layers == 48
+
+
+@pytest.mark.parametrize(("without_spilling", "expected"), [(10, 10), (0, 30)])
+def test_a_node_of_a_large_swarm_spills_only_if_no_span_fits_otherwise(without_spilling, expected):
+    tests = (lambda span: len(span) <= without_spilling, lambda span: len(span) <= 30)
+    assert len(choose_span(Machine("a", 1, 0.001, fit_tests=tests), SIZE, [])) == expected
+
+
+def test_a_node_of_an_earlier_release_is_not_asked_for_an_even_split():
+    home = home_of(replace(PC, is_earlier_release=True), replace(PC, name="b"), size=SIZE)
+    assert (widths(home), moves(home)) == ({"a": 28, "b": 20}, 0)

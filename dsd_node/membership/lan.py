@@ -7,6 +7,7 @@ from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.seeds import Seeds
 from dsd_core.tasks import first_of
+from dsd_node.membership.blocked_peers import BlockedPeers
 from dsd_node.membership.gossip import Gossiper
 
 log = logging.getLogger(__name__)
@@ -24,6 +25,7 @@ class LanDiscovery:
         self._gossiper = gossiper
         self._addresses: tuple[Address, ...] = ()
         self._changed = asyncio.Event()
+        self.blocked = BlockedPeers()
 
     def announce(self, addresses: tuple[Address, ...]) -> None:
         """Announce the node at `addresses` from now on, and search the LAN again."""
@@ -31,9 +33,16 @@ class LanDiscovery:
         self._changed.set()
 
     async def run(self) -> None:
-        while True:
-            self._changed.clear()
-            await first_of(self._changed.wait(), self._run_mdns())
+        try:
+            while True:
+                self._changed.clear()
+                await first_of(self._changed.wait(), self._run_mdns())
+        finally:
+            await self.blocked.close()
+
+    def _introduce(self, peer: PeerId, addresses: tuple[Address, ...]) -> None:
+        self._gossiper.introduce(peer, addresses)
+        self.blocked.note(peer, addresses)
 
     async def _run_mdns(self) -> None:
         if not self._addresses:
@@ -44,7 +53,7 @@ class LanDiscovery:
         level = logging.WARNING
         while True:
             try:
-                await mdns.announce_and_search(self._peer, self._addresses, self._seeds, self._gossiper.introduce)
+                await mdns.announce_and_search(self._peer, self._addresses, self._seeds, self._introduce)
             except OSError as error:
                 log.log(level, "multicast is unavailable, so other machines need this one's address in --join: %s", error)
             level = logging.DEBUG

@@ -1,4 +1,4 @@
-"""Finds out why a running node is of no use to its swarm: a copied key, a stale join token, or another model."""
+"""Finds out why a running node is of no use to its swarm: a copied key, a stale join token, another model, or a firewall."""
 
 import asyncio
 import logging
@@ -67,7 +67,7 @@ class UsefulnessWatch:
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRST_CHECK_SECONDS):
                 await self._require_own_key()
-        async with in_background(self._watch()):
+        async with in_background(self._watch()), in_background(self._watch_firewall()):
             yield
 
     async def _watch(self) -> None:
@@ -78,6 +78,19 @@ class UsefulnessWatch:
             else:
                 await self._tell_copy()
             await self._sleep(MODEL_CHECK_ROUNDS)
+
+    async def _watch_firewall(self) -> None:
+        while True:
+            await self._sleep(1)
+            problem = self._membership.lan.blocked.problem
+            if problem and not self._status.problem:
+                self._status.report_problem(Reason.FIREWALL, problem)
+            elif not problem and self._status.problem == Reason.FIREWALL:
+                self._status.clear_problem()
+
+    def _clear_problem(self) -> None:
+        if self._status.problem != Reason.FIREWALL:
+            self._status.clear_problem()
 
     # -- seeds ---------------------------------------------------------------------------------------------------------
 
@@ -94,7 +107,7 @@ class UsefulnessWatch:
             others = [seed for seed in self._seeds if seed[1] != own and not (seed[1] and self._membership.has_code)]
             causes = list(filter(None, await asyncio.gather(*(self._refusal_of(seed) for seed in others))))
             if not causes or self._membership.peer_records():
-                self._status.clear_problem()
+                self._clear_problem()
                 continue
             message = stale_token_message(causes[0])
             if len(causes) == len(others) and not self._may_go_on_alone():
@@ -191,7 +204,7 @@ class UsefulnessWatch:
         if mismatch and mismatch.is_useless and (self._membership.has_seeds or mismatch.is_outnumbered):
             self._status.report_problem(Reason.OTHER_MODEL, mismatch.message)
             return
-        self._status.clear_problem()
+        self._clear_problem()
         if mismatch and not self._has_warned_of_model:
             self._has_warned_of_model = True
             log.warning("%s", mismatch.message)

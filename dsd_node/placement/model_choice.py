@@ -38,7 +38,7 @@ async def choose_model(
     if membership and membership.model:
         return membership.model, records
     if membership and membership.relies_on_lan and not membership.gossiper.has_met.is_set():
-        raise NoPeers(NOT_ON_LAN)
+        raise NoPeers(membership.lan.blocked.problem or NOT_ON_LAN)
     if config.join and not records:
         raise NoPeers("no peer given by --join responded with a model; check that they are running, or pass --model")
     if records and all(record.role is Role.RELAY for record in records):
@@ -69,6 +69,8 @@ async def _wait_for_model(config: NodeConfig, membership: SwarmMembership, statu
 def _what_is_missing(membership: SwarmMembership, records: list[PeerRecord]) -> str:
     if records or membership.gossiper.has_met.is_set():
         return "no node of the swarm has a model yet; if none is starting, start one with --model"
+    if membership.lan.blocked.has_found_any:
+        return membership.lan.blocked.problem or "a machine of the swarm is on this LAN; connecting to it"
     if membership.relies_on_lan:
         return NOT_ON_LAN
     if seeds := membership.diallable_peers():

@@ -25,9 +25,9 @@ class MachineReport:
         self._gossiper = gossiper
         self._machine = MachineInfo(published_name(config.name, is_private=is_private))
 
-    def use(self, gpus: Sequence[str], memory_bytes: int) -> None:
-        """Report these GPUs and this memory budget from now on."""
-        self._machine = replace(self._machine, gpu=describe_gpus(gpus), memory_bytes=memory_bytes)
+    def use(self, gpus: Sequence[str], memory_bytes: int, layout: str = "") -> None:
+        """Report these GPUs, this memory budget, and where the parts of the loaded span lie, from now on."""
+        self._machine = replace(self._machine, gpu=describe_gpus(gpus), memory_bytes=memory_bytes, layout=layout)
         self._publish()
 
     async def run(self) -> None:

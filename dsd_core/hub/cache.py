@@ -2,11 +2,12 @@
 
 import contextlib
 import json
-import uuid
 from pathlib import Path
 from typing import Any
 
 from huggingface_hub import constants
+
+from dsd_core import atomic_file
 
 
 def recall(commit: str, name: str) -> Any:
@@ -28,14 +29,8 @@ def cache_path(commit: str, name: str) -> Path:
 
 def store(path: Path, content: bytes) -> None:
     """Write a cache file atomically, since the nodes of one machine share the cache."""
-    fresh = path.with_name(f".{uuid.uuid4().hex}")
     with contextlib.suppress(OSError):  # a full or read-only disk only costs another request
-        path.parent.mkdir(parents=True, exist_ok=True)
-        try:
-            fresh.write_bytes(content)
-            fresh.replace(path)
-        finally:
-            fresh.unlink(missing_ok=True)
+        atomic_file.replace(path, content)
 
 
 def download_directory(repository_id: str) -> Path:

@@ -2,30 +2,22 @@
 
 import logging
 import os
-import secrets
 import stat
 import sys
-import tempfile
-import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
+from dsd_core import atomic_file
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.written_text import normalise_text
 
 if sys.platform == "win32":
     from dsd_core.windows import acl
 
-Result = TypeVar("Result")
-
 log = logging.getLogger(__name__)
 
 MAX_BYTES = 4096
 """The default size limit for reading a private file, in bytes."""
-BUSY_RETRY_SECONDS = (0.01, 0.05, 0.2, 0.5)
-"""The pauses between attempts on Windows, where a rename and a reader, such as a virus scanner, exclude each other."""
 
 
 def create(path: Path, content: bytes) -> bool:
@@ -34,8 +26,7 @@ def create(path: Path, content: bytes) -> bool:
     If processes race, one wins and all read the same content. Raises StorageFull if the disk is full, and UsageError for other
     failures.
     """
-    # Neither replaces a file that another process created first. A POSIX rename would, and Windows disks may lack links.
-    return _write(path, content, os.rename if sys.platform == "win32" else os.link)
+    return _write(path, content, overwrites=False)
 
 
 def create_unless_full(path: Path, content: bytes) -> bool | None:
@@ -49,7 +40,7 @@ def create_unless_full(path: Path, content: bytes) -> bool | None:
 
 def replace(path: Path, content: bytes) -> None:
     """Write a file atomically, replacing any existing one. Raises StorageFull or UsageError."""
-    _write(path, content, os.replace)
+    _write(path, content, overwrites=True)
 
 
 def read(path: Path, most: int = MAX_BYTES) -> bytes | None:
@@ -62,7 +53,7 @@ def read(path: Path, most: int = MAX_BYTES) -> bytes | None:
         _require_own(path, path.stat(), others_may=0)
         if not path.is_file():
             raise UsageError(f"{path} is not a file; move it away, or name another --data-dir")
-        with _retry_while_busy(lambda: path.open("rb")) as file:
+        with atomic_file.retry_while_busy(lambda: path.open("rb")) as file:
             return file.read(most + 1)
     except FileNotFoundError:
         return None
@@ -87,43 +78,19 @@ def make_directory(path: Path) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
-def _write(path: Path, content: bytes, put: Callable[[str, Path], None]) -> bool:
+def _write(path: Path, content: bytes, *, overwrites: bool) -> bool:
     try:
         make_directory(path.parent)
         _require_own(path.parent, path.parent.stat(), others_may=0o055)
-        return _put(path, content, put)
+        with suppress(FileExistsError):
+            with atomic_file.writing(path, is_private=True, overwrites=overwrites) as file:
+                file.write(content)
+            return True
+        return False
     except OSError as error:
         if error.errno in StorageFull.NUMBERS:
             raise StorageFull(f"no space for {path}: {_reason(error)}; free some, or name another --data-dir") from None
         raise UsageError(f"cannot write {path}: {_reason(error)}; name another directory with --data-dir") from None
-
-
-def _put(path: Path, content: bytes, put: Callable[[str, Path], None]) -> bool:
-    if sys.platform == "win32":
-        draft = str(path.with_name(f".new-{secrets.token_hex(8)}"))
-        descriptor = acl.create_file(draft)
-    else:
-        descriptor, draft = tempfile.mkstemp(prefix=".new-", dir=path.parent)  # of mode 0600
-    try:
-        with open(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(descriptor)
-        _retry_while_busy(lambda: put(draft, path))
-    except FileExistsError:
-        return False
-    finally:
-        with suppress(FileNotFoundError):
-            os.unlink(draft)
-    return True
-
-
-def _retry_while_busy(action: Callable[[], Result]) -> Result:
-    for pause in BUSY_RETRY_SECONDS if sys.platform == "win32" else ():
-        with suppress(PermissionError):
-            return action()
-        time.sleep(pause)
-    return action()
 
 
 def _require_own(path: Path, status: os.stat_result, *, others_may: int) -> None:

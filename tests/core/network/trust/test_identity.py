@@ -4,7 +4,6 @@ import itertools
 import multiprocessing
 import os
 import stat
-import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -262,7 +261,7 @@ def test_a_data_directory_that_is_a_file_is_refused(tmp_path: Path) -> None:
         Identity.load_or_create(tmp_path / "data")
 
 
-@pytest.mark.parametrize(("module", "call", "reason"), [(tempfile, "mkstemp", "Read-only"), (os, "link", "No links")])
+@pytest.mark.parametrize(("module", "call", "reason"), [(os, "open", "Read-only"), (os, "link", "No links")])
 def test_a_failure_to_create_the_key_file_leaves_nothing_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: object, call: str, reason: str
 ) -> None:

@@ -1,6 +1,5 @@
 """The parent's handle to a llama.cpp worker process (`worker/`). It sends one request at a time and survives crashes."""
 
-import os
 import re
 import signal
 import subprocess
@@ -15,17 +14,14 @@ from typing import Any, ClassVar
 
 from numpy.typing import NDArray
 
-import dsd_core
-from dsd_core.backends.llama_cpp import library
+from dsd_core.backends.llama_cpp import library, piped_process
 from dsd_core.backends.llama_cpp.devices import CPU, Device, devices_in
 from dsd_core.backends.llama_cpp.messages import Message, RequestHandler, copy_of, error_of, read, write
 from dsd_core.backends.llama_cpp.watchdog import Watchdog
 from dsd_core.errors import DsdError, PeerLost, TimedOut
 from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
 
-if sys.platform == "win32":
-    from dsd_core.windows import kernel
-
+WORKER_MODULE = "dsd_core.backends.llama_cpp.worker"
 WORKER_TIMEOUT_SECONDS = 600.0
 """The default timeout of a worker request in seconds, sized for a frame of the largest models on the slowest machines."""
 
@@ -64,21 +60,8 @@ class WorkerProcess:
         """The quirks of the loaded llama.cpp release."""
         self.build = ""
         """The name of the loaded llama.cpp build, for display."""
-        self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "dsd_core.backends.llama_cpp.worker", str(path)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            bufsize=1 << 16,
-            env=_environment(),
-            # The worker must not get the terminal's Ctrl-C, nor die with its console while the node drains. The first option
-            # gives it a hidden console of its own on Windows, and the second detaches it elsewhere.
-            creationflags=getattr(subprocess, "CREATE_NO_WINDOW", 0),
-            start_new_session=True,
-        )
-        if sys.platform == "win32":
-            with suppress(OSError):  # It then still exits when it next reads its input.
-                kernel.kill_at_exit(self._process.pid)
+        defaults = {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1"}
+        self._process = piped_process.spawn(WORKER_MODULE, str(path), stderr=subprocess.PIPE, defaults=defaults)
         self._watchdog = Watchdog(self._process.kill)
         self._lock = threading.Lock()
         self._stderr_tail: deque[str] = deque(maxlen=8)
@@ -128,12 +111,8 @@ class WorkerProcess:
 
     def close(self) -> None:
         """Kill the worker, even during a request. Closing twice is harmless."""
-        self._process.kill()
-        self._process.wait()
+        piped_process.kill(self._process)
         self._listener.join(timeout=1)  # A helper process of a GPU driver may have inherited stderr, and keep it open.
-        for stream in (self._process.stdin, self._process.stdout):
-            with suppress(OSError):  # buffered input can no longer be flushed
-                stream.close()  # type: ignore[union-attr]
 
     def _exchange(self, request: Message | None, patience: float) -> Message:
         """Send the request, if any, and return the next reply. After `patience` seconds, kill the worker and raise TimedOut."""
@@ -225,13 +204,6 @@ def gpus_of(path: Path) -> list[Device]:
     """Return the GPUs that a library can use, without their memory. Raises a DsdError if the library is unusable."""
     with closing(WorkerProcess.start(path)) as worker:
         return [device for device in devices_in(worker.ask("devices", wanted="cpu")) if device.kind != CPU]
-
-
-def _environment() -> dict[str, str]:
-    ours = str(Path(dsd_core.__file__).parent.parent)
-    paths = [ours, *filter(None, [os.environ.get("PYTHONPATH")])]
-    required = {"PYTHONPATH": os.pathsep.join(paths), "PYTHONIOENCODING": "utf-8"}
-    return {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1", **os.environ, **required}
 
 
 def _cause(code: int) -> str:

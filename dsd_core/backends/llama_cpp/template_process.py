@@ -12,12 +12,11 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 import psutil
 
-import dsd_core
+from dsd_core.backends.llama_cpp import piped_process
 from dsd_core.backends.llama_cpp.chat_template import Message, render
 from dsd_core.errors import DsdError, UnsupportedModel, UsageError
 
@@ -64,11 +63,7 @@ class TemplateProcess:
         """Kill the process, even during a rendering."""
         process, self._process = self._process, None
         if process is not None:
-            process.kill()
-            process.wait()
-            for stream in filter(None, (process.stdin, process.stdout)):
-                with suppress(OSError):  # buffered input can no longer be flushed
-                    stream.close()
+            piped_process.kill(process)
 
     def _exchange(self, request: bytes) -> dict[str, Any] | None:
         """Return the reply, or None if the process ended without one."""
@@ -90,16 +85,7 @@ class TemplateProcess:
 
     def _start(self) -> "subprocess.Popen[bytes]":
         self.close()
-        paths = [str(Path(dsd_core.__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
-        process = self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", __name__],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)},
-            creationflags=getattr(subprocess, "CREATE_NO_WINDOW", 0),  # The terminal's Ctrl-C is not for it.
-            start_new_session=True,
-        )
+        process = self._process = piped_process.spawn(__name__, stderr=subprocess.DEVNULL, defaults={})
         assert process.stdout
         self._pid = int(process.stdout.readline())
         return process

@@ -1,0 +1,45 @@
+"""Starts and ends a module of this package in a process of its own, which talks through its standard streams."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import dsd_core
+
+if sys.platform == "win32":
+    from dsd_core.windows import kernel
+
+PIPE_BUFFER_BYTES = 1 << 16
+
+
+def spawn(module: str, *arguments: str, stderr: int, defaults: Mapping[str, str]) -> "subprocess.Popen[bytes]":
+    """Run `python -m module` from the same copy of DSD. `defaults` are environment variables that the user's may override."""
+    paths = [str(Path(dsd_core.__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
+    process = subprocess.Popen(
+        [sys.executable, "-P", "-m", module, *arguments],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=stderr,
+        bufsize=PIPE_BUFFER_BYTES,
+        env={**defaults, **os.environ, "PYTHONPATH": os.pathsep.join(paths), "PYTHONIOENCODING": "utf-8"},
+        # It must not get the terminal's Ctrl-C, nor die with its console while the node drains. The first option gives it a
+        # hidden console of its own on Windows, and the second detaches it elsewhere.
+        creationflags=getattr(subprocess, "CREATE_NO_WINDOW", 0),
+        start_new_session=True,
+    )
+    if sys.platform == "win32":
+        with suppress(OSError):  # It then still exits when it next reads its input.
+            kernel.kill_at_exit(process.pid)
+    return process
+
+
+def kill(process: "subprocess.Popen[bytes]") -> None:
+    """Kill a process, wait for it, and close its input and output. Doing so twice is harmless."""
+    process.kill()
+    process.wait()
+    for stream in filter(None, (process.stdin, process.stdout)):
+        with suppress(OSError):  # buffered input can no longer be flushed
+            stream.close()

@@ -2,7 +2,6 @@
 
 import asyncio
 import shutil
-import subprocess
 import threading
 import time
 from contextlib import AsyncExitStack
@@ -28,8 +27,8 @@ from dsd_node.switching import order_book
 from dsd_node.switching.requests import Step, submit
 from tests import releases
 from tests.conftest import eventually
-from tests.node.placement.test_newcomers import ROUND_SECONDS
-from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SMALL, started
+from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, stopped
+from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SMALL, Swarm, started
 
 __all__ = ["started"]
 
@@ -193,13 +192,9 @@ async def test_a_replayed_or_forged_order_changes_nothing_even_after_a_restart(s
         assert swarm.loads("laptop") == [SMALL, other, other]
 
 
-async def test_a_released_node_keeps_serving_and_passes_the_order_on(started, tmp_path):
-    source, other = tmp_path / "released", "dsd-embedded-drafter:Q8_0"
-    source.mkdir()
-    archive = await asyncio.to_thread(subprocess.run, ["git", "archive", releases.RELEASES[-1]], capture_output=True)
-    if archive.returncode:
-        pytest.skip("the history of this checkout does not reach back to the release")
-    await asyncio.to_thread(subprocess.run, ["tar", "--extract", "--directory", source], input=archive.stdout, check=True)
+@pytest.mark.parametrize("released", ["4ee3588"], indirect=True)
+async def test_a_node_older_than_switches_keeps_serving_and_passes_the_order_on(started, released, tmp_path):
+    source, other = released, "dsd-embedded-drafter:Q8_0"
     async with started() as swarm, AsyncExitStack() as cleanup:
         before = await swarm.answer(SMALL)
         address = await asyncio.to_thread(cleanup.enter_context, releases.node(source, tmp_path / "old", "--join", swarm.token))
@@ -209,3 +204,29 @@ async def test_a_released_node_keeps_serving_and_passes_the_order_on(started, tm
         secret = JoinToken.decode(swarm.token)
         through_it = replace(secret, seeds=((Address.parse(address), Identity.load_or_create(tmp_path / "old").peer_id),))
         assert (await swarm.start("newcomer", join=[through_it.encode()]))["model"] == other
+
+
+@pytest.mark.parametrize("released", ["0d49802"], indirect=True)
+async def test_a_released_node_follows_the_order_of_today_s_founder(started, released, tmp_path):
+    other = "dsd-embedded-drafter:Q8_0"
+    async with started(others=()) as swarm, AsyncExitStack() as cleanup:
+        await asyncio.to_thread(cleanup.enter_context, releases.node(released, tmp_path / "old", "--join", swarm.token))
+        await asyncio.sleep(5 * ROUND_SECONDS)
+        assert (await swarm.use(other)).detail == f"the swarm serves {other}"
+        await swarm.stop("desktop")
+        swarm.token = (tmp_path / "old" / "swarm.token").read_text().partition("\n")[0]
+        assert await swarm.answer(other)
+
+
+@pytest.mark.parametrize("released", ["0d49802"], indirect=True)
+async def test_today_s_node_follows_the_order_of_a_released_founder(released, tmp_path, capsys):
+    other, swarm = "dsd-embedded-drafter:Q8_0", Swarm(Nodes(lambda: capsys.readouterr().out), tmp_path)
+    async with stopped(swarm.nodes), AsyncExitStack() as cleanup:
+        founder = releases.node(released, tmp_path / "desktop", "--private", "--model", SMALL)
+        await asyncio.to_thread(cleanup.enter_context, founder)
+        await eventually((tmp_path / "desktop" / "swarm.token").exists)
+        swarm.token = (tmp_path / "desktop" / "swarm.token").read_text().partition("\n")[0]
+        await swarm.start("laptop")
+        await asyncio.sleep(5 * ROUND_SECONDS)
+        assert (await swarm.use(other)).detail == f"the swarm serves {other}"
+        assert swarm.loads("laptop") == [SMALL, other]

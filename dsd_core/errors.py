@@ -61,6 +61,8 @@ class Refused(DsdError):
     fault = Fault.PEER
     is_loading = False
     """True if the peer is still loading its model and will serve later."""
+    is_waking = False
+    """True if it loads because a request came after it had unloaded for lack of them."""
     is_impostor = False
     """True if a different key answers at the peer's address. The peer may just have left, so this is no proof of an attack."""
     serves_another_model = False

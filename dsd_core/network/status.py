@@ -29,6 +29,7 @@ _CODES: dict[type[DsdError], grpc.StatusCode] = {
 
 LOADING = "this node is still loading its layers"
 """The prefix of a loading node's refusal. Earlier releases send it too, so it must not change."""
+WAKING = f"{LOADING}, which it had unloaded while idle"
 ONLY_RELAYS = "this node only relays"
 """The prefix of the refusal of a node without a model."""
 
@@ -58,7 +59,7 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
     details = failure.details() or "the peer gave no reason"
     if details.startswith(LOADING):
         loading = Refused(f"{peer} is still loading its layers; try again in a moment, or another node")
-        loading.is_loading = True
+        loading.is_loading, loading.is_waking = True, details.startswith(WAKING)
         return loading
     error = (kind if kind.fault >= Fault.PEER else Refused)(details)
     if isinstance(error, Refused):

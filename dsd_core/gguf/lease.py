@@ -3,7 +3,7 @@
 import logging
 import os
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from dsd_core.file_lock import lock_file
@@ -18,6 +18,7 @@ class Lease:
         """Open the lock file without locking it. Callers acquire a lease with `take`."""
         self.path = path
         self._file = path.open("ab")
+        self._held = ExitStack()
 
     @classmethod
     def take(cls, path: Path, *, alone: bool) -> "Lease":
@@ -52,6 +53,10 @@ class Lease:
             return not isinstance(error, FileNotFoundError)
         return False
 
+    def hold(self, others: ExitStack) -> None:
+        """Close `others` together with this lease."""
+        self._held.push(others)
+
     def close(self) -> None:
         """Release the lock and record the time of release as the file's modification time. Idempotent."""
         if not self._file.closed:
@@ -61,6 +66,7 @@ class Lease:
                 with suppress(OSError):
                     os.utime(self.path)
             self._file.close()
+            self._held.close()
 
     def remove(self) -> None:
         """Delete the file of an exclusive lock, and release the lock. Raises OSError on Windows if a waiter has it open."""

@@ -6,6 +6,9 @@
                                                               the stamp with which the file was last known to be intact
                                       10-20.lock              exclusive lock for building, verifying or deleting it
                                       10-20.served            shared lock of the processes that serve it
+                                      8-20-HASH.gguf          only those tensors of 8:20 that no other file had
+                                      8-20-HASH.link          layers 8:20, as references to other files (`span_links.py`)
+                                      name                    the model's name, for `dsd models` and `dsd rm`
 
 SOURCE identifies the exact files that the span was cut from: a fine-tune can share its base model's manifest.
 
@@ -20,16 +23,18 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
 from huggingface_hub import constants
 
+from dsd_core import atomic_file
 from dsd_core.errors import DsdError, InvalidWeights, StorageFull
-from dsd_core.gguf.cuts import Cut
-from dsd_core.gguf.format import StoredTensor, lay_out, read_header
+from dsd_core.gguf.cuts import SHORT_ROPE, Cut
+from dsd_core.gguf.format import StoredFile, StoredTensor, lay_out, read_header
 from dsd_core.gguf.lease import Lease
+from dsd_core.gguf.linked_file import SUFFIX
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Place, Weights
 from dsd_core.hub.file_stamp import STAMP_RESOLUTION_SECONDS, file_stamp
@@ -40,6 +45,7 @@ MAX_IDLE_BYTES = 100 << 30
 """The disk budget of unused span files. It is also at most half of the space that would be free without them."""
 VERIFY_CHUNK_BYTES = 1 << 20
 """Bytes read at a time during verification, few enough to stay in the CPU cache while they are hashed."""
+NAME_FILE = "name"
 _SUM = re.compile(r"([0-9a-f]{64})  (.+)")
 
 
@@ -54,19 +60,79 @@ def provide(
 
     The source hash is appended to the name of `directory`. Raises StorageFull, and propagates errors from reading the model.
     """
-    path = directory.with_name(f"{directory.name}-{weights.source_hash[:32]}") / f"{span.start}-{span.stop}.gguf"
+    path = path_of(directory, span, weights)
+    with storage_errors(path):
+        lease = provide_at(path, cut, weights, progress)
+        tidy()
+    return path, lease
+
+
+def path_of(directory: Path, span: range, weights: Weights) -> Path:
+    return directory.with_name(f"{directory.name}-{weights.source_hash[:32]}") / f"{span.start}-{span.stop}.gguf"
+
+
+def name_model(directory: Path, weights: Weights, name: str) -> None:
+    """Note which model the spans of `directory` belong to. A failure only leaves them listed by their hash."""
+    path = path_of(directory, range(0), weights).with_name(NAME_FILE)
+    with suppress(OSError):
+        if name and not path.exists():
+            atomic_file.replace(path, name.encode(errors="replace") + b"\n")
+
+
+def provide_at(path: Path, cut: Cut, weights: Weights, progress: Callable[[int, int], None]) -> Lease:
+    """Build or verify the span file `path`, and return its lease. Raises OSError too."""
+    with building(path):
+        _SpanBuilder(path, cut, weights, progress).finish()
+        return Lease.take(path.with_suffix(".served"), alone=False)
+
+
+def building(path: Path) -> closing[Lease]:
+    """Return a context in which no other process builds, verifies or deletes `path`."""
+    return closing(Lease.take(path.with_suffix(".lock"), alone=True))
+
+
+@contextmanager
+def storage_errors(path: Path) -> Iterator[None]:
+    """Raise StorageFull for the span of `path` in place of an OSError."""
     try:
-        build_lock = Lease.take(path.with_suffix(".lock"), alone=True)
-        try:
-            _SpanBuilder(path, cut, weights, progress).finish()
-            serving = Lease.take(path.with_suffix(".served"), alone=False)
-        finally:
-            build_lock.close()
-        remove_stale(IDLE_SECONDS)
-        enforce_budget()
-        return path, serving
+        yield
     except OSError as error:
         raise _storage_full(path, error.strerror or str(error)) from error
+
+
+def is_begun(path: Path) -> bool:
+    """Return whether a span file exists, whole or in part."""
+    return path.exists() or path.with_suffix(".gguf.incomplete").exists()
+
+
+def is_vouched_for(file: StoredFile) -> bool:
+    """Return whether a span file is unchanged since it was last verified, and since it was opened. Raises OSError."""
+    assert isinstance(file, LocalFile)
+    is_verified = file.path.with_suffix(".sums").read_bytes().endswith(f" {file.stamp}\n".encode())
+    return is_verified and file_stamp(file.path) == file.stamp
+
+
+def places_in(path: Path) -> dict[str, Place]:
+    """Return the tensors of a span file by their names in it. Raises InvalidWeights."""
+    file = LocalFile.open(path)
+    return {name: Place(file, tensor) for name, tensor in read_header(file).tensors.items()}
+
+
+def tensors_in(path: Path) -> Iterator[tuple[str, tuple[Place, str]]]:
+    """Yield the stored tensors of a finished span file: the name in the full model, the place and the checksum."""
+    first, checksums = int(path.stem.partition("-")[0]), _checksums_in(path.with_suffix(".sums"))
+    for name, place in places_in(path).items():
+        if name in checksums and name.startswith("blk."):
+            _, layer, rest = name.split(".", 2)
+            yield f"blk.{first + int(layer)}.{rest}", (place, checksums[name])
+        elif name in checksums and name != SHORT_ROPE:  # which may hold the long factors
+            yield name, (place, checksums[name])
+
+
+def tidy() -> None:
+    """Delete the unused span files that are too old, or beyond the disk budget."""
+    remove_stale(IDLE_SECONDS)
+    enforce_budget()
 
 
 def remove_stale(idle_seconds: float) -> None:
@@ -121,6 +187,8 @@ def _remove_if_stale(lock: Path, idle_seconds: float) -> None:
                 path.unlink(missing_ok=True)
             serving.remove()
             build_lock.remove()
+            if [path.name for path in lock.parent.iterdir()] == [NAME_FILE]:
+                (lock.parent / NAME_FILE).unlink()
             lock.parent.rmdir()  # fails while the directory holds other spans
     finally:
         build_lock.close()
@@ -128,8 +196,8 @@ def _remove_if_stale(lock: Path, idle_seconds: float) -> None:
             serving.close()
 
 
-def _paths_of(path: Path) -> tuple[Path, Path, Path]:
-    return path, path.with_suffix(".gguf.incomplete"), path.with_suffix(".sums")
+def _paths_of(path: Path) -> tuple[Path, Path, Path, Path]:
+    return path, path.with_suffix(".gguf.incomplete"), path.with_suffix(".sums"), path.with_suffix(SUFFIX)
 
 
 def _resize(file: BinaryIO, nbytes: int) -> None:
@@ -151,9 +219,9 @@ def _start_writeback(file: BinaryIO, tensor: StoredTensor) -> None:
 
 
 def _storage_full(path: Path, why: str) -> DsdError:
+    layers = ":".join(path.stem.split("-")[:2])
     return StorageFull(
-        f"layers {path.stem.replace('-', ':')} cannot be stored in {root()} ({why}); free disk space there, or set HF_HOME to "
-        "a directory with more"
+        f"layers {layers} cannot be stored in {root()} ({why}); free disk space there, or set HF_HOME to a directory with more"
     )
 
 
@@ -163,22 +231,16 @@ def _checksums_in(sums: Path) -> dict[str, str]:
 
 
 def _cached_tensors(directory: Path) -> Iterator[tuple[str, tuple[Place, str]]]:
-    """Yield the layer tensors of a model's finished span files: the name in the full model, the place and the checksum."""
     for path in directory.glob("*.gguf"):
         with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
-            file, first = LocalFile.open(path), int(path.stem.partition("-")[0])
-            checksums = _checksums_in(path.with_suffix(".sums"))
-            for name, tensor in read_header(file).tensors.items():
-                if name.startswith("blk.") and name in checksums:
-                    _, layer, rest = name.split(".", 2)
-                    yield f"blk.{first + int(layer)}.{rest}", (Place(file, tensor), checksums[name])
+            yield from tensors_in(path)
 
 
 class _SpanBuilder:
     """Builds, resumes or repairs one span file, reusing the tensors on disk whose checksums match."""
 
     def __init__(self, path: Path, cut: Cut, weights: Weights, progress: Callable[[int, int], None]) -> None:
-        self._path, self._incomplete, self._sums = _paths_of(path)
+        self._path, self._incomplete, self._sums, _ = _paths_of(path)
         self._layout = lay_out(cut.metadata, cut.tensors)
         self._sources = {name: piece.source for name, piece in cut.tensors.items() if piece.source}
         self._weights = weights

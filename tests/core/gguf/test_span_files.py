@@ -231,7 +231,7 @@ def test_a_moved_span_reuses_intact_cached_layers(runtime: GgufRuntime, copied: 
     older.write_bytes(content)
     copied.clear()
     make(runtime, range(2, 3))[1].close()
-    assert (path.read_bytes(), copied) == (expected, ["blk.2.ffn_down.weight", "output_norm.weight"])
+    assert (path.read_bytes(), copied) == (expected, ["blk.2.ffn_down.weight"])
 
 
 def test_a_verified_source_is_hashed_again_only_after_a_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,93 @@
+"""Spans whose weights are stored once: a linked file refers to the tensors that this machine has, wherever they are.
+
+They may be in the model's own file or in other span files. Only the rest is downloaded, into a span file of just those.
+"""
+
+import hashlib
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from dsd_core import atomic_file
+from dsd_core.errors import DsdError
+from dsd_core.gguf import span_files
+from dsd_core.gguf.cuts import Cut
+from dsd_core.gguf.format import lay_out
+from dsd_core.gguf.lease import Lease
+from dsd_core.gguf.linked_file import SUFFIX, LinkedFile, Reference
+from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.weights import Place, Weights
+from dsd_core.hub.file_stamp import file_stamp
+
+MIN_SHARED_FRACTION = 0.01
+"""If less of a span is in other span files, such as only the final norm, it gets a whole file, and keeps those free to go."""
+
+
+def provide(
+    directory: Path, span: range, cut: Cut, weights: Weights, progress: Callable[[int, int], None]
+) -> tuple[Path, Lease]:
+    """Like `span_files.provide`, but the path may be that of a linked file. The lease covers all that it refers to."""
+    whole = span_files.path_of(directory, span, weights)
+    wanted = {piece.source: piece.nbytes for piece in cut.tensors.values() if piece.source}
+    places = {source: weights.places[source] for source in wanted if isinstance(weights.places[source].file, LocalFile)}
+    if not places and span_files.is_begun(whole):
+        return span_files.provide(directory, span, cut, weights, progress)
+    weights.require_intact(places)
+    with ExitStack() as leases, span_files.storage_errors(whole):
+        has_own = bool(places)
+        # The spans of a model with and without its draft head have separate directories.
+        for path in sorted(span_files.root().glob(f"{directory.name.partition('-')[0]}*-{weights.source_hash[:32]}/*.gguf")):
+            places |= _borrow(path, {source: nbytes for source, nbytes in wanted.items() if source not in places}, leases)
+        if not has_own and sum(map(wanted.__getitem__, places)) < MIN_SHARED_FRACTION * sum(wanted.values()):
+            leases.close()
+            return span_files.provide(directory, span, cut, weights, progress)
+        if missing := {name: piece for name, piece in cut.tensors.items() if piece.source and piece.source not in places}:
+            path = _variant(whole, "\n".join(missing).encode())
+            leases.callback(span_files.provide_at(path, replace(cut, tensors=missing), weights, progress).close)
+            stored = span_files.places_in(path)
+            places |= {piece.source: stored[name] for name, piece in missing.items()}
+        else:
+            progress(cut.weight_bytes, cut.weight_bytes)
+        path, lease = _write_link(whole, _link(cut, places).encode())
+        span_files.tidy()
+        lease.hold(leases.pop_all())
+    return path, lease
+
+
+def _borrow(path: Path, wanted: Mapping[str, int], leases: ExitStack) -> dict[str, Place]:
+    """Return those of the `wanted` tensors, given with their bytes, that an intact span file has, and lease it if any."""
+    with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
+        found = {name: place for name, (place, _) in span_files.tensors_in(path) if wanted.get(name) == place.tensor.nbytes}
+        if found:
+            with ExitStack() as attempt:
+                attempt.callback(Lease.take(path.with_suffix(".served"), alone=False).close)
+                if all(span_files.is_vouched_for(file) for file in {place.file for place in found.values()}):
+                    leases.push(attempt.pop_all())
+                    return found
+    return {}
+
+
+def _link(cut: Cut, places: Mapping[str, Place]) -> LinkedFile:
+    layout, references, stamps = lay_out(cut.metadata, cut.tensors), [], {}
+    for name, piece in cut.tensors.items():
+        if piece.source:
+            file, tensor = places[piece.source]
+            assert isinstance(file, LocalFile)
+            path = str(file.path.absolute())
+            references.append(Reference(layout.tensors[name].start, piece.nbytes, path, tensor.start))
+            stamps[path] = file.stamp or file_stamp(file.path)
+    return LinkedFile(layout.header, layout.nbytes, references, stamps)
+
+
+def _write_link(whole: Path, content: bytes) -> tuple[Path, Lease]:
+    """Store a linked file under a name that depends on its content, since another process may be serving the same span."""
+    path = _variant(whole, content).with_suffix(SUFFIX)
+    with span_files.building(path):
+        if not path.exists() or path.read_bytes() != content:
+            atomic_file.replace(path, content)
+        return path, Lease.take(path.with_suffix(".served"), alone=False)
+
+
+def _variant(whole: Path, key: bytes) -> Path:
+    return whole.with_stem(f"{whole.stem}-{hashlib.sha256(key).hexdigest()[:12]}")

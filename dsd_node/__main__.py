@@ -7,7 +7,7 @@ import click
 
 from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.log_options import with_log_options
-from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, UserPath
+from dsd_core.cli.option_types import MEMORY, MODEL_NAME, MODEL_NAMES, UserPath
 from dsd_core.cli.settings import NodeProgram, config
 from dsd_node.commands.setup import setup
 from dsd_node.commands.sizing_options import with_sizing_options
@@ -17,7 +17,7 @@ PROGRAM = "dsd-node"
 GIB = 1 << 30
 MEMORY_HELP = "Memory budget for weights and KV cache. [default: the free memory]"
 BANDWIDTH_HELP = "Cap on the traffic relayed for other nodes, in Mbit/s."
-DEVICE_HELP = "Device to compute on: cpu, cuda, cuda:1, ...; for GGUF also cuda:0,cuda:1, or all for every GPU."
+DEVICE_HELP = "Device to compute on: cpu, cuda, cuda:1, ...; for GGUF also cuda:1,cpu. auto fills all GPUs, then RAM."
 JOIN_HELP = "The swarm to join: HOST[:PORT] of a node, a join code as CODE[@HOST], or a join token. [default: the last swarm]"
 LISTEN_DEFAULT = "[default: 0.0.0.0:4100 if --join has a code or names another machine, or else 127.0.0.1:4100]"
 NO_PORT_MAPPING = click.option("--no-port-mapping", is_flag=True, help="Never ask the router to open a port by UPnP.")
@@ -50,7 +50,7 @@ cli.command_class = GroupedCommand
     help=f"{MODEL_NAMES} [default: the swarm's model, or else the embedded one; for --role drafter, the embedded drafter]",
 )
 @click.option("--layers", metavar="A:B|auto", help="Layers to serve, from A up to but excluding B. [default: auto]")
-@click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help=MEMORY_HELP)
+@click.option("--memory", type=MEMORY, metavar="GIB", help=MEMORY_HELP)
 @with_sizing_options
 @click.option(
     "--role",
@@ -273,7 +273,7 @@ def relay(
 @cli.command()
 @click.option("--model", metavar=MODEL_NAME, help=f"{MODEL_NAMES} [default: the embedded one]")
 @click.option("--layers", metavar="A:B|auto", help="Layers to check, from A up to but excluding B. [default: auto]")
-@click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help=MEMORY_HELP)
+@click.option("--memory", type=MEMORY, metavar="GIB", help=MEMORY_HELP)
 @with_sizing_options
 @click.option("--listen", metavar="HOST:PORT", help=f"Listen address to check. {LISTEN_DEFAULT}")
 @NO_PORT_MAPPING
@@ -337,7 +337,7 @@ def doctor(
 
 @cli.command()
 @click.option("--model", metavar=MODEL_NAME, help=f"{MODEL_NAMES} [default: the embedded one]")
-@click.option("--memory", type=click.FloatRange(0, min_open=True), metavar="GIB", help=MEMORY_HELP)
+@click.option("--memory", type=MEMORY, metavar="GIB", help=MEMORY_HELP)
 @with_sizing_options
 @click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
 @click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")

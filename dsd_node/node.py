@@ -14,15 +14,21 @@ from dsd_core import embedded
 from dsd_core.backends.capabilities import gguf_architecture
 from dsd_core.backends.llama_cpp.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.cli.stop_signals import stop_signal
+from dsd_core.disk.sweeping import sweep_daily
 from dsd_core.errors import DsdError, InvalidSpan
 from dsd_core.hub.names import announced_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
+from dsd_core.model.host_memory import trim_heap
+from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
-from dsd_core.tasks import cancel_all, first_of
+from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.tasks import cancel_all, first_of, in_background
+from dsd_core.wake_lock import stay_awake_while
+from dsd_node.control import Leave
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.draft_head import OFF
 from dsd_node.gpu_setup.unused_gpu import warn_about_gpu
@@ -38,10 +44,12 @@ from dsd_node.placement.serving_plan import PeerSource, ServingPlan, plan_servin
 from dsd_node.presence import Presence
 from dsd_node.ready_message import print_ready
 from dsd_node.relay.dropped_relays import watch_dropped_relays
+from dsd_node.reloading import OwnerRequests
 from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
 from dsd_node.rpc.stage import StageService
+from dsd_node.rpc.unloaded_stage import UnloadedStage
 from dsd_node.span_loader import Load, SpanLoader
 from dsd_node.span_services import Loaded, SpanServices
 from dsd_node.stage.bandwidth import successors_of
@@ -60,7 +68,7 @@ DRAIN_SECONDS = 30.0
 MOVE_DRAIN_SECONDS = 3.0
 """The same for a move in a small swarm. Its sessions usually have nowhere to go, and new requests are waiting."""
 SWITCH_DRAIN_SECONDS = 600.0
-"""The same for a change of model. Running requests can go nowhere else, so they get the time to finish."""
+"""The same for a change of model or settings. Running requests can go nowhere else, so they get the time to finish."""
 
 
 class Node:
@@ -94,22 +102,35 @@ class Node:
         metrics.watch(self._quotas, self._presence.records)
         self._current: CurrentModel
         self._loader: SpanLoader
-        """Both exist once the first model has been chosen."""
+        self._requests: OwnerRequests
+        """These three exist once the first model has been chosen."""
+        self._earlier: Move | None = None
+        """The move back to the span that was served last, in case the current one does not load."""
+        self._unloaded: tuple[UnloadedStage, PassCosts] | None = None
+        """What remains of a span that is being unloaded for lack of requests."""
 
     def _is_busy(self) -> bool:
         return self._service is not None and not self._service.is_idle()
+
+    def _has_work(self) -> bool:
+        """Return whether a request runs, or weights are being loaded, downloaded or sent."""
+        sharing = self._presence.sharing
+        return self._is_busy() or self._loader.is_working or (sharing is not None and sharing.is_transferring)
 
     async def run(self, load: Load, lock: DirectoryLock) -> None:
         """Serve until a stop signal. With automatic placement, reload whenever the swarm needs other layers."""
         config = self._config
         async with AsyncExitStack() as cleanup:
             await self._listen(lock, cleanup)
+            await cleanup.enter_async_context(in_background(sweep_daily()))
             await self._presence.require_reachable()  # An unreachable node should neither claim layers nor download them.
             plan, layers = await self._status.retry(self._choose)
             self._current = CurrentModel(plan, layers, config)
             head = config.draft_head if config.role is Role.TARGET else OFF
             self._loader = SpanLoader(load, self._current, head, self._status)
+            self._requests = OwnerRequests(self._transport.peer_id, self._current, self._presence, self._loader, self._replan)
             await self._presence.follow(self._current, self._loader, self._plan_switch, cleanup)
+            await cleanup.enter_async_context(in_background(stay_awake_while(self._has_work)))
             await self._serve_spans()
 
     async def _listen(self, lock: DirectoryLock, cleanup: AsyncExitStack) -> None:
@@ -151,43 +172,51 @@ class Node:
 
     def _plan_switch(self, model: str | OrderedModel) -> ServingPlan:
         """Plan another model for the memory that the present one will free. Runs in a thread."""
-        return _with_memory_of(self._current.first, _plan(self._current.config, model, (), self._presence.sharing))
+        return _plan(self._current.config, model, (), self._presence.sharing).with_memory_of(self._current.first)
+
+    def _replan(self, config: NodeConfig) -> ServingPlan:
+        """Plan the current model with other settings. Runs in a thread."""
+        old = self._current.plan
+        plan = _plan(replace(config, dtype=old.runtime.dtype.value), old.source.name, (), _SameModel(old.source))
+        return replace(plan.with_memory_of(self._current.first), speed=old.speed, banned=old.banned)
 
     # -- serve ---------------------------------------------------------------------------------------------------------
 
     async def _serve_spans(self) -> None:
-        """Load and serve the current span, and after each move the next, until a stop signal."""
-        earlier: Move | None = None
-        while True:
-            outcome = await self._load_and_serve()
-            if outcome is None:
-                return
-            if isinstance(outcome, Move):
-                earlier = outcome
-            elif earlier is None:
-                raise outcome
-            else:  # The desktop may have taken the memory meanwhile. The old layers are still on the disk.
-                self._presence.go_back(self._current, earlier, outcome)
-                earlier = outcome = None  # The error's traceback refers to the span.
+        """Load and serve the current span, and after each move the next, until the node should exit."""
+        while await self._load_and_serve():
             gc.unfreeze()
-            gc.collect()  # The next span needs the memory of this one.
+            gc.collect()  # The next span, or the owner, needs the memory of this one.
+            if self._unloaded and not await self._rest(*self._unloaded):
+                return
 
-    async def _load_and_serve(self) -> Move | DsdError | None:
-        """Serve the current span, and unload it. Return the result of `_serve`, or the reason why the span did not load."""
+    async def _load_and_serve(self) -> bool:
+        """Serve the current span, and unload it. Return False if the node should exit."""
+        earlier, self._earlier = self._earlier, None
         async with AsyncExitStack() as unload:
             unload.callback(self._late.remove_awaited)
             try:
                 loaded = await self._load(unload)
             except DsdError as error:
-                return error
-            earlier = await self._serve(loaded)
-        if earlier is not None:
+                if earlier is None:
+                    raise
+                # The desktop may have taken the memory meanwhile. The old layers are still on the disk.
+                self._presence.go_back(self._current, earlier, error)
+                if earlier.cause is Cause.SETTINGS:
+                    await self._requests.finish(error)
+                return True
+            await self._announce(loaded)
+            if earlier and earlier.cause is Cause.SETTINGS:
+                await self._requests.finish(None)
+            goes_on = await self._serve(loaded)
+        if goes_on:
             del loaded.scheduler.span  # Calls that are still ending refer to the scheduler, and would keep the weights alive.
-        return earlier
+        return goes_on
 
     async def _load(self, cleanup: AsyncExitStack) -> Loaded:
         presence, current = self._presence, self._current
         span = await self._loader.load(presence.mover)  # A move may change the current model meanwhile.
+        self._late.remove_awaited()  # those of an `UnloadedStage`
         presence.offer_weights(current.plan)  # Peers can now get these layers here too.
         services = SpanServices(
             config=current.config,
@@ -200,15 +229,18 @@ class Node:
         )
         return await services.start(current.plan, span, cleanup)
 
-    async def _serve(self, loaded: Loaded) -> Move | None:
-        """Serve until a stop signal or a move, and then drain. Return the move that undoes this one, or None to exit."""
+    async def _announce(self, loaded: Loaded) -> None:
         presence, current = self._presence, self._current
-        self._service = loaded.service
         await presence.require_reachable()
         await asyncio.to_thread(self._remember)
+        span, summary = loaded.scheduler.span, loaded.plan.summary(loaded.scheduler.span)
+        log.info("memory: %s", summary["layout"])
         token = presence.announce_serving(current, loaded)
-        peer = self._transport.peer_id
-        print_ready(current.config, loaded.plan.source, loaded.scheduler.span, presence.endpoints, peer, token)
+        print_ready(current.config, loaded.plan.source, span, presence.endpoints, self._transport.peer_id, token, summary)
+
+    async def _serve(self, loaded: Loaded) -> bool:
+        """Serve until a move, a long idle spell or a stop, and then drain. Return False if the node should exit."""
+        self._service, scheduler = loaded.service, loaded.scheduler
         async with asyncio.TaskGroup() as tasks:
             jobs = [
                 loaded.service.close_idle(),
@@ -216,26 +248,43 @@ class Node:
                 self._admission.watch_bans(),
                 loaded.health.watch(),
                 self._measure_links(loaded),
-                watch_dropped_relays(loaded.service.channels, presence.records, every=1.0),
-                recalibrate_when_idle(loaded.scheduler),
-                presence.watch(),
+                watch_dropped_relays(loaded.service.channels, self._presence.records, every=1.0),
+                recalibrate_when_idle(scheduler),
+                self._presence.watch(),
             ]
             watching = [tasks.create_task(job) for job in jobs]
-            stop, earlier = stop_signal(), None
-            move = await first_of(stop.wait(), self._next_move(loaded.scheduler.costs))
-            if isinstance(move, Move):
-                earlier = current.as_move(move.cause)
-                await self._drain_for(move, loaded, stop)
+            stop = stop_signal()
+            change = await first_of(stop.wait(), self._next_change(scheduler.costs))
+            if isinstance(change, Move):
+                self._begin(change)
+                seconds = _drain_seconds(change.cause)
+                await first_of(drain(loaded.service, loaded.health, seconds), _after_stop(stop, DRAIN_SECONDS))
             else:
-                await presence.leave()
+                await self._leave(change, stop)
                 await drain(loaded.service, loaded.health, DRAIN_SECONDS)
             for task in watching:
                 task.cancel()
         self._service = None
-        if stop.is_set():
-            return None
+        goes_on = not stop.is_set()
         stop.set()  # A stop signal while the next span loads should end the process immediately.
-        return earlier
+        return goes_on
+
+    async def _rest(self, stage: UnloadedStage, costs: PassCosts) -> bool:
+        """Keep this node's place without a span, until a request or a move needs one. Return False if it should exit."""
+        self._unloaded = None
+        await asyncio.to_thread(trim_heap)
+        await stage.add_to(self._late)
+        self._status.report_unloaded()
+        stop = stop_signal()
+        async with in_background(self._presence.watch()), in_background(self._admission.watch_bans()):
+            change = await first_of(stop.wait(), self._next_change(costs), stage.is_wanted.wait())
+            if isinstance(change, Move):
+                self._begin(change)
+            elif stop.is_set() or isinstance(change, Leave):
+                await self._leave(change, stop)
+        goes_on = not stop.is_set()
+        stop.set()
+        return goes_on
 
     def _remember(self) -> None:
         """Save what the node serves, so that a restart serves the same. Runs in a thread."""
@@ -251,6 +300,10 @@ class Node:
             await service.links.run(lambda: successors_of(layers, model, self._presence.records()), service.is_idle)
 
     # -- move ----------------------------------------------------------------------------------------------------------
+
+    async def _next_change(self, costs: PassCosts) -> Move | Leave:
+        """Wait until the swarm or the owner wants another span here, or none."""
+        return await first_of(self._next_move(costs), self._requests.next())
 
     async def _next_move(self, costs: PassCosts) -> Move:
         """Admit sessions again if the node has moved, and wait until the swarm needs its next move."""
@@ -269,12 +322,38 @@ class Node:
         finally:
             await cancel_all(admitting)
 
-    async def _drain_for(self, move: Move, loaded: Loaded, stop: asyncio.Event) -> None:
-        """Announce `move`, make new requests wait for it, and drain the open sessions."""
+    def _begin(self, move: Move) -> None:
+        """Announce `move`, and make new requests wait for it."""
         self._late.is_moving = True
-        self._presence.begin(self._current, move)
-        seconds = {Cause.SPLIT: MOVE_DRAIN_SECONDS, Cause.DEMAND: DRAIN_SECONDS}.get(move.cause, SWITCH_DRAIN_SECONDS)
-        await first_of(drain(loaded.service, loaded.health, seconds), _after_stop(stop, DRAIN_SECONDS))
+        if move.cause is Cause.IDLE:
+            self._presence.keep_place()
+        else:
+            self._earlier = self._current.as_move(move.cause)
+            self._presence.begin(self._current, move)
+
+    async def _leave(self, request: object, stop: asyncio.Event) -> None:
+        """Announce that the node is leaving, on its owner's `request` or after a stop signal."""
+        if isinstance(request, Leave):
+            await self._requests.confirm_leave()
+            stop.set()
+        await self._presence.leave()
+
+
+class _SameModel:
+    """A `PeerSource` that finds the model which is open already. Its name may mean newer weights by now."""
+
+    def __init__(self, source: Model) -> None:
+        self._source = source
+
+    def find(self, name: str | None, held: Sequence[SwarmModel], last_commit: str = "") -> Model:
+        return self._source
+
+    def find_served(self, wanted: SwarmModel, root: str = "") -> Model:
+        return self._source
+
+
+def _drain_seconds(cause: Cause) -> float:
+    return {Cause.SPLIT: MOVE_DRAIN_SECONDS, Cause.DEMAND: DRAIN_SECONDS}.get(cause, SWITCH_DRAIN_SECONDS)
 
 
 def _plan(
@@ -288,14 +367,6 @@ def _plan(
     plan = plan_serving(model, config.device, config.dtype, config.memory, records, pin, sizing, peers)
     is_deterministic = config.deterministic and config.role is Role.TARGET
     return replace(plan, runtime=plan.runtime.deterministic()) if is_deterministic else plan
-
-
-def _with_memory_of(first: ServingPlan, later: ServingPlan) -> ServingPlan:
-    """Give a later plan the memory that was free before any model was loaded, since the present one will be unloaded."""
-    is_same_device = (first.runtime.device == "cpu") == (later.runtime.device == "cpu")
-    memory = max(first.memory, later.memory) if is_same_device else later.memory
-    host_memory = later.host_memory and max(later.host_memory, first.host_memory or 0)
-    return replace(later, memory=memory, host_memory=host_memory)
 
 
 async def _after_stop(stop: asyncio.Event, seconds: float) -> None:

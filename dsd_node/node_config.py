@@ -75,6 +75,8 @@ class NodeConfig:
     """Whether to offer the model's weights to peers, and to ask them before the hub. None does so in a private swarm."""
     upload_megabits: float | None = None
     """The cap on weights sent to all peers together, in Mbit/s."""
+    idle_unload_seconds: float | None = None
+    """The time without a request after which the span is unloaded until the next one; None keeps it loaded."""
 
     @property
     def discovers_on_lan(self) -> bool:
@@ -85,6 +87,8 @@ class NodeConfig:
             _require_hub_model(self.recommend_drafter)
         if self.upload_megabits is not None and not self.upload_megabits >= MIN_UPLOAD_MEGABITS:
             raise UsageError(f"--upload-limit is at least {MIN_UPLOAD_MEGABITS} Mbit/s; for none, use --no-share-weights")
+        if self.idle_unload_seconds is not None and not (self.idle_unload_seconds > 0 and self.role is Role.TARGET):
+            raise UsageError("--idle-unload takes a positive number of minutes, and does not work with --role drafter")
         if self.announce and (self.announce.is_unspecified or not self.announce.port):
             raise UsageError(f"nobody can dial {self.announce}; announce the address and port by which others reach this node")
 

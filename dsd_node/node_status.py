@@ -79,6 +79,10 @@ class NodeStatus:
             self.fell_back_to_toy = False
             log.warning("no --model was given and no peer names one, so this node serves the toy model; try --model smollm2")
 
+    def report_unloaded(self) -> None:
+        log.info("the layers are unloaded until the next request")
+        self._events.emit("unloaded")
+
     def report_switch(self, model: str) -> None:
         """Record that the swarm, which this node founded, has switched to `model`."""
         self._events.emit("switched", model=model)

@@ -82,6 +82,9 @@ class Presence:
         """Announce that this node is serving, and return its join token."""
         return JoinToken(((self.endpoints.addresses[0], self._peer),))
 
+    def keep_place(self) -> None:
+        """Go on announcing the span as it is now, although it is about to be unloaded."""
+
     async def watch(self) -> None:
         """Wait until cancelled. Raises the error that ends the node's membership."""
         await asyncio.Event().wait()

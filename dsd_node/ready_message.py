@@ -2,6 +2,7 @@
 
 import json
 import sys
+from collections.abc import Mapping
 
 from dsd_core.cli.shell import command_line
 from dsd_core.membership.ids import PeerId
@@ -13,8 +14,19 @@ from dsd_node.membership.endpoints import Endpoints
 from dsd_node.node_config import NodeConfig
 
 
-def print_ready(config: NodeConfig, source: Model, span: Span, endpoints: Endpoints, peer: PeerId, join: JoinToken) -> None:
-    """Print the node's layers, reachability and address, its join token, and a client command to try."""
+def print_ready(
+    config: NodeConfig,
+    source: Model,
+    span: Span,
+    endpoints: Endpoints,
+    peer: PeerId,
+    join: JoinToken,
+    summary: Mapping[str, object] | None = None,
+) -> None:
+    """Print the node's layers, reachability and address, its join token, and a client command to try.
+
+    `summary` has further fields for JSON, about the span's memory.
+    """
     address, layers = endpoints.addresses[0], span.layers
     if config.json:
         message = {
@@ -26,6 +38,7 @@ def print_ready(config: NodeConfig, source: Model, span: Span, endpoints: Endpoi
             "layers": [layers.start, layers.stop],
             "reachability": endpoints.reachability,
             "relays": [str(relay) for relay in endpoints.relays],
+            **(summary or {}),
         }
         print(json.dumps(message), flush=True)
         return

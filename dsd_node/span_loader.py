@@ -5,7 +5,7 @@ import gc
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import is_same_model
@@ -17,6 +17,7 @@ from dsd_node.placement.current_model import CurrentModel
 from dsd_node.placement.moves import Mover
 from dsd_node.placement.serving_plan import ServingPlan
 
+Result = TypeVar("Result")
 Load: TypeAlias = Callable[[ServingPlan, range], Span]
 """A function that loads a span of a model's layers. It is called in a worker thread."""
 
@@ -29,6 +30,12 @@ class SpanLoader:
         self._load = load
         self._head = head
         self._status = status
+        self._jobs: list[range] = []
+        """The spans that threads are loading or downloading."""
+
+    @property
+    def is_working(self) -> bool:
+        return bool(self._jobs)
 
     def download(self, layers: range, progress: Progress) -> None:
         """Put the weights of `layers` on the disk. Runs in a thread."""
@@ -36,7 +43,14 @@ class SpanLoader:
 
     def download_of(self, plan: ServingPlan, layers: range, progress: Progress) -> None:
         """Do the same for any plan."""
-        load_with_head(lambda each, span: each.runtime.download(span, progress), plan, layers, self._head_of(plan))
+        self._work(lambda each, span: each.runtime.download(span, progress), plan, layers)
+
+    def _work(self, job: Callable[[ServingPlan, range], Result], plan: ServingPlan, layers: range) -> Result:
+        self._jobs.append(layers)
+        try:
+            return load_with_head(job, plan, layers, self._head_of(plan))
+        finally:
+            self._jobs.remove(layers)
 
     async def load(self, mover: Mover | None) -> Span:
         """Load the current layers, or those that the swarm comes to need: a download can take an hour, and peers may join."""
@@ -66,8 +80,7 @@ class SpanLoader:
             await cancel_all([loading, moving])
 
     async def _load_now(self, plan: ServingPlan, layers: range) -> Span:
-        load = partial(load_with_head, self._load, plan, layers, self._head_of(plan))
-        return await self._status.retry(partial(asyncio.to_thread, load))
+        return await self._status.retry(partial(asyncio.to_thread, self._work, self._load, plan, layers))
 
     def _head_of(self, plan: ServingPlan) -> str:
         """Return the --draft-head for a plan. A named head was trained for the model that the node started with."""

@@ -84,9 +84,7 @@ class SpanServices:
     def _grant_kv_cache(self, plan: ServingPlan, span: Span) -> None:
         """Budget the memory that the weights leave. Raises OutOfCapacity if no request could use it."""
         config, max_positions = self.config, plan.source.shape.max_positions
-        budget = kv_budget_bytes(span, plan.source)
-        if config.memory is not None:
-            budget = max(0, min(budget, config.memory - span.weight_bytes))
+        budget = plan.kv_budget(span, kv_budget_bytes(span, plan.source), config.memory)
         require_usable_kv_cache(span, budget, max_positions, config)
         if config.role is Role.TARGET:
             warn_of_short_context(span, budget, max_positions, config)

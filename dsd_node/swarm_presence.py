@@ -91,6 +91,7 @@ class SwarmPresence(Presence):
         self.sharing = WeightSharing(config, transport, seeds, self.records, is_busy)
         self._switching = Participation(config, seeds, transport.identity, membership, self.sharing) if seeds.secret else None
         self._activations: ActivationsChoice | None = None
+        self._serving_record: Callable[[], OwnRecord] | None = None
         self._reachability: ReachabilityMonitor
         self._membership_task: asyncio.Task[None]
         """Runs gossip, peer discovery and the reachability tests. Both exist once `join` has returned."""
@@ -211,6 +212,7 @@ class SwarmPresence(Presence):
         source, scheduler, service = loaded.plan.source, loaded.scheduler, loaded.service
         drafter = None if current.has_switched else config.recommend_drafter
         self._membership.model = source.name
+        self.sharing.supply_drafter(loaded.plan, scheduler.span)
         self._report.use(loaded.plan.runtime.gpus, loaded.plan.memory)
 
         def own_record() -> OwnRecord:
@@ -220,9 +222,16 @@ class SwarmPresence(Presence):
         if self.mover:
             self.mover.note_speed(scheduler.span.layers, scheduler.costs)
         self._choice.announce(own_record, next_span=None, is_ready=False)
+        self._serving_record = own_record
         return self._membership.token(addresses[0])
 
+    def keep_place(self) -> None:
+        assert self._serving_record
+        record, self._serving_record = self._serving_record(), None
+        self._choice.announce(lambda: record)
+
     def begin(self, current: CurrentModel, move: Move) -> None:
+        self._serving_record = None  # It refers to the span.
         if self.mover:
             self.mover.begin(move)
         else:

@@ -169,7 +169,7 @@ def as_switch_error(error: Exception) -> DsdError:
     """Describe any failure of a switch in one line. Not even a bug that another model triggers may stop the present one."""
     if isinstance(error, DsdError):
         return error
-    log.error("a switch has failed unexpectedly", exc_info=error)
+    log.error("a change of model or settings has failed unexpectedly", exc_info=error)
     return DsdError(f"{type(error).__name__}: {error}; the node's log has the details")
 
 

@@ -56,27 +56,32 @@ def submit(data_dir: Path, model: str) -> Report:
     if not (0 < len(model) <= MAX_MODEL_CHARACTERS and model.isprintable()):
         raise UsageError("that is not a model's name; `dsd models` lists some")
     request = Report(secrets.token_hex(8), model)
-    _write(data_dir / REQUEST_FILE, request)
+    write_file(data_dir / REQUEST_FILE, request)
     return request
 
 
 def write_report(data_dir: Path, report: Report) -> None:
-    _write(data_dir / REPORT_FILE, report)
+    write_file(data_dir / REPORT_FILE, report)
 
 
 def read_report(data_dir: Path) -> Report | None:
     """Return the state of the latest request, or None if there has been none."""
-    request, report = _read(data_dir / REQUEST_FILE), _read(data_dir / REPORT_FILE)
+    return latest_report(_read(data_dir / REQUEST_FILE), data_dir / REQUEST_FILE, data_dir / REPORT_FILE)
+
+
+def latest_report(request: Report | None, request_path: Path, report_path: Path) -> Report | None:
+    """Return the node's report on `request`, which was read from `request_path`, or else whether it still waits."""
+    report = _read(report_path)
     if request is None or (report is not None and report.id == request.id):
         return report
     with suppress(OSError):
-        if abs(time.time() - (data_dir / REQUEST_FILE).stat().st_mtime) < EXPIRY_SECONDS:
+        if abs(time.time() - request_path.stat().st_mtime) < EXPIRY_SECONDS:
             return request
     detail = f"this machine's node has not taken the request within {EXPIRY_SECONDS:.0f} s; `dsd status` shows what it does"
     return Report(request.id, request.model, Step.FAILED, detail, exit_code=TimedOut.exit_code)
 
 
-def _write(path: Path, report: Report) -> None:
+def write_file(path: Path, report: Report) -> None:
     private_file.replace(path, json.dumps(asdict(report)).encode() + b"\n")
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_core.gguf import span_files
+from dsd_node.sizing import Sizing
 from dsd_node.switching.requests import read_report, submit
 from tests.conftest import eventually
 from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, stopped
@@ -15,7 +16,8 @@ from tests.ports import free_port
 
 SMALL, LARGE = "dsd-embedded-drafter:F16", "dsd-embedded:F16"
 MEMORY = int(0.065 * 2**30)
-"""Holds all of SMALL, but only five of the eight layers of LARGE."""
+"""With the four sessions of SIZING, it holds all of SMALL, but at most six of the eight layers of LARGE."""
+SIZING = Sizing(min_sessions=4)
 PROMPT = list(range(5, 12))
 
 
@@ -34,6 +36,7 @@ class Swarm:
         """Start a machine, with its earlier settings if it has run before, and return its ready message."""
         listen = replace(config(()).listen, port=free_port())
         given = {"data_dir": self.directory / name, "name": name, "memory": MEMORY, "listen": listen, "private": not self.token}
+        given["sizing"] = SIZING
         first = config([self.token] if self.token else (), **given)
         self._configs[name] = replace(self._configs.get(name, first), **settings)
         self.nodes.heard = self.nodes._count()

@@ -1,0 +1,78 @@
+"""The two files through which a node's owner asks it to apply other settings or to leave, and learns how that goes.
+
+They work like those of a switch (`switching/requests.py`). A node takes no request while it loads.
+"""
+
+import json
+import secrets
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from dsd_core.errors import UsageError
+from dsd_core.network import private_file
+from dsd_node.switching.requests import MAX_FILE_BYTES, Report, Step, latest_report, write_file
+
+__all__ = ["Leave", "Reload", "Report", "Request", "Step", "ask", "pending", "read_report", "write_report"]
+
+REQUEST_FILE, REPORT_FILE = "control-request.json", "control.json"
+VERSION = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Reload:
+    """Serve with these settings from now on."""
+
+    memory: int | None = None
+    """The memory budget in bytes; None for the free memory."""
+    sizing: Mapping[str, Any] = field(default_factory=dict)
+    """New values for fields of `Sizing`."""
+    idle_unload_seconds: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Leave:
+    """Serve for up to `seconds` while the other nodes take over, and then drain and exit."""
+
+    seconds: float
+
+
+Request: TypeAlias = Reload | Leave
+_KINDS: dict[str, type[Request]] = {"reload": Reload, "leave": Leave}
+
+
+def ask(data_dir: Path, request: Request) -> Report:
+    """Make a request, in place of any earlier one. Raises UsageError or StorageFull."""
+    report = Report(secrets.token_hex(8), model="")
+    content = {"version": VERSION, "id": report.id, "kind": type(request).__name__.lower(), "arguments": asdict(request)}
+    private_file.replace(data_dir / REQUEST_FILE, json.dumps(content).encode() + b"\n")
+    return report
+
+
+def read_report(data_dir: Path) -> Report | None:
+    """Return the state of the latest request, or None if there has been none."""
+    found = _read_request(data_dir)
+    return latest_report(found[0] if found else None, data_dir / REQUEST_FILE, data_dir / REPORT_FILE)
+
+
+def write_report(data_dir: Path, report: Report) -> None:
+    write_file(data_dir / REPORT_FILE, report)
+
+
+def pending(data_dir: Path) -> tuple[Report, Request] | None:
+    """Return the latest request with its state, unless it has ended or expired."""
+    if found := _read_request(data_dir):
+        report = latest_report(found[0], data_dir / REQUEST_FILE, data_dir / REPORT_FILE)
+        if report and not report.has_ended:
+            return report, found[1]
+    return None
+
+
+def _read_request(data_dir: Path) -> tuple[Report, Request] | None:
+    with suppress(UsageError, ValueError, TypeError, KeyError):
+        content = json.loads(private_file.read(data_dir / REQUEST_FILE, MAX_FILE_BYTES) or b"")
+        if content["version"] == VERSION:
+            return Report(str(content["id"]), model=""), _KINDS[content["kind"]](**content["arguments"])
+    return None

@@ -1,0 +1,135 @@
+"""The node's side of its owner's requests (`control.py`): it checks new settings, and prepares the reload that applies them."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from dsd_core.errors import DsdError, OutOfCapacity, Refused, StorageFull, UsageError
+from dsd_core.membership.ids import PeerId
+from dsd_core.membership.record import PeerRecord
+from dsd_core.pipelines.switching import can_hold
+from dsd_node import control
+from dsd_node.control import Leave, Reload, Report, Step
+from dsd_node.node_config import NodeConfig
+from dsd_node.placement.current_model import Cause, CurrentModel, Move
+from dsd_node.placement.downloads import Downloader
+from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.placement.shortfall_message import describe_shortfall
+from dsd_node.presence import Presence
+from dsd_node.span_loader import SpanLoader
+from dsd_node.switching.follower import as_switch_error
+
+log = logging.getLogger(__name__)
+
+POLL_ROUNDS = 0.5
+"""The interval at which the request file is read, and a download's progress is written."""
+
+
+class OwnerRequests:
+    """Takes the requests in a node's data directory. One that a move interrupts is taken again afterwards."""
+
+    def __init__(
+        self,
+        peer: PeerId,
+        current: CurrentModel,
+        presence: Presence,
+        loader: SpanLoader,
+        replan: Callable[[NodeConfig], ServingPlan],
+    ) -> None:
+        """`replan` plans the current model with other settings. It is called in a worker thread."""
+        self._peer = peer
+        self._current = current
+        self._presence = presence
+        self._loader = loader
+        self._replan = replan
+        self._report: Report | None = None
+        self._ended = ""
+        """The id of the last request that has ended. A full disk may have kept its report from saying so."""
+
+    async def next(self) -> Move | Leave:
+        """Wait for a request that ends the present span. Refuse or apply all others."""
+        config = self._current.config
+        while True:
+            found = await asyncio.to_thread(control.pending, config.data_dir) if config.data_dir else None
+            if found and found[0].id != self._ended:
+                is_known = self._report is not None and self._report.id == found[0].id
+                self._report, request = found
+                try:
+                    if self._report.step != Step.WAITING and not is_known:
+                        raise DsdError("the node was restarted while it applied other settings; ask again")
+                    if isinstance(request, Leave):
+                        return request
+                    if move := await self._prepare(request):
+                        return move
+                    await self.finish(None)
+                except Exception as error:
+                    await self.finish(as_switch_error(error))
+            await asyncio.sleep(POLL_ROUNDS * config.round_seconds)
+
+    async def confirm_leave(self) -> None:
+        await self._say(Step.DONE, "leaving the swarm")
+
+    async def finish(self, error: DsdError | None) -> None:
+        """Report that the new settings apply, or why the old ones stay."""
+        if error is None:
+            await self._say(Step.DONE, "the new settings apply")
+        else:
+            log.warning("keeping the present settings: %s", error)
+            await self._say(Step.FAILED, " ".join(str(error).split()), exit_code=error.exit_code)
+
+    async def _prepare(self, request: Reload) -> Move | None:
+        """Return the move that applies the settings, with its layers on the disk, or None if they need no reload."""
+        old = self._current.config
+        try:
+            sizing = replace(old.sizing, **request.sizing)
+            config = replace(old, memory=request.memory, sizing=sizing, idle_unload_seconds=request.idle_unload_seconds)
+        except TypeError as error:
+            raise UsageError(f"the running node cannot take these settings ({error}); restart it") from None
+        if (config.memory, config.sizing) == (old.memory, old.sizing):
+            self._current.begin(replace(self._current.as_move(Cause.SETTINGS), config=config))
+            return None
+        if self._presence.is_switching:
+            raise Refused("the swarm is switching to another model; change the settings when that is done")
+        await self._say(Step.CHECKING, "planning the layers")
+        plan = await asyncio.to_thread(self._replan, config)
+        layers = self._current.layers
+        if self._presence.mover:
+            layers = await asyncio.to_thread(self._layers_for, plan, self._presence.records())
+        if layers != self._current.layers:
+            await self._download(plan, layers)
+        await self._say(Step.LOADING, "finishing the running requests, and loading the layers")
+        return Move(plan, layers, Cause.SETTINGS, config)
+
+    def _layers_for(self, plan: ServingPlan, records: list[PeerRecord]) -> range:
+        """Return the present layers if they still fit, or else others. Raises OutOfCapacity if the model would stop."""
+        layers, reach = self._current.layers, plan.offer().reach
+        if reach and len(layers) <= reach[layers.start]:
+            return layers
+        before = plan.members(records)
+        after = [replace(each, span=range(0), reach=reach) if each.peer == self._peer else each for each in before]
+        if reach and can_hold(before, plan.size) and not can_hold(after, plan.size):
+            shortfall = describe_shortfall(after, plan.size)
+            advice = "add a machine, or pass more --memory or a lower --context-length"
+            raise OutOfCapacity(f"with these settings the model would not fit the swarm: {shortfall}; {advice}")
+        return plan.layers(self._peer, [record for record in records if record.peer != self._peer])
+
+    async def _download(self, plan: ServingPlan, layers: range) -> None:
+        downloader = Downloader(partial(self._loader.download_of, plan))
+        try:
+            while not downloader.prepare(layers):
+                await self._say(Step.DOWNLOADING, f"getting layers {layers.start}:{layers.stop}", *downloader.progress)
+                await asyncio.sleep(POLL_ROUNDS * self._current.config.round_seconds)
+        finally:
+            await downloader.close()
+
+    async def _say(self, step: Step, detail: str, loaded_bytes: int = 0, total_bytes: int = 0, exit_code: int = 0) -> None:
+        data_dir = self._current.config.data_dir
+        assert self._report
+        assert data_dir
+        report = Report(self._report.id, "", step, detail, loaded_bytes, total_bytes, exit_code)
+        self._ended = report.id if report.has_ended else self._ended
+        with suppress(StorageFull, UsageError):  # The request then expires for its sender.
+            await asyncio.to_thread(control.write_report, data_dir, report)

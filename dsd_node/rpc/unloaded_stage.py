@@ -1,0 +1,58 @@
+"""The services of a node that has unloaded its span for lack of requests."""
+
+import asyncio
+from typing import Any
+
+import grpc
+from grpc_health.v1 import health_pb2_grpc
+from grpc_health.v1._async import HealthServicer
+from grpc_health.v1.health_pb2 import HealthCheckResponse
+
+from dsd_core.errors import Refused
+from dsd_core.network.cpu_tag import cpu_tag
+from dsd_core.network.status import WAKING
+from dsd_core.wire.v1 import stage_pb2
+from dsd_node.rpc.health import SERVICES
+from dsd_node.rpc.late_services import STAGE_SERVICE, LateServices
+from dsd_node.rpc.stage import Context
+
+_TRY_AGAIN = f"{WAKING}; try again in a moment"
+
+
+class UnloadedStage:
+    """Describes the span as it was, so that clients still choose this node, and neither `status` nor a health check wakes it.
+
+    A session gets the refusal of a loading node, after which clients of every release wait and try again.
+    """
+
+    def __init__(self, description: stage_pb2.DescribeResponse, *, uses_cpu: bool) -> None:
+        self.is_wanted = asyncio.Event()
+        """Set by the first request for a session."""
+        self._description = description
+        self._uses_cpu = uses_cpu
+
+    async def add_to(self, late: LateServices) -> None:
+        """Register the two calls that start a session. `late` refuses the others like a loading node."""
+        methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+            "Describe": grpc.unary_unary_rpc_method_handler(
+                self._describe, stage_pb2.DescribeRequest.FromString, stage_pb2.DescribeResponse.SerializeToString
+            ),
+            "OpenSession": grpc.unary_unary_rpc_method_handler(self._wake, stage_pb2.OpenSessionRequest.FromString),
+        }
+        health = HealthServicer()
+        for service in SERVICES:
+            await health.set(service, HealthCheckResponse.SERVING)
+        late.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(STAGE_SERVICE.strip("/"), methods)])
+        health_pb2_grpc.add_HealthServicer_to_server(health, late)
+
+    async def _describe(self, request: stage_pb2.DescribeRequest, context: Context) -> stage_pb2.DescribeResponse:
+        if self.is_wanted.is_set():
+            raise Refused(_TRY_AGAIN)
+        description = stage_pb2.DescribeResponse()
+        description.CopyFrom(self._description)
+        description.cpu_tag = cpu_tag(request.cpu_salt) if self._uses_cpu else b""
+        return description
+
+    async def _wake(self, request: stage_pb2.OpenSessionRequest, context: Context) -> None:
+        self.is_wanted.set()
+        raise Refused(_TRY_AGAIN)

@@ -1,0 +1,97 @@
+"""A running node applies new settings, leaves, and frees its memory while idle."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+import psutil
+import pytest
+
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.errors import DsdError, OutOfCapacity, UsageError
+from dsd_node import control
+from dsd_node.control import Leave, Reload, Step
+from tests.conftest import eventually
+from tests.node.switching.swarm import LARGE, MEMORY, SMALL, started
+
+__all__ = ["started"]
+
+
+@pytest.fixture(autouse=True)
+def no_moves_for_speed(monkeypatch):
+    """On a busy CPU one node measures slower than the other, and a move of layers would count as another load."""
+    monkeypatch.setattr("dsd_core.pipelines.rebalancing.MIN_GAIN_SECONDS", 10.0)
+
+
+async def ask(swarm, request, machine="desktop"):
+    control.ask(swarm.directory / machine, request)
+    await eventually(lambda: swarm.loads(machine) and control.read_report(swarm.directory / machine).has_ended, seconds=60)
+    return control.read_report(swarm.directory / machine)
+
+
+def running_workers():
+    """Count the llama.cpp workers of this process."""
+    return sum("dsd_core.backends.llama_cpp.worker" in cmdline_of(child) for child in psutil.Process().children())
+
+
+def cmdline_of(process):
+    with suppress(psutil.Error):
+        return process.cmdline()
+    return []
+
+
+async def test_new_settings_apply_by_a_reload_for_which_requests_wait(started, monkeypatch):
+    granted = []
+    monkeypatch.setattr("dsd_node.span_services.warn_of_short_context", lambda *given: granted.append(given[1]))
+    async with started(others=()) as swarm:
+        before = await swarm.answer(SMALL)
+        asking = asyncio.create_task(ask(swarm, Reload(2 * MEMORY, {"context_length": 512})))
+        await eventually(lambda: (report := control.read_report(swarm.directory / "desktop")) and report.step == Step.LOADING)
+        assert await swarm.answer(SMALL) == before
+        assert (await asking).step == Step.DONE
+        assert granted[1] > granted[0]
+        assert (await ask(swarm, Reload(2 * MEMORY, {"context_length": 512}, 3600.0))).step == Step.DONE
+        assert swarm.loads("desktop") == [SMALL, SMALL], "the last request needed no reload"
+
+
+async def test_settings_that_would_stop_the_model_or_do_not_load_leave_the_old_ones(started, monkeypatch):
+    failures, load = [OutOfCapacity("a game has taken the memory")], GgufRuntime.load
+
+    def load_unless_failing(runtime, layers, progress=None):
+        if failures:
+            raise failures.pop()
+        return load(runtime, layers, progress)
+
+    async with started(LARGE) as swarm:
+        refusal = await ask(swarm, Reload(MEMORY // 3))
+        assert refusal.exit_code == OutOfCapacity.exit_code
+        assert "of the 8 layers, and the " in refusal.detail
+        assert (await ask(swarm, Reload(MEMORY, {"no_such_field": 1}))).exit_code == UsageError.exit_code
+        assert swarm.loads("desktop") == [LARGE]
+        monkeypatch.setattr(GgufRuntime, "load", load_unless_failing)
+        assert (await ask(swarm, Reload(MEMORY + 1))).detail == "a game has taken the memory"
+        assert await swarm.answer(LARGE)
+
+
+async def test_with_less_memory_a_node_takes_fewer_layers_and_its_peer_the_rest(started):
+    async with started(LARGE, others=()) as swarm:
+        await swarm.start("laptop", memory=MEMORY * 5 // 4)
+        before = await swarm.answer(LARGE)
+        assert (await ask(swarm, Reload(MEMORY * 2 // 3), "laptop")).step == Step.DONE
+        assert await swarm.answer(LARGE) == before
+
+
+async def test_a_request_from_before_a_restart_is_not_applied(started, tmp_path):
+    report = control.ask(tmp_path / "desktop", Reload(2 * MEMORY))
+    control.write_report(tmp_path / "desktop", replace(report, step=Step.LOADING))
+    async with started(others=()) as swarm:
+        await eventually(lambda: control.read_report(tmp_path / "desktop").has_ended)
+        assert control.read_report(tmp_path / "desktop").exit_code == DsdError.exit_code
+        assert swarm.loads("desktop") == [SMALL]
+
+
+async def test_a_node_exits_when_asked_to_leave(started):
+    async with started(others=()) as swarm:
+        control.ask(swarm.directory / "desktop", Leave(0))
+        await asyncio.wait_for(swarm.nodes.running[0], 30)
+        assert control.read_report(swarm.directory / "desktop").step == Step.DONE

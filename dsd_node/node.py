@@ -65,8 +65,10 @@ GRACE_SECONDS = 2.0
 """The grace period for running RPCs when the server stops, in seconds."""
 DRAIN_SECONDS = 30.0
 """The maximum seconds that a draining node waits for clients to migrate their sessions."""
+SIGNAL_HAND_OVER_SECONDS = 10.0
+"""How long a node serves on after a stop signal while its peers take over. With the drain it is what `deploy/` allows."""
 MOVE_DRAIN_SECONDS = 3.0
-"""The same for a move in a small swarm. Its sessions usually have nowhere to go, and new requests are waiting."""
+"""The drain for a move in a small swarm. Its sessions usually have nowhere to go, and new requests are waiting."""
 SWITCH_DRAIN_SECONDS = 600.0
 """The same for a change of model or settings. Running requests can go nowhere else, so they get the time to finish."""
 
@@ -235,7 +237,7 @@ class Node:
         await asyncio.to_thread(self._remember)
         span, summary = loaded.scheduler.span, loaded.plan.summary(loaded.scheduler.span)
         log.info("memory: %s", summary["layout"])
-        token = presence.announce_serving(current, loaded)
+        token = presence.announce_serving(current, loaded, summary["layout"])
         print_ready(current.config, loaded.plan.source, span, presence.endpoints, self._transport.peer_id, token, summary)
 
     async def _serve(self, loaded: Loaded) -> bool:
@@ -252,6 +254,8 @@ class Node:
                 recalibrate_when_idle(scheduler),
                 self._presence.watch(),
             ]
+            if mover := self._presence.mover:
+                jobs.append(mover.speed.time_when_idle(scheduler, loaded.service.is_idle))
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
             change = await first_of(stop.wait(), self._next_change(scheduler.costs))
@@ -332,10 +336,14 @@ class Node:
             self._presence.begin(self._current, move)
 
     async def _leave(self, request: object, stop: asyncio.Event) -> None:
-        """Announce that the node is leaving, on its owner's `request` or after a stop signal."""
+        """Let the peers take over, on the owner's `request` or after a stop signal, and announce that the node is leaving."""
+        self._late.is_moving = False
         if isinstance(request, Leave):
             await self._requests.confirm_leave()
+            await first_of(self._presence.hand_over(self._current.plan, request.seconds), _after_stop(stop, 0.0))
             stop.set()
+        else:
+            await self._presence.hand_over(self._current.plan, SIGNAL_HAND_OVER_SECONDS)
         await self._presence.leave()
 
 

@@ -78,7 +78,7 @@ class Presence:
     def offer_weights(self, plan: ServingPlan) -> None:
         """Let peers download what this machine has of the plan's model."""
 
-    def announce_serving(self, current: CurrentModel, loaded: Loaded) -> JoinToken:
+    def announce_serving(self, current: CurrentModel, loaded: Loaded, layout: str) -> JoinToken:
         """Announce that this node is serving, and return its join token."""
         return JoinToken(((self.endpoints.addresses[0], self._peer),))
 
@@ -96,6 +96,9 @@ class Presence:
     def go_back(self, current: CurrentModel, earlier: Move, error: DsdError) -> None:
         """Begin `earlier`, because the current span did not load."""
         self.begin(current, earlier)
+
+    async def hand_over(self, plan: ServingPlan, seconds: float) -> None:
+        """Wait up to `seconds` until the peers serve the model without this node, if they can."""
 
     async def leave(self) -> None:
         """Announce that the node is draining."""

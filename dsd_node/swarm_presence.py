@@ -34,6 +34,7 @@ from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.current_model import CurrentModel, Move
+from dsd_node.placement.hand_over import hand_over
 from dsd_node.placement.last_layers import read_last_layers
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.model_choice import choose_model
@@ -167,6 +168,7 @@ class SwarmPresence(Presence):
         config, membership = self._config, self._membership
         self._activations = ActivationsChoice(config.activations, plan.source.shape, self.records, joins=membership.has_seeds)
         membership.gossiper.activations = self._activations.current
+        self._report.use(plan.runtime.gpus, plan.memory)  # Peers compare their GPUs while they claim layers.
         claim = partial(self._claim, plan)
         if config.layers is not None:
             layers = parse_layers(config.layers)
@@ -178,6 +180,7 @@ class SwarmPresence(Presence):
         return plan, layers
 
     def claim_drafter(self, plan: ServingPlan) -> None:
+        self._report.use(plan.runtime.gpus, plan.memory)
         self._membership.gossiper.announce(partial(self._claim, plan, plan.all_layers))
 
     def _claim(self, plan: ServingPlan, layers: range) -> OwnRecord:
@@ -193,7 +196,6 @@ class SwarmPresence(Presence):
     # -- serve and move ------------------------------------------------------------------------------------------------
 
     async def follow(self, current: CurrentModel, loader: SpanLoader, planner: Planner, cleanup: AsyncExitStack) -> None:
-        self._report.use(current.plan.runtime.gpus, current.plan.memory)
         follower = None
         if self._switching:
             for job in self._switching.jobs(self._choice, current, loader, planner, self._status):
@@ -207,13 +209,13 @@ class SwarmPresence(Presence):
     def offer_weights(self, plan: ServingPlan) -> None:
         self.sharing.offer(plan.source)
 
-    def announce_serving(self, current: CurrentModel, loaded: Loaded) -> JoinToken:
+    def announce_serving(self, current: CurrentModel, loaded: Loaded, layout: str) -> JoinToken:
         config, addresses = self._config, self.endpoints.addresses
         source, scheduler, service = loaded.plan.source, loaded.scheduler, loaded.service
         drafter = None if current.has_switched else config.recommend_drafter
         self._membership.model = source.name
         self.sharing.supply_drafter(loaded.plan, scheduler.span)
-        self._report.use(loaded.plan.runtime.gpus, loaded.plan.memory)
+        self._report.use(loaded.plan.runtime.gpus, loaded.plan.memory, layout)
 
         def own_record() -> OwnRecord:
             record = serving_record(config.role, addresses, service.state, source, scheduler, self._quotas)
@@ -243,6 +245,10 @@ class SwarmPresence(Presence):
             self.mover.go_back(earlier, error)
         else:
             self.begin(current, earlier)
+
+    async def hand_over(self, plan: ServingPlan, seconds: float) -> None:
+        if self._config.role is Role.TARGET and seconds > 0:
+            await hand_over(self._choice, plan, seconds)
 
     async def leave(self) -> None:
         self._choice.advertise(next_span=None, is_ready=False)

@@ -42,6 +42,8 @@ def prospective_members(records: Sequence[PeerRecord], order: Order, num_layers:
     for record, answer in answers(records, order):
         if len(answer.reach) == num_layers and any(answer.reach):
             offer = PlacementInfo(answer.layer_seconds or DEFAULT_LAYER_SECONDS, answer.head_seconds, answer.reach)
+            # The speed is scaled from that of the present model, and is as reliable.
+            offer = replace(offer, profile=answer.profile, is_provisional=record.placement.is_provisional)
             holding = replace(record.holding, span=answer.span)
             prospects.append(replace(record, state=State.JOINING, holding=holding, placement=offer))
     return members_of(prospects)

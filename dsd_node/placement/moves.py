@@ -13,7 +13,6 @@ from functools import partial
 from typing import Protocol
 
 from dsd_core.errors import DsdError
-from dsd_core.pipelines.own_speed import OwnSpeed
 from dsd_core.pipelines.rebalancing import Decision
 from dsd_core.pipelines.splits import MAX_SMALL_SWARM
 from dsd_core.pipelines.switching import followers_to_move
@@ -23,6 +22,7 @@ from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.downloads import Downloader, Fetch
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.placement.speed_watch import SpeedWatch
 from dsd_node.stage.pass_costs import PassCosts
 
 log = logging.getLogger(__name__)
@@ -79,14 +79,13 @@ class Mover:
         """Forget all that was learnt about placing an earlier plan."""
         self._rebalancer = self.plan.rebalancer(self._choice.peer)
         self._reach = self._choice.placement.reach
-        self._speed = OwnSpeed(len(self.plan.all_layers), self.plan.runtime.head_layers())
+        self.speed = SpeedWatch(self._choice, self.plan)
         self._withdrawn_until = -math.inf
 
     def note_speed(self, layers: range, costs: PassCosts) -> None:
         """Advertise the speed of the passes over `layers`, in place of the speed test's."""
         if curve := costs.curve():
-            speed = self._speed.observe(layers, curve.seconds(1))
-            self._choice.advertise(layer_seconds=speed.layer_seconds, head_seconds=speed.head_seconds)
+            self.speed.note(layers, curve.seconds(1))
 
     async def next_move(self, costs: PassCosts | None = None) -> Move:
         """Take part in placement until the node should load another span, and return the move. The caller announces it.
@@ -170,7 +169,7 @@ class Mover:
             self._choice.republish()
         if not any(member.peer == self._choice.peer for member in members) or self._awaits_followers():
             return Decision()
-        decision = await asyncio.to_thread(self._rebalancer.step, members, self._rounds())
+        decision = await asyncio.to_thread(self._rebalancer.step, members, self._rounds(), self._choice.left)
         return replace(decision, next_span=None, switch=False) if is_withdrawn else decision
 
     def _awaits_followers(self) -> bool:

@@ -5,7 +5,6 @@ from contextlib import suppress
 from dataclasses import replace
 
 import psutil
-import pytest
 
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
@@ -15,12 +14,6 @@ from tests.conftest import eventually
 from tests.node.switching.swarm import LARGE, MEMORY, SMALL, started
 
 __all__ = ["started"]
-
-
-@pytest.fixture(autouse=True)
-def no_moves_for_speed(monkeypatch):
-    """On a busy CPU one node measures slower than the other, and a move of layers would count as another load."""
-    monkeypatch.setattr("dsd_core.pipelines.rebalancing.MIN_GAIN_SECONDS", 10.0)
 
 
 async def ask(swarm, request, machine="desktop"):
@@ -95,3 +88,15 @@ async def test_a_node_exits_when_asked_to_leave(started):
         control.ask(swarm.directory / "desktop", Leave(0))
         await asyncio.wait_for(swarm.nodes.running[0], 30)
         assert control.read_report(swarm.directory / "desktop").step == Step.DONE
+
+
+async def test_no_request_fails_while_a_leaving_node_hands_over(started):
+    async with started(LARGE, others=("laptop", "server")) as swarm:
+        expected = await swarm.answer(LARGE)
+        swarm.token = swarm.nodes.ready[-1]["join"]
+        leaving = swarm.nodes.running[0]
+        control.ask(swarm.directory / "desktop", Leave(120))
+        async with asyncio.timeout(120):
+            while not leaving.done():
+                assert await swarm.answer(LARGE) == expected
+        assert await swarm.answer(LARGE) == expected

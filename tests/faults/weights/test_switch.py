@@ -34,8 +34,6 @@ __all__ = ["started"]
 
 
 async def test_all_nodes_switch_and_switching_back_downloads_nothing(started, monkeypatch):
-    # On a busy CPU one node measures slower than the other, and a move of layers would count as another load.
-    monkeypatch.setattr("dsd_core.pipelines.rebalancing.MIN_GAIN_SECONDS", 10.0)
     async with started(LARGE) as swarm:
         before = await swarm.answer(LARGE)
         assert (await swarm.use(SMALL)).step == Step.DONE

@@ -31,7 +31,7 @@ from dsd_node.sharing.offers import Offers
 from dsd_node.sharing.service import WeightService
 
 HASHING_WAIT_SECONDS = 3600.0
-"""How long a node waits for its founder to hash the only copy: a few hundred gigabytes on a hard disk."""
+"""How long a node waits for progress of its founder's hashing. An earlier release reports none until it is done."""
 BUSY_CHECK_SECONDS = 0.1
 TRANSFER_GAP_SECONDS = 5.0
 
@@ -120,6 +120,9 @@ class WeightSharing:
     async def root_of(self, model: Model) -> str:
         """Offer a model and return its root once it is hashed, or "" if it is not shared."""
         return await asyncio.wrap_future(self._offers.add(model)) if self._is_on else ""
+
+    def hashed_percent(self, model: Model) -> int:
+        return self._offers.info(model.shape).hashed_percent
 
     def _from_peers(self, name: str, wanted: SwarmModel | None, error: ModelNotFound) -> Model:
         """Open a model that only peers have, or else the one that this node last received under that name."""

@@ -1,7 +1,7 @@
 """Carries a chat's images through its template, as marks in the text that the images' tokens replace afterwards.
 
-A message lists its images under `images`, each with its `url` and the character offset `at` in its `content`. A mark is a lone
-surrogate, which valid text cannot hold, so nobody can forge one.
+A message lists its images under `images`, each with its `url` and the character offset `at` in its `content`, and
+`is_result` if a tool returned it. A mark is a lone surrogate, which valid text cannot hold, so nobody can forge one.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ class ImageMarks:
     def mark(self, messages: Sequence[Message], quote: Callable[[Any], Any]) -> tuple[list[Message], list[PromptImage]]:
         """Return the quoted messages with a mark or a note for each image, and the images by the number of their mark.
 
-        Raises InvalidImage if the current turn has an invalid image, or too many.
+        Raises InvalidImage if the user's new message has an invalid image, or too many.
         """
         if not any("images" in message for message in messages):
             return quote(messages), []
@@ -56,7 +56,7 @@ class ImageMarks:
                 content += quote(message["content"][start : image["at"]])
                 start, outcome = image["at"], next(outcomes)
                 if isinstance(outcome, str):
-                    note = media_note("an image", is_result=message["role"] == "tool", reason=outcome)
+                    note = media_note("an image", is_result=image.get("is_result", False), reason=outcome)
                     content += "\n" * (content[-1:] not in ("", "\n")) + quote(note) + "\n" * (start < len(message["content"]))
                 else:
                     content += chr(FIRST_MARK + len(images))
@@ -83,24 +83,25 @@ class ImageMarks:
 
 
 def _shown_urls(messages: Sequence[Message]) -> list[tuple[str, bool]]:
-    """Return the URLs of the newest images that fit a prompt, each with whether it belongs to the current turn.
+    """Return the URLs of the newest images that fit a prompt, each with whether the user has just sent it.
 
-    That is the last user message and the tool results, after the assistant's last turn. A message that was refused, and that a
-    client resends before a new one, is not refused again. Raises InvalidImage if the turn has too many images.
+    Only those are refused, since the user can replace them, unlike what a tool returned. A refused message that a client
+    resends before a new one is not refused again. Raises InvalidImage if the user has sent too many.
     """
     roles = [message["role"] for message in messages]
     answered = max((index for index, role in enumerate(roles[:-1]) if role == "assistant"), default=-1)
     last_user = max((index for index, role in enumerate(roles) if role == "user"), default=-1)
     urls = [
-        (image["url"], index > answered and (index == last_user or roles[index] == "tool"))
+        (image["url"], index == last_user > answered and not image.get("is_result"))
         for index, message in enumerate(messages)
         for image in message.get("images", ())
     ]
     current = sum(is_current for _, is_current in urls)
     if current > MAX_IMAGES:
         raise InvalidImage(f"the turn has {current} images, and the limit is {MAX_IMAGES}; send fewer")
+    unseen = min(MAX_IMAGES, sum(len(message.get("images", ())) for message in messages[answered + 1 :]))
     excess = max(0, len(urls) - MAX_IMAGES)
-    return urls[min(excess + -excess % DROPPED_TOGETHER, len(urls) - current) :]
+    return urls[min(excess + -excess % DROPPED_TOGETHER, len(urls) - unseen) :]
 
 
 def images_in(text: str, images: Sequence[PromptImage]) -> list[PromptImage]:

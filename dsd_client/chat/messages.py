@@ -9,9 +9,20 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Discriminator, Field, StrictBool, Tag, ValidationInfo, field_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Discriminator,
+    Field,
+    StrictBool,
+    Tag,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
 from pydantic_core import PydanticCustomError, from_json
 
+from dsd_client.images.parts import image_in, with_image_parts
 from dsd_client.surrogates import replace_surrogates
 from dsd_core.errors import UsageError
 
@@ -37,6 +48,8 @@ MEDIA = {
     "upload": "a file",
 }
 """The kind of a content part, by a word in its type, such as `input_image` or `container_upload`."""
+MISPLACED = "only user messages and tool results can hold one"
+"""The reason in the note for an image anywhere else."""
 CUSTOM_INPUT = "input"
 """The only argument of the function that stands for a custom tool."""
 _MISSING: Any = object()
@@ -84,6 +97,17 @@ class ForeignPart(Body):
 
     type: Text
     text: Any = None
+    image_url: Any = Field(default=None, exclude=True, description="A `data:` URL. Other URLs are never fetched.")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _find_image(cls, part: Any) -> Any:
+        return {**part, "image_url": image_in(part)} if isinstance(part, dict) else part
+
+    @property
+    def image(self) -> str | None:
+        """The image's URL, "" if it is given in another way, such as by a file id, or None if the part is no image."""
+        return self.image_url if isinstance(self.image_url, str) else None
 
     def shown(self, *, is_result: bool = False) -> str | None:
         """Return the part's text, a note in place of media, or None for a part that is skipped."""
@@ -99,13 +123,21 @@ def media_note(medium: str, *, is_result: bool, reason: str = "") -> str:
     return f"[{source} {medium}, which cannot be shown: {reason or 'this model reads only text'}.]"
 
 
-def text_of(content: str | Iterable[Any] | None, *, is_result: bool = False) -> str:
+def text_of(content: str | Iterable[Any] | None, *, is_result: bool = False, image_reason: str = "") -> str:
     """Return a content's text. Parts, each a ForeignPart or an object with `text`, are joined by a newline."""
     if content is None or isinstance(content, str):
         return content or ""
-    parts: Iterable[Any] = content
-    texts = (part.shown(is_result=is_result) if isinstance(part, ForeignPart) else part.text for part in parts)
-    return "\n".join(text for text in texts if text is not None)
+
+    def shown(part: Any) -> Any:
+        if has_image(part):
+            return media_note("an image", is_result=is_result, reason=image_reason)
+        return part.shown(is_result=is_result) if isinstance(part, ForeignPart) else part.text
+
+    return "\n".join(text for text in map(shown, content) if text is not None)
+
+
+def has_image(part: Any) -> bool:
+    return isinstance(part, ForeignPart) and part.image is not None
 
 
 class TextPart(Body):
@@ -136,9 +168,8 @@ class ImagePart(ForeignPart):
 
     @property
     def url(self) -> str:
-        """The image's URL, which some clients send without the object around it, or "" if there is none."""
-        url = self.image_url.get("url") if isinstance(self.image_url, dict) else self.image_url
-        return url if isinstance(url, str) else ""
+        """The image's URL, or "" if there is none."""
+        return self.image or ""
 
 
 class OtherPart(ForeignPart):
@@ -187,7 +218,16 @@ AnyToolCall = Annotated[
 ]
 
 
-class Message(Body):
+class MessageBody(Body):
+    """The base of all APIs' messages."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _move_images_into_content(cls, message: Any) -> Any:
+        return with_image_parts(message)
+
+
+class Message(MessageBody):
     role: Literal["system", "developer", "user", "assistant", "tool", "function"]
     tool_calls: list[AnyToolCall] | None = None
     tool_call_id: Text | None = None
@@ -215,13 +255,14 @@ class Message(Body):
 
     @property
     def text(self) -> str:
-        return text_of(self.content or self.refusal, is_result=self.is_result)
+        reason = "" if self.role == "user" or self.is_result else MISPLACED
+        return text_of(self.content or self.refusal, is_result=self.is_result, image_reason=reason)
 
     @property
     def has_images(self) -> bool:
         """Whether the message is a user's or a tool's, and has images. Those of other messages become notes."""
         may_have = self.role == "user" or self.is_result
-        return may_have and isinstance(self.content, list) and any(isinstance(part, ImagePart) for part in self.content)
+        return may_have and isinstance(self.content, list) and any(map(has_image, self.content))
 
 
 def to_template_messages(messages: Sequence[Message], *, with_images: bool = False) -> list[dict[str, Any]]:
@@ -265,9 +306,9 @@ def _text_and_images(message: Message, text: str) -> dict[str, Any]:
     """Return a message's `content`, after `text`, and its `images`. As in llama.cpp, no newline is added beside an image."""
     images = []
     parts: Iterable[Any] = message.content or ()
-    for is_image, run in groupby(parts, lambda part: isinstance(part, ImagePart)):
+    for is_image, run in groupby(parts, has_image):
         if is_image:
-            images += [{"at": len(text), "url": part.url} for part in run]
+            images += [{"at": len(text), "url": part.image, "is_result": message.is_result} for part in run]
         else:
             text += text_of(run, is_result=message.is_result)
     return {"content": text, "images": images}

@@ -1,11 +1,11 @@
 """The gateway's FastAPI application: the routes of all APIs, authentication and error handlers."""
 
-from typing import Annotated, Any
+from typing import Any
 from urllib.parse import quote
 
 from fastapi import APIRouter, Depends, FastAPI, Request, Response
 from fastapi.exceptions import RequestValidationError
-from fastapi.security import APIKeyHeader, HTTPAuthorizationCredentials, HTTPBearer
+from fastapi.security import APIKeyHeader, HTTPBearer
 from starlette.exceptions import HTTPException
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect
@@ -14,7 +14,7 @@ from dsd_client.gateway.anthropic.routes import anthropic_routes
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import Edge, respond
 from dsd_client.gateway.http.endpoint import error_responses
-from dsd_client.gateway.http.keys import Keys
+from dsd_client.gateway.http.keys import WRONG_KEY, Keys
 from dsd_client.gateway.http.large_bodies import LargeBodies
 from dsd_client.gateway.llama_cpp.routes import llama_cpp_routes
 from dsd_client.gateway.llama_cpp.tokenization import tokenization_routes
@@ -57,7 +57,7 @@ def create_app(gateway: Gateway) -> FastAPI:
             allow_headers=["*"],
             expose_headers=["X-Request-Id", "Request-Id", "Retry-After"],
         )
-    app.add_middleware(Edge, metrics=gateway.metrics, only_loopback_names=not keys)
+    app.add_middleware(Edge, metrics=gateway.metrics, only_loopback_names=not keys, keys=keys)
     _add_error_handlers(app)
     return app
 
@@ -116,18 +116,12 @@ def _key_required(keys: Keys) -> list[Any]:
         return []
     bearer, header = HTTPBearer(auto_error=False), APIKeyHeader(name="x-api-key", auto_error=False)
 
-    async def require_key(
-        request: Request,
-        credentials: Annotated[HTTPAuthorizationCredentials | None, Depends(bearer)],
-        api_key: Annotated[str | None, Depends(header)],
-    ) -> None:
-        # Anthropic's clients send both headers if both variables are set, and only one may be meant for this gateway.
-        caller = keys.caller(credentials.credentials if credentials else "") or keys.caller(api_key or "")
-        if caller is None:
-            raise Unauthorised("the API key is missing or wrong; send `Authorization: Bearer KEY` or `x-api-key: KEY`")
+    async def require_key(request: Request) -> None:
+        if (caller := keys.caller_in(request.headers)) is None:
+            raise Unauthorised(WRONG_KEY)
         request.state.caller = caller
 
-    return [Depends(require_key)]
+    return [Depends(bearer), Depends(header), Depends(require_key)]  # The first two describe the headers in the schema.
 
 
 # -- errors ----------------------------------------------------------------------------------------------------------------
@@ -147,7 +141,8 @@ def _add_error_handlers(app: FastAPI) -> None:
     @app.exception_handler(HTTPException)
     async def on_http_error(request: Request, error: HTTPException) -> Response:
         message = _not_offered(request) if error.status_code == 404 else str(error.detail)
-        return respond(failure(error.status_code, message, headers=error.headers))
+        code = "invalid_api_key" if error.status_code == 401 else None
+        return respond(failure(error.status_code, message, code=code, headers=error.headers))
 
     @app.exception_handler(controls.NotLocal)
     async def on_not_local(_: Request, error: controls.NotLocal) -> Response:

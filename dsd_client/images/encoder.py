@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import math
 import threading
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -32,6 +33,8 @@ MIN_PIXELS = 16 * 16
 """An image that has too many rows is not shrunk below this many pixels."""
 MAX_ASPECT_RATIO, MAX_STRIP_LENGTH = 32, 4096
 """A longer strip is cut down to this length in pixels and padded. It would exceed the token limit, or abort llama.cpp."""
+SEARCH_AGAIN_SECONDS = 10.0
+"""Seconds after which a model without a projector is searched again, since its owner may have copied one beside it."""
 
 Value = TypeVar("Value")
 
@@ -67,7 +70,7 @@ class ImageEncoder:
     def __init__(self, find_projector: Callable[[], Projector | None]) -> None:
         self._find_projector = find_projector
         self._projector: Projector | None = None
-        self._has_searched = False
+        self._searched_at = -math.inf
         self._searching = threading.Lock()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="image encoder")
         self._layouts = LruCache[ImageLayout | str](MAX_CACHED_LAYOUTS, lambda _: 1)
@@ -90,10 +93,10 @@ class ImageEncoder:
         return cls(find)
 
     def projector(self) -> Projector | None:
-        """Return the model's projector, or None if it reads only text. The first call blocks, and may raise a DsdError."""
+        """Return the model's projector, or None if it reads only text. A search blocks, and may raise a DsdError."""
         with self._searching:
-            if not self._has_searched:
-                self._projector, self._has_searched = self._find_projector(), True
+            if self._projector is None and time.monotonic() - self._searched_at > SEARCH_AGAIN_SECONDS:
+                self._projector, self._searched_at = self._find_projector(), time.monotonic()
         return self._projector
 
     def has_projector(self) -> bool:

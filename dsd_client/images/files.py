@@ -3,6 +3,7 @@
 import base64
 import binascii
 import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,12 @@ MAX_URL_HEADER = 256
 """The most characters of a `data:` URL before its content."""
 MEDIA_TYPES = {b"\x89PNG": "image/png", b"\xff\xd8\xff": "image/jpeg", b"GIF8": "image/gif", b"RIFF": "image/webp"}
 """The media types of the supported formats, by the first bytes of a file."""
+IMAGE_MAGIC = "iVBORw0KGg|/9j/|_9j_|R0lGOD|UklGR.{6}XRUJQ"
+"""A pattern for the same bytes in base64."""
+OVERSIZED, DROPPED = " [too large]", " [dropped]"
+"""The ends of URLs that the gateway has cut short: for the file's size, and to bound the memory of a long history."""
 
+_INLINE_IMAGE = re.compile(rf"(?i:data:image/)|(?i:data:[^,]*,)?(?:{IMAGE_MAGIC})")
 _FROM_URL_SAFE = str.maketrans("-_", "+/", " \t\r\n")
 
 
@@ -34,12 +40,22 @@ def image_part(image: str | os.PathLike[str] | bytes) -> dict[str, Any]:
     return {"type": "image_url", "image_url": {"url": f"data:{media_type};base64,{base64.b64encode(content).decode()}"}}
 
 
+def is_inline_image(url: str) -> bool:
+    """Return whether a `data:` URL or bare base64 claims to be an image, or starts like one."""
+    return _INLINE_IMAGE.match(url, 0, 2 * MAX_URL_HEADER) is not None
+
+
 def file_bytes(url: str) -> bytes:
-    """Return the file in a `data:` URL, whatever media type that claims. Raises InvalidImage."""
+    """Return the file in a `data:` URL, whatever media type that claims, or an image in bare base64. Raises InvalidImage."""
+    if url.endswith(OVERSIZED):
+        _require_size(MAX_IMAGE_BYTES + 1)
+    if url.endswith(DROPPED):
+        raise InvalidImage("it was dropped to make room for later images; send it again")
     header, comma, _ = url[:MAX_URL_HEADER].partition(",")
-    if not (comma and header.lower().startswith("data:") and header.lower().endswith(";base64")):
+    is_data_url = bool(comma) and header.lower().startswith("data:") and header.lower().endswith(";base64")
+    if not is_data_url and (comma or not is_inline_image(url)):
         raise InvalidImage("the image is not inline, and URLs are never fetched; send it as data:image/png;base64,...")
-    encoded = url[len(header) + 1 :].translate(_FROM_URL_SAFE).rstrip("=")
+    encoded = url[len(header) + 1 if is_data_url else 0 :].translate(_FROM_URL_SAFE).rstrip("=")
     _require_size(len(encoded) * 3 // 4)
     try:
         return base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)

@@ -5,15 +5,28 @@ from typing import Annotated, Any, Literal
 
 from pydantic import StrictBool, Tag
 
-from dsd_client.chat.messages import Body, Message, Text, TextPart, by_type, other_than, text_of
-from dsd_client.gateway.protocol.content import Content, MediaPart, content_of
+from dsd_client.chat.messages import (
+    MISPLACED,
+    Body,
+    ForeignPart,
+    Message,
+    MessageBody,
+    Text,
+    TextPart,
+    by_type,
+    media_note,
+    other_than,
+    text_of,
+)
+from dsd_client.gateway.protocol.content import Content, content_of
+from dsd_client.images.parts import image_in
 
 
 class TextBlock(TextPart):
     """A block of text, which has the fields of OpenAI's part."""
 
 
-class ForeignBlock(MediaPart):
+class ForeignBlock(ForeignPart):
     """A document, media, or a block that only Anthropic's servers can read or run, such as a server tool's call."""
 
     type: Text = other_than("text")
@@ -22,18 +35,6 @@ class ForeignBlock(MediaPart):
     source: Any = None
     content: Any = None
     tool_name: Any = None
-
-    @property
-    def image(self) -> str | None:
-        match self.type, self.source:
-            case "image", {"type": "base64", "data": str(data)}:
-                return f"data:;base64,{data}"  # The format is read from the file, since media types are often wrong.
-            case "image", {"type": "url", "url": str(url)}:
-                return url
-            case "image", _:
-                return ""
-            case _:
-                return None
 
     def shown(self, *, is_result: bool = False) -> str | None:
         match self.type, self.source:
@@ -48,7 +49,8 @@ class ForeignBlock(MediaPart):
             case _:
                 return super().shown(is_result=is_result)
         parts = [part for field in fields for part in (field if isinstance(field, list) else [field])]
-        texts = [part.get("text") if isinstance(part, dict) else part for part in parts]
+        note = media_note("an image", is_result=is_result, reason="it is inside a document")
+        texts = [(part.get("text") if image_in(part) is None else note) if isinstance(part, dict) else part for part in parts]
         return "\n".join(text for text in texts if isinstance(text, str))
 
 
@@ -114,7 +116,7 @@ Block = Annotated[
 ]
 
 
-class InputMessage(Body):
+class InputMessage(MessageBody):
     role: Literal["user", "assistant", "system"]
     content: Text | list[Block] | None
 
@@ -133,7 +135,7 @@ class InputMessage(Body):
         ]
         results = [block for block in blocks if isinstance(block, ToolResultBlock)]
         if self.role == "assistant" or calls:
-            content = text_of(said) if self.role == "assistant" else ""
+            content = text_of(said, image_reason=MISPLACED) if self.role == "assistant" else ""
             turn = {"role": "assistant", "content": content, "reasoning_content": reasoning, "tool_calls": calls}
             yield Message.model_validate(turn)
         for result in results:

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, StrictBool, model_validator
 
-from dsd_client.chat.messages import Body, Message, Text, text_of
+from dsd_client.chat.messages import MISPLACED, Body, Message, Text, text_of
 from dsd_client.chat.rendering import Ending
 from dsd_client.gateway.anthropic.blocks import InputMessage, ReadableBlock
 from dsd_client.gateway.anthropic.tools import MessagesToolChoice, Tool, choose_tools
@@ -57,7 +57,7 @@ class CountTokensRequest(Body):
 
     def as_inference(self) -> InferenceRequest:
         """Return the internal request. Raises InvalidRequest for contradictory fields."""
-        system = BILLING_LINE.sub("", text_of(self.system))
+        system = BILLING_LINE.sub("", text_of(self.system, image_reason=MISPLACED))
         messages = [Message.model_validate({"role": "system", "content": system})] if system else []
         messages += [turn for message in self.messages for turn in message.as_chat()]
         is_prefilled = self.messages[-1].role == "assistant" and not (messages[-1].tool_calls or messages[-1].is_result)

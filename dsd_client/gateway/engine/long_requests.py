@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NoReturn, TypeVar
 
-from dsd_client.chat.messages import ImagePart
 from dsd_client.gateway.protocol.inference import Chat, InferenceRequest, Infill, RawPrompts
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.tasks import first_of
@@ -22,8 +21,7 @@ Result = TypeVar("Result")
 
 
 def has_images(request: InferenceRequest) -> bool:
-    contents = (message.content for message in request.prompt.messages) if isinstance(request.prompt, Chat) else ()
-    return any(isinstance(part, ImagePart) for content in contents if isinstance(content, list) for part in content)
+    return isinstance(request.prompt, Chat) and any(message.has_images for message in request.prompt.messages)
 
 
 def is_long(request: InferenceRequest) -> bool:

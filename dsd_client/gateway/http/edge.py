@@ -17,6 +17,8 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dsd_client.gateway.anthropic.errors import error_body, is_anthropic_request
+from dsd_client.gateway.http.keys import WRONG_KEY, Keys
+from dsd_client.gateway.http.media import MediaExtractor
 from dsd_client.gateway.monitoring.metrics import Metrics
 from dsd_client.gateway.protocol.errors import Failure, NotReady, failure
 
@@ -24,12 +26,16 @@ log = logging.getLogger(__name__)
 
 MAX_BODY_BYTES = 4 << 20
 """Maximum size of a request body in bytes, without the media of a chat."""
-MAX_CHAT_BODY_BYTES = 32 << 20
-"""Maximum size of a chat request with its media in bytes, as in Anthropic's API. A history keeps every pasted image."""
+MAX_CHAT_BODY_BYTES = 1 << 30
+"""Maximum size of a chat request with its media in bytes: 150 phone photos, of which only the newest are kept in memory."""
+MAX_HELD_MEDIA_BYTES = 1 << 30
+"""Maximum size of the media of all running requests together: twice that of a prompt's 16 largest images."""
+RETRY_SECONDS = 10
+"""The retry delay for a request that exceeds MAX_HELD_MEDIA_BYTES."""
+MEDIA = "dsd.media"
+"""The key of a large chat request's MediaExtractor in its ASGI scope."""
 CHAT_PATH = re.compile(r"/(v1/(chat/completions|responses|messages)|tokenize)(/|$)")
-MEDIA_START = re.compile(rb'"(?:data|url|image_url|file_data|result)" ?: ?"(?:data:[^",]{0,200},)?[\w+/\\-]{256}')
-"""The start of a JSON member that holds an image or a file in base64."""
-MAX_DRAIN_BYTES, MAX_DRAIN_SECONDS = 64 << 20, 10.0
+MAX_DRAIN_BYTES, MAX_DRAIN_SECONDS = 2 * MAX_CHAT_BODY_BYTES, 10.0
 """Limits on draining a rejected request's body, in bytes and seconds.
 
 Many clients read the response only after they have sent the whole body.
@@ -47,13 +53,16 @@ Value = TypeVar("Value")
 class Edge:
     """ASGI middleware that normalises paths, limits body sizes and counts responses.
 
-    `only_loopback_names` rejects other Host headers, which protects a gateway without an API key from DNS rebinding.
+    `only_loopback_names` rejects other Host headers, which protects a gateway without an API key from DNS rebinding. A chat
+    beyond MAX_BODY_BYTES is read only with one of the `keys`, if there are any.
     """
 
-    def __init__(self, app: ASGIApp, metrics: Metrics, only_loopback_names: bool) -> None:
+    def __init__(self, app: ASGIApp, metrics: Metrics, only_loopback_names: bool, keys: Keys | None = None) -> None:
         self._app = app
         self._metrics = metrics
         self._only_loopback_names = only_loopback_names
+        self._keys = keys
+        self._extractors = set[MediaExtractor]()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -63,19 +72,53 @@ class Edge:
         max_bytes = MAX_CHAT_BODY_BYTES if CHAT_PATH.match(scope["path"]) else MAX_BODY_BYTES
         body = _Body(receive, max_bytes, is_coming=headers.get("expect", "").lower() != "100-continue")
         sender = _Sender(scope, send, self._metrics, body)
-        refusal = self._refusal(headers, max_bytes)
-        if refusal is not None:
+        if (refusal := self._refusal(headers, max_bytes)) is not None:
             await respond(refusal)(scope, body, sender)
+        elif max_bytes > MAX_BODY_BYTES and ("transfer-encoding" in headers or _length(headers) > MAX_BODY_BYTES):
+            await self._with_media(scope, body, sender)
         else:
             await self._app(scope, body, sender)
+
+    async def _with_media(self, scope: Scope, body: "_Body", send: Send) -> None:
+        """Run a request whose body may be large. The application reads only its text, and then asks for the media."""
+        media = scope[MEDIA] = MediaExtractor()
+        has_key = not self._keys or self._keys.caller_in(Headers(scope=scope)) is not None
+        is_read = False
+
+        async def receive() -> Message:
+            nonlocal is_read
+            while (message := await body())["type"] == "http.request" and not is_read:
+                is_read = not message.get("more_body", False)
+                media.feed(message.get("body", b""), is_last=is_read)
+                if media.text_bytes > MAX_BODY_BYTES:
+                    raise HTTPException(413, TOO_LONG)
+                if media.media_bytes and not has_key:
+                    raise HTTPException(401, WRONG_KEY, {"WWW-Authenticate": "Bearer"})
+                if sum(each.media_bytes for each in self._extractors) > MAX_HELD_MEDIA_BYTES:
+                    self._extractors.discard(media)  # at once, or the other uploads would be refused too
+                    full = "the gateway holds too many images of other requests; try again later"
+                    raise HTTPException(429, full, {"Retry-After": str(RETRY_SECONDS)})
+                if is_read:
+                    return {**message, "body": bytes(media.text)}
+            return message
+
+        self._extractors.add(media)
+        try:
+            await self._app(scope, receive, send)
+        finally:
+            self._extractors.discard(media)
+            del scope[MEDIA]  # The server keeps the scope until the connection's next request.
 
     def _refusal(self, headers: Headers, max_bytes: int) -> Failure | None:
         if self._only_loopback_names and not is_loopback(_host(headers.get("host", ""))):
             return failure(403, "this gateway has no key, so call it by 127.0.0.1 or localhost, or start it with --api-key")
-        length = headers.get("content-length", "0")
-        if not length.isdecimal() or int(length) > max_bytes:
+        if not headers.get("content-length", "0").isdecimal() or _length(headers) > max_bytes:
             return failure(413, TOO_LONG)
         return None
+
+
+def _length(headers: Headers) -> int:
+    return int(headers.get("content-length", "0"))
 
 
 API = re.compile(r"/(chat/completions|completions|responses|messages|models)(/|$)")
@@ -98,7 +141,6 @@ class _Body:
     def __init__(self, receive: Receive, max_bytes: int, is_coming: bool) -> None:
         self._receive = receive
         self._max_bytes = max_bytes
-        self._chunks: list[bytes] = []
         self._is_coming = is_coming
         self._received = 0
 
@@ -108,11 +150,6 @@ class _Body:
         self._received += len(message.get("body", b""))
         if self._received > self._max_bytes:
             raise HTTPException(413, TOO_LONG)
-        self._chunks.append(message.get("body", b""))
-        if not self._is_coming:
-            chunks, self._chunks = self._chunks, []
-            if self._received > MAX_BODY_BYTES and not _fits_without_media(b"".join(chunks)):
-                raise HTTPException(413, TOO_LONG)
         return message
 
     async def drop_rest(self) -> None:
@@ -123,15 +160,6 @@ class _Body:
                     message = await self._receive()
                     self._is_coming = message.get("more_body", False)
                     self._received += len(message.get("body", b""))
-
-
-def _fits_without_media(body: bytes) -> bool:
-    """Return whether a JSON body has at most MAX_BODY_BYTES outside its base64 media, which cost little to parse."""
-    position, remaining = 0, MAX_BODY_BYTES
-    while media := MEDIA_START.search(body, position, position + remaining):
-        remaining -= media.end() - position
-        position = max(media.end(), body.find(b'"', media.end()))
-    return len(body) - position <= remaining
 
 
 class _Sender:

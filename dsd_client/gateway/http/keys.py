@@ -3,7 +3,7 @@
 import hashlib
 import hmac
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from dsd_core.errors import UsageError
@@ -11,6 +11,7 @@ from dsd_core.written_text import detect_encoding
 
 MAX_KEY_BYTES = 1 << 20
 """Maximum size of an API key file, in bytes."""
+WRONG_KEY = "the API key is missing or wrong; send `Authorization: Bearer KEY` or `x-api-key: KEY`"
 
 
 class Keys:
@@ -30,6 +31,11 @@ class Keys:
         given = shown.encode()
         matching = [caller for key, caller in self._callers.items() if hmac.compare_digest(given, key)]
         return matching[0] if matching else None
+
+    def caller_in(self, headers: Mapping[str, str]) -> str | None:
+        """Return the caller id for a request's headers. Anthropic's clients may send both kinds, with only one key for us."""
+        scheme, _, token = headers.get("authorization", "").partition(" ")
+        return self.caller(token.strip() if scheme.lower() == "bearer" else "") or self.caller(headers.get("x-api-key", ""))
 
 
 def read_keys(file: Path) -> list[str]:

@@ -1,6 +1,7 @@
 """Validates the history of a large request in a thread. FastAPI would block the event loop for up to a second."""
 
 import asyncio
+from contextlib import suppress
 from itertools import islice
 from typing import Any, get_type_hints
 
@@ -9,6 +10,7 @@ from fastapi.exceptions import RequestValidationError
 from pydantic import ValidationError
 
 from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.http.edge import MEDIA
 from dsd_core.errors import PromptTooLong
 
 MAX_INLINE_BYTES = 128 << 10
@@ -30,6 +32,8 @@ class LargeBodies:
         self._turn = asyncio.Lock()
 
     async def __call__(self, request: Request) -> None:
+        if request.method == "POST" and MEDIA in request.scope:
+            await _restore_media(request)
         if request.method != "POST" or len(await request.body()) <= MAX_INLINE_BYTES:
             return
         if request.headers.get("content-type", "").partition(";")[0] != "application/json":  # FastAPI has not parsed it.
@@ -60,6 +64,13 @@ class LargeBodies:
         with_text = sum(1 for _ in islice(filter(_has_text, history), context + 1))
         if with_text > context:
             raise PromptTooLong.of(with_text, context, is_lower_bound=True)
+
+
+async def _restore_media(request: Request) -> None:
+    """Put the media that the middleware has taken out into the parsed body, which FastAPI validates next."""
+    with suppress(ValueError, RecursionError):  # It has another content type, which FastAPI refuses.
+        if isinstance(body := await request.json(), dict):
+            await asyncio.to_thread(request.scope[MEDIA].restore, body)
 
 
 def _has_text(message: Any) -> bool:

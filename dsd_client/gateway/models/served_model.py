@@ -14,7 +14,7 @@ from dsd_core.tasks import cancel_all
 
 PROJECTOR_SEARCH_SECONDS = 3.0
 """Seconds that a listing waits to learn whether a model takes images. The search may call a hub that does not answer."""
-PROJECTOR_RETRY_SECONDS = 60.0
+PROJECTOR_RETRY_SECONDS = 15.0
 """Seconds after which the search for a projector is repeated. The page asks every few seconds."""
 
 

@@ -6,34 +6,26 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, Tag, TypeAdapter
 
-from dsd_client.chat.messages import CUSTOM_INPUT, Body, ForeignPart, Text, by_type, other_than, text_of
+from dsd_client.chat.messages import CUSTOM_INPUT, MISPLACED, Body, ForeignPart, MessageBody, Text, by_type, other_than, text_of
 from dsd_client.gateway.openai_responses.tools import Tool, function_name
-from dsd_client.gateway.protocol.content import Content, MediaPart, content_of
+from dsd_client.gateway.protocol.content import Content, content_of
 from dsd_client.gateway.protocol.inference import MAX_TOOLS
+from dsd_client.images.files import DROPPED
+from dsd_client.images.parts import image_in
 
-IMAGE_TYPES = ("input_image", "image_url", "computer_screenshot")
 
-
-class TextItemPart(MediaPart):
+class TextItemPart(ForeignPart):
     """A part of a message: text, a refusal, or media."""
 
     type: Text = "input_text"
     text: Text | None = None
     refusal: Text | None = None
-    image_url: Any = Field(default=None, exclude=True, description="A `data:` URL. Other URLs are never fetched.")
-
-    @property
-    def image(self) -> str | None:
-        if self.type not in IMAGE_TYPES:
-            return None
-        url = self.image_url.get("url") if isinstance(self.image_url, dict) else self.image_url
-        return url if isinstance(url, str) else ""
 
     def shown(self, *, is_result: bool = False) -> str | None:
         return super().shown(is_result=is_result) or self.refusal
 
 
-class MessageItem(Body):
+class MessageItem(MessageBody):
     type: Literal["message"] = "message"
     id: Text | None = None
     role: Literal["system", "developer", "user", "assistant"]
@@ -41,7 +33,7 @@ class MessageItem(Body):
 
     @property
     def text(self) -> str:
-        return text_of(self.content)
+        return text_of(self.content, image_reason="" if self.role == "user" else MISPLACED)
 
 
 class CallItem(Body):
@@ -72,8 +64,8 @@ def _read_output(output: Any) -> str | list[TextItemPart]:
     given: list[Any] = output if isinstance(output, list) else ["" if output is None else output]
     for part in given:
         is_typed = isinstance(part, dict) and isinstance(part.get("type"), str)
-        if is_typed and part["type"] in IMAGE_TYPES:
-            parts.append(TextItemPart(type=part["type"], image_url=part.get("image_url")))
+        if is_typed and (url := image_in(part)) is not None:
+            parts.append(TextItemPart(type="input_image", image_url=url))
         else:
             shown = ForeignPart.model_validate(part).shown(is_result=True) if is_typed else part
             parts.append(TextItemPart(text=shown if isinstance(shown, str) else json.dumps(part, ensure_ascii=False)))
@@ -173,13 +165,14 @@ def read_items(output: Sequence[dict[str, Any]]) -> Sequence[Item]:
 def images_of(item: Item) -> list[str]:
     """Return the URLs of an item's images."""
     parts = getattr(item, _parts_field(item), None)
-    return [part.image for part in parts if part.image] if isinstance(parts, list) else []
+    return [part.image for part in parts if part.image and part.image != DROPPED] if isinstance(parts, list) else []
 
 
 def without_images(item: Item) -> Item:
     """Return an item that has images without their data. The model then gets a note for each."""
     field = _parts_field(item)
-    return item.model_copy(update={field: [part.model_copy(update={"image_url": None}) for part in getattr(item, field)]})
+    parts = [part.model_copy(update={"image_url": DROPPED}) if part.image else part for part in getattr(item, field)]
+    return item.model_copy(update={field: parts})
 
 
 def _parts_field(item: Item) -> str:

@@ -16,9 +16,9 @@ MAX_RESPONSES, MAX_CHARACTERS_PER_CALLER = 256, 8 << 20
 """Per-caller limits on the number of stored responses and on their total characters. The oldest are evicted first."""
 MAX_TOTAL_CHARACTERS = 64 << 20
 """Maximum total size of all callers' stored responses, in characters."""
-MAX_RESPONSE_IMAGE_BYTES = 32 << 20
-"""The most base64 image data that one response keeps, as in one request. Its older images become notes."""
-MAX_IMAGE_BYTES_PER_CALLER, MAX_TOTAL_IMAGE_BYTES = 64 << 20, 256 << 20
+MAX_RESPONSE_IMAGE_BYTES = 128 << 20
+"""The most base64 image data that one response keeps: a prompt's 16 phone photos. Beyond it, the older half become notes."""
+MAX_IMAGE_BYTES_PER_CALLER, MAX_TOTAL_IMAGE_BYTES = 192 << 20, 256 << 20
 """Limits on the images of all stored responses. Those that a chain of responses shares count once."""
 
 
@@ -90,12 +90,14 @@ class ResponseStore:
 
 
 def _with_latest_images(items: Sequence[Item]) -> list[Item]:
-    """Return `items` without the images that precede the last MAX_RESPONSE_IMAGE_BYTES."""
+    """Return `items` within MAX_RESPONSE_IMAGE_BYTES. Dropping one image at a time would defeat the prefix cache."""
+    if sum(len(url) for item in items for url in images_of(item)) <= MAX_RESPONSE_IMAGE_BYTES:
+        return list(items)
     kept, nbytes = [], 0
     for item in reversed(items):
         images = images_of(item)
         nbytes += sum(map(len, images))
-        kept.append(without_images(item) if images and nbytes > MAX_RESPONSE_IMAGE_BYTES else item)
+        kept.append(without_images(item) if images and nbytes > MAX_RESPONSE_IMAGE_BYTES // 2 else item)
     return kept[::-1]
 
 

@@ -38,6 +38,7 @@ NEUTRAL_VALUES: NeutralValues = {
     "ignore_eos": (False,),
     "logits_processors": ([],),
     "min_tokens": (0,),
+    "multi_modal_data": ({},),
     "prompt_embeds": ("", []),
     "prompt_logprobs": (),
     "return_token_ids": (False,),
@@ -48,15 +49,19 @@ NEUTRAL_VALUES: NeutralValues = {
     "use_beam_search": (False,),
     # llama.cpp
     "grammar": ("",),
+    "image_data": ([],),
     "lora": ([],),
     "mirostat": (0,),
     "mirostat_mode": (0,),
+    "multimodal_data": ([],),
     "n_cmpl": (1,),
     "n_indent": (0,),
     "n_probs": (0,),
     "response_fields": ([],),
     "return_tokens": (False,),
     "t_max_predict_ms": (0,),
+    # Ollama
+    "images": ([],),
 }
 """The fields that switch a feature on by themselves. `_settings_in_use` has those that depend on another field."""
 

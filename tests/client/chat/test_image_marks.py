@@ -1,5 +1,6 @@
 """Images in a chat's prompt, with a projector that computes nothing."""
 
+import base64
 import json
 from types import SimpleNamespace
 
@@ -14,6 +15,8 @@ from dsd_client.chat.image_marks import FIRST_MARK
 from dsd_client.chat.messages import InvalidRequest, Message
 from dsd_client.chat.request import ToolChoice, prepare_chat
 from dsd_client.conversation_options import IMAGE_MAX_TOKENS
+from dsd_client.gateway.anthropic.blocks import InputMessage
+from dsd_client.gateway.openai_responses.items import MessageItem, as_messages
 from dsd_client.images import encoder
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.files import MAX_IMAGE_BYTES, MAX_IMAGES, InvalidImage, file_bytes
@@ -99,7 +102,7 @@ async def test_images_keep_their_place_in_user_messages_and_tool_results(client)
 
 async def test_an_image_in_a_system_message_becomes_a_note(client):
     text, tiles = await rendered(client, said(image(), role="system"), said("a"))
-    assert ("cannot be shown" in text, tiles) == (True, ())
+    assert ("cannot be shown: only user messages" in text, tiles) == (True, ())
 
 
 async def test_a_template_that_reads_only_lists_of_parts_gets_them(client):
@@ -123,10 +126,13 @@ async def test_text_cannot_forge_an_image_mark(client):
         ({"type": "image_url"}, "not inline"),
     ],
 )
-async def test_a_broken_image_is_refused_in_the_current_turn_and_a_note_in_an_earlier_one(client, part, reason):
-    for current in ([said("a", part)], [said("a"), CALL, said(part, role="tool")]):
-        with pytest.raises(InvalidRequest, match=reason):
-            await rendered(client, *current)
+async def test_a_broken_image_is_refused_in_the_users_new_message_and_a_note_elsewhere(client, part, reason):
+    with pytest.raises(InvalidRequest, match=reason):
+        await rendered(client, said("a", part))
+    result = said(part, role="tool")
+    for history in ([said("a"), CALL, result], [said("a"), CALL, result, said("Go on.")], [said("a"), result]):
+        text, _ = await rendered(client, *history)
+        assert reason in text.partition("[The tool returned an image, which cannot be shown: ")[2]
     for between in ([ANSWER], []):
         text, tiles = await rendered(client, said("a", part, "b"), *between, said(image()))
         note = text.partition("a\n[This message had an image, which cannot be shown: ")[2].partition(".]\nb")[0]
@@ -141,6 +147,50 @@ async def test_too_many_images_are_refused_in_one_turn_and_old_ones_become_notes
     after, _ = await rendered(client, *history, ANSWER, said(image(21)))
     assert (before.count("at most 16 images"), len(tiles)) == (8, 9)
     assert after.startswith(before)
+
+
+async def test_a_tool_result_with_too_many_images_keeps_the_newest(client):
+    text, tiles = await rendered(client, said("a"), CALL, said(*map(image, range(MAX_IMAGES + 1)), role="tool"))
+    assert (text.count("at most 16 images"), len(tiles)) == (1, MAX_IMAGES)
+
+
+DATA = base64.b64encode(FILE).decode()
+URL = f"data:image/png;base64,{DATA}"
+FOREIGN_MESSAGES = [
+    *(
+        {"role": "user", "content": [part]}
+        for part in (
+            {"type": "image_url", "image_url": {"url": DATA}},
+            {"type": "input_image", "image_url": URL},
+            {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": DATA}},
+            {"type": "image", "data": DATA, "mimeType": "image/png"},
+            {"type": "image", "image": URL},
+            {"type": "image", "base64": DATA},
+            {"type": "image", "image": {"source": {"bytes": DATA}}},
+            {"type": "file", "file": {"file_data": URL}},
+            {"type": "input_file", "file_data": f"data:application/octet-stream;base64,{DATA}"},
+        )
+    ),
+    {"role": "user", "content": "a", "images": [DATA]},
+    {"role": "user", "images": [{"image_url": {"url": URL}}]},
+]
+
+
+@pytest.mark.parametrize("message", FOREIGN_MESSAGES)
+async def test_every_api_reads_an_inline_image_of_any_api(client, message):
+    (anthropic,) = InputMessage.model_validate(message).as_chat()
+    (responses,) = as_messages([MessageItem.model_validate(message)])
+    for converted in (message, anthropic, responses):
+        text, (tile,) = await rendered(client, converted)
+        assert (file_bytes(tile.image.url), "cannot be shown" in text) == (FILE, False)
+
+
+def test_a_projector_that_appears_later_is_found(client, monkeypatch):
+    found = [FakeProjector(client.target), None]
+    images = ImageEncoder(found.pop)
+    assert images.projector() is images.projector() is None
+    monkeypatch.setattr(encoder, "SEARCH_AGAIN_SECONDS", -1)
+    assert images.projector() is images.projector() is not None
 
 
 async def test_encoded_images_are_cached_within_a_bound(client, monkeypatch):

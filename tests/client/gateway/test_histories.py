@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from dsd_client.gateway.http.edge import MAX_BODY_BYTES, MAX_CHAT_BODY_BYTES
+from dsd_client.gateway.http.edge import MAX_BODY_BYTES
 from dsd_client.surrogates import replace_surrogates
 from tests.client.gateway.scripted import call
 
@@ -176,7 +176,6 @@ async def test_pasted_images_do_not_count_towards_the_limit_on_text(scripted):
     stored = await post(scripted, RESPONSES, input=[HELLO, CALL_ITEM, viewed])
     assert (await scripted.http.get(f"{RESPONSES}/{stored['id']}")).status_code == 200
     await post(scripted, MESSAGES, 413, messages=[user(text(data), image(data), text(data))])
-    await post(scripted, MESSAGES, 413, messages=[user(image("A" * MAX_CHAT_BODY_BYTES))])
 
 
 async def test_budget_markers_do_not_defeat_the_prefix_cache(scripted):

@@ -176,7 +176,7 @@ def test_stored_images_have_limits_of_their_own_and_count_once_in_a_chain(monkey
         store.put("mia", {"id": name}, [*items, message if name in "ac" else result])
         items = store.find("mia", name).items
     kept = {name: [url[0] for url in response.images] for (_, name), response in store._entries("mia")}
-    assert kept == {"c": ["b", "c"], "d": ["c", "d"]}
+    assert kept == {"c": ["c"], "d": ["c", "d"]}
 
 
 @pytest.mark.parametrize(

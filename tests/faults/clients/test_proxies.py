@@ -13,6 +13,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.http import edge
 from dsd_client.gateway.http.edge import MAX_CHAT_BODY_BYTES
 from tests.client.gateway.browser import CHROMIUM, Browser
 from tests.client.gateway.chat_page import ask, screenshot
@@ -179,10 +180,11 @@ async def test_the_example_streams_unbuffered_and_passes_a_disconnect_on(example
 
 
 @each_example
-async def test_the_example_leaves_the_body_limit_to_the_gateway(example, keyed_gateway, tmp_path):
-    image = {"type": "image_url", "image_url": {"url": "data:image/png;base64," + "A" * (MAX_CHAT_BODY_BYTES - 1024)}}
-    history = [{"role": "user", "content": [image]}, {"role": "assistant", "content": "no"}, *CHAT["messages"]]
-    largest = json.dumps({**CHAT, "messages": history}).ljust(MAX_CHAT_BODY_BYTES)
+async def test_the_example_leaves_the_body_limit_to_the_gateway(example, keyed_gateway, tmp_path, monkeypatch):
+    image = {"type": "image_url", "image_url": {"url": "data:image/png;base64," + "A" * (25 << 20)}}
+    history = [{"role": "user", "content": [image] * 4}, {"role": "assistant", "content": "no"}, *CHAT["messages"]]
+    largest = json.dumps({**CHAT, "messages": history})
+    monkeypatch.setattr(edge, "MAX_CHAT_BODY_BYTES", len(largest))
     async with example(tmp_path, keyed_gateway) as proxy, proxy.client(**AUTHORISED) as http:
         http.headers["Content-Type"] = "application/json"
         assert (await http.post("v1/chat/completions", content=largest)).status_code == 200

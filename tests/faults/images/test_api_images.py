@@ -124,19 +124,19 @@ async def test_a_stored_response_keeps_its_image(http):
 
 
 @pytest.mark.parametrize("api", APIS)
-@pytest.mark.parametrize("history", [question, tool_loop])
-async def test_a_bad_image_gets_an_api_error_and_becomes_a_note_in_later_turns(http, api, history):
+async def test_a_bad_image_gets_an_api_error_and_becomes_a_note_in_tool_results_and_later_turns(http, api):
     connections = []
     async with await asyncio.start_server(lambda _, writer: connections.append(writer.close()), "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/a.png"
         cases = [([url], "never fetched"), ([ONE] * (MAX_IMAGES + 1), "the limit is 16")]
         for images, cause in cases + [([data], cause) for data, cause in map(BAD_FILES.get, ("half PNG", "png bomb", "svg"))]:
-            body = await post(http, api, history(api, *images), status=400, stream=True)
+            await post(http, api, tool_loop(api, *images))
+            body = await post(http, api, question(api, *images), status=400, stream=True)
             assert cause in body["error"]["message"]
             assert body["error"]["type"] == "invalid_request_error"
             assert body.get("type") == "error" if api == MESSAGES else body["error"]["param"] in ("messages", "input")
         later = [{"role": "assistant", "content": "Broken."}, {"role": "user", "content": "Go on."}]
-        await post(http, api, [*history(api, url, BAD_FILES["half PNG"][0]), *later])
+        await post(http, api, [*question(api, url, BAD_FILES["half PNG"][0]), *later])
     assert connections == []
 
 
@@ -147,6 +147,15 @@ async def test_a_phones_photo_fits_the_body_limit(http):
     assert photo.tell() > 8 << 20
     counts = {await count(http, api, question(api, photo.getvalue())) for api in APIS}
     assert counts == {(await answer(http, CHAT, question(CHAT, photo.getvalue())))[1]}
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_a_history_of_twenty_photos_shows_the_newest(http, api):
+    def history(padding):
+        photos = [ONE + bytes(padding + number) for number in range(20)]
+        return [turn for photo in photos for turn in (*question(api, photo), {"role": "assistant", "content": "OK."})][:-1]
+
+    assert await answer(http, api, history(5_000_000)) == await answer(http, api, history(0))
 
 
 async def test_the_page_gets_the_progress_of_encoding(http):

@@ -10,6 +10,7 @@ from dsd_core.gguf.conversion.file import convert
 from dsd_core.gguf.format import StoredFile
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights, part_names
+from dsd_core.hub.links import link_chain
 from dsd_core.hub.names import SHORT_NAMES, HubName, expand_short_name
 from dsd_core.hub.repository import Directory
 from dsd_core.hub.suggestions import suggest_name
@@ -96,6 +97,8 @@ def _path(name: str) -> Path | None:
 
 def _parts(path: Path) -> list[StoredFile]:
     """Open a GGUF file, or all parts of the split file that it belongs to. Raises InvalidWeights if a part is missing."""
+    if len(part_names(path.name)) == 1:  # A link under another name may lead to a part.
+        path = next((target for target in link_chain(path) if len(part_names(target.name)) > 1), path)
     parts = [path.with_name(name) for name in part_names(path.name)]
     for part in parts:
         if not part.exists():

@@ -11,6 +11,9 @@ from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.process import WorkerProcess
 from dsd_core.backends.llama_cpp.projector.source import find_projector, image_support, local_projector
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UsageError
+from dsd_core.gguf import span_files
+from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.weights import Weights
 from tests.core.gguf.hub import REPOSITORY, serving
 from tests.faults.images.tiny_projectors import write_pair
 
@@ -46,7 +49,7 @@ def test_the_hub_projector_is_downloaded_at_the_first_image_and_only_once(hub, e
     model = find_model(REPOSITORY)
     projector = find_projector(model)
     assert (projector.width, image_support(model).understood, local_projector(model)) == (4 * 96, True, None)
-    assert not (tmp_path / "home/dsd/projectors").exists()
+    assert list(span_files.root().glob("projector-*")) == []
     assert np.array_equal(embeddings(projector), expected)
     hub.requests.clear()
     with closing(find_projector(model)) as again:
@@ -60,6 +63,35 @@ def test_mmproj_names_a_file_a_directory_or_a_file_on_the_hub(pair, tmp_path):
     assert local_projector(find_model(str(pair[0]))) == pair[1]
     for name in (pair[1], pair[1].parent, REPOSITORY, f"{REPOSITORY}:F32", f"{REPOSITORY}/{pair[1].name}"):
         assert find_projector(model, str(name)) is not None
+
+
+def test_the_projector_is_found_through_links_and_among_variants_but_not_among_other_models(pair, tmp_path):
+    model, projector = pair
+    for folder in ("links", "variants", "other"):
+        (tmp_path / folder).mkdir()
+    (tmp_path / "links/previous.gguf").symlink_to(model)
+    (tmp_path / "links/current.gguf").symlink_to("previous.gguf")
+    assert local_projector(find_model(str(tmp_path / "links/current.gguf"))) == projector
+    for name, source in {"Mix-Q8_0.gguf": model, "Mix.i1-Q4_K_M.gguf": model, "mmproj-F16.gguf": projector}.items():
+        shutil.copy(source, tmp_path / "variants" / name)
+    (tmp_path / "variants/unfinished.gguf").write_bytes(b"GGUF")
+    variant = find_model(str(tmp_path / "variants/Mix-Q8_0.gguf"))
+    assert local_projector(variant) == tmp_path / "variants/mmproj-F16.gguf"
+    shutil.copy(write_pair("gemma3", tmp_path / "other")[0], tmp_path / "variants")
+    assert local_projector(variant) is None
+
+
+def test_an_image_within_one_tile_is_its_overview_alone(tmp_path):
+    (tmp_path / "tiled").mkdir()
+    model, file = write_pair("llama", tmp_path / "tiled")
+    edge = Weights.of([LocalFile.open(file)]).header.value("clip.vision.image_size")
+    with closing(find_projector(find_model(str(model)))) as projector:
+        projector.load()
+        *tiles, tags, overview, end = projector.split(np.full((edge + 1, edge + 1, 3), 9, np.uint8))
+        expected = projector.encode(len(tiles) + 1)
+        assert len(tiles) >= 4
+        assert projector.split(np.full((edge, edge, 3), 9, np.uint8)) == [tags[-2:], overview, end]
+        assert np.allclose(projector.encode(1), expected, atol=1e-3)
 
 
 @pytest.mark.parametrize(("failing", "error"), [("projector", OutOfCapacity), ("encode tile", PeerLost)])

@@ -1,15 +1,20 @@
 """Whole nodes and clients that have neither the model's file nor a hub."""
 
 import asyncio
+import math
 import shutil
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, suppress
 
 import pytest
 
 from benchmarks.weights.machines import node_command, run
-from dsd_core.backends.llama_cpp.projector.source import local_projector
+from dsd_core.backends.llama_cpp.projector.source import find_projector, local_projector
+from dsd_core.gguf import span_files
+from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.weights import Weights
 from dsd_core.network.founder import create_swarm
 from dsd_core.network.identity import Identity
+from dsd_core.sharing.peer_files import PeerFile
 from dsd_core.sharing.projector import has_shared_projector, shared_projector
 from tests.core.backends.llama_cpp.heads.tiny_heads import eagle3_for, tiny_target
 from tests.core.sharing.machines import sharing_swarm
@@ -105,7 +110,7 @@ async def test_weights_pass_through_a_relay(files, expected, tmp_path):
             assert (await generate(tmp_path / "client", join, enter=enter))["text"] == expected
 
 
-async def test_the_projector_is_downloaded_once_and_verified(tmp_path):
+async def test_the_projector_is_resumed_verified_and_evicted_like_a_span(tmp_path, monkeypatch):
     (tmp_path / "files").mkdir()
     model_file, projector = write_pair("llama", tmp_path / "files")
     async with sharing_swarm(tmp_path) as swarm:
@@ -113,8 +118,30 @@ async def test_the_projector_is_downloaded_once_and_verified(tmp_path):
         weights = (client := await swarm.join()).model.weights
         assert local_projector(founder.model) == projector
         assert (has_shared_projector(weights), has_shared_projector(founder.model.weights)) == (True, False)
-        path = await client.run(shared_projector, weights)
-        sent = founder.tap.sent
-        assert (await client.run(shared_projector, weights), founder.tap.sent) == (path, sent)
-        path.write_bytes(path.read_bytes()[:-100] + bytes(100))
-        assert (await client.run(shared_projector, weights)).read_bytes() == projector.read_bytes()
+
+        def load(limit=math.inf):
+            def counted(file, start, count):
+                if sum(received) >= limit:
+                    raise KeyboardInterrupt
+                received.append(count)
+                return read(file, start, count)
+
+            received = []
+            with monkeypatch.context() as patch, closing(find_projector(client.model)) as opened, suppress(KeyboardInterrupt):
+                patch.setattr(PeerFile, "read", counted)
+                opened.load()
+            return opened.path, sum(received)
+
+        read, original = PeerFile.read, Weights.of([LocalFile.open(projector)])
+        await client.run(shared_projector, weights)
+        total = sum(tensor.nbytes for tensor in original.tensors.values())
+        _, first = await client.run(load, total // 2)
+        path, second = await client.run(load)
+        assert 0 < first < first + second == total
+        assert await client.run(load) == (path, 0)
+        path.write_bytes(path.read_bytes()[:-100] + b"x" * 100)
+        await client.run(load)
+        copy = Weights.of([LocalFile.open(path)])
+        assert all(list(copy.pieces(name)) == list(original.pieces(name)) for name in original.tensors)
+        await client.run(span_files.remove_stale, -1)
+        assert not path.parent.exists()

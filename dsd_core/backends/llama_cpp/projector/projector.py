@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from huggingface_hub import constants
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp import library
@@ -35,6 +34,8 @@ ENCODE_SECONDS = 3600.0
 """The time limit for one tile. A large encoder takes minutes on a laptop's CPU."""
 ROW_BREAK = "v.token_embd.img_break"
 """The embedding that Pixtral puts between an image's rows of patches."""
+OVERVIEW_TAGS = 2
+"""The number of tokens that open SmolVLM's overview of an image: <fake_token_around_image><global-img>."""
 
 
 class GgufProjector:
@@ -59,6 +60,10 @@ class GgufProjector:
         self._pixels = np.empty((0, 0, 3), np.uint8)
         """The latest image. A new worker must split it again before it can encode a tile."""
         self._row_break: NDArray[np.float32] | None = None
+        self._single_tile_edge = 0
+        """The longest side in pixels of an image that is shown as its overview alone."""
+        self._skipped_chunks = 0
+        """The number of the latest image's chunks that are left out before its overview's tags."""
         self._leases = ExitStack()
         self._state = threading.Lock()
         self._is_closed = False
@@ -77,7 +82,11 @@ class GgufProjector:
                 "threads": fixed_threads() or default_threads(),
             }
             if weights.tensors.get(ROW_BREAK) and weights.tensors[ROW_BREAK].nbytes == 4 * self.width:
-                self._row_break = np.frombuffer(weights.sample(ROW_BREAK, 4 * self.width), "<f4")
+                local = Weights.of([LocalFile.open(self.path)])  # Peers send no samples of a projector.
+                self._row_break = np.frombuffer(local.sample(ROW_BREAK, 4 * self.width), "<f4")
+            edge = weights.header.value("clip.vision.image_size")
+            if weights.header.value("clip.projector_type") == "idefics3" and isinstance(edge, int):
+                self._single_tile_edge = edge
             self._identity = f"{weights.source_hash} {limits}"
         self._with_worker(lambda worker, is_new: None)
         return self._identity
@@ -89,13 +98,18 @@ class GgufProjector:
         if any(token < 0 for chunk in chunks if isinstance(chunk, tuple) for token in chunk):
             cause = "the vocabulary lacks its image tags"
             raise UnsupportedModel(f"{self._request['name']} is a projector for another model ({cause}); name this model's")
+        self._skipped_chunks = 0
+        if max(pixels.shape[:2]) <= self._single_tile_edge and len(chunks) > 3 and isinstance(tags := chunks[-3], tuple):
+            # llama.cpp enlarges every image into tiles, which add nothing to the overview of so small a one.
+            self._skipped_chunks = len(chunks) - 3
+            return [tags[-OVERVIEW_TAGS:], *chunks[-2:]]
         return chunks
 
     def encode(self, index: int) -> NDArray[np.float32]:
         def encode_tile(worker: WorkerProcess, is_new: bool) -> Message:
             if is_new:
                 worker.ask("split image", self._pixels)
-            return worker.ask("encode tile", index=index, patience=ENCODE_SECONDS)
+            return worker.ask("encode tile", index=self._skipped_chunks + index, patience=ENCODE_SECONDS)
 
         embeddings: NDArray[np.float32] = self._with_worker(encode_tile).arrays[0]
         if self._row_break is not None and np.isfinite(embeddings[0]).all():
@@ -176,7 +190,7 @@ class GgufProjector:
         metadata = {key: value for key, value in weights.header.metadata.items() if key != "general.alignment"}
         metadata |= {LONGEST_EDGE: encode(longest_edge)} if longest_edge else {}
         cut = Cut(metadata, {name: Piece(tensor.type, tensor.shape, name) for name, tensor in weights.tensors.items()}, "", "")
-        directory = Path(constants.HF_HOME, "dsd", "projectors", f"edge{longest_edge or 0}")
+        directory = span_files.root() / f"projector-edge{longest_edge or 0}"  # There it is evicted once it is unused.
         log.info("loading the projector of %s (%d MB)", self._model.name, cut.weight_bytes // 10**6)
         with loading_bar("the projector") as advance:
 

@@ -1,16 +1,17 @@
 """Finds a model's projector: the one that the user names, the vision half of its checkpoint, or its `mmproj` file."""
 
 import logging
-from collections.abc import Sequence
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.projector.neighbours import files_in, projector_beside
 from dsd_core.backends.llama_cpp.projector.projector import GgufProjector
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.chat.support import FormatSupport
 from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound, UnsupportedModel, UsageError
-from dsd_core.gguf.choice import matching, names_quantisation, quantisation
+from dsd_core.gguf.choice import matching, quantisation
 from dsd_core.gguf.conversion.file import ConvertedFile
 from dsd_core.gguf.format import StoredFile
 from dsd_core.gguf.local_file import LocalFile
@@ -71,9 +72,10 @@ def find_vision_checkpoint(name: str) -> GgufModel | None:
 
 def _from_peers(model: GgufModel) -> Weights:
     log.info("getting the projector of %s from peers", model.name)
-    path = shared_projector(model.weights)
-    assert path is not None, "a model's hash list never changes"
-    return _checked(model, LocalFile.open(path))
+    weights = shared_projector(model.weights)
+    assert weights is not None, "a model's hash list never changes"
+    require_projector_of(model.cutter.model, weights)
+    return weights
 
 
 def _own(model: GgufModel) -> Weights | None:
@@ -81,8 +83,14 @@ def _own(model: GgufModel) -> Weights | None:
     try:
         return None if file is None else _checked(model, file)
     except (UnsupportedModel, InvalidWeights) as error:
-        log.warning("images are left out: %s", error)
+        _warn_once(str(error))
         return None
+
+
+@lru_cache(maxsize=16)
+def _warn_once(cause: str) -> None:
+    """Report an unusable projector. Clients repeat their search for as long as they have none."""
+    log.warning("images are left out: %s", cause)
 
 
 def _checked(model: GgufModel, file: StoredFile) -> Weights:
@@ -107,13 +115,8 @@ def _beside(model: GgufModel) -> StoredFile | None:
         # A repository holds one model, however its variants are named.
         chosen = projector_for(own, listing.sizes) or best_projector(listing.sizes)
         return listing.open(chosen) if chosen else None
-    if not isinstance(file, LocalFile):
-        return None
-    folder = file.path.absolute().parent
-    for directory in (folder, folder.parent) if names_quantisation(folder.name) else (folder,):
-        if chosen := projector_for(file.path.name, _files_in(directory)):
-            return LocalFile.open(directory / chosen)
-    return None
+    path = projector_beside(file.path) if isinstance(file, LocalFile) else None
+    return None if path is None else LocalFile.open(path)
 
 
 def _named(name: str) -> StoredFile:
@@ -122,7 +125,7 @@ def _named(name: str) -> StoredFile:
         path = Path(name).expanduser()
         if path.is_file():
             return LocalFile.open(path)
-        if path.is_dir() and (chosen := best_projector(_files_in(path))):
+        if path.is_dir() and (chosen := best_projector(files_in(path))):
             return LocalFile.open(path / chosen)
     *repository, file_name = name.split("/", 2) if name.count("/") > 1 else (name, "")
     hub = HubName.parse("/".join(repository)) if "/" in name and not name.startswith(("/", ".", "~")) else None
@@ -134,7 +137,3 @@ def _named(name: str) -> StoredFile:
         if (chosen := file_name or best_projector(fitting)) and chosen in listing.sizes:
             return listing.open(chosen)
     raise ModelNotFound(f"there is no projector {name[:200]!r}; name an mmproj file, or OWNER/NAME on the hub")
-
-
-def _files_in(directory: Path) -> Sequence[str]:
-    return [path.name for path in directory.glob("*.gguf")]

@@ -84,7 +84,7 @@ class MediaExtractor:
             medium = raw[:HEAD_BYTES].decode(errors="replace").replace("\\", "") + OVERSIZED
         else:
             try:
-                medium = json.loads(b'"%b"' % raw)
+                medium = json.loads(b'"' + raw + b'"')
             except ValueError:  # The quote was an escaped one, so this is text, or the JSON parser will report the error.
                 self.text += raw
                 return

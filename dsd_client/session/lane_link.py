@@ -126,6 +126,7 @@ class LaneLink:
         """The frame stream. It is opened by the first frame or by `expect_frames`, to spare stages that refuse the session."""
         self._verdicts: Verdicts | None = None
         self._outbox: asyncio.Queue[Frame] = asyncio.Queue(capacity + OUTBOX_FRAMES)
+        self._queued_rows = 0
         self._watchdog = WriteWatchdog(self._channels[0], self._session_id, CALL_SECONDS)
         self._sent_to = self._previous_sent_to = self._answered_to = ROOT
         """The last row of the latest frame, of the frame before it, and of those with a verdict. Row ids increase."""
@@ -181,6 +182,7 @@ class LaneLink:
             self._outbox.put_nowait(frame)
         except asyncio.QueueFull:
             raise self._frozen() from None
+        self._queued_rows += len(frame.nodes)
         if frame.nodes:
             self._previous_sent_to, self._sent_to = self._sent_to, frame.nodes[-1].id
         self._speed_check.on_sent(frame, time.monotonic())
@@ -220,6 +222,9 @@ class LaneLink:
         request = stage_pb2.StreamFramesRequest(
             session_id=self._session_id if first else b"", frame=frame_to_wire(frame, ComputeTime())
         )
+        self._queued_rows -= len(frame.nodes)
+        if frame.nodes and not frame.nodes[-1].wants_verdict:
+            request.frame.later_rows = request.frame.ready_rows = self._queued_rows
         if image_rows is not None:
             request.frame.image_rows.CopyFrom(hidden_to_wire(image_rows))
         frames = self._frames or self._begin_frames()

@@ -22,13 +22,9 @@ from dsd_core.errors import UsageError
 from dsd_core.wire.codec import MAX_FRAME_ROWS, MAX_TOP_COUNT_V1
 
 FRAME_BYTES = 1 << 20
-"""The maximum size of a prefill chunk's hidden states, in bytes."""
+"""The maximum size of the hidden states of a prompt's frame, in bytes. Older stages forward a frame as one message."""
 MIN_PREFILL_CHUNK, PIPELINED_PREFILL_CHUNK = 16, 128
-"""The minimum prefill chunk size, and the maximum on a pipeline of several stages, in tokens.
-
-Small chunks let the stages work concurrently. For 350 tokens on four stages, TTFT was 146 ms with one chunk, 118 to 126 ms with
-chunks of 128, and 140 ms with chunks of 64.
-"""
+"""The fewest rows of a prompt's frame, and the most on a pipeline of several stages, which then work concurrently."""
 BRANCH_SLACK = 256
 """The KV tokens that a session reserves for draft branches, in addition to its context."""
 AUTO_LANES = 1
@@ -134,6 +130,6 @@ def _lanes(given: ConversationOptions) -> int:
 
 
 def prefill_chunk_size(hidden_size: int, stages: int) -> int:
-    """Return the prefill chunk size in tokens, chosen so that a chunk's float32 hidden states fit in 1 MiB."""
+    """Return the rows of a prompt's frames. They limit only older stages' passes: newer ones merge frames as they see fit."""
     most = MAX_FRAME_ROWS if stages == 1 else PIPELINED_PREFILL_CHUNK
     return max(MIN_PREFILL_CHUNK, min(most, FRAME_BYTES // (4 * hidden_size)))

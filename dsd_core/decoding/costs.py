@@ -56,6 +56,8 @@ class PipelineCosts:
     """The time to transmit one row, for each link between stages that was measured to be slow."""
     tapped_link_row_seconds: tuple[float, ...] = ()
     """The same while the head is in use, so that rows include their tapped hidden states."""
+    head_drafts_blocks: bool = False
+    """The head drafts all its steps in one pass, so their number costs it nothing."""
 
     @property
     def runs_ahead(self) -> bool:

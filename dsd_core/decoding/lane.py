@@ -68,7 +68,7 @@ class Lane:
         """Renew the deadline if the prefill has advanced along the committed path. Any other report is ignored."""
         if number > max(self._prefilled, self._latest) and tree.has_committed(self._rows.get(number)):
             self._prefilled, self.overdue = number, False
-            self.clock.wait(now, frames_to_catch_up=1)
+            self.clock.on_prefill_progress(now)
 
     def prefilled_tokens(self, tree: TokenTree) -> int:
         """Return how many tokens of the prompt its stages have cached or reported as prefilled."""

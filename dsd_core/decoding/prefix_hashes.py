@@ -30,6 +30,11 @@ class PrefixHashes:
     def __len__(self) -> int:
         return len(self.blocks) * BLOCK + len(self.rest)
 
+    def truncated(self, length: int) -> "PrefixHashes":
+        """Return the first `length` tokens, rounded down to a block if they end inside a hashed one."""
+        blocks = self.blocks[: length // BLOCK]
+        return PrefixHashes(blocks, self.rest[: length - len(blocks) * BLOCK] if len(blocks) == len(self.blocks) else ())
+
 
 class HashedTokens:
     """The tokens of a cached prefix and their block hashes, for matching against new prompts."""

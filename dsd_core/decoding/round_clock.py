@@ -54,6 +54,11 @@ class RoundClock:
         self.restart_timeout(now)
         self._extended = False
 
+    def on_prefill_progress(self, now: float) -> None:
+        """Give the next chunk of a prefill the maximum timeout, and the full time for which a stage may report waiting."""
+        self._waits_since = None
+        self.wait(now, frames_to_catch_up=1)
+
     def allow_transfer(self, rows: int) -> None:
         """Allow for `rows` rows in flight, behind which the pending verdict may have to cross the slow links."""
         transfer = min(TRANSFER_MARGIN * rows * self.row_seconds, MAX_TRANSFER_SECONDS)

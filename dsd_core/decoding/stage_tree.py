@@ -165,9 +165,17 @@ class StageTree:
             parents=np.array([tree_row.parent for tree_row in tree_rows], dtype=np.int64),
             positions=np.array([tree_row.position for tree_row in tree_rows], dtype=np.int64),
             freed=freed,
-            keep=self._keep_of(frame),
+            keep=self.keep_of(frame),
             images=self._place_images(frame, tree_rows) if self.images else None,
         )
+
+    def keep_of(self, frame: Frame) -> TreeTokenId:
+        """Return the `keep` to forward with a frame or a part of one: the deepest committed token up to its last row."""
+        latest = frame.nodes[-1].id if frame.nodes else frame.keep
+        row = self._rows.get(frame.keep, self._rows[self._keep])
+        while row.id > latest:
+            row = self._rows[row.parent]
+        return row.id
 
     def line(self, end: TreeTokenId | None = None) -> tuple[list[TreeTokenId], NDArray[np.int64]]:
         """Return the ids and tokens that are in the KV cache on the path from the root to `end` (by default, to `keep`)."""
@@ -227,13 +235,6 @@ class StageTree:
             tail.append(self._rows[row].token)
             row = self._rows[row].parent
         return np.concatenate((trunk if row == self._keep else trunk[:0], np.array(tail[::-1], dtype=np.int64)))
-
-    def _keep_of(self, frame: Frame) -> TreeTokenId:
-        latest = frame.nodes[-1].id if frame.nodes else frame.keep
-        row = self._rows.get(frame.keep, self._rows[self._keep])
-        while row.id > latest:
-            row = self._rows[row.parent]
-        return row.id
 
     def _take_foreseen(self, frame: Frame) -> FrameRow | None:
         """Return the frame's only row if it is the predicted one. Otherwise free the prediction and return None."""

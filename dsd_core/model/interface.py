@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from dsd_core.decoding.frames import Frame
 from dsd_core.decoding.images import PlacedImages
 from dsd_core.decoding.stage_tree import Placement
-from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_core.model.sampler import SampleRequest
 from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.placement import ModelSize
@@ -189,6 +189,11 @@ class Span(Protocol):
 
     def close(self) -> None:
         """Release all resources of the span. Idempotent."""
+
+
+def max_pass_rows(span: Span) -> int:
+    """Return the most rows that a span computes in one forward pass. A backend that plans no buffers need not define it."""
+    return getattr(span, "max_pass_rows", DEFAULT_MEMORY_OPTIONS.pass_rows)
 
 
 def tokens_within(span: Span, nbytes: int) -> int:

@@ -42,7 +42,16 @@ class HiddenStates:
         if len(rows) == self.rows:
             return self
         nbytes = self.width * self.dtype.itemsize
+        if isinstance(rows, range) and rows.step == 1:
+            return replace(self, rows=len(rows), data=self.data[rows.start * nbytes : rows.stop * nbytes])
         return replace(self, rows=len(rows), data=b"".join(self.data[row * nbytes : (row + 1) * nbytes] for row in rows))
+
+
+def concatenated(parts: Sequence[HiddenStates | None]) -> HiddenStates | None:
+    """Return the rows of all parts, which have one type and width, or None if there are none."""
+    if not (present := [part for part in parts if part is not None]):
+        return None
+    return replace(present[0], rows=sum(part.rows for part in present), data=b"".join(part.data for part in present))
 
 
 def dtype_to_wire(dtype: DType) -> stage_pb2.DataType.ValueType:

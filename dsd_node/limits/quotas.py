@@ -40,6 +40,8 @@ class Limits:
     calls: int = MAX_CALLS
     """The limit on concurrent streams and, separately, on concurrent unary RPCs."""
     peer_share: float = PEER_SHARE
+    is_private: bool = False
+    """Whether only invited peers can connect. Identities are then not free, so no peer counts as unknown."""
 
     def __post_init__(self) -> None:
         if not 0 < self.peer_share <= 1:
@@ -113,6 +115,7 @@ class Quotas:
         self._calls = Pool("calls", limits.calls, limits.peer_share)
         self._sessions: dict[bytes, Claim] = {}
         self._known: OrderedDict[PeerId, None] = OrderedDict()
+        self._is_private = limits.is_private
 
     def grant(self, kv_bytes: int) -> None:
         """Set the KV cache budget in bytes, which is known only after the weights have been loaded."""
@@ -138,11 +141,11 @@ class Quotas:
 
     def max_reservation(self, peer: PeerId) -> int:
         """Return the maximum bytes of KV cache that one session of `peer` may reserve."""
-        return self._memory.max_reservation(stranger=peer not in self._known)
+        return self._memory.max_reservation(stranger=self._is_stranger(peer))
 
     def open_session(self, session_id: bytes, owner: PeerId, first: int, most: int | None = None) -> None:
         """Admit a session with `first` bytes of KV cache, which may grow to `most`. Raises OutOfCapacity if it does not fit."""
-        stranger = owner not in self._known
+        stranger = self._is_stranger(owner)
         place = self._session_slots.claim(owner, 1, stranger=stranger)
         try:
             full = self._memory.open(session_id, self._memory.ask(owner, first, most, stranger=stranger))
@@ -191,12 +194,12 @@ class Quotas:
         self, quiet: Sequence[bytes], session_id: bytes, owner: PeerId, first: int, most: int | None = None
     ) -> list[bytes]:
         """Return the idle sessions to preempt to admit a new session. Raises OutOfCapacity if it could never fit."""
-        asked = self._memory.ask(owner, first, most, stranger=owner not in self._known)
+        asked = self._memory.ask(owner, first, most, stranger=self._is_stranger(owner))
         return self._memory.to_preempt(quiet, session_id, asked)
 
     def begin_call(self, peer: PeerId, *, streams: bool) -> Claim:
         """Count an RPC against the peer's quota and return a claim for `end_call`. Raises OutOfCapacity at the limit."""
-        return (self._streams if streams else self._calls).claim(peer, 1, stranger=peer not in self._known)
+        return (self._streams if streams else self._calls).claim(peer, 1, stranger=self._is_stranger(peer))
 
     def end_call(self, claim: Claim) -> None:
         claim.pool.release(claim)
@@ -207,3 +210,6 @@ class Quotas:
         self._known.move_to_end(peer)
         if len(self._known) > MAX_KNOWN_PEERS:
             self._known.popitem(last=False)
+
+    def _is_stranger(self, peer: PeerId) -> bool:
+        return not self._is_private and peer not in self._known

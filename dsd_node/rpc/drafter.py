@@ -25,7 +25,7 @@ from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc
 from dsd_core.wire.versions import versions_from_wire
 from dsd_node.limits.quotas import Quotas
 from dsd_node.metrics import Metrics
-from dsd_node.rpc.stage import MAX_IDLE_SECONDS
+from dsd_node.rpc.open_request import MAX_IDLE_SECONDS
 from dsd_node.stage.scheduler import Scheduler
 
 log = logging.getLogger(__name__)

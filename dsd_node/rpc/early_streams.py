@@ -1,6 +1,8 @@
 """Handling of streams that arrive before their session has been opened."""
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from weakref import WeakValueDictionary
 
 from dsd_core.membership.ids import PeerId
@@ -31,9 +33,15 @@ class EarlyStreams:
 
     async def wait_opened(self, session_id: bytes, peer: PeerId, holding: int = 0) -> None:
         """Wait until the session opens, charging `holding` bytes to `peer`. Raises OutOfCapacity if they exceed the budget."""
-        held = self._budget.claim(peer, holding, stranger=False)
-        opened = self._awaited.setdefault(session_id, asyncio.Event())
-        try:
+        with self.holding(peer, holding):
+            opened = self._awaited.setdefault(session_id, asyncio.Event())
             await opened.wait()
+
+    @contextmanager
+    def holding(self, peer: PeerId, nbytes: int) -> Iterator[None]:
+        """Charge a waiting message to `peer` during the block. Raises OutOfCapacity if it exceeds the budget."""
+        held = self._budget.claim(peer, nbytes, stranger=False)
+        try:
+            yield
         finally:
             self._budget.release(held)

@@ -1,12 +1,52 @@
-"""Validation of an OpenSession request's place in its pipeline: the layers that it expects, and its neighbours."""
+"""Validation of an OpenSession request: its options, the layers that it expects, and its neighbours in the pipeline."""
+
+from collections.abc import Mapping
 
 from dsd_core.address import Address
 from dsd_core.errors import ProtocolError, Refused, UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
+from dsd_core.model.images import image_support_of
+from dsd_core.model.interface import Span
 from dsd_core.network.paths import Paths, paths_of
 from dsd_core.network.status import LOADING
+from dsd_core.wire.activations import activations_from_wire
+from dsd_core.wire.codec import rule_from_wire
+from dsd_core.wire.images import images_from_wire
 from dsd_core.wire.records import MAX_ADDRESSES, MAX_RELAYS
 from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage.chunk_sizes import Route
+from dsd_node.stage.session_options import SessionOptions
+from dsd_node.stage.session_taps import SessionTaps
+
+MAX_IDLE_SECONDS = 1800
+"""The upper limit on a session's idle timeout, in seconds, whatever its client requests. Idle sessions hold KV cache."""
+
+
+def session_options(
+    request: stage_pb2.OpenSessionRequest, owner: PeerId, span: Span, num_layers: int, bandwidths: Mapping[PeerId, float]
+) -> SessionOptions:
+    """Read a new session's options. `bandwidths` has the measured bytes per second to other stages. Raises a DsdError."""
+    require_layers(request, span.layers)
+    if span.ends != request.HasField("sampling") or span.ends == bool(request.downstream and request.downstream_peer):
+        raise ProtocolError("a session needs sampling parameters on the last stage, and a downstream stage on any other")
+    activations = activations_from_wire(request.activations)
+    bandwidth = None if span.ends else bandwidths.get(peer_of(request.downstream_peer))
+    return SessionOptions(
+        owner=owner,
+        upstream=peer_of(request.upstream_peer) if request.upstream_peer else owner,
+        rule=rule_from_wire(request.sampling) if span.ends else None,
+        idle_seconds=min(request.idle_seconds or MAX_IDLE_SECONDS, MAX_IDLE_SECONDS),
+        max_tokens=max(request.most_capacity, request.capacity) if request.most_capacity else None,
+        reports_prefill=request.reports_prefill,
+        taps=SessionTaps.of(request, span, num_layers),
+        activations=activations,
+        images=images_from_wire(request, image_support_of(span)),
+        route=Route(
+            later_stages=(num_layers - span.layers.stop) / len(span.layers),
+            stages=num_layers / len(span.layers),
+            link_row_seconds=activations.row_bytes(span.hidden_size, span.states) / bandwidth if bandwidth else 0.0,
+        ),
+    )
 
 
 def require_layers(request: stage_pb2.OpenSessionRequest, layers: range) -> None:

@@ -4,54 +4,46 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.ids import ROOT, TreeTokenId
-from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
-from dsd_core.grammar import RELEASE
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, Refused, TimedOut
 from dsd_core.grammar.grammars import Grammars
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import State
-from dsd_core.model.draft_head import head_of, passes_taps
 from dsd_core.model.host_memory import trim_heap
-from dsd_core.model.images import image_support_of
 from dsd_core.model.interface import Model, SessionKvCache, Span, tokens_within
-from dsd_core.model.replay import ReplayingSpan
-from dsd_core.network.cpu_tag import cpu_tag
 from dsd_core.network.paths import Paths
 from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.transport import PLAINTEXT_PEER_ID, Transport
 from dsd_core.tasks import first_of
 from dsd_core.wire import VERSIONS
-from dsd_core.wire.activations import Activations, activations_from_wire, activations_to_wire
+from dsd_core.wire.activations import Activations, activations_to_wire
 from dsd_core.wire.bandwidth import bandwidths_to_wire
-from dsd_core.wire.codec import caller_tag_from_wire, prefix_from_wire, rule_from_wire, session_id_from_wire
-from dsd_core.wire.costs import costs_to_wire
-from dsd_core.wire.heads import head_info_to_wire
-from dsd_core.wire.hidden import dtype_to_wire
-from dsd_core.wire.images import image_support_to_wire, images_from_wire
+from dsd_core.wire.codec import caller_tag_from_wire, prefix_from_wire, session_id_from_wire
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_core.wire.versions import versions_from_wire
 from dsd_node.limits.quotas import MAX_SESSIONS, Quotas
 from dsd_node.limits.retry_hints import RETRY_SECONDS
 from dsd_node.metrics import Metrics
+from dsd_node.rpc.description import describe_span
 from dsd_node.rpc.early_streams import EarlyStreams
-from dsd_node.rpc.open_request import next_stage_of, peer_of, require_layers
+from dsd_node.rpc.open_request import MAX_IDLE_SECONDS, next_stage_of, session_options
+from dsd_node.rpc.promised_sessions import MAX_OPENING_WAIT_SECONDS, PromisedSessions
 from dsd_node.stage.bandwidth import BandwidthMeter
 from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.kv_allocator import KvAllocator, KvClaim, KvRequest
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session import ServedSession, session_ended
-from dsd_node.stage.session_taps import SessionTaps
+from dsd_node.stage.session_options import SessionOptions
 
 log = logging.getLogger(__name__)
 
-MAX_IDLE_SECONDS = 1800
-"""The upper limit on a session's idle timeout, in seconds, whatever its client requests. Idle sessions hold KV cache."""
 DRAIN_POLL_SECONDS = 0.05
 """The interval in seconds at which a draining node checks for active sessions."""
 QUIET_SECONDS = 10.0
@@ -95,88 +87,69 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._closing: dict[bytes, tuple[ServedSession, asyncio.Task[int]]] = {}
         """The sessions that are closing, each with a task that returns the number of tokens cached."""
         self._early_streams = EarlyStreams()
+        self._promised = PromisedSessions(self._early_streams.notify_opened)
+        scheduler.on_long_wait = self._keep_alive
         self._needs_trim = False
         """Whether a session has closed since free heap memory was last returned to the operating system."""
+        self.admitted = 0
+        """The number of sessions that have been admitted so far."""
         self._draining = False
         self._opening = 0
         """The sessions that have been admitted, and are waiting for their KV cache."""
 
     async def Describe(self, request: stage_pb2.DescribeRequest, context: Context) -> stage_pb2.DescribeResponse:
         VERSIONS.agree(versions_from_wire(request.protocol_version, request.oldest_protocol_version), peer="the caller")
-        span, shape = self._scheduler.span, self._source.shape
-        pass_rows, pass_micros = costs_to_wire(self._scheduler.costs.curve())
-        downstream_peers, downstream_bandwidths = bandwidths_to_wire(self.links.bandwidths)
-        return stage_pb2.DescribeResponse(
-            protocol_version=VERSIONS.newest,
-            oldest_protocol_version=VERSIONS.oldest,
-            model=self._source.name,
-            manifest_hash=bytes.fromhex(shape.manifest_hash),
-            fingerprint=bytes.fromhex(shape.fingerprint),
-            first_layer=span.layers.start,
-            end_layer=span.layers.stop,
-            num_layers=shape.num_layers,
-            hidden_size=shape.hidden_size,
-            vocab_size=shape.vocab_size,
-            dtype=dtype_to_wire(span.states),
-            max_positions=shape.stated_positions,
+        return self.describe(self._transport.caller(context), request.cpu_salt)
+
+    def describe(self, caller: PeerId, cpu_salt: bytes = b"") -> stage_pb2.DescribeResponse:
+        description = describe_span(self._source, self._scheduler, cpu_salt)
+        peers, bandwidths = bandwidths_to_wire(self.links.bandwidths)
+        service = stage_pb2.DescribeResponse(
             draining=self._draining,
-            llguidance=RELEASE,
-            sessions_grow=True,
-            most_capacity=tokens_within(span, self._quotas.max_reservation(self._transport.caller(context))),
-            pass_rows=pass_rows,
-            pass_micros=pass_micros,
-            cpu_tag=cpu_tag(request.cpu_salt) if self._scheduler.uses_cpu else b"",
+            most_capacity=tokens_within(self._scheduler.span, self._quotas.max_reservation(caller)),
             activations=activations_to_wire(self._activations() or Activations.FP32),
-            state_width=span.hidden_size,
-            downstream_peers=downstream_peers,
-            downstream_bandwidths=downstream_bandwidths,
-            accepts_prunes=True,
-            prefers_chains=isinstance(span, ReplayingSpan),
-            dials_relays=True,
+            downstream_peers=peers,
+            downstream_bandwidths=bandwidths,
             shares_prefixes=self._kv_allocator.kept.seconds > 0,
-            head=head_info_to_wire(head.info) if (head := head_of(span)) else None,
-            passes_taps=passes_taps(span),
-            images=image_support_to_wire(image_support_of(span)),
             platform=self._platform,
         )
+        description.MergeFrom(service)
+        return description
 
     async def OpenSession(self, request: stage_pb2.OpenSessionRequest, context: Context) -> stage_pb2.OpenSessionResponse:
         owner = self._transport.caller(context)
         session_id = session_id_from_wire(request.session_id)
-        require_layers(request, self._scheduler.span.layers)
-        rule = self._rule(request)
-        activations = activations_from_wire(request.activations)
-        taps = SessionTaps.of(request, self._scheduler.span, self._source.shape.num_layers)
-        images = images_from_wire(request, image_support_of(self._scheduler.span))
-        upstream = peer_of(request.upstream_peer) if request.upstream_peer else owner
-        next_stage = next_stage_of(request)
-        wanted = self._kv_request(owner, request)
+        options = session_options(request, owner, self._scheduler.span, self._source.shape.num_layers, self.links.bandwidths)
+        wanted, next_stage = self._kv_request(options, request), next_stage_of(request)
+        if self._scheduler.prefill_seconds < MAX_OPENING_WAIT_SECONDS:
+            return await self._open(session_id, options, wanted, next_stage)
+        # The caller's deadline may pass before the running pass ends, so it is promised what is cached now.
+        if not wanted.is_expected:
+            wanted = replace(wanted, prefix=wanted.prefix.truncated(self._match(wanted)[1]), is_expected=True)
+        opened = await self._promised.open(session_id, options, partial(self._open, session_id, options, wanted, next_stage))
+        return opened or stage_pb2.OpenSessionResponse(kept=len(wanted.prefix))
+
+    async def _open(
+        self, session_id: bytes, options: SessionOptions, wanted: KvRequest, next_stage: tuple[Paths, PeerId] | None
+    ) -> stage_pb2.OpenSessionResponse:
         await self._await_cached_prefix(wanted)
         self._check_admissible(session_id, wanted.max_tokens or wanted.initial_tokens)
         self._opening += 1
+        self.admitted += 1
         try:
-            claim, kv_cache, downstream, matcher = await self._reserve(session_id, wanted, next_stage, rule)
+            claim, kv_cache, downstream, matcher = await self._reserve(session_id, wanted, next_stage, options.rule)
         finally:
             self._opening -= 1
         self._sessions[session_id] = ServedSession(
             self._scheduler,
             kv_cache,
-            owner=owner,
-            upstream=upstream,
+            options,
             downstream=downstream,
-            rule=rule,
             matcher=matcher,
             metrics=self._metrics,
-            idle_seconds=min(request.idle_seconds or MAX_IDLE_SECONDS, MAX_IDLE_SECONDS),
-            now=asyncio.get_running_loop().time(),
             caller=wanted.caller,
-            read=claim.tokens,
-            most=wanted.max_tokens,
+            cached_tokens=claim.tokens,
             grow=partial(self._kv_allocator.grow, claim, kv_cache) if wanted.max_tokens else None,
-            reports_prefill=request.reports_prefill,
-            taps=taps,
-            activations=activations,
-            images=images,
         )
         if next_stage is not None:
             self.links.on_session(*next_stage)
@@ -188,8 +161,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     async def CloseSession(self, request: stage_pb2.CloseSessionRequest, context: Context) -> stage_pb2.CloseSessionResponse:
         """Close a session and report how many tokens were cached. Its stream may already have started closing it."""
         session_id = bytes(request.session_id)
+        await self._promised.cancel(session_id, self._transport.caller(context))
         session = self._sessions.get(session_id) or self._closing.get(session_id, (None,))[0]
-        if session is None or session.owner != self._transport.caller(context):
+        if session is None or session.options.owner != self._transport.caller(context):
             return stage_pb2.CloseSessionResponse()
         session.ends_at(TreeTokenId(request.keep))
         return stage_pb2.CloseSessionResponse(kept=await self._close(session_id, session_ended()))
@@ -200,7 +174,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         first = await _first(request_iterator, stage_pb2.StreamFramesRequest())
         session_id = bytes(first.session_id)
         caller = self._transport.caller(context)
-        session = await self._session(session_id, caller, lambda open_one: open_one.upstream, first.ByteSize())
+        session = await self._session(session_id, caller, lambda options: options.upstream, first.ByteSize())
         session.attach()
         ended: DsdError = session_ended()
         try:
@@ -216,7 +190,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self, request: stage_pb2.StreamVerdictsRequest, context: Context
     ) -> AsyncIterator[stage_pb2.StreamVerdictsResponse]:
         caller = self._transport.caller(context)
-        session = await self._session(bytes(request.session_id), caller, lambda open_one: open_one.owner)
+        session = await self._session(bytes(request.session_id), caller, lambda options: options.owner)
         async for batch in session.verdicts():
             yield batch
 
@@ -225,7 +199,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     ) -> stage_pb2.StreamPrunesResponse:
         first = await _first(request_iterator, stage_pb2.StreamPrunesRequest())
         session = self._sessions.get(bytes(first.session_id))
-        if session is None or session.owner != self._transport.caller(context):
+        if session is None or session.options.owner != self._transport.caller(context):
             return stage_pb2.StreamPrunesResponse()
 
         async def read() -> None:
@@ -239,9 +213,10 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
 
     async def CheckProgress(self, request: stage_pb2.CheckProgressRequest, context: Context) -> stage_pb2.CheckProgressResponse:
         session = self._sessions.get(bytes(request.session_id))
-        if session is None or session.upstream != self._transport.caller(context):
+        options = session.options if session else self._promised.options_of(bytes(request.session_id))
+        if options is None or options.upstream != self._transport.caller(context):
             return stage_pb2.CheckProgressResponse()
-        return stage_pb2.CheckProgressResponse(advancing=session.is_advancing)
+        return stage_pb2.CheckProgressResponse(advancing=session.is_advancing if session else not self._scheduler.has_stalled)
 
     async def close_idle(self, *, every: float = 1.0) -> None:
         """Periodically close timed-out sessions, expire cached prefixes, and preempt idle sessions that block others."""
@@ -288,6 +263,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
 
     async def close(self) -> None:
         """End every session and every channel."""
+        await self._promised.close()
         self._disable_prefix_caching()
         for session_id in list(self._sessions):
             await self._close(session_id, session_ended())
@@ -295,15 +271,13 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         await self._kv_allocator.drop_all()
         await self._channels.close()
 
-    def _rule(self, request: stage_pb2.OpenSessionRequest) -> ChoiceRule | None:
-        """Return the sampling rule on the last stage, or None on other stages, where the request must name the next peer."""
-        ends = self._scheduler.span.ends
-        if ends != request.HasField("sampling") or ends == bool(request.downstream and request.downstream_peer):
-            raise ProtocolError("a session needs sampling parameters on the last stage, and a downstream stage on any other")
-        return rule_from_wire(request.sampling) if ends else None
+    def _keep_alive(self) -> None:
+        for session in self._sessions.values():
+            session.keep_alive()
 
-    def _kv_request(self, owner: PeerId, request: stage_pb2.OpenSessionRequest) -> KvRequest:
+    def _kv_request(self, options: SessionOptions, request: stage_pb2.OpenSessionRequest) -> KvRequest:
         """Build the KV cache request of a new session. Without authentication, only the tag separates callers' prefixes."""
+        owner = options.owner
         has_name = owner != PLAINTEXT_PEER_ID or request.caller_tag
         keeps = request.keep and has_name and not self._draining and self._kv_allocator.kept.seconds > 0
         # A KV cache that was computed from compressed activations must not serve a session with another format.
@@ -311,7 +285,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         return KvRequest(
             owner,
             request.capacity,
-            max(request.most_capacity, request.capacity) if request.most_capacity else None,
+            options.max_tokens,
             caller,
             prefix_from_wire(request.beginning),
             request.beginning.is_expected,
@@ -319,17 +293,19 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
 
     async def _await_cached_prefix(self, wanted: KvRequest) -> None:
         """Wait for a closing session that is about to cache a longer prefix: a retry often arrives during its last pass."""
-        if wanted.caller is None or not wanted.prefix:
+        if not self._closing:
             return
-        closing = {
-            prompt: task
-            for session, task in self._closing.values()
-            if session.caller == wanted.caller and (prompt := session.prompt())
-        }
-        if closing:
-            best, _ = self._kv_allocator.kept.match(wanted.caller, wanted.prefix, [*self._open_prompts(wanted), *closing])
-            if best in closing:
-                await asyncio.wait([closing[best]], timeout=OPENING_SECONDS / 2)
+        best, _ = self._match(wanted)
+        if tasks := [task for session, task in self._closing.values() if best is not None and session.prompt() is best]:
+            await asyncio.wait(tasks, timeout=OPENING_SECONDS / 2 + self._scheduler.prefill_seconds)
+
+    def _match(self, wanted: KvRequest) -> tuple[CachedPrefix | None, int]:
+        """Return the longest prefix that is cached or about to be, and its length in tokens."""
+        if wanted.caller is None or not wanted.prefix:
+            return None, 0
+        sessions = (session for session, _ in self._closing.values() if session.caller == wanted.caller)
+        closing = [prompt for session in sessions if (prompt := session.prompt())]
+        return self._kv_allocator.kept.match(wanted.caller, wanted.prefix, [*self._open_prompts(wanted), *closing])
 
     def _open_prompts(self, wanted: KvRequest) -> list[CachedPrefix]:
         """Return the prefilled prompts of the same caller's open sessions."""
@@ -390,19 +366,25 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             raise Refused(f"the model serves 1 to {self._source.shape.max_positions} positions, not {capacity}; ask for fewer")
 
     async def _session(
-        self, session_id: bytes, caller: PeerId, entitled: Callable[[ServedSession], PeerId], holding: int = 0
+        self, session_id: bytes, caller: PeerId, entitled: Callable[[SessionOptions], PeerId], holding: int = 0
     ) -> ServedSession:
         """Wait until the session is open and return it, if `caller` is the `entitled` peer.
 
         Any other caller is refused as if the session did not exist. `holding` is the size in bytes of the waiting message.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout(OPENING_SECONDS):
+            async with asyncio.timeout(OPENING_SECONDS) as deadline:
                 while True:
                     session = self._sessions.get(session_id)
-                    if session is not None and entitled(session) == caller:
+                    if session is not None and entitled(session.options) == caller:
                         return session
-                    await self._early_streams.wait_opened(session_id, caller, holding)
+                    if (promised := self._promised.options_of(session_id)) and entitled(promised) == caller:
+                        deadline.reschedule(None)
+                        with self._early_streams.holding(caller, holding):
+                            await self._promised.until_open(session_id)
+                        deadline.reschedule(asyncio.get_running_loop().time())
+                    else:
+                        await self._early_streams.wait_opened(session_id, caller, holding)
         raise Refused("there is no such session here; it may have been closed as idle. Open a new one")
 
     async def _close(self, session_id: bytes, reason: DsdError) -> int:
@@ -429,8 +411,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         session.forget()
         self._needs_trim = True
         if session.has_computed:
-            self._quotas.mark_known(session.owner)
-            self._quotas.mark_known(session.upstream)
+            self._quotas.mark_known(session.options.owner)
+            self._quotas.mark_known(session.options.upstream)
         log.info("session %s closed: %s", session_id.hex()[:8], reason)
         return kept
 

@@ -1,11 +1,32 @@
-"""How many prompt rows a stage computes in one forward pass."""
+"""How many prompt rows a stage computes in one forward pass.
+
+    nobody decodes    enough to make the fixed cost negligible, but fewer if later stages would idle too long meanwhile
+    others decode     as many as take the time of a few decode passes
+    ... unless the fixed cost alone exceeds that: then a large pass and the decoding sessions take turns
+
+The size of a frame plays no part: a stage merges and splits them.
+"""
+
+import math
+from dataclasses import dataclass
+
+from dsd_node.stage.prefill_costs import TILE_ROWS, PrefillCosts
 
 CHUNK_SECONDS = 0.1
-"""The target duration of a prefill pass while no session decodes. A new request waits for the pass to end."""
-TILE_ROWS = 64
-"""Prefill passes have a multiple of this many rows while no session decodes. llama.cpp's tiled attention needs them."""
-MAX_CHUNK_SECONDS = 3.0
-"""The time limit of a prefill pass on a slow stage. Progress is reported, and sessions open, only between passes."""
+"""The duration that a prefill pass may always have while no session decodes. A new request waits for the pass to end."""
+FIXED_SHARE_ALONE, FIXED_SHARE_SHARED = 0.02, 0.1
+"""The fixed cost that is tolerated, relative to the rows' cost: of a lone prompt, and where other prompts wait too."""
+MAX_CHUNK_SECONDS, MAX_SHARED_CHUNK_SECONDS = 20.0, 3.0
+"""The time limit of a pass for a lone prompt, and beside other sessions. Progress is reported only between passes."""
+MIN_LARGE_PASS = 3.0
+"""The duration, in fixed costs, that no time limit shortens a pass below."""
+MIN_PIPELINED_ROWS = 128
+"""The smallest pass that is chosen to keep later stages busy.
+
+For 350 tokens on four stages, TTFT was 146 ms with one chunk, 118 to 126 ms with chunks of 128, and 140 ms with chunks of 64.
+"""
+MAX_TRIAL_SHARE = 0.05
+"""The most that a large pass may add to a prompt's TTFT if it is only tried, to learn the fixed cost."""
 PREFILL_BUDGET_RATIO = 2.5
 """The duration of a prefill pass while other sessions decode, in decode passes. A token waits for one such pass per stage."""
 MIN_BUDGET_SECONDS = 0.01
@@ -14,18 +35,112 @@ MIN_BUDGET_ROWS = 4
 """The fewest prompt rows of a pass. On a CPU they cost little more than one row."""
 MIN_CHUNK_TOKENS = 16
 """The rows of drafts that may share a pass whatever the budget, unless the stage is slow. Smaller parts would add delay."""
-UNLIMITED_ROWS = 1 << 20
+MAX_SMALL_PASS_ROWS = 24
+"""The most prompt rows of a pass that must avoid an upload. The rest, up to `MIN_UPLOAD_ROWS`, is left for decode rows."""
 
 
-def prefill_budget(row_seconds: float, decode_seconds: float | None, min_rows: int = MIN_BUDGET_ROWS) -> int:
-    """Return the prompt rows of one pass, given the time per prompt row, which is 0 while unknown.
+@dataclass(frozen=True, slots=True)
+class Route:
+    """A stage's place in a session's pipeline. Other stages are taken to be as fast per layer as this one."""
 
-    `decode_seconds` is the duration of a decode pass if other sessions decode, and otherwise None.
-    """
-    if not row_seconds:
-        return UNLIMITED_ROWS
-    if decode_seconds is None:
-        rows = max(TILE_ROWS, int(CHUNK_SECONDS / row_seconds) // TILE_ROWS * TILE_ROWS)
+    later_stages: float = 0.0
+    """The layers after this stage, in multiples of its own."""
+    stages: float = 1.0
+    """All layers, in multiples of its own."""
+    link_row_seconds: float = 0.0
+    """The time to send one row to the next stage, or 0 if there is none or it is unknown."""
+
+
+WHOLE_MODEL = Route()
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """What a prefill pass has to allow for."""
+
+    max_rows: int
+    """The rows of the span's largest pass."""
+    decode_seconds: float | None = None
+    """The duration of a decode pass if other sessions decode."""
+    is_shared: bool = False
+    """Whether other prompts are being prefilled."""
+    prompt_rows: int = 0
+    """The length of the whole prompt, as far as it is known; 0 if the rows are no prompt."""
+    route: Route = WHOLE_MODEL
+
+
+def prefill_budget(costs: PrefillCosts, load: Load, min_rows: int = MIN_BUDGET_ROWS) -> int:
+    """Return the prompt rows of one pass. Beside decoding sessions, it has `min_rows` unless the stage is slow."""
+    if not costs.mean_row_seconds:
+        return load.max_rows
+    if load.decode_seconds is None:
+        rows = _without_decoding(costs, load)
     else:
-        rows = max(min_rows, int(max(MIN_BUDGET_SECONDS, PREFILL_BUDGET_RATIO * decode_seconds) / row_seconds))
-    return min(rows, max(MIN_BUDGET_ROWS, int(MAX_CHUNK_SECONDS / row_seconds)))
+        rows = turn_rows(costs, load) or _small_pass(costs, load.decode_seconds, min_rows)
+    return min(rows, load.max_rows)
+
+
+def turn_rows(costs: PrefillCosts, load: Load) -> int:
+    """Return the rows of a pass that takes turns with the decoding sessions, or 0 if small passes prefill as fast.
+
+    The pass stalls them on every stage in a row, and they then get as long as one stage took. See `turn_seconds`.
+    """
+    if load.decode_seconds is None or not load.prompt_rows or costs.fixed_seconds <= _budget_seconds(load.decode_seconds):
+        return 0
+    rows = min(load.max_rows, max(TILE_ROWS, _rows_within(costs, MIN_LARGE_PASS * costs.fixed_seconds)))
+    period = costs.seconds(rows) + turn_seconds(costs.seconds(rows), load.route)
+    return rows if period / rows < (costs.small_row_seconds or math.inf) else 0
+
+
+def turn_seconds(pass_seconds: float, route: Route) -> float:
+    """Return how long long prompts wait after a pass that took its turn."""
+    return pass_seconds * route.stages
+
+
+def _budget_seconds(decode_seconds: float) -> float:
+    return max(MIN_BUDGET_SECONDS, PREFILL_BUDGET_RATIO * decode_seconds)
+
+
+def _small_pass(costs: PrefillCosts, decode_seconds: float, min_rows: int) -> int:
+    seconds, row_seconds = _budget_seconds(decode_seconds), costs.mean_row_seconds
+    if costs.fixed_seconds > seconds:
+        row_seconds = costs.small_row_seconds or row_seconds
+        seconds = min(seconds, MAX_SMALL_PASS_ROWS * row_seconds)
+    rows = max(min_rows, int(seconds / row_seconds))
+    return min(rows, max(MIN_BUDGET_ROWS, int(MAX_SHARED_CHUNK_SECONDS / row_seconds)))
+
+
+def _without_decoding(costs: PrefillCosts, load: Load) -> int:
+    fixed_share = FIXED_SHARE_SHARED if load.is_shared else FIXED_SHARE_ALONE
+    efficient = int(costs.fixed_seconds / (fixed_share * costs.row_seconds))
+    rows = max(1, max(efficient, int(CHUNK_SECONDS / costs.mean_row_seconds)) // TILE_ROWS) * TILE_ROWS
+    if load.route.later_stages and load.prompt_rows:
+        rows = min(rows, max(MIN_PIPELINED_ROWS, _pipelined_rows(costs, load)))
+    if not load.is_shared and load.route.later_stages * costs.trial_rows < MAX_TRIAL_SHARE * load.prompt_rows:
+        rows = max(rows, costs.trial_rows)
+    limit = MAX_SHARED_CHUNK_SECONDS if load.is_shared or not load.prompt_rows else MAX_CHUNK_SECONDS
+    return min(rows, max(MIN_BUDGET_ROWS, _rows_within(costs, max(limit, MIN_LARGE_PASS * costs.fixed_seconds))))
+
+
+def _pipelined_rows(costs: PrefillCosts, load: Load) -> int:
+    """Return the size of pass that minimises TTFT.
+
+    With the prompt's N rows in k equal passes, the part of TTFT that depends on k is k * fixed cost + N / k * the time of a
+    row in all later links and stages, which the last pass has still to cross.
+    """
+    route, fixed = load.route, costs.fixed_seconds
+    if not fixed:
+        return 0
+    tail = load.prompt_rows * (route.later_stages * costs.row_seconds + route.link_row_seconds)
+    fewer = max(1, int(math.sqrt(tail / fixed)))
+    passes = min((fewer, fewer + 1), key=lambda count: count * fixed + tail / count)
+    rows = load.prompt_rows / passes
+    if route.link_row_seconds > costs.row_seconds:  # Passes cost nothing as long as they keep the slower link busy.
+        rows = min(rows, fixed / (route.link_row_seconds - costs.row_seconds))
+    return math.ceil(rows / TILE_ROWS) * TILE_ROWS
+
+
+def _rows_within(costs: PrefillCosts, seconds: float) -> int:
+    """Return the most rows that take this long, in whole tiles if there is time for one."""
+    rows = int((seconds - costs.fixed_seconds) / costs.row_seconds)
+    return rows // TILE_ROWS * TILE_ROWS or rows

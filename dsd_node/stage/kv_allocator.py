@@ -168,7 +168,7 @@ class KvAllocator:
         if not kept:
             await self._scheduler.release(session.kv_cache)
         self._quotas.close_session(session_id)
-        await self._evict_to_fit(session.owner)
+        await self._evict_to_fit(session.options.owner)
         return kept
 
     async def drop_expired(self, now: float) -> None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from dsd_core.decoding.frames import Frame
+from dsd_node.stage.chunk_sizes import WHOLE_MODEL, Route
 
 Chunk = TypeVar("Chunk")
 
@@ -13,6 +14,8 @@ MAX_DECODE_ROWS = 64
 """The most queued rows with which a session still counts as decoding. A prompt that is sent as drafts exceeds it."""
 UNKNOWN_PROMPT_ROWS = 4096
 """The assumed remainder of a prompt whose end has not arrived. It is constant, so such prompts run in order of arrival."""
+MAX_ANNOUNCED_ROWS = 1 << 24
+"""More than any context has, so that a sum with it still fits a frame's field."""
 AGEING_PERIOD = 5
 """One prefill pass in this many goes to the prompt that has waited longest, so that short ones cannot starve it."""
 MAX_WAIT_SECONDS = 5.0
@@ -35,18 +38,37 @@ class Backlog:
     """The rows of the current prompt that were charged to its caller."""
     taken_rows: int = 0
     """The leading rows of its latest chunk that a pass took."""
+    route: Route = WHOLE_MODEL
+    received_rows: int = 0
+    """The rows of the current prompt that have arrived."""
+    announced_rows: int = 0
+    """The rows that its sender says are still to come. They size its passes, but do not rank it: a peer may lie."""
 
-    def add(self, frame: Frame, now: float) -> None:
+    def add(self, frame: Frame, now: float, announced_rows: int = 0) -> None:
         if not frame.nodes:
             return
         if self.is_complete:
-            self.started_at, self.charged_rows = now, 0
+            self.started_at, self.charged_rows, self.received_rows = now, 0, self.rows
         self.rows += len(frame.nodes)
+        self.received_rows += len(frame.nodes)
+        self.announced_rows = min(announced_rows, MAX_ANNOUNCED_ROWS)
         self.is_complete = frame.nodes[-1].wants_verdict
 
     def is_prefill(self, frame: Frame) -> bool:
         """Return whether `frame`, the oldest of the backlog, is part of a prompt."""
         return self.rows > MAX_DECODE_ROWS or not all(row.wants_verdict for row in frame.nodes)
+
+    @property
+    def is_short(self) -> bool:
+        """Whether so little of the prompt is left that its session counts as decoding."""
+        return self.is_complete and self.rows <= MAX_DECODE_ROWS
+
+    @property
+    def prompt_rows(self) -> int:
+        """The estimated length of the whole prompt, without its cached prefix."""
+        if self.is_complete or self.announced_rows:
+            return self.received_rows + self.announced_rows
+        return max(self.received_rows, UNKNOWN_PROMPT_ROWS)
 
     @property
     def remaining(self) -> int:
@@ -78,20 +100,33 @@ class PrefillQueue(Generic[Chunk]):
 
     def put(self, prompt: Backlog, chunk: Chunk, now: float) -> None:
         self._chunks[prompt] = chunk, now
-        if self._expected is not None and self._expected[0] is prompt:
-            self._expected = None
+        self.forget(prompt)
 
     def discard(self, prompt: Backlog) -> None:
         self._chunks.pop(prompt, None)
+
+    def forget(self, prompt: Backlog) -> None:
+        """Stop expecting a prompt's next chunk."""
+        if self._expected is not None and self._expected[0] is prompt:
+            self._expected = None
 
     def expect(self, prompt: Backlog, until: float) -> None:
         """Keep a prompt's place while its session forwards one chunk and queues the next. Otherwise two would alternate."""
         self._expected = prompt, until
 
-    def ready_at(self, now: float) -> float:
-        """Return the earliest time for the next prefill pass, which is later than `now` if an expected prompt goes first."""
+    def has_others(self, prompt: Backlog) -> bool:
+        """Return whether another prompt waits, or is about to."""
+        return any(other is not prompt for other in self._chunks) or (self._expected or (prompt,))[0] is not prompt
+
+    def ready_at(self, now: float, held_until: float = -math.inf) -> float:
+        """Return the earliest time for the next prefill pass, which is later than `now` if an expected prompt goes first.
+
+        Only short prompts run before `held_until`.
+        """
         if not self._chunks:
             return math.inf
+        if now < held_until:
+            return now if any(prompt.is_short for prompt in self._chunks) else held_until
         if self._expected is None or self._oldest_is_due(now):
             return now
         prompt, until = self._expected

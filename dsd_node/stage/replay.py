@@ -12,7 +12,6 @@ from dsd_core.decoding.ids import TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.replay import ReplayingSpan, to_replay
-from dsd_core.wire.codec import MAX_FRAME_ROWS
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.stage.scheduler import Scheduler
 
@@ -42,7 +41,7 @@ class Replay:
             if loop.time() >= due:
                 due = loop.time() + self._keepalive_seconds
                 await keep_alive()
-            rows = min(self._scheduler.chunk_tokens_for(tree), MAX_FRAME_ROWS)
+            rows = self._scheduler.chunk_tokens_for(tree)
             await self._scheduler.run(partial(span.replay, self._kv_cache, row, rows))
 
     def note(self, position: int) -> None:

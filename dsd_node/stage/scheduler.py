@@ -2,7 +2,8 @@
 
 When the span is free, all queued decode frames, one per session, run together as far as the backend can batch them. They go
 before prompts, which wait in a `PrefillQueue` and get a budget of rows in at least every second pass. The scheduler does not
-wait for a batch to fill, apart from a short batch window: see `_schedule`.
+wait for a batch to fill, apart from a short batch window: see `_schedule`. Where only large prefill passes are efficient, they
+take turns with the decoding sessions instead (`chunk_sizes.py`).
 """
 
 import asyncio
@@ -14,7 +15,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Protocol, TypeVar
-from weakref import WeakKeyDictionary
 
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.frames import Frame, Verdict
@@ -22,22 +22,25 @@ from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, samples_of
+from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, max_pass_rows, samples_of
 from dsd_core.wire.hidden import HiddenStates
 from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, prepare_item, with_drafts
 from dsd_node.stage.batch_window import BatchWindow
-from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS, MIN_CHUNK_TOKENS, prefill_budget
+from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS, MIN_CHUNK_TOKENS, Load, prefill_budget, turn_rows, turn_seconds
+from dsd_node.stage.decoding_sessions import DecodingSessions
 from dsd_node.stage.head_drafter import HeadDrafter
+from dsd_node.stage.inbox import MAX_QUEUED_BYTES, SharedBytes
 from dsd_node.stage.pass_costs import PassCosts
-from dsd_node.stage.prefill_queue import MAX_DECODE_ROWS, Backlog, PrefillQueue
+from dsd_node.stage.prefill_costs import PrefillCosts
+from dsd_node.stage.prefill_queue import Backlog, PrefillQueue
 from dsd_node.stage.synthetic_pass import time_synthetic_pass
 
 log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-DECODING_SECONDS = 2.0
-"""A session counts as decoding for this many seconds after it opened or last asked for a token."""
+LONG_WAIT_SECONDS = 0.5
+"""The interval of `on_long_wait`. A client takes a lane for lost after two silent seconds."""
 STALL_SECONDS = 10.0
 """A forward pass has stalled when it exceeds four times its predicted duration by this many seconds."""
 
@@ -75,8 +78,14 @@ class Scheduler:
         """Whether its passes compete for this machine's cores. An emulated span has no weights, and sleeps."""
         self.costs = PassCosts()
         self.frames_submitted = 0
-        self.row_seconds = 0.0
-        """The time per row of the latest probe or prefill pass."""
+        self.prefill_costs = PrefillCosts()
+        self.on_long_wait: Callable[[], None] = lambda: None
+        """Called at intervals while a prefill pass or a turn keeps frames waiting, unless the pass has stalled."""
+        self._row_bytes = span.hidden_size * span.states.itemsize
+        self.queued_bytes, self.unsent_bytes = (SharedBytes(2 * max_pass_rows(span) * self._row_bytes) for _ in range(2))
+        """The memory for the hidden states of one large pass and the next: on their way in, and on their way out."""
+        self.prefill_seconds = 0.0
+        """The predicted duration of the prefill pass that is running, or 0 if there is none."""
         self._thread = ComputeThread("engine")
         self._queue: deque[QueuedFrame | _Work] = deque()
         self._prompts: PrefillQueue[QueuedFrame] = PrefillQueue()
@@ -87,9 +96,10 @@ class Scheduler:
         self._window_timer: asyncio.TimerHandle | None = None
         self._computed_at = -math.inf
         self._stalls_at = math.inf
-        self._allocating = 0
-        """The sessions that wait for their KV cache. They count as decoding, so that no long pass starts as they open."""
-        self._decoded_at: WeakKeyDictionary[StageTree, float] = WeakKeyDictionary()
+        self._decoding = DecodingSessions()
+        self._turn = -math.inf, -math.inf
+        """When the latest large pass began, and until when the sessions that it has stalled go before long prompts."""
+        self._wait_timer: asyncio.TimerHandle | None = None
 
     async def reserve(self, tokens: int) -> SessionKvCache:
         """Allocate a session's KV cache for this many tokens. Raises OutOfCapacity if it does not fit."""
@@ -103,6 +113,7 @@ class Scheduler:
         hidden: HiddenStates | None,
         rule: ChoiceRule | None,
         matcher: Matcher | None = None,
+        *,
         taps: Taps | None = None,
         drafter: HeadDrafter | None = None,
         prompt: Backlog | None = None,
@@ -115,8 +126,10 @@ class Scheduler:
         loop = asyncio.get_running_loop()
         waiting = QueuedFrame(tree, kv_cache, frame, hidden, rule, matcher, loop.create_future(), taps, drafter, prompt)
         self.frames_submitted += 1
-        if prompt is None or (prompt.is_complete and prompt.rows <= MAX_DECODE_ROWS):
+        if prompt is None or prompt.is_short:
             self.note_decoding(tree)
+        else:
+            self._decoding.discard(tree)
         if prompt is None:
             self._enqueue(waiting)
             return await waiting.result
@@ -129,10 +142,11 @@ class Scheduler:
 
     def note_decoding(self, tree: StageTree) -> None:
         """Keep other sessions' prefill passes short for a while, because this session is about to ask for a token."""
-        self._decoded_at[tree] = asyncio.get_running_loop().time()
+        self._decoding.add(tree, asyncio.get_running_loop().time())
 
-    def note_closed(self, tree: StageTree) -> None:
-        self._decoded_at.pop(tree, None)
+    def note_closed(self, tree: StageTree, prompt: Backlog) -> None:
+        self._decoding.discard(tree)
+        self._prompts.forget(prompt)
 
     async def run(self, work: Callable[[], Result]) -> Result:
         """Queue `work` for the compute thread and return its result. It is skipped if the caller is cancelled first."""
@@ -163,7 +177,8 @@ class Scheduler:
 
         The token is queued like a session's, and any backend error propagates.
         """
-        if asyncio.get_running_loop().time() - self._computed_at >= unless_within:
+        is_prefilling = unless_within and self.prefill_seconds and not self.has_stalled  # The pass may outlast the check.
+        if asyncio.get_running_loop().time() - self._computed_at >= unless_within and not is_prefilling:
             seconds = await self.run(lambda: time_synthetic_pass(self.span, 1))
             self._computed_at = asyncio.get_running_loop().time()
             self.costs.add_pass(1, seconds)
@@ -173,17 +188,30 @@ class Scheduler:
         seconds = await self.run(lambda: time_synthetic_pass(self.span, rows))
         self._computed_at = asyncio.get_running_loop().time()
         self.costs.add_probe(rows, seconds)
-        self.row_seconds = seconds / rows
+        self.prefill_costs.add(rows, seconds, has_logits=True)
         return seconds
+
+    async def probe_prefill(self, rows: int) -> float:
+        """Time a synthetic prefill pass, add it to the prefill costs, and return its seconds. Raises OutOfCapacity."""
+        rows = min(rows, max_pass_rows(self.span))
+        seconds = await self.run(lambda: time_synthetic_pass(self.span, rows, is_prompt=True))
+        self._computed_at = asyncio.get_running_loop().time()
+        self.prefill_costs.add(rows, seconds)
+        return seconds
+
+    @property
+    def row_seconds(self) -> float:
+        """The time per row of the latest probe or prefill pass."""
+        return self.prefill_costs.mean_row_seconds
 
     @property
     def chunk_tokens(self) -> int:
         """The most rows that a session submits at once while others decode."""
-        return prefill_budget(self.row_seconds, self.costs.typical_seconds, MIN_CHUNK_TOKENS)
+        return prefill_budget(self.prefill_costs, Load(max_pass_rows(self.span), self.costs.typical_seconds), MIN_CHUNK_TOKENS)
 
-    def chunk_tokens_for(self, tree: StageTree) -> int:
-        """Return the most rows that this session should submit at once."""
-        return self.chunk_tokens if self._others_decode(tree) else prefill_budget(self.row_seconds, None)
+    def chunk_tokens_for(self, tree: StageTree, prompt: Backlog | None = None) -> int:
+        """Return the most rows that this session should submit at once: of its `prompt`, or else of drafts or a replay."""
+        return prefill_budget(self.prefill_costs, self._load(tree, prompt), MIN_CHUNK_TOKENS)
 
     @property
     def has_stalled(self) -> bool:
@@ -195,6 +223,8 @@ class Scheduler:
         for waiting in (*self._queue, *self._prompts):
             waiting.result.cancel()
         self._queue.clear()
+        if self._wait_timer is not None:
+            self._wait_timer.cancel()
         self._thread.close()
         self.span.close()
 
@@ -214,12 +244,13 @@ class Scheduler:
         loop = asyncio.get_running_loop()
         while not self._is_busy and (self._queue or self._prompts):
             now = loop.time()
-            prefill_at, decode_at = self._prompts.ready_at(now), self._queue_ready_at(now)
+            prefill_at, decode_at = self._prompts.ready_at(now, self._held_until(now)), self._queue_ready_at(now)
             if prefill_at <= now and (self._is_prefill_due or not self._queue):
                 self._is_prefill_due = False
-                self._start_batch([*self._take_frames(), *self._take_prompts(now)])
+                frames = self._take_frames()
+                self._start_batch([*frames, *self._take_prompts(now, sum(len(each.frame.nodes) for each in frames))])
             elif decode_at <= now:
-                self._is_prefill_due = bool(self._prompts)
+                self._is_prefill_due = bool(self._prompts) and now >= self._held_until(now)
                 self._dispatch()
             else:
                 self._window_timer = loop.call_at(min(at for at in (prefill_at, decode_at) if at > now), self._schedule)
@@ -248,13 +279,14 @@ class Scheduler:
             self._queue = deque(waiting for waiting in self._queue if isinstance(waiting, _Work))
         return frames
 
-    def _take_prompts(self, now: float) -> list[QueuedFrame]:
+    def _take_prompts(self, now: float, decode_rows: int) -> list[QueuedFrame]:
         """Take chunks in order of priority until the pass's budget is spent, and cut the last one to fit."""
-        chunks = self._prompts.in_order(now)
+        is_held = now < self._held_until(now)
+        chunks = [(prompt, chunk) for prompt, chunk in self._prompts.in_order(now) if prompt.is_short or not is_held]
+        room = max(MIN_BUDGET_ROWS, max_pass_rows(self.span) - decode_rows)
         taken: dict[Backlog, int] = {}
         for prompt, chunk in chunks:
-            decode_seconds = self.costs.typical_seconds if self._others_decode(chunk.tree) else None
-            budget = prefill_budget(self.row_seconds, decode_seconds) - sum(taken.values())
+            budget = min(room, prefill_budget(self.prefill_costs, self._load(chunk.tree, prompt))) - sum(taken.values())
             if budget < MIN_BUDGET_ROWS:
                 break
             if not chunk.tree.is_indivisible(chunk.frame):
@@ -263,18 +295,53 @@ class Scheduler:
         self._prompts.take(taken, now)
         return [chunk for prompt, chunk in chunks if prompt in taken]
 
-    def _others_decode(self, tree: StageTree) -> bool:
-        since = asyncio.get_running_loop().time() - DECODING_SECONDS
-        return self._allocating > 0 or any(other is not tree and at >= since for other, at in self._decoded_at.items())
+    def _load(self, tree: StageTree, prompt: Backlog | None) -> Load:
+        """Describe what a pass with rows of this session has to allow for."""
+        others_decode = self._decoding.any_at(asyncio.get_running_loop().time(), besides=tree)
+        max_rows = max_pass_rows(self.span)
+        if not self.span.ends:  # Sessions whose next stage does not read must not pile up large outputs.
+            max_rows = min(max_rows, max(MIN_CHUNK_TOKENS, max(MAX_QUEUED_BYTES, self.unsent_bytes.free) // self._row_bytes))
+        decode_seconds = self.costs.typical_seconds if others_decode else None
+        if prompt is None:
+            return Load(max_rows, decode_seconds)
+        return Load(max_rows, decode_seconds, self._prompts.has_others(prompt), prompt.prompt_rows, prompt.route)
 
-    def _occupy(self, rows: int) -> None:
+    def _held_until(self, now: float) -> float:
+        """Return until when it is the decoding sessions' turn. It ends early if they all close."""
+        began, until = self._turn
+        return until if now < until and self._decoding.any_at(began) else -math.inf
+
+    def _begin_turn(self, item: BatchItem, seconds: float, now: float) -> None:
+        """Give the decoding sessions their turn after a long prompt's pass, if such passes stall them."""
+        prompt = item.waiting.prompt
+        if prompt is None or prompt.is_short:
+            return
+        load = replace(self._load(item.waiting.tree, prompt), decode_seconds=self.costs.typical_seconds)
+        if self._decoding.any_at(now - seconds) and turn_rows(self.prefill_costs, load):
+            self._turn = now - seconds, now + turn_seconds(seconds, prompt.route)
+            self._watch_wait()
+
+    def _watch_wait(self) -> None:
+        if self._wait_timer is None:
+            self._wait_timer = asyncio.get_running_loop().call_later(LONG_WAIT_SECONDS, self._on_wait_timer)
+
+    def _on_wait_timer(self) -> None:
+        self._wait_timer = None
+        now = asyncio.get_running_loop().time()
+        if not self.has_stalled and (self.prefill_seconds > LONG_WAIT_SECONDS or now < self._held_until(now)):
+            self.on_long_wait()
+            self._watch_wait()
+        if not self._is_busy:  # The turn may have ended early.
+            self._schedule()
+
+    def _occupy(self, seconds: float) -> None:
         self._is_busy = True
-        self._stalls_at = asyncio.get_running_loop().time() + STALL_SECONDS + 4 * rows * self.row_seconds
+        self._stalls_at = asyncio.get_running_loop().time() + STALL_SECONDS + 4 * seconds
 
     def _start_work(self, work: _Work) -> None:
         if work.result.cancelled():
             return
-        self._occupy(rows=0)
+        self._occupy(seconds=0.0)
         done = self._thread.submit(work.do)
         done.add_done_callback(partial(self._on_work_done, work.result))
 
@@ -287,7 +354,12 @@ class Scheduler:
         items = [item for waiting in frames if (item := prepare_item(waiting)) is not None]
         if not items:
             return
-        self._occupy(sum(len(item.frame.nodes) for item in items))
+        seconds = self.prefill_costs.seconds(sum(len(item.frame.nodes) for item in items))
+        self._occupy(seconds)
+        if any(item.waiting.prompt is not None for item in items):
+            self.prefill_seconds = seconds
+            if seconds > LONG_WAIT_SECONDS:
+                self._watch_wait()
         done = self._thread.submit(partial(self._compute, items, asyncio.get_running_loop()))
         done.add_done_callback(partial(self._on_batch_done, items))
 
@@ -296,26 +368,26 @@ class Scheduler:
             log.error("the backend failed, ending every session in the batch: %s", error)
         for item in items:
             _copy_outcome(done, item.waiting.result)  # still pending only if the whole batch failed
-        self._is_busy = False
+        self._is_busy, self.prefill_seconds = False, 0.0
         self._schedule()
 
     def _record_pass(self, items: Sequence[BatchItem], seconds: float) -> None:
-        """Add a pass to the cost curve if it decoded, and otherwise update the prefill rate."""
+        """Add a pass to the cost curve if it decoded, and otherwise to the prefill costs."""
         rows = sum(len(item.frame.nodes) for item in items)
         if all(item.waiting.prompt is None for item in items):
             self.costs.add_pass(rows, seconds)
         elif rows >= MIN_BUDGET_ROWS:
-            self.row_seconds = seconds / rows
+            self.prefill_costs.add(rows, seconds, has_logits=8 * sum(len(item.rows.asked) for item in items) > rows)
 
     async def _allocated(self, allocation: "asyncio.Future[SessionKvCache]") -> SessionKvCache:
-        self._allocating += 1
+        self._decoding.allocating += 1
         try:
             return await asyncio.shield(allocation)
         except asyncio.CancelledError:
             allocation.add_done_callback(self._free_abandoned)
             raise
         finally:
-            self._allocating -= 1
+            self._decoding.allocating -= 1
 
     def _free_abandoned(self, reserved: "asyncio.Future[SessionKvCache]") -> None:
         if not reserved.cancelled() and reserved.exception() is None:
@@ -361,6 +433,7 @@ class Scheduler:
                 self._batch_window.on_result(item.waiting.tree, now)
             elif prompt.rows > prompt.taken_rows:
                 self._prompts.expect(prompt, until=now + NEXT_CHUNK_SHARE * seconds)
+            self._begin_turn(item, seconds, now)
             result = item.waiting.result
             if result.done():
                 continue

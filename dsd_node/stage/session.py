@@ -1,6 +1,6 @@
 """One session on a pipeline stage: its frames are received, scheduled and forwarded.
 
-    upstream --> tree, inbox --> scheduler --> downstream, or verdicts to the client
+    upstream --> tree, inbox --> scheduler --> outbox, or verdicts to the client
 
 A session lasts as long as its stream of frames. Closing that stream closes the session on all later stages of the lane.
 """
@@ -15,38 +15,35 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.frames import NO_TIME, Frame
 from dsd_core.decoding.ids import ROOT, TreeTokenId
-from dsd_core.decoding.images import Image
 from dsd_core.decoding.prefix_hashes import HashedTokens
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.grammar.matcher import Matcher
-from dsd_core.membership.ids import PeerId
 from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.replay import ReplayingSpan
 from dsd_core.tasks import cancel_all, first_of
-from dsd_core.wire.activations import Activations
-from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
+from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_from_wire, time_from_wire, verdicts_to_wire
 from dsd_core.wire.heads import head_drafts_to_wire
-from dsd_core.wire.hidden import HiddenStates, hidden_to_wire
+from dsd_core.wire.hidden import HiddenStates
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.metrics import Metrics
 from dsd_node.stage.batch import Computed, kv_cache_lost
 from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS
-from dsd_node.stage.compression import decode_hidden, encode_hidden
+from dsd_node.stage.compression import decode_hidden
 from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.frame_images import read_embeddings
 from dsd_node.stage.head_drafter import HeadDrafter
 from dsd_node.stage.inbox import InboundFrame, Inbox
+from dsd_node.stage.outbox import Outbox, Outgoing
 from dsd_node.stage.prefill_queue import Backlog
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
 from dsd_node.stage.replay import Replay
 from dsd_node.stage.run_ahead import RunAhead
 from dsd_node.stage.scheduler import Scheduler
-from dsd_node.stage.session_taps import NO_TAPS, SessionTaps
+from dsd_node.stage.session_options import SessionOptions
 
 MAX_VERDICT_BATCHES = 256
 """The maximum number of verdict batches queued for the client. A full queue pauses the session's frames."""
@@ -64,76 +61,59 @@ END_SECONDS = 1.0
 
 
 class ServedSession:
-    """A session's token tree, KV cache and frame-processing tasks. Exactly one of `downstream` and `rule` is set."""
+    """A session's token tree, KV cache and frame-processing tasks. Exactly one of `downstream` and `options.rule` is set."""
 
     def __init__(
         self,
         scheduler: Scheduler,
         kv_cache: SessionKvCache,
+        options: SessionOptions,
         *,
-        owner: PeerId,
-        upstream: PeerId,
         downstream: Downstream | None,
-        rule: ChoiceRule | None,
         matcher: Matcher | None,
         metrics: Metrics,
-        idle_seconds: float,
-        now: float,
         caller: Caller | None = None,
-        read: Sequence[int] = (),
-        most: int | None = None,
+        cached_tokens: Sequence[int] = (),
         grow: Grow | None = None,
-        reports_prefill: bool = False,
-        taps: SessionTaps = NO_TAPS,
-        activations: Activations = Activations.FP32,
-        images: tuple[Image, ...] = (),
     ) -> None:
-        """Create a session whose KV cache already contains the tokens `read`.
+        """Create a session whose KV cache already contains `cached_tokens`.
 
-        When it closes, its prefix is cached for `caller`, unless that is None. `grow` extends the KV cache up to `most` tokens;
-        without these two arguments its size is fixed.
+        When it closes, its prefix is cached for `caller`, unless that is None. `grow` extends the KV cache up to
+        `options.max_tokens`.
         """
         self._now = asyncio.get_running_loop().time
-        self.owner = owner
-        """The peer that opened the session. Only this peer may read its verdicts or close it."""
-        self.upstream = upstream
-        """The only peer that may send frames to this session."""
+        self.options = options
         self.caller = caller
         self.draining = False
         """Whether this stage is draining. The flag is attached to all outgoing frames and verdicts."""
-        self.idle_seconds = idle_seconds
-        self.last_frame_at = now
+        self.last_frame_at = self._now()
         """The event loop time at which a frame last arrived or finished."""
-        self.progress_at = now
+        self.progress_at = self.last_frame_at
         """The event loop time of the last commit, or of the last keepalive from an earlier stage."""
         self.frames_here = 0
         """The number of this session's frames that are queued or running."""
         self.has_computed = False
         """Whether this stage has computed at least one of the session's frames."""
-        self.goes_on = len(read) > 0
+        self.goes_on = len(cached_tokens) > 0
         """Whether the session started from a cached prefix, which is worth caching again even if nothing was added."""
         self._scheduler = scheduler
         self.kv_cache = kv_cache
         self._downstream = downstream
-        self._rule = rule
         self._matcher = matcher
         """The matcher for constrained decoding. Only the compute thread uses it."""
-        self._taps = taps
-        self._activations = activations
-        head = head_of(scheduler.span)
+        head, rule = head_of(scheduler.span), options.rule
         self._drafter = HeadDrafter(head, kv_cache, rule, matcher) if head and rule else None
         self._metrics = metrics
-        self._tree = StageTree(most or kv_cache.capacity, read, images)
-        self._backlog = Backlog(owner)
+        self._tree = StageTree(options.max_tokens or kv_cache.capacity, cached_tokens, options.images)
+        self._backlog = Backlog(options.owner, route=options.route)
         scheduler.note_decoding(self._tree)
         self._grow = grow
-        self._committed_to = TreeTokenId(len(read))
+        self._committed_to = TreeTokenId(len(cached_tokens))
         self._end: asyncio.Future[TreeTokenId | None] = asyncio.get_running_loop().create_future()
         """Resolves to the id of the last committed tree token when the owner reports it."""
         self._computed_to: TreeTokenId | None = None
         """The id of the last tree token that this stage computed."""
-        self._reports_prefill = reports_prefill
-        self._prefilled_to = TreeTokenId(len(read))
+        self._prefilled_to = self._committed_to
         """The id of the last tree token that was cached, or computed without a verdict."""
         self._prompt: CachedPrefix | None = None
         """The prefilled prompt as a prefix cache entry, built when another session first looks for it."""
@@ -143,9 +123,12 @@ class ServedSession:
         self._ahead = RunAhead(scheduler, kv_cache, rule, matcher)
         self._replay = Replay(scheduler, kv_cache, KEEPALIVE_SECONDS)
         self._is_recurrent = isinstance(scheduler.span, ReplayingSpan)
-        self._inbox = Inbox()
+        self._inbox = Inbox(scheduler.queued_bytes)
+        self._outbox: Outbox | None = None
+        if downstream is not None:
+            self._outbox = Outbox(downstream, options.activations, self._replay, metrics, scheduler.unsent_bytes)
         self._verdicts: asyncio.Queue[stage_pb2.StreamVerdictsResponse | DsdError] = asyncio.Queue(MAX_VERDICT_BATCHES)
-        self._attached = False
+        self._attached = self._is_serving = False
         self._has_verdict_reader = False
         self._closed: asyncio.Future[DsdError] = asyncio.get_running_loop().create_future()
 
@@ -161,17 +144,22 @@ class ServedSession:
         jobs = [self._read(requests, first), self._compute(), self.until_closed()]
         if self._downstream is not None:
             jobs += [self._downstream.watch(), self._downstream.watch_writes()]
+        self._is_serving = True
         try:
             try:
                 await first_of(*jobs)
             finally:
+                self._is_serving = False
                 await self._ahead.close()
+                if self._outbox is not None:
+                    await self._outbox.close()
         finally:
+            self._inbox.close()
             self._served.set()
 
     async def verdicts(self) -> AsyncIterator[stage_pb2.StreamVerdictsResponse]:
         """Yield batches of verdicts for the client, and finally raise the error that ended the session."""
-        if self._rule is None:
+        if self.options.rule is None:
             raise Refused("this stage is not the last of the session's lane, so it gives no verdicts")
         if self._has_verdict_reader:
             raise Refused("the session's verdicts are being read already; open a session of your own")
@@ -192,6 +180,15 @@ class ServedSession:
     def is_advancing(self) -> bool:
         """Whether queued frames will be computed. Waits for memory and for the next stage have deadlines of their own."""
         return not self._scheduler.has_stalled and not self._verdicts.full()
+
+    def keep_alive(self) -> None:
+        """Tell the client, through any later stages, that the session's frames wait for a long pass and are not lost."""
+        if not (self.frames_here and self._is_serving and self.options.knows_keepalives) or self._closed.done():
+            return
+        if self._outbox is not None:
+            self._outbox.send_if_idle(stage_pb2.Frame(waiting=True, draining=self.draining))
+        elif self._verdicts.empty():
+            self._verdicts.put_nowait(stage_pb2.StreamVerdictsResponse(waiting=True, draining=self.draining))
 
     def prompt(self) -> CachedPrefix | None:
         """Return what has been prefilled so far, for other sessions of the same caller to copy."""
@@ -229,7 +226,7 @@ class ServedSession:
         if self._closed.done():
             return
         self._closed.set_result(reason)
-        self._scheduler.note_closed(self._tree)
+        self._scheduler.note_closed(self._tree, self._backlog)
         if self._downstream is not None:
             self._downstream.close()
         if self._verdicts.full():
@@ -240,7 +237,8 @@ class ServedSession:
         """Return the error to close the session with if it has idled too long or lost its KV cache, or else None."""
         if self.kv_cache.closed:
             return kv_cache_lost()
-        limit = self.idle_seconds if self._attached else min(self.idle_seconds, FIRST_FRAME_SECONDS)
+        idle_seconds = self.options.idle_seconds
+        limit = idle_seconds if self._attached else min(idle_seconds, FIRST_FRAME_SECONDS)
         if now - self.last_frame_at > limit:
             return TimedOut(f"the session was closed after {limit:.0f} idle seconds; open a new one")
         return None
@@ -262,29 +260,44 @@ class ServedSession:
         """Check and register a frame at arrival. A full inbox makes the sender wait."""
         span = self._scheduler.span
         self.last_frame_at = self._now()
-        self.frames_here += 1
         if message.waiting:
-            self.progress_at = self.last_frame_at
-            empty = Frame((), ROOT), None, NO_TIME, message.draining, 0.0
-            return await self._inbox.put(InboundFrame(*empty, is_waiting=True, replay_to=TreeTokenId(message.replay_to)))
+            return await self._accept_keepalive(message)
+        self.frames_here += 1
         if message.HasField("replayed_from"):
             self._replay.note(message.replayed_from)
         has_images = bool(self._tree.images)
         frame = frame_from_wire(message, vocab_size=span.vocab_size, has_images=has_images)
-        frame, taps = self._taps.read(frame, message, span)
+        frame, taps = self.options.taps.read(frame, message, span)
         hidden = await self._hidden(message, len(frame.nodes))
         embeddings = await read_embeddings(message, frame, span) if has_images else None
         if frame.keep > self._committed_to:
             self._committed_to, self.progress_at = frame.keep, self.last_frame_at
         self._ahead.arrived(frame)
         self._tree.register(frame, embeddings)
-        if self._tree.is_indivisible(frame):  # With taps it might not fit one message, so the draft head skips it.
+        is_indivisible = self._tree.is_indivisible(frame)
+        if is_indivisible:  # With taps it might not fit one message, so the draft head skips it.
             frame, taps = replace(frame, head_depth=0), None
-        self._backlog.add(frame, self.last_frame_at)
-        now = time.perf_counter()  # a loop's own clock may tick in whole milliseconds
-        nbytes = 0 if embeddings is None else embeddings.nbytes
-        spent = time_from_wire(message)
-        await self._inbox.put(InboundFrame(frame, hidden, spent, message.draining, now, taps=taps, embedding_bytes=nbytes))
+        self._backlog.add(frame, self.last_frame_at, message.later_rows)
+        arrived = InboundFrame(
+            frame,
+            hidden,
+            time_from_wire(message),
+            message.draining,
+            at=time.perf_counter(),  # a loop's own clock may tick in whole milliseconds
+            taps=taps,
+            embedding_bytes=0 if embeddings is None else embeddings.nbytes,
+            is_indivisible=is_indivisible,
+            ready_rows=message.ready_rows if message.HasField("ready_rows") else None,
+        )
+        await self._inbox.put(arrived)
+
+    async def _accept_keepalive(self, message: stage_pb2.Frame) -> None:
+        self.progress_at = self.last_frame_at
+        if self._inbox and not message.replay_to:  # It would keep the frames around it from being merged.
+            return self.keep_alive()
+        self.frames_here += 1
+        keepalive = InboundFrame(Frame((), ROOT), None, NO_TIME, message.draining, 0.0, is_waiting=True)
+        await self._inbox.put(replace(keepalive, replay_to=TreeTokenId(message.replay_to)))
 
     async def _hidden(self, message: stage_pb2.Frame, rows: int) -> HiddenStates | None:
         span = self._scheduler.span
@@ -292,51 +305,57 @@ class ServedSession:
             raise ProtocolError("the first stage takes no hidden states, and every other stage requires them")
         if span.starts:
             return None
-        return await decode_hidden(message.hidden, self._activations, rows, span)
+        return await decode_hidden(message.hidden, self.options.activations, rows, span)
 
     # -- out -----------------------------------------------------------------------------------------------------------
 
     async def _compute(self) -> None:
         while True:
-            arrived = await self._inbox.get()
+            arrived, rows = await self._inbox.first(), 0
             if arrived.is_waiting:
                 await self._send_keepalive(arrived, arrived.replay_to)
                 await self._restore_state(arrived, arrived.replay_to)
             elif ahead := await self._ahead.take(arrived.frame):
-                self._backlog.rows -= len(arrived.frame.nodes)
+                rows = len(arrived.frame.nodes)
+                self._backlog.rows -= rows
                 await self._on_computed(await ahead, arrived)
             else:
-                if not self.has_computed:
-                    await self._announce_slow_start(arrived)
-                start = await self._compute_chunk(arrived, 0)
-                while start < len(arrived.frame.nodes):
-                    start += await self._compute_chunk(arrived, start)
-            self.frames_here -= 1
+                rows = await self._compute_chunk(await self._next_chunk(arrived))
+            self.frames_here -= self._inbox.consume(rows)
             self.last_frame_at = self._now()
 
-    async def _compute_chunk(self, arrived: InboundFrame, start: int) -> int:
-        """Compute and forward a frame's rows from `start` on, as many as one pass takes, and return their number."""
-        part = arrived
-        if start or (len(arrived.frame.nodes) > MIN_BUDGET_ROWS and not self._tree.is_indivisible(arrived.frame)):
-            max_rows = min(self._scheduler.chunk_tokens_for(self._tree), self._taps.max_rows(self._scheduler.span))
-            part = next(arrived.chunks(max_rows, start))
+    async def _next_chunk(self, first: InboundFrame) -> InboundFrame:
+        """Return as many of the queued rows as one pass should take. The rest of a prompt's pass may have to arrive first."""
+        scheduler, span = self._scheduler, self._scheduler.span
+        if not self._backlog.is_prefill(first.frame):
+            is_small = len(first.frame.nodes) <= MIN_BUDGET_ROWS
+            max_rows = MIN_BUDGET_ROWS if is_small else scheduler.chunk_tokens_for(self._tree)
+            return self._inbox.peek(min(max_rows, self.options.taps.max_rows(span)))
+        await self._inbox.gather(scheduler.chunk_tokens_for(self._tree, self._backlog), scheduler.prefill_costs.fixed_seconds)
+        return self._inbox.peek(scheduler.chunk_tokens_for(self._tree, self._backlog))
+
+    async def _compute_chunk(self, part: InboundFrame) -> int:
+        """Compute and forward a chunk's leading rows, as many as its pass takes, and return their number."""
         if self._tree.held + len(part.frame.nodes) > self.kv_cache.capacity:
             await self._ensure_capacity(part)
         if self._is_recurrent and part.frame.nodes:
             await self._restore_state(part, min(part.frame.nodes[0].parent, part.frame.keep))
         prompt = self._backlog if self._backlog.is_prefill(part.frame) else None
-        given = part.frame, part.hidden, self._rule, self._matcher, part.taps, self._drafter, prompt
-        computed = await self._scheduler.compute(self._tree, self.kv_cache, *given)
+        computed = await self._scheduler.compute(
+            self._tree,
+            self.kv_cache,
+            part.frame,
+            part.hidden,
+            rule=self.options.rule,
+            matcher=self._matcher,
+            taps=part.taps,
+            drafter=self._drafter,
+            prompt=prompt,
+        )
         rows = prompt.taken_rows if prompt else len(part.frame.nodes)
         self._backlog.rows -= rows
         await self._on_computed(computed, part if rows == len(part.frame.nodes) else next(part.chunks(rows)))
         return rows
-
-    async def _announce_slow_start(self, arrived: InboundFrame) -> None:
-        """Keep later stages from closing the session while its first frame is still on the way."""
-        is_understood = self._grow is not None  # Sessions grow only where every peer knows the `waiting` field.
-        if is_understood and len(arrived.frame.nodes) * self._scheduler.row_seconds > KEEPALIVE_SECONDS:
-            await self._send_keepalive(arrived)
 
     async def _on_computed(self, computed: Computed | None, arrived: InboundFrame) -> None:
         self._metrics.on_scheduled(nodes=len(arrived.frame.nodes), alive=len(computed.frame.nodes) if computed else 0)
@@ -375,29 +394,24 @@ class ServedSession:
 
     async def _send_keepalive(self, arrived: InboundFrame, replay_to: TreeTokenId = ROOT) -> None:
         draining = arrived.draining or self.draining
-        if self._downstream is not None:
-            await self._downstream.send(stage_pb2.Frame(waiting=True, draining=draining, replay_to=replay_to))
+        if self._outbox is not None:
+            await self._outbox.send(stage_pb2.Frame(waiting=True, draining=draining, replay_to=replay_to))
         else:
             await self._verdicts.put(stage_pb2.StreamVerdictsResponse(waiting=True, draining=draining))
 
     async def _forward(self, computed: Computed, arrived: InboundFrame, seconds: float) -> None:
         spent, draining = arrived.time.plus(seconds, computed.other_sessions), arrived.draining or self.draining
-        if computed.hidden is not None and self._downstream is not None:
-            hidden = await encode_hidden(computed.hidden, self._activations)
-            self._metrics.on_sent(len(hidden.data))  # payload only: sizing the message costs as much as serializing it
-            frame = frame_to_wire(computed.frame, spent, hidden, draining=draining)
-            if computed.taps is not None:
-                frame.taps.CopyFrom(hidden_to_wire(computed.taps))
-                self._metrics.on_sent(len(computed.taps.data))
-            self._replay.report(frame)
-            await self._downstream.send(frame)
+        if self._outbox is not None:
+            outgoing = Outgoing(computed, spent, draining, later_rows=self._backlog.rows + self._backlog.announced_rows)
+            max_rows = self.options.taps.max_rows(self._scheduler.span)
+            await self._outbox.send_pass(outgoing, self._tree, max_rows, is_indivisible=arrived.is_indivisible)
         elif computed.verdicts:
             verdicts = verdicts_to_wire(computed.verdicts, spent, draining=draining)
             if computed.drafts is not None:
                 verdicts.drafts.CopyFrom(head_drafts_to_wire(computed.drafts))
             self._replay.report(verdicts)
             await self._verdicts.put(verdicts)
-        elif self._reports_prefill:
+        elif self.options.reports_prefill:
             await self._verdicts.put(stage_pb2.StreamVerdictsResponse(prefilled=self._prefilled_to, draining=draining))
 
 

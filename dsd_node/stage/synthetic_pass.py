@@ -13,8 +13,8 @@ from dsd_core.wire.hidden import DType, HiddenStates
 GREEDY = Sampler(ChoiceRule(SamplingParams()))
 
 
-def time_synthetic_pass(span: Span, rows: int, seed: int = 0) -> float:
-    """Return the seconds of a forward pass over a sequence of `rows` tokens, with a greedy verdict for each."""
+def time_synthetic_pass(span: Span, rows: int, seed: int = 0, *, is_prompt: bool = False) -> float:
+    """Return the seconds of a forward pass over `rows` tokens, with a greedy verdict for each unless `is_prompt`."""
     positions = np.arange(rows, dtype=np.int64)
     hidden = None
     if not span.starts:
@@ -22,9 +22,10 @@ def time_synthetic_pass(span: Span, rows: int, seed: int = 0) -> float:
         values = np.random.default_rng(seed).random((rows, span.hidden_size), dtype=np.float32) - np.float32(0.5)
         data = values.view(np.uint16)[:, 1::2] if span.states is DType.BFLOAT16 else values.astype(span.states.value)
         hidden = HiddenStates(span.states, rows, span.hidden_size, data.tobytes())
-    sampling = SampleRequest(GREEDY, [NO_HISTORY] * rows) if span.ends else None
+    asked = [] if is_prompt else list(range(rows))
+    sampling = SampleRequest(GREEDY, [NO_HISTORY] * len(asked)) if span.ends else None
     kv_cache, tokens = span.reserve(rows), positions % span.vocab_size
-    frame = TreeRows(kv_cache, positions + 1, positions, positions, (), tokens, hidden, list(range(rows)), sampling=sampling)
+    frame = TreeRows(kv_cache, positions + 1, positions, positions, (), tokens, hidden, asked, sampling=sampling)
     started = time.perf_counter()
     try:
         compute_alone(span, frame)

@@ -26,7 +26,7 @@ async def test_backpressure_from_a_slow_stage_ends_no_session(quiet, tokenizer, 
 
     monkeypatch.setattr(Downstream, "send", timed_send)
     monkeypatch.setattr(downstream, "WRITE_SECONDS", DEADLINE)
-    monkeypatch.setattr(inbox, "MAX_QUEUED_FRAMES", 1)
+    monkeypatch.setattr(inbox, "MAX_QUEUED_ROWS", 1)
     async with swarm_of(wide, 2) as swarm, Client(swarm.addresses, str(wide), "none") as client:
         passes = slow_down(swarm.nodes[1], 2 * DEADLINE)
         await client.generate([5] * 500, max_new_tokens=1)

@@ -15,7 +15,7 @@ from dsd_core.membership.record import Role, State
 from dsd_node.limits.quotas import Limits
 from dsd_node.membership.own_record import serving_record
 from dsd_node.rpc.stage import kv_budget_bytes
-from dsd_node.stage import scheduler
+from dsd_node.stage import decoding_sessions, scheduler
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.stage.prefill_queue import PrefillQueue
 from tests.conftest import InProcessSwarm, eventually
@@ -73,8 +73,8 @@ async def test_a_frame_waits_for_a_session_that_returns_within_the_batch_window(
 
 async def test_a_decode_frame_goes_before_an_earlier_prompt_which_is_cut_to_the_budget(one_stage, passes, monkeypatch) -> None:
     [node] = one_stage.nodes
-    monkeypatch.setattr(scheduler, "prefill_budget", lambda _, decoding, min_rows=6: min_rows if decoding is not None else 64)
-    monkeypatch.setattr(scheduler, "DECODING_SECONDS", 600.0)
+    monkeypatch.setattr(scheduler, "prefill_budget", lambda _, load, rows=6: 64 if load.decode_seconds is None else rows)
+    monkeypatch.setattr(decoding_sessions, "DECODING_SECONDS", 600.0)
     async with open_raw([node], capacity=500) as long, open_raw([node]) as short:
         async with node.engine.held_up():
             await long.send_run([4] * 32, 0)

@@ -1,4 +1,4 @@
-"""The frames of one `compute` call, which finish in order, and what becomes of them when values overflow."""
+"""The frames of one `compute` call, which finish in order, and what becomes of them when a pass fails."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -9,9 +9,18 @@ from dsd_core.backends.llama_cpp.sequences import Planner
 from dsd_core.backends.llama_cpp.session_frame import SessionFrame
 from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS
 from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, UnsupportedModel
-from dsd_core.model.interface import Output, TreeRows
+from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 
 Results = Sequence[Output | DsdError]
+
+
+class PassTooLarge(OutOfCapacity):
+    """A pass whose buffers could not be allocated. The `damaged` KV caches lack tokens, and must be closed."""
+
+    def __init__(self, message: str, can_shrink: bool, damaged: Sequence[SessionKvCache]) -> None:
+        super().__init__(message)
+        self.can_shrink = can_shrink
+        self.damaged = damaged
 
 
 class BatchFrames:
@@ -63,22 +72,30 @@ class BatchFrames:
         tree.highest = min(tree.highest, ids[0] - 1)
 
 
-def isolating_overflows(
+def with_retries(
     batch: Sequence[TreeRows], compute: Callable[[Sequence[TreeRows]], Iterator[Results]], clean: Callable[[], None]
 ) -> Iterator[Results]:
-    """Yield what `compute` yields for a batch. After an overflow, `clean` the KV cache and compute the other frames singly.
+    """Yield what `compute` yields for a batch. After a failed pass, `clean` the context and compute the other frames again.
 
-    llama.cpp masks by multiplying with 0, so one session's NaN reaches the other rows of its pass.
+    After an overflow they run singly: llama.cpp masks by multiplying with 0, so one session's NaN reaches all rows of its pass.
     """
     done = 0
     try:
         for results in compute(batch):
             done += len(results)
             yield results
+    except PassTooLarge as error:
+        for kv_cache in error.damaged:
+            kv_cache.close()
+        clean()
+        if error.can_shrink:
+            yield from with_retries(batch[done:], compute, clean)
+        else:
+            yield [OutOfCapacity(str(error)) for _ in batch[done:]]
     except UnsupportedModel as error:
         clean()
         if len(batch) == 1:
             yield [error]
             return
         for rows in batch[done:]:
-            yield from isolating_overflows([rows], compute, clean)
+            yield from with_retries([rows], compute, clean)

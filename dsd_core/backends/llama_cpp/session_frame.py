@@ -66,7 +66,7 @@ class SessionFrame:
         self.arrival = NewTokens(kv_cache.branches, ids, parents, asked, rows.keep, wants_verdicts=len(rows.asked) > 0)
         self.image_inputs = kv_cache.image_inputs
         self.is_causal = rows.images is None or rows.images.is_causal
-        self._kv_cache = kv_cache
+        self.kv_cache = kv_cache
         self._inputs = inputs
         self._ends = ends
         self._missing = len(inputs)
@@ -80,7 +80,7 @@ class SessionFrame:
     def inputs_of(self, first: Row, count: int) -> Inputs:
         """Return the inputs of a run of rows. A row that is recomputed has a saved input."""
         if first.index is None:
-            return self._kv_cache.saved_input(first.number)[np.newaxis]
+            return self.kv_cache.saved_input(first.number)[np.newaxis]
         return self._inputs if count == len(self._inputs) else self._inputs[first.index : first.index + count]
 
     def take(self, index: int, count: int, output: NDArray[np.float32]) -> None:

@@ -21,7 +21,6 @@ from dsd_core.backends.llama_cpp.branches import BranchToken, SessionTree, seque
 from dsd_core.backends.llama_cpp.sequences import SequenceAllocator
 from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
 from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, LlamaSpan
-from dsd_core.backends.llama_cpp.worker.context import MAX_PASS_ROWS
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel
 from dsd_core.model.interface import SessionKvCache, TreeRows
@@ -171,11 +170,11 @@ class WindowedSpan(LlamaSpan):
     def _windows(self, cells: int) -> int:
         """Return the size of the sliding layers in windows, or 0 to give them all `cells` cells."""
         windows = -(-self._needed_window_cells // self._window)
-        return windows if windows <= MAX_WINDOWS and windows * self._window + MAX_PASS_ROWS < cells else 0
+        return windows if windows <= MAX_WINDOWS and windows * self._window + self._context_rows < cells else 0
 
     def _cache_bytes(self, cells: int, sequences: int) -> int:
         windows = self._windows(cells)
-        saved = cells - windows * self._window - MAX_PASS_ROWS if windows else 0
+        saved = cells - windows * self._window - self._context_rows if windows else 0
         return super()._cache_bytes(cells, sequences) - saved * self._file.window_position_bytes
 
     def _empty_cache(self, cells: int) -> None:

@@ -8,6 +8,7 @@ reservations. A finished session's cached prefix stays resident until another se
 worker's host memory.
 """
 
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import count
@@ -15,7 +16,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.batch_frames import BatchFrames, isolating_overflows
+from dsd_core.backends.llama_cpp.batch_frames import BatchFrames, PassTooLarge, with_retries
 from dsd_core.backends.llama_cpp.branches import SessionTree
 from dsd_core.backends.llama_cpp.devices import choose_all, devices_in
 from dsd_core.backends.llama_cpp.forward_pass import run_pass
@@ -29,7 +30,7 @@ from dsd_core.backends.llama_cpp.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.sequences import Pass, Planner, SequenceAllocator
 from dsd_core.backends.llama_cpp.session_frame import SessionFrame, hidden_of, tokens_of
 from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
-from dsd_core.backends.llama_cpp.worker.context import swap_block_tokens
+from dsd_core.backends.llama_cpp.worker.context import TILE_ROWS, halved_rows, swap_block_tokens
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel, UsageError
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
@@ -39,6 +40,8 @@ from dsd_core.model.host_memory import available_bytes
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_core.wire.hidden import DType
+
+log = logging.getLogger(__name__)
 
 INITIAL_CELLS = 4096
 """The initial KV cache size in tokens, restored when the last session closes."""
@@ -94,6 +97,9 @@ class LlamaSpan:
         self._device = device
         self._deterministic = deterministic
         self._options = options
+        self.layout = options.layout
+        self._wanted_rows, self._min_rows = options.pass_rows, min(TILE_ROWS, options.pass_rows)
+        """The rows of the largest pass that each new context should take, and that it must take."""
         self._threads = fixed_threads() or default_threads()
         self._kv_caches: list[LlamaSessionCache] = []
         """The sessions and cached prefixes that are resident in the KV cache."""
@@ -103,6 +109,11 @@ class LlamaSpan:
         self.draft_head = LlamaHead(file.head, file.hidden_size, self._ask) if file.head else None
         self._taps = BatchTaps(file)
         self._start()
+
+    @property
+    def max_pass_rows(self) -> int:
+        """The most rows of one forward pass: those of the memory plan, or fewer once memory has run short. Thread-safe."""
+        return self._max_rows
 
     def kv_bytes(self, tokens: int) -> int:
         return tokens * self._file.position_bytes + STATES_PER_SESSION * self._file.state_bytes
@@ -172,7 +183,7 @@ class LlamaSpan:
 
         Raises PeerLost or TimedOut if llama.cpp exits or hangs, which closes all sessions.
         """
-        return isolating_overflows(batch, self._compute_together, self._clean)
+        return with_retries(batch, self._compute_together, self._clean)
 
     def use_few_cores(self) -> None:
         self._threads = max(1, min(self._threads, self.weight_bytes // MIN_BYTES_PER_THREAD))
@@ -238,13 +249,36 @@ class LlamaSpan:
         running = frames.running.values()
         try:
             for planned in plan_passes(self._sequences, running, rows=self._max_rows, asked=self._max_logit_rows):
-                self._run(planned, frames.running)
+                try:
+                    self._run(planned, frames.running)
+                except (OutOfCapacity, PeerLost) as error:  # CUDA aborts the process if a kernel's scratch memory runs out
+                    self._on_failed_pass(planned, frames.running, error)
+                    raise
                 if results := frames.pop_results():
                     yield results
             if results := frames.pop_results():  # frames that failed validation or planning
                 yield results
         finally:
             frames.close()
+
+    def _on_failed_pass(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame], error: DsdError) -> None:
+        """Make later passes smaller. Raises PassTooLarge if the worker lives, so that the batch is computed again."""
+        can_shrink = self._shrink_passes(len(planned.rows))
+        if isinstance(error, PeerLost):
+            return
+        for frame in frames.values():  # The worker has not read their sampling histories.
+            self._sampling.release(frame.kv_cache)
+        # The planner takes the rows that the pass should have recomputed to be cached.
+        damaged = {row.branches for row in planned.rows if row.index is None}
+        raise PassTooLarge(str(error), can_shrink, [frames[tree].kv_cache for tree in damaged]) from None
+
+    def _shrink_passes(self, failed_rows: int) -> bool:
+        """Give every later context half the rows of a pass that has failed. Return False if it was among the smallest."""
+        if failed_rows <= self._min_rows:
+            return False
+        self._wanted_rows = halved_rows(failed_rows)
+        log.warning("a pass of %d rows failed, so passes now have at most %d", failed_rows, self._context_rows)
+        return True
 
     def _begin(self, rows: TreeRows, *, samples: bool) -> SessionFrame | DsdError:
         """Free pruned tokens and validate the new rows. Return the frame to compute, or the error."""
@@ -268,7 +302,12 @@ class LlamaSpan:
     def _admit(self, kv_cache: LlamaSessionCache, rows: TreeRows) -> None:
         kv_cache.branches.check(rows.ids.tolist(), rows.parents.tolist())
         if rows.images and not rows.images.is_causal and len(rows.ids) > self._max_rows:  # it needs a single pass
-            self._resize(self._cells, self._sequences.count, min_rows=MAX_NON_CAUSAL_ROWS)
+            min_rows, self._min_rows = self._min_rows, MAX_NON_CAUSAL_ROWS
+            try:
+                self._resize(self._cells, self._sequences.count)
+            except OutOfCapacity:
+                self._min_rows = min_rows
+                raise
 
     def _run(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame]) -> None:
         """Run one forward pass and distribute its output to the sessions' frames."""
@@ -331,6 +370,10 @@ class LlamaSpan:
         return branches
 
     # -- KV cache size -------------------------------------------------------------------------------------------------
+
+    @property
+    def _context_rows(self) -> int:
+        return max(self._wanted_rows, self._min_rows)
 
     @property
     def _reserved(self) -> int:
@@ -413,12 +456,14 @@ class LlamaSpan:
         self._sequences = SequenceAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=self._window)
 
     def _clean(self) -> None:
-        """Rebuild the KV cache without its freed cells, whose non-finite values corrupt other rows even when masked."""
+        """Rebuild the context after a failed pass. Non-finite values in freed cells corrupt other rows even when masked."""
         self._run(Pass(self._sequences.take_due(), []), {})
         self._resize(self._cells, self._sequences.count)
 
     def _resize(self, cells: int, sequences: int, *, empty: bool = False, **fields: Any) -> None:
+        fields |= {"rows": self._context_rows, "min_rows": self._min_rows}
         reply = self._ask("resize", cells=cells, sequences=sequences, empty=empty, **fields)
         self._cells, self._allocated_bytes = cells, self._cache_bytes(cells, sequences)
-        self._max_rows, self._max_logit_rows = reply.fields["rows"], reply.fields["asked"]
+        self._max_rows: int = reply.fields["rows"]
+        self._max_logit_rows: int = reply.fields["asked"]
         self._offload.update(reply.fields["free"])

@@ -128,6 +128,7 @@ class DescribeResponse(google.protobuf.message.Message):
     PREFERS_CHAINS_FIELD_NUMBER: builtins.int
     HEAD_FIELD_NUMBER: builtins.int
     PASSES_TAPS_FIELD_NUMBER: builtins.int
+    MAX_TAPS_FIELD_NUMBER: builtins.int
     IMAGES_FIELD_NUMBER: builtins.int
     PLATFORM_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
@@ -180,6 +181,8 @@ class DescribeResponse(google.protobuf.message.Message):
     """The span has recurrent layers: each further branch of a draft tree costs a whole pass."""
     passes_taps: builtins.bool
     """The stage forwards `Frame.head_depth` and tapped hidden states."""
+    max_taps: builtins.int
+    """The most layers that a session may tap there. 0 stands for 3."""
     @property
     def pass_rows(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The cost of a decode pass with logits for every row: columns of equal length, at most 32, with rows increasing from 1."""
@@ -236,11 +239,12 @@ class DescribeResponse(google.protobuf.message.Message):
         prefers_chains: builtins.bool = ...,
         head: global___DraftHead | None = ...,
         passes_taps: builtins.bool = ...,
+        max_taps: builtins.int = ...,
         images: global___ImageSupport | None = ...,
         platform: global___Platform | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head", "images", b"images", "platform", b"platform"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
 
@@ -316,10 +320,10 @@ class DraftHead(google.protobuf.message.Message):
     KIND_FIELD_NUMBER: builtins.int
     TAPS_FIELD_NUMBER: builtins.int
     kind: builtins.str
-    """"mtp" or "eagle3". Callers ignore a head of another kind."""
+    """"mtp", "eagle3", "dflash" or "dspark". Callers ignore a head of another kind."""
     @property
     def taps(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """At most 3 increasing layers whose inputs the head reads. Empty if it reads only the final hidden state."""
+        """At most 8 increasing layers whose inputs the head reads. Empty if it reads only the final hidden state."""
 
     def __init__(
         self,
@@ -781,6 +785,8 @@ class Frame(google.protobuf.message.Message):
     HEAD_DEPTH_FIELD_NUMBER: builtins.int
     TAPS_FIELD_NUMBER: builtins.int
     IMAGE_ROWS_FIELD_NUMBER: builtins.int
+    LATER_ROWS_FIELD_NUMBER: builtins.int
+    READY_ROWS_FIELD_NUMBER: builtins.int
     keep: builtins.int
     """The deepest committed tree token, which may be in this frame."""
     compute_micros: builtins.int
@@ -791,8 +797,8 @@ class Frame(google.protobuf.message.Message):
     draining: builtins.bool
     """An upstream stage is draining."""
     waiting: builtins.bool
-    """An upstream stage is waiting for other sessions to free KV cache. Such a frame has no rows, is forwarded
-    immediately, and repeats every second while the wait lasts.
+    """An upstream stage is waiting for other sessions to free KV cache, or for a long pass to end. Such a frame has no rows,
+    and repeats at least every second while the wait lasts.
     """
     replay_to: builtins.int
     """With `waiting`: an upstream stage is rebuilding its recurrent state at this tree token, so this stage can start too."""
@@ -800,6 +806,11 @@ class Frame(google.protobuf.message.Message):
     """The lowest position from which an upstream stage has recomputed committed tokens since its previous frame."""
     head_depth: builtins.int
     """The most steps, up to 8, that the head drafts after this frame. With 0, the frame is not tapped and the head skips it."""
+    later_rows: builtins.int
+    """Hints in a frame that ends inside a prompt, by which a stage sizes its passes: the prompt's rows after this frame, and
+    those of them that the sender has ready and sends at once.
+    """
+    ready_rows: builtins.int
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Tree token ids, increasing within and across frames. 0 is the root, the empty prefix."""
@@ -843,11 +854,15 @@ class Frame(google.protobuf.message.Message):
         head_depth: builtins.int | None = ...,
         taps: global___Tensor | None = ...,
         image_rows: global___Tensor | None = ...,
+        later_rows: builtins.int = ...,
+        ready_rows: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_replayed_from", b"_replayed_from", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "draining", b"draining", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "nodes", b"nodes", "other_sessions", b"other_sessions", "parents", b"parents", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "taps", b"taps", "tokens", b"tokens", "waiting", b"waiting", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "ready_rows", b"ready_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "draining", b"draining", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "later_rows", b"later_rows", "nodes", b"nodes", "other_sessions", b"other_sessions", "parents", b"parents", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "taps", b"taps", "tokens", b"tokens", "waiting", b"waiting", "wants_verdict", b"wants_verdict"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_ready_rows", b"_ready_rows"]) -> typing.Literal["ready_rows"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
@@ -922,7 +937,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     draining: builtins.bool
     """A stage of the lane is draining, so the client should migrate the session."""
     waiting: builtins.bool
-    """A stage of the lane is alive, but waiting for KV cache capacity."""
+    """A stage of the lane is alive, but waiting for KV cache capacity or for a long pass to end."""
     prefilled: builtins.int
     """In a message without verdicts: every stage has prefilled the path to this tree token."""
     replayed_from: builtins.int

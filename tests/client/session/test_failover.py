@@ -47,9 +47,9 @@ def slow_down(node: InProcessNode, seconds: float) -> None:
     """A frame takes so long at least."""
     compute = node.engine.compute
 
-    async def computed(*given: Any) -> Any:
+    async def computed(*given: Any, **named: Any) -> Any:
         await asyncio.sleep(seconds)
-        return await compute(*given)
+        return await compute(*given, **named)
 
     node.engine.compute = computed  # type: ignore[method-assign]
 

@@ -123,10 +123,10 @@ async def test_a_cancelled_prefill_is_resumed_from_the_cache(
     monkeypatch.setattr(lane_source, "CACHE_LOOKUP_MIN_TOKENS", 100)
     long, compute = (prompt * 20)[:200], Scheduler.compute
 
-    async def compute_only_the_beginning(scheduler, tree, kv_cache, frame, *others):
+    async def compute_only_the_beginning(scheduler, tree, kv_cache, frame, *others, **named):
         if frame.nodes[0].id > 64:
             await asyncio.Event().wait()
-        return await compute(scheduler, tree, kv_cache, frame, *others)
+        return await compute(scheduler, tree, kv_cache, frame, *others, **named)
 
     reported: list[int] = []
     async with Client(keeping.addresses, str(target), "none") as client:

@@ -296,8 +296,8 @@ async def test_a_stage_that_sends_invalid_statistics_gets_a_strike_and_is_replac
 def lies_from_now_on(node: InProcessNode, lie: Callable[[Verdict], Verdict], monkeypatch: pytest.MonkeyPatch) -> None:
     compute = node.engine.compute
 
-    async def lying(*given: Any) -> Any:
-        computed = await compute(*given)
+    async def lying(*given: Any, **named: Any) -> Any:
+        computed = await compute(*given, **named)
         return computed and replace(computed, verdicts=tuple(map(lie, computed.verdicts)))  # None: a frame of dead nodes
 
     monkeypatch.setattr(node.engine, "compute", lying)

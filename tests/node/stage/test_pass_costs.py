@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import replace
 from itertools import groupby
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -34,13 +35,19 @@ def probed(*points):
 class FakeEngine:
     uses_cpu, frames_submitted = True, 0
 
-    def __init__(self, row_seconds, log):
-        self.row_seconds, self.log = row_seconds, log
+    def __init__(self, row_seconds, log, fixed_seconds=0.0):
+        self.row_seconds, self.log, self.fixed_seconds = row_seconds, log, fixed_seconds
+        self.costs, self.span, self.prefilled = PassCosts(), SimpleNamespace(weight_bytes=1), []
 
     async def probe(self, rows):
         self.log.append((self, rows))
         await asyncio.sleep(0)
-        return rows * self.row_seconds
+        self.costs.add_probe(rows, seconds := self.fixed_seconds + rows * self.row_seconds)
+        return seconds
+
+    async def probe_prefill(self, rows):
+        self.prefilled.append(rows)
+        return self.fixed_seconds + rows * self.row_seconds
 
 
 def test_disturbed_probes_and_passes_do_not_inflate_the_curve():
@@ -72,6 +79,12 @@ async def test_calibration_keeps_to_its_budget(row_seconds):
     sizes = [rows for _, rows in log]
     assert sizes[:2] == [1, 2]
     assert sum(sizes) * row_seconds <= max(BUDGET_SECONDS, 3 * row_seconds)
+
+
+@pytest.mark.parametrize(("fixed_seconds", "row_seconds", "sizes"), [(0.0, 0.01, []), (0.03, 0.001, [64, 64, 256])])
+async def test_prefill_passes_are_probed_only_where_rows_are_cheap(fixed_seconds, row_seconds, sizes):
+    await calibrate(engine := FakeEngine(row_seconds, [], fixed_seconds))
+    assert engine.prefilled == sizes
 
 
 async def test_nodes_of_one_machine_calibrate_in_turn():

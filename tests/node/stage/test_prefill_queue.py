@@ -5,7 +5,6 @@ from collections import deque
 import pytest
 
 from dsd_core.decoding.frames import Frame, FrameRow
-from dsd_node.stage.chunk_sizes import prefill_budget
 from dsd_node.stage.prefill_queue import MAX_DECODE_ROWS, MAX_WAIT_SECONDS, Backlog, PrefillQueue
 
 pytestmark = pytest.mark.quick
@@ -107,13 +106,3 @@ def test_a_prompt_that_is_sent_as_drafts_counts_as_prefill():
         backlog.add(drafts, 0.0)
         kinds.append(backlog.is_prefill(drafts))
     assert kinds == [False, False, True]
-
-
-@pytest.mark.parametrize(
-    ("row_seconds", "decode_seconds", "alone", "beside_decoding"),
-    [(0.00025, 0.01005, 384, 100), (0.004, 0.011, 64, 6), (0.02, 0.02, 64, 4), (1.1, 2.0, 4, 4)],
-    ids=["gpu", "small model", "cpu", "slow"],
-)
-def test_a_prefill_pass_is_shorter_while_others_decode(row_seconds, decode_seconds, alone, beside_decoding):
-    assert prefill_budget(row_seconds, None) == alone
-    assert prefill_budget(row_seconds, decode_seconds) == beside_decoding

@@ -19,9 +19,9 @@ def computed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     seen: list[int] = []
     compute = Scheduler.compute
 
-    def watched(engine: Scheduler, tree: object, memory: object, frame: Frame, *others: object) -> object:
+    def watched(engine: Scheduler, tree: object, memory: object, frame: Frame, *others: object, **named) -> object:
         seen.append(frame.nodes[0].id)
-        return compute(engine, tree, memory, frame, *others)  # type: ignore[arg-type]
+        return compute(engine, tree, memory, frame, *others, **named)  # type: ignore[arg-type]
 
     monkeypatch.setattr(Scheduler, "compute", watched)
     return seen
@@ -63,10 +63,10 @@ async def test_a_pending_run_ahead_is_dropped_when_a_different_token_arrives(
     """The scheduler reaches the predicted token after the real one has arrived but before its turn. Both have the same id."""
     node, has_come, compute, take = len(PROMPT) + 5, asyncio.Event(), Scheduler.compute, RunAhead.take
 
-    async def compute_late(engine, tree, memory, frame, *others):
+    async def compute_late(engine, tree, memory, frame, *others, **named):
         if frame.nodes[0].id == node:
             await has_come.wait()
-        return await compute(engine, tree, memory, frame, *others)
+        return await compute(engine, tree, memory, frame, *others, **named)
 
     async def take_later(ahead, frame):
         if frame.nodes and frame.nodes[0].id == node:

@@ -16,7 +16,7 @@ from dsd_core.backends.llama_cpp.session_frame import SessionFrame
 from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache, require_open
 from dsd_core.backends.llama_cpp.span import CELL_STEP, MAX_SEQUENCES, LlamaSpan
 from dsd_core.decoding.images import PlacedImages
-from dsd_core.errors import OutOfCapacity
+from dsd_core.errors import OutOfCapacity, PeerLost
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.model.interface import SessionKvCache, TreeRows
 from dsd_core.model.replay import ReplayingCache, ReplayingSpan
@@ -81,7 +81,13 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
         none = np.empty(0, np.int64)
         empty_frame = SessionFrame(TreeRows(own, none, none, none, (), none, None, ()), own, none, ends=self.ends)
         for planned in self._sequences.passes([tree], rows=self._max_rows, asked=self._max_logit_rows):
-            self._run(planned, {tree: empty_frame})
+            try:
+                self._run(planned, {tree: empty_frame})
+            except OutOfCapacity:
+                self._shrink_passes(len(planned.rows))
+                own.close()
+                self._clean()
+                raise PeerLost("there was no memory to rebuild the session's state; open it again") from None
 
     def _admit(self, kv_cache: LlamaSessionCache, rows: TreeRows) -> None:
         """Validate new rows, and drop the oldest cached prefixes with images until their embeddings fit."""

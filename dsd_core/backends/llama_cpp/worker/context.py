@@ -7,12 +7,13 @@ Requests and replies, in their usual order:
                 -> window: the sliding window in tokens, or 0; free: the free bytes of each GPU
     resize      cells, sequences: reallocates the KV cache, preserving its contents unless `empty`
                 windows: if sliding layers evict tokens, their size in windows, or 0 for all cells (`sliding_window.py`)
-                min_rows: from now on a pass must take this many rows
+                rows, min_rows: the rows of the largest pass, which are halved down to `min_rows` if its buffers do not fit
                 -> rows, asked: maximum rows, and rows with logits, per pass; free
     compute     the plan of `batch.py`, and tokens int32 [rows] or hidden states float32 [rows, width]
                 -> hidden states float32 [rows, width], or logits float32 [marked rows, vocabulary]
                 with taps, a list of graph tensor names: also these tensors, each float32 [rows, width]
                 with images, the fields and further arrays of `image_passes.py`
+                OutOfCapacity if the pass's buffers do not fit: its operations are applied, and a `resize` must follow
     check       starts: tests batch invariance on an empty cache: one pass and several passes must give identical bits
     slide       source, start, stop, lengths: evicts these positions from the sliding layers
     threads     threads: the new maximum
@@ -27,6 +28,7 @@ Requests and replies, in their usual order:
 import os
 import time
 from collections.abc import Callable, Hashable, Mapping
+from contextlib import nullcontext
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -45,6 +47,7 @@ from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns, queue_directo
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, reason_of
 from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner
 from dsd_core.backends.llama_cpp.worker.head_context import HeadContext, require_head_support
+from dsd_core.backends.llama_cpp.worker.idle_head import IdleHead
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
 from dsd_core.backends.llama_cpp.worker.pass_tensors import PassTensors
 from dsd_core.backends.llama_cpp.worker.recurrent_cache import SeparateCaches, restore_states, save_states
@@ -65,7 +68,7 @@ Mapped weights would count as free memory, which would then be given to sessions
 GGML_TYPES = {"f16": 1, "q8_0": 8}
 
 MAX_PASS_ROWS = 512
-"""Maximum rows per forward pass. Larger batches use more memory and are no faster."""
+"""The rows of the largest pass, unless the memory plan says otherwise."""
 
 TILE_ROWS = 64
 """Rows of a flash attention tile on a CPU. Shorter passes attend at a fraction of the speed."""
@@ -73,8 +76,8 @@ TILE_ROWS = 64
 MIN_LOGIT_ROWS = 64
 """The rows with logits that a pass may have even if the context has fewer sequences."""
 
-NO_FREE_CELLS = 1
-"""The result of llama_decode for rows that do not fit the KV cache, which it leaves unchanged."""
+NO_FREE_CELLS, NO_MEMORY = 1, -2
+"""The results of llama_decode for rows that do not fit the KV cache, and for buffers that cannot be allocated."""
 
 OUTPUT_BYTES = 64 << 20
 """The logits buffer budget in bytes, raised to a sixteenth of the weights if that is larger.
@@ -93,6 +96,11 @@ def swap_block_tokens(window: int) -> int:
     llama.cpp does not save cells outside the last token's window, but a truncated prefix needs them again.
     """
     return window or SWAP_BLOCK_TOKENS
+
+
+def halved_rows(rows: int) -> int:
+    """Return the rows to try after a pass of `rows` rows has not fitted in memory."""
+    return max(1, rows // (2 * TILE_ROWS)) * TILE_ROWS
 
 
 def max_rows_with_logits(weight_bytes: int, vocab_size: int) -> int:
@@ -132,7 +140,9 @@ class _Span:
         self._size: tuple[int, int, int | None] = (0, 0, None)
         self._stored: dict[int, list[State]] = {}
         self._runner = GraphRunner(library.calls)
-        self._min_rows = 0
+        self._rows = 0
+        """The rows of the context's largest pass."""
+        self._idle_head: IdleHead | None = None
         self._head: HeadContext | None = None
 
     def load(self, request: Message) -> Message:
@@ -143,6 +153,7 @@ class _Span:
         self._device: str = fields["device"]
         restrict_blas(self._library, fields.get("max_blas_features", 0))
         devices = choose_all(devices_of(self._library, self._device), self._device)
+        self._gpus = [self._calls.ggml_backend_dev_get(device.index) for device in devices if device.kind != CPU]
         self._placement = TensorPlacement(self._calls, devices, fields)
         self._kv_cache_type: str = fields["kv_cache_type"]
         self._cpu_moe: bool = fields["cpu_moe"]
@@ -174,14 +185,13 @@ class _Span:
         had_one = self._context is not None
         state = self._cache.save() if had_one and not fields["empty"] else None
         self._drop()
-        min_rows, self._min_rows = self._min_rows, fields.get("min_rows", self._min_rows)
+        rows, min_rows = fields.get("rows", MAX_PASS_ROWS), fields.get("min_rows", TILE_ROWS)
         with collect_errors() as errors:
-            is_open = self._open(cells, sequences, fields.get("windows"))
+            is_open = self._open_largest(cells, sequences, fields.get("windows"), rows, min_rows)
         if not is_open:
-            self._min_rows = min_rows
             if not had_one:
                 raise load_failure(f"create a context of {cells} tokens", errors)
-            if not self._open(*self._size):
+            if not self._open_largest(*self._size, self._rows, TILE_ROWS):
                 raise MemoryError(f"the previous KV cache could not be reallocated ({reason_of(errors)})")
             self._put_state(state)
             what = f"there is no memory for a KV cache of {cells} tokens ({reason_of(errors)})"
@@ -190,7 +200,7 @@ class _Span:
             raise load_failure("create the draft head's context", errors)
         self._size = cells, sequences, fields.get("windows")
         self._put_state(state)
-        return Message("sized", {"rows": self._max_rows(), "asked": max(sequences, MIN_LOGIT_ROWS), "free": self._free_bytes()})
+        return Message("sized", {"rows": self._rows, "asked": max(sequences, MIN_LOGIT_ROWS), "free": self._free_bytes()})
 
     def compute(self, request: Message) -> Message:
         packed, rows, *images = request.arrays
@@ -322,15 +332,24 @@ class _Span:
             raise load_failure(f"load {path}", errors)
         return model
 
-    def _open(self, cells: int, sequences: int, windows: int | None) -> bool:
-        """Create a context. Return False if llama.cpp cannot."""
+    def _open_largest(self, cells: int, sequences: int, windows: int | None, rows: int, min_rows: int) -> bool:
+        """Create a context for the largest pass that fits, from `rows` down to `min_rows`. Return False if none does."""
+        while not self._open(cells, sequences, windows, rows):
+            if rows <= min_rows:
+                return False
+            rows = max(min_rows, halved_rows(rows))
+        self._rows = rows
+        return True
+
+    def _open(self, cells: int, sequences: int, windows: int | None, rows: int) -> bool:
+        """Create a context for passes of up to `rows` rows. Return False if llama.cpp cannot."""
         if self._deterministic or not self._is_recurrent:
             sequences += 2  # scratch and garbage
         params = self._calls.llama_context_default_params()
         params.n_ctx, params.n_seq_max, params.kv_unified = cells, sequences, True
-        params.n_batch = params.n_ubatch = self._max_rows()
+        params.n_batch = params.n_ubatch = rows
         # llama.cpp allocates logits for this many rows, and for at least one row per sequence.
-        params.n_outputs_max = params.n_outputs_max_per_seq = max(sequences, MIN_LOGIT_ROWS if self._ends else self._max_rows())
+        params.n_outputs_max = params.n_outputs_max_per_seq = max(sequences, MIN_LOGIT_ROWS if self._ends else rows)
         params.swa_full = self._shares_cells
         if windows:
             params.swa_full, params.n_seq_max, params.n_outputs_max = False, windows, max(windows, params.n_outputs_max)
@@ -339,8 +358,7 @@ class _Span:
         # With embeddings, newer releases allocate no logits, but run a recurrent model's sequences one by one.
         params.embeddings = not self._ends and not self._is_recurrent
         params.n_threads = params.n_threads_batch = self._threads
-        with self._runner.attaching():
-            self._context = self._calls.llama_init_from_model(self._model, params)
+        self._context = self._create_context(params, max(rows, params.n_seq_max))
         self._is_causal = True
         if self._context is None:
             return False
@@ -356,6 +374,20 @@ class _Span:
             self._head.open(self._context, cells, self._threads)
         return True
 
+    def _create_context(self, params: Any, outputs: int) -> int | None:
+        """Return a new context whose passes have at most `outputs` marked rows, or None if there is no memory for it."""
+        output_bytes = 4 * outputs * (self._vocabulary + self._width)
+        try:
+            idle_head = self._idle_head = None if self._ends else IdleHead(self._calls, self._gpus, output_bytes)
+        except OSError:
+            return None
+        on_backend = idle_head.on_backend if idle_head else None
+        with self._runner.attaching(on_backend), idle_head.creating_context() if idle_head else nullcontext():
+            context: int | None = self._calls.llama_init_from_model(self._model, params)
+        if idle_head and context is not None:
+            idle_head.widen_output()
+        return context
+
     def _drop(self) -> None:
         if self._head:
             self._head.close()
@@ -366,12 +398,6 @@ class _Span:
     def _put_state(self, state: State | None) -> None:
         if state is not None:
             self._cache.restore(state)
-
-    def _max_rows(self) -> int:
-        """Return the maximum rows per forward pass. Except in the last span, every row takes space in the logits buffer."""
-        if self._ends:
-            return MAX_PASS_ROWS
-        return max(self._min_rows, max_rows_with_logits(self._calls.llama_model_size(self._model), self._vocabulary))
 
     def _tensors(self, rows: Array) -> PassTensors:
         """Return the tensor accesses for a pass with these token ids or hidden states."""
@@ -392,7 +418,7 @@ class _Span:
             self._calls.llama_set_causal_attn(self._context, self._is_causal)
 
     def _decode(self, plan: PassPlan, rows: Array, tensors: PassTensors) -> Array:
-        """Run one pass, and return its logits or hidden states. The rows were validated, so a failure ends the process."""
+        """Run one pass, and return its logits or hidden states. Any failure but OutOfCapacity ends the process."""
         batch = plan.batch(None if rows.ndim == 2 and self._entry else rows)
         hidden = None
         if self._exit:
@@ -401,6 +427,8 @@ class _Span:
 
         def attempt() -> bool:
             code = self._runner.decode(self._context, batch, tensors.run if tensors else None)
+            if code == NO_MEMORY:
+                raise OutOfCapacity(f"there is no memory for a pass of {plan.rows} rows; close other programs")
             if code not in (0, NO_FREE_CELLS):
                 raise RuntimeError(f"llama_decode returned {code}")
             return not code

@@ -1,0 +1,121 @@
+"""Keeps the LM head of a span that returns hidden states from taking memory or time.
+
+llama.cpp computes the last layer only for rows that are marked as outputs, and provides logits for each of them: in its compute
+buffer, in its output buffer, and with a copy from one to the other. That is 2.5 GB twice for 4,096 rows of a vocabulary of
+150,000. So the logits are taken out of each graph before it is allocated, and the output buffer is address space that is never
+written.
+"""
+
+import ctypes as C
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+from dsd_core.backends.llama_cpp.layouts import Tensor
+from dsd_core.backends.llama_cpp.worker.batch import address_of
+from dsd_core.backends.llama_cpp.worker.graph_runner import POINTER_BYTES, P, replaced
+from dsd_core.model.host_memory import private_block
+
+GET_TENSOR_ASYNC, GRAPH_OPTIMIZE = 4, 16
+"""Pointer indices in the struct ggml_backend."""
+ALLOC_BUFFER = 1
+"""A pointer index in the struct ggml_backend_buffer_type."""
+BUFFER_WORDS = 32
+"""The words of the struct ggml_backend_buffer that are searched for its size, whose place differs between releases."""
+OP_NONE = 0
+LOGITS = b"result_output"
+
+_Allocate = C.CFUNCTYPE(P, P, C.c_size_t)
+_GetTensor = C.CFUNCTYPE(None, P, P, P, C.c_size_t, C.c_size_t)
+_Optimize = C.CFUNCTYPE(None, P, P, P)
+_SIGNATURES: dict[str, tuple[Any, ...]] = {
+    "ggml_backend_cpu_buffer_type": (P,),
+    "ggml_backend_dev_host_buffer_type": (P, P),
+    "ggml_backend_cpu_buffer_from_ptr": (P, P, C.c_size_t),
+}
+
+
+class _Node(Tensor):
+    """The ggml_tensor struct as far as its data pointer."""
+
+    _fields_ = (("view_src", P), ("view_offs", C.c_size_t), ("data", P))  # type: ignore[assignment]
+
+
+class IdleHead:
+    """The hooks of one context, which must not outlive this object."""
+
+    def __init__(self, calls: Any, devices: list[int], output_bytes: int) -> None:
+        """`devices` are the handles of the model's GPUs, and `output_bytes` bounds what the largest pass outputs.
+
+        Raises OSError if the system refuses that much address space.
+        """
+        calls.declare(_SIGNATURES)
+        self._calls = calls
+        self._devices = devices
+        self._block = private_block(output_bytes)
+        self._address = address_of(self._block)
+        self._buffer: int | None = None
+        self._buffer_bytes = 0
+        self._hooks: list[Any] = []
+
+    @contextmanager
+    def creating_context(self) -> Iterator[None]:
+        """Provide the output buffer of the context that is created in this block. It is the first host buffer allocated."""
+        buffer_types = {self._calls.ggml_backend_cpu_buffer_type()}
+        buffer_types.update(filter(None, map(self._calls.ggml_backend_dev_host_buffer_type, self._devices)))
+        with ExitStack() as undo:
+            for buffer_type in buffer_types:
+                original = _Allocate(P.from_address(buffer_type + ALLOC_BUFFER * POINTER_BYTES).value or 0)
+                hook = _Allocate(partial(self._allocate, original))
+                self._hooks.append(hook)
+                undo.enter_context(replaced(buffer_type, ALLOC_BUFFER, hook))
+            yield
+
+    def on_backend(self, backend: int) -> None:
+        """Install the hooks in a backend that llama.cpp has just created."""
+        for index, prototype, function in (
+            (GRAPH_OPTIMIZE, _Optimize, self._drop_logits),
+            (GET_TENSOR_ASYNC, _GetTensor, self._get_tensor),
+        ):
+            slot = P.from_address(backend + index * POINTER_BYTES)
+            self._hooks.append(prototype(partial(function, prototype(slot.value) if slot.value else None)))
+            slot.value = P.from_buffer(self._hooks[-1]).value
+
+    def widen_output(self) -> None:
+        """Let the new context's output buffer cover the whole block. llama.cpp has cleared it, and will never replace it."""
+        if self._buffer is None:
+            return
+        words = (C.c_size_t * BUFFER_WORDS).from_address(self._buffer)
+        for index in range(1, BUFFER_WORDS):
+            if (words[index - 1], words[index]) == (self._address, self._buffer_bytes):
+                words[index] = len(self._block)
+                return
+
+    def _allocate(self, original: Any, buffer_type: int, nbytes: int) -> Any:
+        if self._buffer_bytes or nbytes > len(self._block):
+            self._buffer_bytes = self._buffer_bytes or nbytes
+            return original(buffer_type, nbytes)
+        self._buffer, self._buffer_bytes = self._calls.ggml_backend_cpu_buffer_from_ptr(self._address, nbytes), nbytes
+        return self._buffer
+
+    def _drop_logits(self, original: Any, backend: int, graph: int, params: int | None) -> None:
+        """Turn the logits, and their steps back to the matrix product, into nodes that have data and compute nothing."""
+        if original is not None:
+            original(backend, graph, params)
+        if not (address := self._calls.ggml_graph_get_tensor(graph, LOGITS)):
+            return
+        node = _Node.from_address(address)
+        vocab_size = node.ne[0]
+        while node.ne[0] == vocab_size and not node.data and node.src[0]:  # A weight has data.
+            node.op, node.data = OP_NONE, self._address
+            node = _Node.from_address(node.src[0])
+
+    def _get_tensor(self, original: Any, backend: int, tensor: int, target: int, offset: int, nbytes: int) -> None:
+        if 0 <= target - self._address < len(self._block) or _Node.from_address(tensor).data == self._address:
+            return
+        if original is not None:
+            original(backend, tensor, target, offset, nbytes)
+        else:
+            self._calls.ggml_backend_synchronize(backend)
+            self._calls.ggml_backend_tensor_get(tensor, target, offset, nbytes)

@@ -1,0 +1,48 @@
+"""The part of a stage's description that follows from its model, its span and this release."""
+
+from dsd_core.grammar import RELEASE
+from dsd_core.model.draft_head import head_of, passes_taps
+from dsd_core.model.images import image_support_of
+from dsd_core.model.interface import Model
+from dsd_core.model.replay import ReplayingSpan
+from dsd_core.network.cpu_tag import cpu_tag
+from dsd_core.wire import VERSIONS
+from dsd_core.wire.costs import costs_to_wire
+from dsd_core.wire.heads import MAX_TAPS, head_info_to_wire
+from dsd_core.wire.hidden import dtype_to_wire
+from dsd_core.wire.images import image_support_to_wire
+from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage.scheduler import Scheduler
+
+
+def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage_pb2.DescribeResponse:
+    """Describe the model, the span with its measured costs, and the features that this stage offers."""
+    span, shape = scheduler.span, source.shape
+    pass_rows, pass_micros = costs_to_wire(scheduler.costs.curve())
+    return stage_pb2.DescribeResponse(
+        protocol_version=VERSIONS.newest,
+        oldest_protocol_version=VERSIONS.oldest,
+        model=source.name,
+        manifest_hash=bytes.fromhex(shape.manifest_hash),
+        fingerprint=bytes.fromhex(shape.fingerprint),
+        first_layer=span.layers.start,
+        end_layer=span.layers.stop,
+        num_layers=shape.num_layers,
+        hidden_size=shape.hidden_size,
+        vocab_size=shape.vocab_size,
+        dtype=dtype_to_wire(span.states),
+        max_positions=shape.stated_positions,
+        llguidance=RELEASE,
+        sessions_grow=True,
+        pass_rows=pass_rows,
+        pass_micros=pass_micros,
+        cpu_tag=cpu_tag(cpu_salt) if scheduler.uses_cpu else b"",
+        state_width=span.hidden_size,
+        accepts_prunes=True,
+        prefers_chains=isinstance(span, ReplayingSpan),
+        dials_relays=True,
+        head=head_info_to_wire(head.info) if (head := head_of(span)) else None,
+        passes_taps=passes_taps(span),
+        max_taps=MAX_TAPS,
+        images=image_support_to_wire(image_support_of(span)),
+    )

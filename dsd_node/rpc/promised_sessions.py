@@ -1,0 +1,84 @@
+"""Sessions whose OpenSession call is answered before they have their KV cache, because a long job occupies the span.
+
+Clients of every release give that call ten seconds, but wait a minute for the first progress of their prompt.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from dsd_core.errors import DsdError, PeerLost, Refused
+from dsd_core.membership.ids import PeerId
+from dsd_core.tasks import cancel_all
+from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage.session_options import SessionOptions
+
+MAX_OPENING_WAIT_SECONDS = 3.0
+"""How long a caller waits for the real outcome. A refusal for lack of quota comes at once."""
+MAX_PROMISE_SECONDS = 300.0
+"""How long a promised session may take to open."""
+
+Opener = Callable[[], Coroutine[Any, Any, stage_pb2.OpenSessionResponse]]
+
+
+class PromisedSessions:
+    """Owns the tasks that open such sessions. A failure reaches the client through the session's streams."""
+
+    def __init__(self, on_promise: Callable[[bytes], None]) -> None:
+        self._on_promise = on_promise
+        self._opening: dict[bytes, tuple[SessionOptions, asyncio.Task[stage_pb2.OpenSessionResponse | DsdError]]] = {}
+
+    async def open(self, session_id: bytes, options: SessionOptions, opener: Opener) -> stage_pb2.OpenSessionResponse | None:
+        """Run `opener`, and return its result or raise its error. Return None if it goes on in the background."""
+        if session_id in self._opening:
+            raise Refused("this session id is already in use; generate another")
+
+        async def outcome() -> stage_pb2.OpenSessionResponse | DsdError:
+            try:
+                async with asyncio.timeout(MAX_PROMISE_SECONDS):
+                    return await opener()
+            except DsdError as error:
+                return error
+            except TimeoutError:
+                return _not_opened()
+
+        task = asyncio.create_task(outcome())
+        self._opening[session_id] = options, task
+        task.add_done_callback(lambda _: self._opening.pop(session_id))
+        self._on_promise(session_id)
+        try:
+            await asyncio.wait([task], timeout=MAX_OPENING_WAIT_SECONDS)
+        except asyncio.CancelledError:
+            task.cancel()
+            raise
+        return _result_of(task) if task.done() else None
+
+    def options_of(self, session_id: bytes) -> SessionOptions | None:
+        """Return the options of a session that is still opening."""
+        options, task = self._opening.get(session_id, (None, None))
+        return None if task is None or task.done() else options
+
+    async def until_open(self, session_id: bytes) -> None:
+        """Wait for a session that is still opening, and raise the reason if it fails."""
+        _, task = self._opening[session_id]
+        await asyncio.wait([task])
+        _result_of(task)
+
+    async def cancel(self, session_id: bytes, caller: PeerId) -> None:
+        """Give up a session that is still opening, if `caller` owns it."""
+        if (options := self.options_of(session_id)) and options.owner == caller:
+            await cancel_all([self._opening[session_id][1]])
+
+    async def close(self) -> None:
+        await cancel_all([task for _, task in self._opening.values()])
+
+
+def _result_of(task: "asyncio.Task[stage_pb2.OpenSessionResponse | DsdError]") -> stage_pb2.OpenSessionResponse:
+    outcome = _not_opened() if task.cancelled() else task.result()
+    if isinstance(outcome, DsdError):
+        raise outcome
+    return outcome
+
+
+def _not_opened() -> PeerLost:
+    return PeerLost("the session could not be opened; open it again")

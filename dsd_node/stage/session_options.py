@@ -1,0 +1,35 @@
+"""What a client and a stage agree on when a session opens."""
+
+from dataclasses import dataclass
+
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.images import Image
+from dsd_core.membership.ids import PeerId
+from dsd_core.wire.activations import Activations
+from dsd_node.stage.chunk_sizes import WHOLE_MODEL, Route
+from dsd_node.stage.session_taps import NO_TAPS, SessionTaps
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SessionOptions:
+    """The validated settings of one session on one stage. They do not change while it is open."""
+
+    owner: PeerId
+    """The peer that opened the session. Only this peer may read its verdicts or close it."""
+    upstream: PeerId
+    """The only peer that may send frames to the session."""
+    rule: ChoiceRule | None
+    """How tokens are sampled; None on any stage but the last."""
+    idle_seconds: float
+    max_tokens: int | None = None
+    """The KV capacity that the session may grow to; None for a fixed size."""
+    reports_prefill: bool = False
+    taps: SessionTaps = NO_TAPS
+    activations: Activations = Activations.FP32
+    images: tuple[Image, ...] = ()
+    route: Route = WHOLE_MODEL
+
+    @property
+    def knows_keepalives(self) -> bool:
+        """Whether every peer of the lane understands `waiting` frames. Sessions grow only where they do."""
+        return self.max_tokens is not None

@@ -1,0 +1,114 @@
+"""The size of prefill passes, on simulated devices whose costs the stage has to learn."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from dsd_node.stage.calibration import PREFILL_PROBES
+from dsd_node.stage.chunk_sizes import MAX_CHUNK_SECONDS, Load, Route, prefill_budget, turn_rows
+from dsd_node.stage.prefill_costs import MIN_UPLOAD_ROWS, PrefillCosts
+
+pytestmark = pytest.mark.quick
+
+PROMPT = 4000
+ALONE = Load(4096, prompt_rows=PROMPT)
+
+
+def dense(rows):
+    return 0.052 + 0.0024 * rows
+
+
+def host_experts(rows):
+    return 1.03 + 0.00035 * rows if rows >= MIN_UPLOAD_ROWS else 0.02 + 0.011 * rows
+
+
+def cpu(rows):
+    return 0.004 * rows
+
+
+def cpu_experts(rows):
+    return 0.057 * rows + min(0.8, 0.02 * rows)
+
+
+def calibrated(device, probes=PREFILL_PROBES):
+    costs = PrefillCosts()
+    for rows in (1, 2, 4, 8):
+        costs.add(rows, device(rows), has_logits=True)
+    for rows in probes:
+        costs.add(rows, device(rows))
+    return costs
+
+
+def prefill(costs, device, load=ALONE):
+    """Return the sizes of the passes of one prompt."""
+    sizes = []
+    while left := load.prompt_rows - sum(sizes):
+        sizes.append(min(left, prefill_budget(costs, load)))
+        costs.add(sizes[-1], device(sizes[-1]))
+    return sizes
+
+
+def ttft(sizes, *row_stages):
+    """Return when the last pass leaves a pipeline whose stages and links take these times for a pass."""
+    free_at = [0.0] * len(row_stages)
+    for rows in sizes:
+        arrival = 0.0
+        for index, seconds in enumerate(row_stages):
+            arrival = free_at[index] = max(arrival, free_at[index]) + seconds(rows)
+    return free_at[-1]
+
+
+@pytest.mark.parametrize("device", [dense, host_experts, cpu])
+@pytest.mark.parametrize(("stages", "link_row_seconds"), [(1, 0.0), (2, 0.0), (4, 0.0), (2, 0.0002), (2, 0.01)])
+def test_the_first_prompt_is_within_a_few_percent_of_the_best_size(device, stages, link_row_seconds):
+    def stage(rows):
+        return device(rows) / stages
+
+    pipeline = [stage, lambda rows: rows * link_row_seconds, *[stage] * (stages - 1)]
+    best = min(ttft([min(rows, PROMPT - at) for at in range(0, PROMPT, rows)], *pipeline) for rows in range(64, 4097, 64))
+    sizes = prefill(calibrated(stage), stage, replace(ALONE, route=Route(stages - 1, stages, link_row_seconds)))
+    assert ttft(sizes, *pipeline) < 1.04 * best
+
+
+def test_both_costs_are_learnt_from_noisy_passes():
+    costs, noise = PrefillCosts(), random.Random(0)
+    for rows in [64, 256, 2048] * 4:
+        costs.add(rows, host_experts(rows) * noise.uniform(1, 1.2))
+    assert (costs.fixed_seconds, costs.seconds(2048)) == pytest.approx((1.03, host_experts(2048)), rel=0.2)
+
+
+def test_passes_grow_without_probes_but_stay_within_the_time_limit():
+    costs = calibrated(cpu_experts, probes=())
+    sizes = prefill(costs, cpu_experts)
+    assert sum(map(cpu_experts, sizes)) < 1.06 * cpu_experts(PROMPT)
+    assert max(map(cpu_experts, sizes)) <= MAX_CHUNK_SECONDS
+
+
+def test_a_stage_without_a_fixed_cost_returns_to_small_passes_after_one_disturbed_pass():
+    costs = calibrated(cpu, probes=())
+    costs.add(64, 3 * cpu(64))
+    assert set(prefill(costs, cpu)[4:-1]) == {64}
+
+
+def test_no_pass_exceeds_the_largest_of_the_span():
+    assert set(prefill(calibrated(host_experts), host_experts, replace(ALONE, max_rows=1000))) == {1000}
+
+
+@pytest.mark.parametrize(
+    ("row_seconds", "decode_seconds", "beside_prompts", "beside_decoding"),
+    [(0.00025, 0.01005, 384, 100), (0.004, 0.011, 64, 6), (0.02, 0.02, 64, 4), (1.1, 2.0, 4, 4)],
+    ids=["gpu", "small model", "cpu", "slow"],
+)
+def test_a_prefill_pass_is_short_beside_other_sessions(row_seconds, decode_seconds, beside_prompts, beside_decoding):
+    costs = calibrated(lambda rows: rows * row_seconds)
+    assert prefill_budget(costs, replace(ALONE, is_shared=True)) == beside_prompts
+    assert prefill_budget(costs, replace(ALONE, decode_seconds=decode_seconds)) == beside_decoding
+
+
+@pytest.mark.parametrize(("device", "takes_turns"), [(host_experts, True), (dense, False), (cpu_experts, False)])
+def test_large_passes_take_turns_with_decoding_only_where_small_ones_would_starve_the_prompt(device, takes_turns):
+    costs, load = calibrated(device), replace(ALONE, decode_seconds=device(1))
+    assert bool(turn_rows(costs, load)) == takes_turns
+    rows = prefill_budget(costs, load)
+    assert rows == 4096 if takes_turns else device(rows) < 4.5 * device(1)

@@ -25,7 +25,6 @@ Requests and replies, in their usual order:
     head ...    see head_context.py
 """
 
-import os
 import time
 from collections.abc import Callable, Hashable, Mapping
 from contextlib import nullcontext
@@ -39,6 +38,7 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.devices import CPU, choose_all, devices_of
 from dsd_core.backends.llama_cpp.library import Library
+from dsd_core.backends.llama_cpp.linked_stream import load_model
 from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.worker.batch import REMOVE, PassPlan, memory_at, pack_plan
 from dsd_core.backends.llama_cpp.worker.batch_invariance import AppendOnlyCache, use_reference_kernels
@@ -327,7 +327,7 @@ class _Span:
         params.load_mtp = self._has_mtp
         params.use_extra_bufts = not self._deterministic  # repacked weights
         with collect_errors() as errors:
-            model: int | None = self._calls.llama_model_load_from_file(os.fsencode(path), params)
+            model = load_model(self._calls, path, params)
         if model is None:
             raise load_failure(f"load {path}", errors)
         return model

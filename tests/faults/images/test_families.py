@@ -145,13 +145,14 @@ def test_passes_may_run_as_micro_batches(models, family, in_workers):
         assert model.error("main", Session(chain, model.prompts["main"]).prefill(0, LENGTH)) < ROUNDING
 
 
-def test_passes_grow_for_a_non_causal_image_and_other_sessions_go_on(models, in_workers):
+def test_passes_grow_for_a_non_causal_image_and_other_sessions_go_on(models):
     model = models("gemma3")
-    in_workers("context.max_rows_with_logits = lambda weight_bytes, vocab_size: 64  # as with Gemma's real vocabulary")
     with model.chain(model.halves[1].start) as chain:
+        chain[0]._shrink_passes(failed_rows=128)
+        chain[0]._clean()
         text, tall = Session(chain, model.prompts["text"]), Session(chain, model.prompts["tall"])
         text.prefill(0, 30)
-        assert chain[0]._max_rows == 64
+        assert chain[0].max_pass_rows == 64
         assert model.error("tall", tall.prefill(0, len(tall.prompt.tokens))) < ROUNDING
         assert model.error("text", text.prefill(30, LENGTH)) < ROUNDING
 

@@ -19,7 +19,7 @@ from tests.core.gguf.tiny_models import ALL, BASE, make
 
 LENGTH = 60
 TALL_ROWS = 300
-"""More rows than a first span's pass has before its first non-causal image, when `max_rows_with_logits` is at its least."""
+"""More rows than the passes of a span that is short of memory have before its first non-causal image."""
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from dsd_core.decoding.frames import ComputeTime, Frame
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.tasks import cancel_all
 from dsd_core.wire.activations import Activations
-from dsd_core.wire.codec import frame_to_wire
+from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_to_wire
 from dsd_core.wire.hidden import hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.metrics import Metrics
@@ -20,7 +20,7 @@ from dsd_node.stage.inbox import SharedBytes
 from dsd_node.stage.replay import Replay
 
 PROMPT_FRAME_BYTES = 1 << 20
-"""The size of the frames into which a prefill pass is split. A slow link then still delivers one every few seconds."""
+"""The size of the frames into which a pass is split, with taps. A slow link then still delivers one every few seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,12 +63,12 @@ class Outbox:
             return
         self._start(self._downstream.send(message))
 
-    async def send_pass(self, outgoing: Outgoing, tree: StageTree, max_frame_rows: int, *, is_indivisible: bool) -> None:
+    async def send_pass(self, outgoing: Outgoing, tree: StageTree, *, is_indivisible: bool) -> None:
         """Write the result of a pass. Return early if it takes several frames, or if more of the prompt is to be computed."""
         frame, hidden, taps = outgoing.computed.frame, outgoing.computed.hidden, outgoing.computed.taps
         assert hidden is not None, "a stage with a successor returns hidden states"
         nbytes = len(hidden.data) + (len(taps.data) if taps else 0)
-        rows = hidden.rows if is_indivisible else min(max_frame_rows, max(1, PROMPT_FRAME_BYTES * hidden.rows // nbytes))
+        rows = hidden.rows if is_indivisible else min(MAX_FRAME_ROWS, max(1, PROMPT_FRAME_BYTES * hidden.rows // nbytes))
         if frame.nodes[-1].wants_verdict and hidden.rows <= rows:
             return await self.send(await self._message(outgoing, frame, range(hidden.rows)))
         parts = _split(frame, rows, tree)

@@ -326,11 +326,10 @@ class ServedSession:
 
     async def _next_chunk(self, first: InboundFrame) -> InboundFrame:
         """Return as many of the queued rows as one pass should take. The rest of a prompt's pass may have to arrive first."""
-        scheduler, span = self._scheduler, self._scheduler.span
+        scheduler = self._scheduler
         if not self._backlog.is_prefill(first.frame):
             is_small = len(first.frame.nodes) <= MIN_BUDGET_ROWS
-            max_rows = MIN_BUDGET_ROWS if is_small else scheduler.chunk_tokens_for(self._tree)
-            return self._inbox.peek(min(max_rows, self.options.taps.max_rows(span)))
+            return self._inbox.peek(MIN_BUDGET_ROWS if is_small else scheduler.chunk_tokens_for(self._tree))
         await self._inbox.gather(scheduler.chunk_tokens_for(self._tree, self._backlog), scheduler.prefill_costs.fixed_seconds)
         return self._inbox.peek(scheduler.chunk_tokens_for(self._tree, self._backlog))
 
@@ -403,8 +402,7 @@ class ServedSession:
         spent, draining = arrived.time.plus(seconds, computed.other_sessions), arrived.draining or self.draining
         if self._outbox is not None:
             outgoing = Outgoing(computed, spent, draining, later_rows=self._backlog.rows + self._backlog.announced_rows)
-            max_rows = self.options.taps.max_rows(self._scheduler.span)
-            await self._outbox.send_pass(outgoing, self._tree, max_rows, is_indivisible=arrived.is_indivisible)
+            await self._outbox.send_pass(outgoing, self._tree, is_indivisible=arrived.is_indivisible)
         elif computed.verdicts:
             verdicts = verdicts_to_wire(computed.verdicts, spent, draining=draining)
             if computed.drafts is not None:

@@ -46,8 +46,9 @@ class SessionTaps:
     def max_rows(self, span: Span) -> int:
         """Return the most rows whose hidden states and taps fit in one message to the next stage."""
         added = 0 if span.ends else tap_bytes(self.layers, end_layer=span.layers.stop, hidden_size=span.hidden_size)
-        row_bytes = 0 if span.ends else span.hidden_size * span.states.itemsize + added
-        return min(MAX_FRAME_ROWS, (MAX_MESSAGE_BYTES - FRAME_OVERHEAD_BYTES) // max(1, row_bytes))
+        if not added:
+            return MAX_FRAME_ROWS
+        return (MAX_MESSAGE_BYTES - FRAME_OVERHEAD_BYTES) // (span.hidden_size * span.states.itemsize + added)
 
 
 NO_TAPS = SessionTaps()

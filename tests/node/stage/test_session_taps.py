@@ -61,5 +61,4 @@ def test_incoming_taps_must_have_the_agreed_shape():
 def test_a_tapped_chunk_fits_in_a_message():
     wide = span(0, 5, width=16384)
     assert 0.9 * MAX_MESSAGE_BYTES < SessionTaps(3, TAPS).max_rows(wide) * 16384 * (4 + 2 * 2) < MAX_MESSAGE_BYTES
-    assert 0.9 * MAX_MESSAGE_BYTES < NO_TAPS.max_rows(wide) * 16384 * 4 < MAX_MESSAGE_BYTES
-    assert NO_TAPS.max_rows(span(0, 5, width=1024)) == MAX_FRAME_ROWS
+    assert NO_TAPS.max_rows(wide) == MAX_FRAME_ROWS

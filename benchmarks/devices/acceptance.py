@@ -65,7 +65,7 @@ async def main(arguments: Sequence[str]) -> None:
     add_options(parser, pair="small", datasets=DATASETS, prompts=2, tokens=64)
     settings.add_rpc_option(parser)
     add = parser.add_argument
-    add("--rpc-drafts", type=list_of(RpcDrafts.parse), default="8,16@0.4", metavar="K[@P],...", help=RpcDrafts.__doc__)
+    add("--rpc-drafts", type=list_of(RpcDrafts.parse), default="6,10", metavar="K[@P],...", help=RpcDrafts.__doc__)
     add("--profile", choices=PROFILES, default="dense", help="(%(default)s)")
     add("--machines", type=positive, default=3, metavar="N", help="(%(default)s)")
     add("--delay", type=not_negative, default=50.0, metavar="MS", help="one way (%(default)s)")

@@ -64,7 +64,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--modes", type=names_from(MODES), default="off,blocking,default", metavar=",".join(MODES), help="(%(default)s)")
     add("--repeats", type=positive, default=3, metavar="N", help="prompts per mode (%(default)s)")
     add("--tokens", type=positive, default=96, metavar="N", help="of each completion (%(default)s)")
-    add("--rpc-drafts", type=list_of(RpcDrafts.parse), default="3,6,12@0.4", metavar="K[@P],...", help=RpcDrafts.__doc__)
+    add("--rpc-drafts", type=list_of(RpcDrafts.parse), default="3,6,9", metavar="K[@P],...", help=RpcDrafts.__doc__)
     add("--rebuild-share", type=not_negative, default=0.0, metavar="X", help="the cost of a new graph, in one-row passes (0)")
     add("--vocabulary", type=positive, default=LLAMA_VOCAB_SIZE, metavar="N", help="(%(default)s)")
     add("--models", type=Path, default=Path("build/models"), metavar="DIR", help="reused or made (%(default)s)")

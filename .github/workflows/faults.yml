@@ -46,10 +46,12 @@ jobs:
       - name: Install Wine
         if: matrix.group == 'windows'
         run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends gcc-mingw-w64-x86-64-win32 wine wine64
+      - name: Install a software GPU
+        if: matrix.group == 'install' || matrix.group == 'gguf'
+        run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends mesa-vulkan-drivers
       - name: Install the tools of the installer's tests
         if: matrix.group == 'install'
         run: |
-          DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends mesa-vulkan-drivers
           micromamba create --yes --prefix /opt/tools --channel conda-forge powershell uv
           echo /opt/tools/bin >> "$GITHUB_PATH"
       - run: make faults-${{ matrix.group }}

@@ -10,7 +10,7 @@ RELEASES = "https://api.github.com/repos/ggml-org/llama.cpp/releases/tags"
 @click.command()
 @click.option(
     "--backend",
-    type=click.Choice(["auto", "cuda", "vulkan", "metal", "cpu"]),
+    type=click.Choice(["auto", "cuda", "rocm", "vulkan", "metal", "cpu"]),
     help="The build to use; cpu removes the GPU build. [default: the last choice, or else auto]",
 )
 @click.option("-y", "--yes", is_flag=True, help="Download without asking.")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import truststore
 
-from dsd_node.gpu_setup.errors import DownloadFailed
+from dsd_node.gpu_setup.errors import DownloadFailed, NotPublished
 from dsd_node.gpu_setup.release import Asset, parse_assets
 
 TIMEOUT_SECONDS = 30.0
@@ -22,12 +22,15 @@ MAX_RELEASE_BYTES = 8 << 20
 
 
 def fetch_assets(url: str) -> dict[str, Asset]:
-    """Return the files of the release that `url` describes, by name. Raises DownloadFailed."""
+    """Return the files of the release that `url` describes, by name. Raises NotPublished or DownloadFailed."""
     return parse_assets(b"".join(_chunks(url, MAX_RELEASE_BYTES)))
 
 
 def download(asset: Asset, path: Path, advance: Callable[[int], None]) -> None:
-    """Write an asset to `path`, calling `advance` with each chunk's size. Raises DownloadFailed, or OSError for the disk."""
+    """Write an asset to `path`, calling `advance` with each chunk's size.
+
+    Raises NotPublished, DownloadFailed, or OSError for the disk.
+    """
     digest, size = hashlib.sha256(), 0
     with path.open("wb") as file:
         for chunk in _chunks(asset.url, asset.size):
@@ -51,6 +54,8 @@ def _chunks(url: str, max_bytes: int) -> Iterator[bytes]:
                 yield chunk
     except urllib.error.HTTPError as error:
         error.close()
+        if error.code == 404:
+            raise NotPublished(f"{url} does not exist") from None
         # GitHub allows an address 60 API requests an hour, and the users of a VPN share theirs.
         advice = "try again in an hour, or without a VPN" if error.code in (403, 429) else "try again later"
         raise DownloadFailed(f"{url} answered with HTTP {error.code}; {advice}") from None

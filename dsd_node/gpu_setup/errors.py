@@ -1,4 +1,4 @@
-"""The failures of `dsd-node setup`. Neither changes the installed build."""
+"""The failures of `dsd-node setup`. None changes the installed build."""
 
 from dsd_core.errors import DsdError
 
@@ -9,6 +9,10 @@ class DownloadFailed(DsdError):
 
 class BuildUnusable(DsdError):
     """A backend has no build that works on this machine, though another backend may. The message is only the cause."""
+
+
+class NotPublished(BuildUnusable):
+    """A release, or one of its archives, does not exist. Another release may have it."""
 
 
 def cause_of(error: DsdError) -> str:

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import cached_property
 from pathlib import Path
 
 import click
@@ -16,14 +15,13 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColu
 
 from dsd_core.backends.llama_cpp import gpu_build, library
 from dsd_core.backends.llama_cpp.backend_libraries import loader_message
-from dsd_core.backends.llama_cpp.gpu_build import SETUP, Record
-from dsd_core.backends.llama_cpp.library import PINNED_TAG
+from dsd_core.backends.llama_cpp.gpu_build import RELEASE_TAGS, SETUP, Record
 from dsd_core.backends.llama_cpp.process import gpus_of
 from dsd_core.errors import DsdError, StorageFull, UsageError
 from dsd_core.file_lock import lock_file
 from dsd_node.gpu_setup import archives, hardware, self_test
 from dsd_node.gpu_setup.download import download, fetch_assets
-from dsd_node.gpu_setup.errors import BuildUnusable
+from dsd_node.gpu_setup.errors import BuildUnusable, NotPublished
 from dsd_node.gpu_setup.release import Asset, Target, choose_archives
 
 DISK_FACTOR = 3
@@ -41,6 +39,7 @@ class Setup:
         self._releases = releases.rstrip("/")
         self._yes = yes
         self._dry_run = dry_run
+        self._listings: dict[str, dict[str, Asset]] = {}
 
     def run(self) -> None:
         """Raises a DsdError if there is a GPU and no build for it could be installed."""
@@ -55,6 +54,8 @@ class Setup:
         elif vendors := hardware.gpu_vendors():
             click.echo(f"Found a GPU from {' and one from '.join(vendors)}.")
             self._use_first_of(BACKENDS[vendors[0]])
+            if vendors[0] == "AMD" and Target.of_this_machine().has_rocm:
+                click.echo(f"If you have installed AMD's ROCm, {SETUP} --backend rocm may prefill faster.")
         else:
             if self._record.choice != "auto":
                 with self._directory():
@@ -77,6 +78,10 @@ class Setup:
                 return self._use(backends[-1], target)
             except BuildUnusable as error:
                 advice = f"install or update the GPU's driver, then run {SETUP}"
+                if isinstance(error, NotPublished):
+                    advice = "choose another --backend, or update DSD"
+                elif backends[-1] == "rocm":
+                    advice = f"install the ROCm version in the archive's name, or run {SETUP} --backend auto"
                 raise BuildUnusable(f"the {backends[-1]} build cannot be used: {error}; {advice}") from None
 
     def _package_works(self) -> bool:
@@ -93,22 +98,28 @@ class Setup:
             cuda = hardware.cuda_driver() if backend == "cuda" else None
         except OSError as error:
             raise BuildUnusable(f"NVIDIA's driver does not load ({loader_message(error)})") from None
-        if self._record.library and (self._record.tag, self._record.backend) == (PINNED_TAG, backend):
+        if self._record.library and self._record.tag in RELEASE_TAGS and self._record.backend == backend:
             outcome = self._retest(self._record.library)
             if outcome.passed:
                 return self._save(replace(self._record, choice=self._choice))
             if outcome.is_faulty:  # Without a driver, nodes fall back to the CPU by themselves.
                 self._save(Record(self._record.choice))
-        assets = choose_archives(self._assets, PINNED_TAG, target, backend, cuda)
-        click.echo(f"The {backend} build of llama.cpp {PINNED_TAG} goes into {gpu_build.root()}. It needs these downloads:")
+        for tag in RELEASE_TAGS[:-1]:
+            try:
+                return self._fetch(tag, backend, target, cuda)
+            except NotPublished as error:
+                click.echo(f"Trying the next release, because {error}.")
+        return self._fetch(RELEASE_TAGS[-1], backend, target, cuda)
+
+    def _fetch(self, tag: str, backend: str, target: Target, cuda: hardware.CudaDriver | None) -> None:
+        if tag not in self._listings:  # GitHub allows few requests an hour.
+            self._listings[tag] = fetch_assets(f"{self._releases}/{tag}")
+        assets = choose_archives(self._listings[tag], tag, target, backend, cuda)
+        click.echo(f"The {backend} build of llama.cpp {tag} goes into {gpu_build.root()}. It needs these downloads:")
         for asset in assets:
             click.echo(f"  {asset.size / 1e6:4.0f} MB  {asset.url}")
         if not self._dry_run and self._is_confirmed():
-            self._install(backend, assets)
-
-    @cached_property
-    def _assets(self) -> dict[str, Asset]:
-        return fetch_assets(f"{self._releases}/{PINNED_TAG}")
+            self._install(tag, backend, assets)
 
     def _retest(self, path: Path) -> self_test.Outcome:
         """Test a library that is already installed, and report the outcome."""
@@ -127,11 +138,11 @@ class Setup:
                 return input("Download? [Y/n] ").strip().lower() in ("", "y", "yes")
         raise UsageError(f"there is no terminal to confirm the download; run {SETUP} --yes")
 
-    def _install(self, backend: str, assets: Sequence[Asset]) -> None:
+    def _install(self, tag: str, backend: str, assets: Sequence[Asset]) -> None:
         needed, free = DISK_FACTOR * sum(asset.size for asset in assets), shutil.disk_usage(gpu_build.root()).free
         if free < needed:
             raise StorageFull(f"{gpu_build.root()} needs {needed / 1e6:.0f} MB, and {free / 1e6:.0f} are free; free disk space")
-        record = Record(self._choice, PINNED_TAG, backend, f"{PINNED_TAG}-{backend}-{secrets.token_hex(4)}")
+        record = Record(self._choice, tag, backend, f"{tag}-{backend}-{secrets.token_hex(4)}")
         directory = gpu_build.root() / record.directory
         directory.mkdir()
         try:

@@ -3,6 +3,7 @@
 llama-TAG-bin-ubuntu-vulkan-x64.tar.gz      llama-TAG-bin-win-vulkan-x64.zip        llama-TAG-bin-macos-arm64.tar.gz
 llama-TAG-bin-ubuntu-cuda-12.8-x64.tar.gz   with cudart-llama-TAG-bin-ubuntu-cuda-12.8-x64.tar.gz
 llama-TAG-bin-win-cuda-12.4-x64.zip         with cudart-llama-bin-win-cuda-12.4-x64.zip
+llama-TAG-bin-ubuntu-rocm-10.0-x64.tar.gz   llama-TAG-bin-win-rocm-10.0-x64.zip
 """
 
 import json
@@ -13,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from dsd_core.errors import UsageError
-from dsd_node.gpu_setup.errors import BuildUnusable, DownloadFailed
+from dsd_node.gpu_setup.errors import BuildUnusable, DownloadFailed, NotPublished
 from dsd_node.gpu_setup.hardware import CudaDriver, Version
 
 SYSTEMS = {"linux": "ubuntu", "win32": "win", "darwin": "macos"}
@@ -49,6 +50,10 @@ class Target:
             raise UsageError(f"llama.cpp publishes no GPU build for {sys.platform} on {platform.machine()}; {advice}")
         return cls(system, processor)
 
+    @property
+    def has_rocm(self) -> bool:
+        return self.processor == "x64"
+
 
 def parse_assets(reply: bytes) -> dict[str, Asset]:
     """Parse a release as GitHub's API describes it, and return its files by name. Raises DownloadFailed."""
@@ -71,10 +76,14 @@ def choose_archives(
     """Return the archives that make up a backend's build. `cuda` is required for that backend. Raises BuildUnusable."""
     start = f"llama-{tag}-bin-{target.system}"
     end = f"{target.processor}.{'zip' if target.system == 'win' else 'tar.gz'}"
-    if backend == "cuda":
+    pattern = re.compile(rf"{start}-{backend}-(\d+)\.(\d+)-{re.escape(end)}")
+    builds = {(int(found[1]), int(found[2])): name for name in assets if (found := pattern.fullmatch(name))}
+    if backend in ("cuda", "rocm") and not builds:
+        raise NotPublished(f"llama.cpp {tag} has no {start}-{backend}-*-{end}")
+    if backend == "rocm":
+        names = [builds[max(builds)]]
+    elif backend == "cuda":
         assert cuda is not None
-        pattern = re.compile(rf"{start}-cuda-(\d+)\.(\d+)-{re.escape(end)}")
-        builds = {(int(found[1]), int(found[2])): name for name in assets if (found := pattern.fullmatch(name))}
         name = builds[_best_cuda(list(builds), cuda)]
         names = [name, "cudart-" + (name.replace(f"-{tag}", "") if target.system == "win" else name)]
     else:
@@ -82,9 +91,9 @@ def choose_archives(
         names = [f"{start}-{end}" if (backend, target.system) == ("metal", "macos") else f"{start}-{backend}-{end}"]
     for name in names:
         if name not in assets:
-            raise BuildUnusable(f"llama.cpp {tag} has no {name}")
+            raise NotPublished(f"llama.cpp {tag} has no {name}")
         if not assets[name].sha256:
-            raise BuildUnusable(f"{name} has no published SHA-256")
+            raise NotPublished(f"{name} has no published SHA-256")
     return [assets[name] for name in names]
 
 

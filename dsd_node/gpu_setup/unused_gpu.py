@@ -7,7 +7,7 @@ from functools import cache
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp import library
-from dsd_core.backends.llama_cpp.gpu_build import SETUP, read_record
+from dsd_core.backends.llama_cpp.gpu_build import RELEASE_TAGS, SETUP, read_record
 from dsd_core.backends.llama_cpp.process import WorkerProcess
 from dsd_core.errors import DsdError
 from dsd_node.gpu_setup.errors import cause_of
@@ -53,9 +53,9 @@ def unused_gpu() -> str | None:
 def outdated_build() -> str | None:
     """Return a line if the GPU build predates an upgrade of DSD. It stays in use for as long as its release is supported."""
     record = read_record()
-    if not record.library or record.tag == library.PINNED_TAG or os.environ.get(library.VARIABLE):
+    if not record.library or record.tag in RELEASE_TAGS or os.environ.get(library.VARIABLE):
         return None
-    return f"the GPU build is llama.cpp {record.tag}, and DSD is tested with {library.PINNED_TAG}; run {SETUP}"
+    return f"the GPU build is llama.cpp {record.tag}, and DSD is made for {RELEASE_TAGS[0]}; run {SETUP}"
 
 
 def load_error(path: Path) -> str:

@@ -8,6 +8,7 @@ import ctypes as C
 import os
 import re
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,10 @@ def load_backends(calls: Any, folder: Path) -> None:
     if sys.platform == "win32":
         # ggml's LoadLibrary does not look for dependencies, such as cuBLAS and OpenMP, beside a DLL. ctypes does.
         load_errors(folder, "cpu|cuda|vulkan")
+        # The ROCm build needs the HIP runtime beside it, not the driver's. It finds the other ROCm libraries in PATH.
+        for path in folder.glob("amdhip64*.dll"):
+            with suppress(OSError):
+                C.CDLL(str(path))
     calls.ggml_backend_load_all_from_path(os.fsencode(folder))
     if _libraries(folder, "cpu") and not calls.ggml_backend_reg_by_name(b"CPU"):
         raise OSError(next(iter(load_errors(folder, "cpu")), "none of its CPU backends supports this processor"))

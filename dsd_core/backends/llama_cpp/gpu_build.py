@@ -18,6 +18,12 @@ from dsd_core import data_dirs
 from dsd_core.gguf.lease import Lease
 
 SETUP = "dsd-node setup"
+RELEASE_TAGS = ("b11550", "b11552", "b11554")
+"""The llama.cpp releases whose archives `setup` installs, the preferred one first.
+
+They follow the pinned wheel closely, but cannot be derived from it: llama.cpp publishes a tag's archives only if all of its
+builds succeed, and the wheel's own tag has none.
+"""
 LIBRARY_NAME = {"win32": "llama.dll", "darwin": "libllama.dylib"}.get(sys.platform, "libllama.so")
 RECORD_NAME, LOCK_NAME = "installed.json", "in-use.lock"
 
@@ -29,7 +35,7 @@ class Record:
     choice: str = "auto"
     """The last `--backend` of `dsd-node setup`, which later runs keep."""
     tag: str = ""
-    """The llama.cpp release, such as b11549."""
+    """The llama.cpp release, such as b11550."""
     backend: str = ""
     directory: str = ""
     """The name of the build's directory under `root()`."""

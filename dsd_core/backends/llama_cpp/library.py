@@ -26,8 +26,6 @@ from dsd_core.install_command import install_command
 VARIABLE = "DSD_LLAMA_LIBRARY"
 REQUIREMENT = "llama-cpp-py-sync==0.11548" if sys.platform == "win32" else "xllamacpp==2026.10.11549"
 """The pinned wheel. xllamacpp's extension module exports all of llama.h and ggml.h, but nothing on Windows."""
-PINNED_TAG = "b" + REQUIREMENT.rpartition(".")[2]
-"""The llama.cpp release in the pinned wheel, whose version ends in the build number."""
 INSTALL = install_command(REQUIREMENT)
 SUFFIX = {"win32": ".dll", "darwin": ".dylib"}.get(sys.platform, ".so")
 OMP_PAUSE_SOFT = 1

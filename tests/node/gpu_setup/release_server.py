@@ -17,14 +17,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from dsd_core.backends.llama_cpp.library import PINNED_TAG
+from dsd_core.backends.llama_cpp.gpu_build import RELEASE_TAGS
 
-VULKAN = f"llama-{PINNED_TAG}-bin-ubuntu-vulkan-x64.tar.gz"
-CUDA = f"llama-{PINNED_TAG}-bin-ubuntu-cuda-12.8-x64.tar.gz"
+TAG = RELEASE_TAGS[0]
+VULKAN = f"llama-{TAG}-bin-ubuntu-vulkan-x64.tar.gz"
+CUDA = f"llama-{TAG}-bin-ubuntu-cuda-12.8-x64.tar.gz"
 CUDART = f"cudart-{CUDA}"
 
 
-def tar_of(members, folder=f"llama-{PINNED_TAG}/", compression=1):
+def tar_of(members, folder=f"llama-{TAG}/", compression=1):
     """Pack `members`, which maps a path to a file's bytes or to a symbolic link's target."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=compression) as archive:
@@ -62,9 +63,11 @@ class ReleaseServer(ThreadingHTTPServer):
         self.in_transit = lambda body: body
         """Changes an archive after its Content-Length was sent."""
         self.status = 200
+        self.missing = set()
+        """The tags and the listed archives that answer with HTTP 404."""
         self.downloads = []
 
-    def listing(self):
+    def listing(self, tag):
         assets = [
             {
                 "name": name,
@@ -73,15 +76,16 @@ class ReleaseServer(ThreadingHTTPServer):
                 "browser_download_url": f"{self.url}/download/{name}",
             }
             for name, body in self.archives.items()
+            if tag in name
         ]
-        return json.dumps({"tag_name": PINNED_TAG, "assets": assets}).encode()
+        return json.dumps({"tag_name": tag, "assets": assets}).encode()
 
 
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         server, (_, route, name) = self.server, self.path.split("/")
-        body = b"" if route == "download" else server.listing() if route == "tags" else server.archives[name]
-        self.send_response(302 if route == "download" else server.status)
+        body = b"" if route == "download" else server.listing(name) if route == "tags" else server.archives[name]
+        self.send_response(404 if name in server.missing else 302 if route == "download" else server.status)
         self.send_header("Location", f"{server.storage_url}/storage/{name}")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

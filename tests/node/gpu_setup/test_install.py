@@ -15,14 +15,14 @@ import pytest
 from click.testing import CliRunner
 
 from dsd_core.backends.llama_cpp import gpu_build, library
-from dsd_core.backends.llama_cpp.gpu_build import Record, read_record, write_record
+from dsd_core.backends.llama_cpp.gpu_build import RELEASE_TAGS, Record, read_record, write_record
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.gguf.lease import Lease
 from dsd_node.commands import setup as command
 from dsd_node.gpu_setup import hardware, install, release, self_test, unused_gpu
 from dsd_node.gpu_setup.errors import BuildUnusable, DownloadFailed
 from dsd_node.gpu_setup.self_test import Outcome
-from tests.node.gpu_setup.release_server import CUDA, CUDART, VULKAN, release_server, tar_of
+from tests.node.gpu_setup.release_server import CUDA, CUDART, TAG, VULKAN, release_server, tar_of
 from tests.ports import free_port
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux trusts the test's certificate by SSL_CERT_FILE")
@@ -121,6 +121,39 @@ def test_vulkan_replaces_a_cuda_build_that_fails_its_self_test(server, machine):
     assert (read_record().backend, read_record().choice) == ("vulkan", "auto")
 
 
+@pytest.mark.parametrize("lacks", ["the release", "the listed file", "the runtime"])
+def test_the_next_release_is_taken_if_the_first_lacks_an_archive(lacks, server):
+    later = {name.replace(TAG, RELEASE_TAGS[1]): server.archives[name] for name in (CUDA, CUDART)}
+    server.archives |= later
+    server.missing = {"the release": {TAG}, "the listed file": {CUDART}}.get(lacks, set())
+    if lacks == "the runtime":
+        del server.archives[CUDART]
+    assert setup("--yes").count("Trying the next release") == 1
+    assert server.downloads[-2:] == list(later)
+    assert (read_record().tag, read_record().backend, unused_gpu.outdated_build()) == (RELEASE_TAGS[1], "cuda", None)
+    assert [path.name for path in gpu_build.root().iterdir() if path.is_dir()] == [read_record().directory]
+    assert "nothing to download" in setup("--yes")
+
+
+def test_vulkan_is_taken_if_no_release_has_cuda(server):
+    del server.archives[CUDA]
+    setup("--yes")
+    assert server.downloads == [VULKAN]
+
+
+def test_rocm_is_offered_for_amd_and_installed_on_request(server, machine):
+    machine.vendors, rocm = ["AMD"], VULKAN.replace("vulkan", "rocm-10.0")
+    server.archives[rocm] = tar_of({"libllama.so": b"rocm"})
+    assert "dsd-node setup --backend rocm" in setup("--yes")
+    machine.outcomes["rocm"] = Outcome(False, "libhipblas.so.3: cannot open shared object file")
+    with pytest.raises(BuildUnusable, match=r"libhipblas.*; install the ROCm version"):
+        setup("--yes", "--backend", "rocm")
+    assert read_record().backend == "vulkan"
+    machine.outcomes.clear()
+    setup("--yes", "--backend", "rocm")
+    assert (server.downloads[-1], read_record().library.read_text()) == (rocm, "rocm")
+
+
 def test_a_working_build_is_kept_without_the_network(server):
     setup("--yes")
     before, server.status = files(), 500
@@ -149,10 +182,10 @@ def test_the_choice_of_the_cpu_outlasts_later_runs_and_silences_the_warning(serv
 def test_an_upgrade_replaces_an_older_release_and_spares_it_while_it_is_in_use(server):
     setup("--yes")
     write_record(old := replace(read_record(), tag="b1"))
-    assert unused_gpu.outdated_build().endswith(f"b1, and DSD is tested with {library.PINNED_TAG}; run dsd-node setup")
+    assert unused_gpu.outdated_build().endswith(f"b1, and DSD is made for {TAG}; run dsd-node setup")
     with closing(Lease.take(old.library.with_name(gpu_build.LOCK_NAME), alone=False)):
         assert "A running node or client keeps an earlier build" in setup("--yes")
-    assert (old.library.exists(), read_record().tag, unused_gpu.outdated_build()) == (True, library.PINNED_TAG, None)
+    assert (old.library.exists(), read_record().tag, unused_gpu.outdated_build()) == (True, TAG, None)
     setup("--yes")
     assert (old.library.exists(), read_record().library.exists()) == (False, True)
 
@@ -165,6 +198,7 @@ FAULTS = {
     "no network": (DownloadFailed, "Connection refused"),
     "untrusted certificate": (DownloadFailed, "CERTIFICATE_VERIFY_FAILED"),
     "rate limit": (DownloadFailed, "HTTP 403; try again in an hour"),
+    "no release": (BuildUnusable, "does not exist; choose another --backend, or update DSD"),
     "redirect to http": (DownloadFailed, "is not an HTTPS address"),
     "truncated": (DownloadFailed, r"ended after 50 of \d+ bytes"),
     "wrong checksum": (DownloadFailed, "does not match its published SHA-256"),
@@ -191,6 +225,8 @@ def test_a_failure_is_one_line_and_leaves_the_previous_install(fault, server, ma
             monkeypatch.delenv("SSL_CERT_FILE")
         case "rate limit":
             server.status = 403
+        case "no release":
+            server.missing = set(RELEASE_TAGS)
         case "redirect to http":
             server.storage_url = server.url.replace("https", "http")
         case "truncated":

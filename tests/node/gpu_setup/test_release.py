@@ -2,7 +2,9 @@
 
 import json
 import random
+import runpy
 from contextlib import suppress
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -16,7 +18,7 @@ from dsd_node.gpu_setup.release import Asset, Target, choose_archives, parse_ass
 BUILDS = (
     "ubuntu-x64.tar.gz", "ubuntu-vulkan-x64.tar.gz", "ubuntu-vulkan-arm64.tar.gz", "macos-arm64.tar.gz", "win-cpu-x64.zip",
     "win-vulkan-x64.zip", "ubuntu-cuda-12.8-x64.tar.gz", "ubuntu-cuda-13.4-x64.tar.gz", "ubuntu-cuda-13.4-arm64.tar.gz",
-    "win-cuda-12.4-x64.zip", "win-cuda-13.4-x64.zip",
+    "win-cuda-12.4-x64.zip", "win-cuda-13.4-x64.zip", "ubuntu-rocm-10.0-x64.tar.gz", "win-rocm-10.0-x64.zip",
 )  # fmt: skip
 NAMES = [f"llama-b1-bin-{build}" for build in BUILDS]
 NAMES += [f"cudart-llama-{'b1-' * ('ubuntu' in build)}bin-{build}" for build in BUILDS if "cuda" in build]
@@ -34,6 +36,8 @@ def chosen(target, backend, cuda=None, assets=ASSETS):
         ("linux", "x86_64", "vulkan", "ubuntu-vulkan-x64.tar.gz"),
         ("linux", "aarch64", "vulkan", "ubuntu-vulkan-arm64.tar.gz"),
         ("win32", "AMD64", "vulkan", "win-vulkan-x64.zip"),
+        ("linux", "x86_64", "rocm", "ubuntu-rocm-10.0-x64.tar.gz"),
+        ("win32", "AMD64", "rocm", "win-rocm-10.0-x64.zip"),
         ("darwin", "arm64", "metal", "macos-arm64.tar.gz"),
         ("darwin", "x86_64", "metal", None),
         ("freebsd14", "amd64", "vulkan", None),
@@ -74,6 +78,16 @@ def test_a_build_that_is_missing_unverifiable_or_too_new_is_refused():
     listed = {"name": NAMES[1], "browser_download_url": "", "size": 1, "digest": None}
     with pytest.raises(BuildUnusable, match="has no published SHA-256"):
         chosen(LINUX, "vulkan", assets=parse_assets(json.dumps({"assets": [listed]}).encode()))
+
+
+def test_the_scheduled_check_names_each_build_that_a_release_lacks():
+    problems = runpy.run_path(str(Path(__file__).parents[3] / ".github" / "check_gpu_builds.py"))["problems"]
+    assert problems(ASSETS, "b1") == []
+    gone = "cudart-llama-bin-win-cuda-12.4-x64.zip", "llama-b1-bin-ubuntu-rocm-10.0-x64.tar.gz"
+    assert problems({name: asset for name, asset in ASSETS.items() if name not in gone}, "b1") == [
+        "llama.cpp b1 has no llama-b1-bin-ubuntu-rocm-*-x64.tar.gz",
+        f"llama.cpp b1 has no {gone[0]}",
+    ]
 
 
 def test_any_reply_is_parsed_or_refused_with_a_typed_error():

@@ -89,8 +89,9 @@ class LoadedVocabulary:
         return Message("tokens", {}, [on_large_stack(lambda: self._tokens(text, *flags), STACK_BYTES)])
 
     def _open(self, path: Path) -> int:
-        params = self._calls.llama_model_default_params()
-        params.vocab_only = True
+        # Without a list, llama.cpp would ask every GPU for its memory, which leaves a CUDA context of hundreds of MB on each.
+        params, no_gpus = self._calls.llama_model_default_params(), (P * 1)()
+        params.vocab_only, params.devices = True, C.addressof(no_gpus)
         params.kv_overrides = C.cast(SINGLE_SHARD, P)
         with collect_errors() as errors:
             model: int | None = self._calls.llama_model_load_from_file(bytes(path), params)

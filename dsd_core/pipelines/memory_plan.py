@@ -152,10 +152,10 @@ class MemoryPlanner:
         return self._upgrade(layout, hardware, (Demand(tokens, workload.sessions, rows) for rows in sizes), 1.0)
 
     def _upgrade(self, layout: Layout, hardware: Hardware, demands: Iterable[Demand], slowdown: float) -> Layout:
-        """Return the layout of the first demand that costs at most `slowdown`, and no spilling where there was none."""
+        """Return the layout of the first demand that costs at most `slowdown`, and needs no further kind of spilling."""
         for demand in demands:
             larger = self._packer.fastest(layout.span, hardware, demand)
-            if larger and larger.spills <= layout.spills and larger.layer_units <= slowdown * layout.layer_units:
+            if larger and _slowest_tier(larger) <= _slowest_tier(layout) and larger.layer_units <= slowdown * layout.layer_units:
                 return larger
         return layout
 
@@ -171,6 +171,11 @@ class MemoryPlanner:
         sizes = range(layout.tokens + CACHE_STEP, most + CACHE_STEP, CACHE_STEP)
         count = bisect_left(sizes, True, key=lambda tokens: grown(tokens) is None)
         return (grown(sizes[count - 1]) if count else None) or layout
+
+
+def _slowest_tier(layout: Layout) -> int:
+    """Return 0 without spilling, 1 with experts on the host, 2 with layers on the CPU, and 3 if no GPU is left in use."""
+    return layout.spills * (1 + bool(layout.cpu_layers) + (not layout.gpus))
 
 
 def _cache_for(context: int) -> int:

@@ -51,5 +51,5 @@ def _speed_of(runtime: GgufRuntime, machine: Machine, device: Device, timer: Tim
     parts = alone.parts()
     nbytes = sum(layer.weights + layer.experts * parts.active_share for layer in parts.layers[layers.start : layers.stop])
     _measured[key] = nbytes / seconds
-    log.info("%s reads %.0f GB of weights per second", device.name, _measured[key] / 1e9)
+    log.info("%s reads %.1f GB of weights per second", device.name, _measured[key] / 1e9)
     return _measured[key]

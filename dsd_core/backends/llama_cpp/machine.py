@@ -87,6 +87,8 @@ class Machine:
         if not (devices := self.gpus):
             return Hardware(host if memory is None else memory, (), host_speed, counts_transients=memory is None)
 
+        if host_speed >= (fastest := self._speed(devices[0])):  # Spilling would look free, and empty the GPUs.
+            host_speed = fastest * CPU_BYTES_PER_SECOND / GPU_BYTES_PER_SECOND
         budgets = [without_headroom(gpu.free_bytes) if gpu.has_plausible_memory else host or 0 for gpu in devices]
         spill = None if self.wanted == "auto" or lists_cpu(self.wanted) else 0
         if memory is not None:

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, fields
 from functools import cache
 from pathlib import Path
 
-from dsd_core import data_dirs
+from dsd_core import atomic_file, data_dirs
 from dsd_core.gguf.lease import Lease
 
 SETUP = "dsd-node setup"
@@ -26,6 +26,8 @@ builds succeed, and the wheel's own tag has none.
 """
 LIBRARY_NAME = {"win32": "llama.dll", "darwin": "libllama.dylib"}.get(sys.platform, "libllama.so")
 RECORD_NAME, LOCK_NAME = "installed.json", "in-use.lock"
+RECORD_VERSION = 1
+"""The format of `installed.json`. A record without a version has the first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,19 +55,16 @@ def read_record() -> Record:
     """Return the record. A missing or damaged one means that no build is installed, so that the CPU build takes over."""
     try:
         stored = json.loads((root() / RECORD_NAME).read_bytes())
+        if stored.get("version", 1) != RECORD_VERSION:
+            return Record()
         return Record(*(str(stored[field.name]) for field in fields(Record)))
-    except (OSError, ValueError, KeyError, TypeError):
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return Record()
 
 
 def write_record(record: Record) -> None:
     """Replace the record atomically. Raises OSError."""
-    temporary = root() / f"{RECORD_NAME}.new"
-    with temporary.open("w", encoding="utf-8") as file:
-        json.dump(asdict(record), file)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(root() / RECORD_NAME)
+    atomic_file.replace(root() / RECORD_NAME, json.dumps({"version": RECORD_VERSION, **asdict(record)}).encode())
 
 
 @cache

@@ -11,7 +11,6 @@ from dsd_core.backends.llama_cpp.devices import CPU, Device
 from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS
 from dsd_core.backends.llama_cpp.sliding_window import max_window_tokens
 from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES
-from dsd_core.backends.llama_cpp.worker.context import max_rows_with_logits
 from dsd_core.backends.llama_cpp.worker.tensor_placement import EXPERTS
 from dsd_core.errors import UsageError
 from dsd_core.gguf.cuts import EMBEDDING, HEAD, PER_LAYER_EMBEDDING, WINDOW, Cut, Cutter
@@ -120,22 +119,13 @@ class Footprint:
         """Return the host memory of the embedding and the LM head. Only Linux can release the one that a span does not use."""
         embedding, head, is_tied = weights[EMBEDDING], weights[HEAD], self._cutter.is_tied
         is_repacked = TENSOR_TYPES[self._cutter.tensors["token_embd.weight"].type].name in REPACKED
-        idle = self._idle_logits_bytes()
-        first = embedding + weights[PER_LAYER_EMBEDDING] + idle
+        first = embedding + weights[PER_LAYER_EMBEDDING]
         last = has_head * (embedding * is_repacked if is_tied else head)
         if is_tied or self._cutter.serves_head:
-            return Ends(first, last + embedding, embedding + idle)
+            return Ends(first, last + embedding, embedding)
         if sys.platform == "linux":
-            return Ends(first, last, idle)
-        return Ends(first + head, last + embedding, embedding + head + idle)
-
-    def _idle_logits_bytes(self) -> int:
-        """Return at most how much host memory the first of several spans takes for logits that it never computes."""
-        if not self._cutter.quirks.is_early and not self._cutter.is_recurrent:
-            return 0  # All but early releases allocate none if the context returns embeddings.
-        tensors = self._cutter.tensors
-        vocab_size = tensors["token_embd.weight"].shape[1]
-        return 4 * vocab_size * max_rows_with_logits(sum(tensor.nbytes for tensor in tensors.values()), vocab_size)
+            return Ends(first, last)
+        return Ends(first + head, last + embedding, embedding + head)
 
     def describe(self, file: SpanFile, cut: Cut) -> SpanFile:
         """Return `file` with its KV cache sizes and the placement of its tensors."""

@@ -58,10 +58,10 @@ def test_blas_is_planned_with_the_largest_matrix_of_a_layer_and_never_gets_the_h
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux releases the unused head")
-def test_a_hybrids_first_span_is_planned_with_its_logits_buffer(tmp_path: Path) -> None:
+def test_a_hybrids_first_span_needs_no_logits_buffer(tmp_path: Path) -> None:
     size = runtime(real_sizes.qwen35_27b(tmp_path)).size(0)
     embedding = 5120 * 248_320 * 210 // 256
-    assert size.span_bytes(range(4)) - size.span_bytes(range(4, 8)) == embedding + 4 * 512 * 248_320
+    assert size.span_bytes(range(4)) - size.span_bytes(range(4, 8)) == embedding
 
 
 def test_gemma3_at_32k_takes_under_a_third_of_a_full_kv_cache(tmp_path: Path) -> None:

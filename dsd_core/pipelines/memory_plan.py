@@ -155,7 +155,9 @@ class MemoryPlanner:
         """Return the layout of the first demand that costs at most `slowdown`, and needs no further kind of spilling."""
         for demand in demands:
             larger = self._packer.fastest(layout.span, hardware, demand)
-            if larger and _slowest_tier(larger) <= _slowest_tier(layout) and larger.layer_units <= slowdown * layout.layer_units:
+            if larger is None or _slowest_tier(larger) > _slowest_tier(layout):
+                continue
+            if larger.layer_units <= slowdown * layout.layer_units:
                 return larger
         return layout
 

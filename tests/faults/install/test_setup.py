@@ -1,15 +1,12 @@
 """`dsd-node setup` end to end, with real libraries from a local HTTPS server. Mesa's software Vulkan driver is the GPU.
 
-The archives have the names and layout of llama.cpp's releases. Their libraries come from node-llama-cpp's Vulkan package,
-which is built like them: each ggml backend is a separate library, and there are 14 CPU variants. NVIDIA's driver is a stub.
+The archives have the names and layout of llama.cpp's releases. NVIDIA's driver is a stub.
 """
 
 import json
 import os
-import shutil
 import subprocess
 import sys
-import tarfile
 from contextlib import contextmanager
 from pathlib import Path
 from subprocess import PIPE
@@ -19,9 +16,9 @@ import pytest
 
 from dsd_core.backends.llama_cpp.messages import read
 from tests.core.backends.llama_cpp.test_library_choice import compiled
+from tests.faults.software_gpu import driver_environment, vulkan_libraries
 from tests.node.gpu_setup.release_server import CUDA, CUDART, VULKAN, release_server, tar_of
 
-PACKAGE = "@node-llama-cpp/linux-x64-vulkan@3.21.1"
 MODEL = "dsd-embedded:Q8_0"
 NVIDIA_DRIVER = """
 int cuInit(int flags) { return STATUS; }
@@ -44,17 +41,7 @@ print([child.cmdline()[-1] for child in psutil.Process().children()])
 
 @pytest.fixture(scope="module")
 def libraries(request):
-    """Map each file of a Vulkan build to its content, or to its link's target."""
-    drivers = list(Path("/usr/share/vulkan/icd.d").glob("lvp_icd*.json"))
-    if not drivers or not shutil.which("npm") or os.uname().machine != "x86_64":
-        pytest.skip("this needs Linux on x86-64, npm, and Debian's mesa-vulkan-drivers")
-    pytest.importorskip("xllamacpp", reason="it is the CPU build")
-    cache = request.config.cache.mkdir("llama-cpp-vulkan")
-    if not list(cache.glob("*.tgz")):
-        subprocess.run(["npm", "pack", "--silent", PACKAGE], cwd=cache, check=True, capture_output=True, timeout=300)
-    with tarfile.open(next(cache.glob("*.tgz"))) as package:
-        files = {Path(entry.name).name: package.extractfile(entry).read() for entry in package if entry.name.endswith(".so")}
-    return files | {"libllama.so": next(name for name in files if name.startswith("libllama."))}
+    return vulkan_libraries(request.config.cache)
 
 
 @pytest.fixture(scope="module")
@@ -71,15 +58,10 @@ class Machine:
         (folder / "nvidia-smi").touch(0o755)
         self.install_nvidia_driver(status=100)
         inherited = {name: value for name, value in os.environ.items() if name not in ("DSD_LLAMA_LIBRARY", "CONDA_PREFIX")}
-        self.environment = inherited | server.environment | {
+        self.environment = inherited | server.environment | driver_environment() | {
             "XDG_DATA_HOME": str(folder / "däta dir"),
             "PATH": f"{folder}:{os.environ['PATH']}",
             "LD_LIBRARY_PATH": str(folder),
-            "VK_ICD_FILENAMES": str(next(Path("/usr/share/vulkan/icd.d").glob("lvp_icd*.json"))),
-            "GGML_VK_VISIBLE_DEVICES": "0",  # llama.cpp skips software drivers otherwise
-            "GGML_VK_DISABLE_COOPMAT": "1",
-            "GGML_VK_DISABLE_COOPMAT2": "1",
-            "GGML_VK_DISABLE_FUSION": "1",  # Mesa 22 crashes otherwise when a batch grows
         }  # fmt: skip
 
     def install_nvidia_driver(self, status=0):

@@ -22,6 +22,7 @@ from dsd_core.model.interface import Model, Runtime
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.sharing.hash_list import HEAD, MODEL, PROJECTOR
 from dsd_core.sharing.offer import Offer, OwnFiles, copies_in_spans, hash_and_offer, pass_on
+from dsd_core.sharing.overrides import OVERRIDES, overrides_to_offer, shared_overrides
 from dsd_core.sharing.peer_files import LanFirstFile, PeerFile, SharedModel
 from dsd_core.sharing.peer_weights import PeerWeights
 
@@ -72,8 +73,9 @@ class PeerModels:
     def open(self, name: str, root: str) -> GgufModel:
         """Open the model with a trusted root. If its list and header are cached, no peer is asked."""
         log.info("%s comes from peers, and is verified against the root %s", name[:200], root)
-        weights = Weights.of(SharedModel(self.peers.fetcher, name, root).with_role(MODEL))
-        return replace(GgufModel.of(name, weights), is_from_peers=True)
+        shared = SharedModel(self.peers.fetcher, name, root)
+        model = GgufModel.of(name, Weights.of(shared.with_role(MODEL)))
+        return replace(model, is_from_peers=True, overrides=shared_overrides(shared))
 
     def lan_first(self, model: Model) -> Model:
         """Make a hub model take its tensors from peers on the LAN, where they have them. Others are returned as they are."""
@@ -132,12 +134,15 @@ def make_offer(model: Model, head_name: str | None, on_chunk: Callable[[int], No
     if head is not None and (own := head.own):
         copies |= copies_in_spans(own[1], lambda layers: own[0])
     if isinstance(weights.file, PeerFile):
-        return pass_on(weights.file.model, {*weights.files, *(head.source.files if head else ())}, copies)
+        opened = {*weights.files, *(head.source.files if head else ()), *weights.file.model.with_role(OVERRIDES)}
+        return pass_on(weights.file.model, opened, copies)
     groups = [OwnFiles(MODEL, weights, model.sampled_ranges())]
     if head is not None and head.source is not weights and head.source.are_local:
         groups.append(OwnFiles(HEAD, head.source))
     if projector := _intact_projector(model):
         groups.append(OwnFiles(PROJECTOR, projector))
+    if model.overrides:
+        groups.append(overrides_to_offer(model.overrides))
     return hash_and_offer(groups, copies, on_chunk)
 
 

@@ -3,9 +3,11 @@
 import os
 import re
 from dataclasses import dataclass
+from urllib.parse import parse_qs, unquote
 
 from dsd_core.hub.catalogue import CATALOGUE
-from dsd_core.hub.local_models import local_file
+from dsd_core.hub.local_models import OLLAMA, local_file
+from dsd_core.pasted_text import without_invisible
 
 SHORT_NAMES = {name: entry.hub_name for name, entry in CATALOGUE.items()}
 RELEASED_SHORT_NAMES = ("smollm2",)
@@ -18,7 +20,10 @@ HUB_NAME = re.compile(
 )
 """Matches a hub ID with optional @REVISION and :QUANTISATION. It is strict because names become part of cache paths."""
 
-_ADDRESS = re.compile(r"(https?://)?(www\.)?(huggingface\.co|hf\.co)/(?P<model>[^/].*?)/*")
+_ADDRESS = re.compile(r"((https?://)?(www\.)?(huggingface\.co|hf\.co)/|hf://)(?P<model>[^/].*?)/*", re.IGNORECASE)
+_PAGE = re.compile(r"(?P<id>[^/]+/[^/]+)/((blob|resolve|raw|tree|commits?)/(?P<revision>[^/]+)/?(?P<path>.*)|discussions.*)")
+"""The path of a repository's file, folder or other page on the hub."""
+_OLLAMA_ADDRESS = re.compile(r"(https?://)?(www\.)?ollama\.com/(library/)?(?P<model>[^?#]+?)/*([?#].*)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,9 +75,27 @@ def is_commit(revision: str) -> bool:
 
 
 def strip_hub_url(model: str) -> str:
-    """Strip the host from a model page's URL or from an Ollama-style hf.co/OWNER/NAME. Other names are unchanged."""
-    match = _ADDRESS.fullmatch(model)
-    return match["model"] if match else model
+    """Return the name for a pasted address: of a page or file on the hub, of Ollama's site, or hf.co/OWNER/NAME.
+
+    Other names only lose the invisible characters that came with pasting, unless a file has them.
+    """
+    if (cleaned := without_invisible(model).strip()) != model and not os.path.exists(model):
+        model = cleaned
+    if match := _OLLAMA_ADDRESS.fullmatch(model):
+        return OLLAMA + match["model"]
+    address, _, query = model.partition("#")[0].partition("?")
+    if (match := _ADDRESS.fullmatch(address)) is None:
+        return model
+    page = _PAGE.fullmatch(match["model"])
+    path = parse_qs(query).get("show_file_info", [unquote(page["path"] or "") if page else ""])[0]
+    if not page and not path:
+        return unquote(match["model"])
+    revision = unquote(page["revision"] or "") if page else ""
+    if "/tree/" in address and not path.lower().endswith(".gguf"):
+        wanted = path.rpartition("/")[2]  # Folders are named by their quantisation.
+    else:
+        wanted = re.sub(r"-\d{5}(?=-of-\d{5}\.gguf$)", "-00001", path) if path.lower().endswith(".gguf") else ""
+    return str(HubName(page["id"] if page else match["model"], "" if revision == "main" else revision, wanted))
 
 
 def is_hub_name(model: str) -> bool:

@@ -6,6 +6,7 @@ holds no address: mDNS or the user supplies one.
 
 import re
 import secrets
+import unicodedata
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -13,6 +14,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from dsd_core.errors import UsageError
+from dsd_core.pasted_text import without_invisible
 
 ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 RANDOM_CHARACTERS = 20
@@ -69,7 +71,7 @@ class JoinCode:
 
         In doubt the answer is yes: a code that is taken for a host name would be sent to a DNS server and quoted in errors.
         """
-        text = text.strip()
+        text = without_invisible(text).strip()
         if "@" in text or _is_valid(_normalise(text.partition(":")[0])):
             return True
         characters = _normalise(text)
@@ -77,6 +79,8 @@ class JoinCode:
             return False  # It is a join token, or a part of one.
         if re.search(r":[0-9]+$|:.*:", text):
             return False  # It has a port, or is an IPv6 address.
+        if _is_made_of_words(text):
+            return False
         return bool(_GROUPS.fullmatch(text)) or (len(characters) >= CHARACTERS - _MAX_SLIPS and not _DOMAIN.search(text))
 
     def encode(self) -> str:
@@ -104,8 +108,14 @@ def check_character(body: Iterable[str]) -> str:
     return ALPHABET[total]
 
 
+def _is_made_of_words(text: str) -> bool:
+    """Return whether the parts of a name, such as Qwen3-30B-A3B-Instruct-2507, are too uneven for a code with a slip."""
+    lengths = [len(part) for part in text.split("-")]
+    return sum(length not in (5, 6) for length in lengths) >= 3 and max(lengths) - min(lengths) >= 3
+
+
 def _normalise(text: str) -> str:
-    return _SEPARATORS.sub("", text).upper().translate(_LOOK_ALIKES)
+    return _SEPARATORS.sub("", unicodedata.normalize("NFKC", without_invisible(text))).upper().translate(_LOOK_ALIKES)
 
 
 def _is_valid(characters: str) -> bool:

@@ -11,6 +11,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network.join_code import JoinCode
 from dsd_core.network.join_token import MAX_ADDRESSES_PER_SEED, MAX_SEEDS, JoinToken
 from dsd_core.network.swarm_secret import swarm_id
+from dsd_core.pasted_text import without_invisible
 
 NOT_ON_LAN = (
     "no machine with this join code answers on the LAN; check that one is running, and if it is in another network or "
@@ -47,7 +48,7 @@ class Seeds:
         swarms: set[tuple[bytes | None, bytes | None]] = set()
         addresses: list[Address] = []
         known: list[tuple[Address, PeerId]] = []
-        for text in _rejoin_tokens(_rejoin_codes(join)):
+        for text in _rejoin_tokens(_rejoin_codes([without_invisible(text) for text in join])):
             if JoinCode.looks_like_one(text):
                 code, hosts = _code_and_hosts(text)
                 swarms.add((swarm_id(code.secret), code.secret))

@@ -14,6 +14,7 @@ from dsd_core.errors import ModelNotFound, UsageError
 from dsd_core.hub import local_models
 from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.hub.names import HubName, announced_name, expand_short_name
+from dsd_core.hub.ollama import LAYER_TYPE
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import MachineInfo, PlacementInfo
 from dsd_core.network.identity import Identity
@@ -28,7 +29,7 @@ from tests.core.gguf.small_model import write_model
 from tests.core.membership.conftest import HOLDING, record_of
 
 DIGEST, COMMIT = "ab" * 32, "c" * 40
-MANIFEST = json.dumps({"layers": [{"mediaType": local_models.OLLAMA_WEIGHTS, "digest": f"sha256:{DIGEST}"}]})
+MANIFEST = json.dumps({"layers": [{"mediaType": f"{LAYER_TYPE}model", "digest": f"sha256:{DIGEST}"}]})
 LOCAL_NAMES = ["org/tiny-GGUF:Q4_0", "lmstudio:split", "lmstudio:tiny-Q8_0", "ollama:tiny:latest", "ollama:someone/tiny:8b"]
 
 
@@ -43,7 +44,7 @@ def user(tmp_path, monkeypatch):
     for name in ("HOME", "USERPROFILE"):
         monkeypatch.setenv(name, str(tmp_path))
     monkeypatch.delenv("OLLAMA_MODELS", raising=False)
-    monkeypatch.setattr(local_models, "OLLAMA_SERVICE_FOLDERS", ())
+    monkeypatch.setattr("dsd_core.hub.ollama.SERVICE_FOLDERS", ())
     monkeypatch.setattr(constants, "HF_HOME", str(tmp_path / "hf"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hf" / "hub"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)

@@ -14,6 +14,7 @@ from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.peers.swarm_wait import SwarmWait, wait_for
 from dsd_core.errors import DsdError, ModelNotFound
 from dsd_core.hub.names import announced_name
+from dsd_core.hub.ollama import is_same_name
 from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.waiting import Reason, reason_to_wait
@@ -120,7 +121,8 @@ class ModelRouter:
         if not name or not name.strip() or name in self._aliases or (default and default.is_called(name)):
             return None
         others = self.others
-        unlisted = (listed for listed, model in others.items() if name in (listed.removesuffix(".gguf"), *model.names))
+        spellings = ((listed, own) for listed, model in others.items() for own in (listed.removesuffix(".gguf"), *model.names))
+        unlisted = (listed for listed, own in spellings if is_same_name(name, own))
         if listed := name if name in others else next(unlisted, None):
             is_next = default is None and self._next is not None and is_same_model(others[listed], self._next)
             return None if is_next else self.pool.find(others[listed]) or (others[listed], listed)
@@ -128,7 +130,7 @@ class ModelRouter:
             return self.resolve(long_name)
         if loaded := next((model for model in self.pool.loaded if model.is_called(name)), None):
             return loaded  # It lacks layers for now, which is a 503 and not a 404.
-        if default is None or any(name in names for names in self._former):
+        if default is None or any(is_same_name(name, own) for names in self._former for own in names):
             return None
         raise ModelNotFound(f"there is no such model here; there is {' and '.join(map(repr, self.names))}")
 

@@ -9,6 +9,7 @@ from pathlib import Path, PurePosixPath, PureWindowsPath
 from dsd_client.client import Client
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.protocol.errors import NotReady
+from dsd_core.hub.ollama import is_same_name
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.tasks import cancel_all
 
@@ -45,7 +46,7 @@ class ServedModel:
         return search.done() and not search.cancelled() and search.result()
 
     def is_called(self, name: str) -> bool:
-        return name in (self.name, self.name.removesuffix(".gguf"), self.client.target.name)
+        return any(is_same_name(name, own) for own in (self.name, self.name.removesuffix(".gguf"), self.client.target.name))
 
     @contextmanager
     def in_use(self) -> Iterator[None]:

@@ -103,7 +103,8 @@ class GgufModel:
 
         settings = generation_settings(self.vocabulary_file())
         if END_TOKENS in self.overrides:
-            ends = np.asarray(decode(self.overrides[END_TOKENS])).tolist()
+            listed = np.ravel(decode(self.overrides[END_TOKENS])).tolist()  # It may come from a peer.
+            ends = [token for token in listed if type(token) is int and 0 <= token < self.shape.vocab_size]
             settings = {**settings, "eos_token_id": sorted({*settings["eos_token_id"], *ends})}
         if (place := self.weights.header.places.get(SUPPRESS_TOKENS)) is None:
             return settings

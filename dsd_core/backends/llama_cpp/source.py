@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.ollama.dialects import refuse_dialect
 from dsd_core.errors import InvalidWeights, ModelNotFound
 from dsd_core.gguf.choice import choose, matching, models_among, names_quantisation, to_convert
 from dsd_core.gguf.conversion.file import convert
@@ -11,7 +12,9 @@ from dsd_core.gguf.format import StoredFile
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights, part_names
 from dsd_core.hub.links import link_chain
+from dsd_core.hub.local_models import LM_STUDIO, OLLAMA, lm_studio_models, local_file, ollama_models
 from dsd_core.hub.names import SHORT_NAMES, HubName, expand_short_name
+from dsd_core.hub.ollama import Manifest, find_manifest
 from dsd_core.hub.repository import Directory
 from dsd_core.hub.suggestions import suggest_name
 
@@ -26,10 +29,16 @@ def find(name: str) -> GgufModel | None:
         OWNER/NAME-GGUF, OWNER/NAME:Q4_K_M      a repository of the hub, and a quantisation; also with @REVISION
         OWNER/NAME:Q8_0, models/tiny:Q8_0       a safetensors checkpoint, converted locally
         smollm2                                 one of SHORT_NAMES
-        ollama:qwen3:8b, lmstudio:NAME          a file that Ollama or LM Studio has downloaded
+        ollama:qwen3:8b, lmstudio:NAME          a model that Ollama or LM Studio has downloaded
 
     Raises ModelNotFound, InvalidWeights or UnsupportedModel.
     """
+    if (manifest := find_manifest(name)) and manifest.weights:
+        from dsd_core.backends.llama_cpp.ollama.layers import open_ollama
+
+        return open_ollama(name, manifest)
+    if name.startswith((LM_STUDIO, OLLAMA)) and not (local_file(name) or _path(name) or _path(name.rpartition(":")[0])):
+        raise _not_downloaded(name, manifest)
     try:
         files, commit = find_files(expand_short_name(name))
     except ModelNotFound as error:
@@ -37,7 +46,11 @@ def find(name: str) -> GgufModel | None:
             raise
         repository_id = SHORT_NAMES[name].partition(":")[0]
         raise type(error)(f"{str(error).partition(';')[0]}; fetch it once with: hf download {repository_id}") from error
-    return GgufModel.of(name, Weights.of(files), commit) if files else None
+    if not files:
+        return None
+    weights = Weights.of(files)
+    refuse_dialect(name, weights)
+    return GgufModel.of(name, weights, commit)
 
 
 def find_files(name: str) -> tuple[Sequence[StoredFile], str]:
@@ -104,6 +117,20 @@ def _parts(path: Path) -> list[StoredFile]:
         if not part.exists():
             raise InvalidWeights(f"{part.name} is missing in {path.parent}, a part of the same model; download it too")
     return [LocalFile.open(part) for part in parts]
+
+
+def _not_downloaded(name: str, manifest: Manifest | None) -> ModelNotFound:
+    own = name.partition(":")[2][:200]
+    if name.startswith(LM_STUDIO):
+        advice = suggest_name(name, lm_studio_models(), "download it there, or see `dsd models`")
+        return ModelNotFound(f"LM Studio has no model {own!r} on this machine; {advice}")
+    pull = "download it with `ollama pull`"
+    if manifest is not None and "model" not in manifest.layers:
+        return ModelNotFound(f"Ollama's {own!r} has no GGUF weights here, like a cloud or MLX model; choose another tag")
+    if manifest is not None:
+        return ModelNotFound(f"Ollama's {own!r} is incomplete on this machine; {pull}")
+    advice = suggest_name(name if ":" in own else f"{name}:latest", ollama_models(), f"{pull}, or set OLLAMA_MODELS")
+    return ModelNotFound(f"Ollama has no model {own!r} on this machine; {advice}")
 
 
 def _missing(name: str) -> ModelNotFound:

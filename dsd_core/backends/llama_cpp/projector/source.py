@@ -6,6 +6,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.ollama.dialects import refuse_projector_dialect
 from dsd_core.backends.llama_cpp.projector.neighbours import files_in, projector_beside
 from dsd_core.backends.llama_cpp.projector.projector import GgufProjector
 from dsd_core.backends.llama_cpp.source import find
@@ -18,6 +19,7 @@ from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.projector_file import best_projector, projector_for, require_projector_of
 from dsd_core.gguf.weights import Weights
 from dsd_core.hub.names import HubName, expand_short_name, strip_hub_url
+from dsd_core.hub.ollama import find_manifest
 from dsd_core.model.interface import Model
 from dsd_core.model.projector import Projector
 from dsd_core.sharing.projector import has_shared_projector, shared_projector
@@ -96,6 +98,7 @@ def _warn_once(cause: str) -> None:
 def _checked(model: GgufModel, file: StoredFile) -> Weights:
     weights = Weights.of([file])
     require_projector_of(model.cutter.model, weights)
+    refuse_projector_dialect(weights)
     return weights
 
 
@@ -115,7 +118,10 @@ def _beside(model: GgufModel) -> StoredFile | None:
         # A repository holds one model, however its variants are named.
         chosen = projector_for(own, listing.sizes) or best_projector(listing.sizes)
         return listing.open(chosen) if chosen else None
-    path = projector_beside(file.path) if isinstance(file, LocalFile) else None
+    if not isinstance(file, LocalFile):
+        return None
+    manifest = find_manifest(model.name)
+    path = manifest.projector if manifest else projector_beside(file.path)
     return None if path is None else LocalFile.open(path)
 
 
@@ -127,13 +133,13 @@ def _named(name: str) -> StoredFile:
             return LocalFile.open(path)
         if path.is_dir() and (chosen := best_projector(files_in(path))):
             return LocalFile.open(path / chosen)
-    *repository, file_name = name.split("/", 2) if name.count("/") > 1 else (name, "")
+    *repository, file_name = name.split("/", 2) if name.count("/") > 1 and not HubName.parse(name) else (name, "")
     hub = HubName.parse("/".join(repository)) if "/" in name and not name.startswith(("/", ".", "~")) else None
     if hub is not None and not hub.repository_id.lower().endswith(".gguf"):
         from dsd_core.gguf.hub import HubFiles
 
         listing = HubFiles.find(hub.repository_id, hub.revision or "main")
-        fitting = [file for file in listing.sizes if hub.quantisation.upper() in ("", quantisation(file).upper())]
+        fitting = [file for file in listing.sizes if hub.quantisation.upper() in ("", quantisation(file).upper(), file.upper())]
         if (chosen := file_name or best_projector(fitting)) and chosen in listing.sizes:
             return listing.open(chosen)
     raise ModelNotFound(f"there is no projector {name[:200]!r}; name an mmproj file, or OWNER/NAME on the hub")

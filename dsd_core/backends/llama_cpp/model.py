@@ -1,7 +1,6 @@
 """A resolved GGUF model: its shape, hashes, tokenizer and llama.cpp runtime."""
 
 import hashlib
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import Any
 import numpy as np
 from huggingface_hub import constants
 
+from dsd_core import atomic_file
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime, require_dtype
 from dsd_core.errors import InvalidWeights, ModelNotFound, StorageFull, UnsupportedModel
 from dsd_core.gguf.cuts import Cutter
@@ -146,10 +146,7 @@ def write_vocabulary(weights: Weights, overrides: Mapping[str, bytes] | None = N
     path = Path(constants.HF_HOME, "dsd", "vocabularies", f"{hashlib.sha256(content).hexdigest()}.gguf")
     try:
         if not path.exists() or path.read_bytes() != content:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            fresh = path.with_suffix(f".{os.getpid()}")
-            fresh.write_bytes(content)
-            fresh.replace(path)
+            atomic_file.replace(path, content)
     except OSError as error:
         raise StorageFull(
             f"the vocabulary cannot be stored in {path.parent} ({error.strerror or error}); free disk space, or set HF_HOME"

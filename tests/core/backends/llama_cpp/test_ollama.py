@@ -18,6 +18,8 @@ from dsd_core.gguf.format import TensorShape, decode, encode, lay_out
 from dsd_core.hub import ollama
 from dsd_core.hub.local_models import ollama_models
 from tests.core.gguf.small_model import METADATA, WIDTH, tensors
+from tests.core.sharing.machines import sharing_swarm
+from tests.faults.images.tiny_projectors import write_pair
 
 TEMPLATE = "tokenizer.chat_template"
 OWN = "{% for m in messages %}[{{ m.role }}]{{ m.content }}{% endfor %}"
@@ -226,7 +228,6 @@ def test_a_model_that_is_not_here_gets_its_real_cause(store):
 @pytest.mark.faults("weights")
 async def test_template_sampling_and_stop_tokens_reach_a_machine_that_has_the_model_from_peers(store, tmp_path):
     from tests.faults.images.tiny_projectors import write_pair
-    from tests.faults.weights.test_transfer_swarms import sharing_swarm
 
     (tmp_path / "files").mkdir()
     weights, _ = write_pair("llama", tmp_path / "files")

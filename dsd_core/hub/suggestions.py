@@ -19,6 +19,17 @@ def suggest_name(name: str, known: Iterable[str], otherwise: str) -> str:
     return f"did you mean {by_lower[near[0]]}?" if near else otherwise
 
 
+def suggest_local_name(name: str, known: Iterable[str], otherwise: str) -> str:
+    """Like `suggest_name`, for `ollama:` and `lmstudio:` names. Their common prefix and tag would make any two similar."""
+
+    def bare(full: str) -> str:
+        return full.partition(":")[2].removesuffix(":latest").lower()
+
+    by_bare = {bare(each): each for each in known}
+    near = get_close_matches(bare(name), by_bare, n=1, cutoff=MIN_SIMILARITY)
+    return f"did you mean {by_bare[near[0]]}?" if near else otherwise
+
+
 def sibling_model_directories(path: Path) -> list[str]:
     """Return the model directories in the parent directory of `path`."""
     try:

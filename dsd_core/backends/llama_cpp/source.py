@@ -16,7 +16,7 @@ from dsd_core.hub.local_models import LM_STUDIO, OLLAMA, lm_studio_models, local
 from dsd_core.hub.names import SHORT_NAMES, HubName, expand_short_name
 from dsd_core.hub.ollama import Manifest, find_manifest
 from dsd_core.hub.repository import Directory
-from dsd_core.hub.suggestions import suggest_name
+from dsd_core.hub.suggestions import suggest_local_name, suggest_name
 
 __all__ = ["GgufModel", "find", "find_files"]
 
@@ -122,14 +122,14 @@ def _parts(path: Path) -> list[StoredFile]:
 def _not_downloaded(name: str, manifest: Manifest | None) -> ModelNotFound:
     own = name.partition(":")[2][:200]
     if name.startswith(LM_STUDIO):
-        advice = suggest_name(name, lm_studio_models(), "download it there, or see `dsd models`")
+        advice = suggest_local_name(name, lm_studio_models(), "download it there, or see `dsd models`")
         return ModelNotFound(f"LM Studio has no model {own!r} on this machine; {advice}")
     pull = "download it with `ollama pull`"
     if manifest is not None and "model" not in manifest.layers:
         return ModelNotFound(f"Ollama's {own!r} has no GGUF weights here, like a cloud or MLX model; choose another tag")
     if manifest is not None:
         return ModelNotFound(f"Ollama's {own!r} is incomplete on this machine; {pull}")
-    advice = suggest_name(name if ":" in own else f"{name}:latest", ollama_models(), f"{pull}, or set OLLAMA_MODELS")
+    advice = suggest_local_name(name, ollama_models(), f"{pull}, or set OLLAMA_MODELS")
     return ModelNotFound(f"Ollama has no model {own!r} on this machine; {advice}")
 
 

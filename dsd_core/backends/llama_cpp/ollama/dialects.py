@@ -22,8 +22,7 @@ RENAMED_TENSORS = (".ssm_dt", ".attn_g.weight", ".ffn_latent_in.weight")
 OWN_KEYS = ("gemma3.rope.global.freq_base", "gemma3.rope.local.freq_base", "laguna.rope.swa.freq_base")
 
 FAMILIES = {
-    "gemma3n": ("gemma4",),
-    "gemma4": ("gemma4",),
+    **dict.fromkeys(("gemma3", "gemma3n", "gemma4"), ("gemma4",)),
     "gptoss": ("gpt-oss",),
     "nemotron_h_moe": ("nemotron3",),
     **dict.fromkeys(("qwen35", "qwen35moe"), ("qwen3.5", "qwen3.6", "qwen3.8")),

@@ -215,6 +215,7 @@ def test_ollamas_own_spellings_are_understood(store, typed, listed):
 
 def test_a_model_that_is_not_here_gets_its_real_cause(store):
     store.write("manifests/ollama.com/library/cloud/latest", {"layers": None})
+    store.add("manifests/ollama.com/library/joined/latest", model=gguf({"general.name": "other"}))
     store.add()
     ollama_models()["ollama:tiny:latest"].unlink()
     causes = {"missing": "Ollama has no model 'missing'.*ollama pull", "cloud": "no GGUF weights", "tiny": "incomplete"}
@@ -227,8 +228,6 @@ def test_a_model_that_is_not_here_gets_its_real_cause(store):
 
 @pytest.mark.faults("weights")
 async def test_template_sampling_and_stop_tokens_reach_a_machine_that_has_the_model_from_peers(store, tmp_path):
-    from tests.faults.images.tiny_projectors import write_pair
-
     (tmp_path / "files").mkdir()
     weights, _ = write_pair("llama", tmp_path / "files")
     with closing(find_model(str(weights)).tokenizer()) as tokenizer:

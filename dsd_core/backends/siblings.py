@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePath
 
+from dsd_core import embedded
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.errors import DsdError
@@ -83,6 +84,16 @@ def find_sibling(target: Model, vocabulary: Mapping[str, int]) -> str:
     return sibling.gguf if isinstance(target, GgufModel) else sibling.safetensors
 
 
+def sibling_for(target: Model) -> str:
+    """Like `find_sibling`, for a caller that has no tokenizer. Raises DsdError."""
+    return "" if _is_toy(target) else find_sibling(target, vocabulary_of(target))
+
+
+def _is_toy(target: Model) -> bool:
+    """Its drafter comes with DSD, and its tokenizer may take seconds to import."""
+    return target.name.partition(":")[0] in embedded.DIRECTORIES
+
+
 def _sibling_of(target: Model, vocabulary: Mapping[str, int]) -> Sibling | None:
     title = target.weights.header.value("general.name") if isinstance(target, GgufModel) else ""
     name, shape = f"{PurePath(target.name).name} {title}", target.shape
@@ -112,6 +123,8 @@ def drafter_bytes(target: Model, choice: str) -> int:
 
     A named drafter may be missing, or belong to the model before a switch. The node reports that when it fetches one.
     """
+    if choice == AUTO and _is_toy(target):
+        return 0
     try:
         vocabulary = vocabulary_of(target)
     except DsdError:

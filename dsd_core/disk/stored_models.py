@@ -14,7 +14,6 @@ from dsd_core.hub.cache import download_directory
 from dsd_core.hub.names import HubName, expand_short_name, strip_hub_url
 from dsd_core.hub.suggestions import suggest_name
 
-NAME_FILE = "name"
 MAX_NAME_BYTES = 4096
 LOCK_SUFFIXES = (".lock", ".served")
 
@@ -53,7 +52,7 @@ def stored_models() -> list[StoredModel]:
 def other_bytes() -> dict[str, int]:
     """Return the size of what DSD stores besides layers, by a description."""
     caches = sum(size_of(folder) for folder in root().glob("*") if folder != span_files.root())
-    return {"projectors, headers and checksums": caches, "GPU builds": size_of(data_dirs.default("llama.cpp"))}
+    return {"headers and checksums": caches, "GPU builds": size_of(data_dirs.default("llama.cpp"))}
 
 
 def size_of(directory: Path) -> int:
@@ -128,10 +127,10 @@ def _short_names(name: str) -> tuple[str, ...]:
 
 
 def _name_in(folder: Path) -> str:
-    with suppress(OSError), (folder / NAME_FILE).open("rb") as file:
+    with suppress(OSError), (folder / span_files.NAME_FILE).open("rb") as file:
         if name := file.read(MAX_NAME_BYTES).decode(errors="replace").strip():
             return name
-    return folder.name[:12]
+    return f"projector-{folder.name[-8:]}" if folder.name.startswith("projector-") else folder.name[:12]
 
 
 def _locks_in(folder: Path) -> list[Path]:

@@ -34,7 +34,18 @@ def sweep_if_due() -> None:
         stamp.touch()
         span_files.remove_stale(span_files.IDLE_SECONDS)
         span_files.enforce_budget()
+        _remove_earlier_projectors()
         sweep_small_caches()
+
+
+def _remove_earlier_projectors() -> None:
+    """Delete the projectors that an earlier release kept apart from the span files. It may still run here, so they age."""
+    shared = (file for file in _files_in(root() / "shared") if file[2].suffix == ".gguf" or file[2].name.startswith("."))
+    for used_at, _, path in (*shared, *_files_in(root() / "projectors")):
+        if time.time() - used_at > span_files.IDLE_SECONDS:
+            with suppress(OSError):
+                path.unlink()
+                path.parent.rmdir()  # fails while it holds other files
 
 
 def sweep_small_caches() -> None:
@@ -45,8 +56,7 @@ def sweep_small_caches() -> None:
     """
     oldest_layers = min((used_at for used_at, _, _ in _files_in(span_files.root(), with_reads=False)), default=math.inf)
     cutoff = min(time.time() - MAX_AGE_SECONDS, oldest_layers - 7 * SWEEP_SECONDS)
-    # A projector in `shared` has a suffix, and limits of its own.
-    files = [file for name in SMALL_CACHES for file in _files_in(root() / name) if name != "shared" or not file[2].suffix]
+    files = [file for name in SMALL_CACHES for file in _files_in(root() / name)]
     excess = sum(nbytes for _, nbytes, _ in files) - MAX_BYTES
     for used_at, nbytes, path in sorted(files):
         if used_at >= cutoff and excess <= 0:

@@ -15,7 +15,7 @@ from pathlib import PureWindowsPath
 from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES, cached_drafter
 from dsd_core.backends.find import find_model, pinnable
 from dsd_core.backends.shared_models import PeerModels
-from dsd_core.backends.siblings import AUTO, find_sibling, have_same_tokens, vocabulary_of
+from dsd_core.backends.siblings import AUTO, have_same_tokens, sibling_for, vocabulary_of
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, VocabularyMismatch
 from dsd_core.fetched_drafter import FetchedDrafter
@@ -216,7 +216,7 @@ class GatewayDrafter:
 def _own_pick(target: Model, recommended: str) -> str:
     """Return the swarm's recommendation if it names a hub repository, or else the target's sibling, or ""."""
     hub = HubName.parse(recommended)
-    return str(hub) if hub and "/" in hub.repository_id else find_sibling(target, vocabulary_of(target))
+    return str(hub) if hub and "/" in hub.repository_id else sibling_for(target)
 
 
 def _key(request: Request | None) -> object:

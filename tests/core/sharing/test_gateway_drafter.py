@@ -1,0 +1,90 @@
+"""The draft model that a node fetches for the gateway of `dsd up`, from the founder or by itself."""
+
+import asyncio
+import json
+from dataclasses import replace
+
+import pytest
+import pytest_asyncio
+
+from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.fetched_drafter import FetchedDrafter
+from dsd_core.membership.record import SharingInfo, State
+from dsd_core.network.identity import Identity
+from dsd_node.sharing import gateway_drafter
+from dsd_node.sharing.gateway_drafter import Candidate, Request, next_candidate
+from tests.core.gguf.small_model import VOCABULARY, write_model
+from tests.core.membership.conftest import record_of
+from tests.core.sharing.machines import runtime_of, sharing_swarm
+
+OWN, OFFERED = Candidate("org/sibling"), Candidate("small.gguf", "ab" * 32)
+EVENTS = {"json": True, "wait": True}
+
+
+@pytest.mark.parametrize(
+    ("founder", "held", "may_wait", "wanted"),
+    [
+        (None, None, True, OWN),
+        (None, OFFERED, True, None),
+        ({}, None, True, OWN),
+        ({"state": State.JOINING}, None, True, None),
+        ({"state": State.JOINING}, None, False, OWN),
+        ({"sharing": SharingInfo(drafter="small.gguf")}, None, True, None),
+        ({"sharing": SharingInfo(drafter="small.gguf", drafter_root=OFFERED.root)}, OWN, True, OFFERED),
+        ({"sharing": SharingInfo(drafter=OWN.name, drafter_root=OFFERED.root)}, OWN, True, None),
+    ],
+    ids=["alone", "founder left", "has none", "loads", "too slow", "downloads", "offers another", "offers the same"],
+)
+def test_the_founders_drafter_is_awaited_and_preferred(founder, held, may_wait, wanted):
+    record = None if founder is None else record_of(Identity.ephemeral(), **founder)
+    assert next_candidate(OWN.name, held, record, may_wait=may_wait) == wanted
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def swarm(tmp_path, monkeypatch):
+    monkeypatch.setattr(gateway_drafter, "POLL_SECONDS", 0.01)
+    monkeypatch.setattr(GgufModel, "runtime", lambda model, *_: runtime_of(model))
+    async with sharing_swarm(tmp_path) as swarm:
+        await swarm.found(write_model(tmp_path / "target.gguf"), **EVENTS)
+        yield swarm
+
+
+async def outcome(capsys, machine, choice, lacking_bytes=0):
+    """Ask a machine for a drafter, and return its events up to the first that ends an attempt."""
+    await machine.run(lambda: None)  # selects its cache
+    machine.sharing.drafter.follow(Request(machine.model, choice, "cpu", lacking_bytes))
+    events = []
+    async with asyncio.timeout(20):
+        while not events or events[-1]["state"] not in ("ready", "failed"):
+            await asyncio.sleep(0.01)
+            events += map(json.loads, capsys.readouterr().out.splitlines())
+    return events
+
+
+async def test_another_machine_gets_the_founders_drafter_from_it(swarm, tmp_path, capsys):
+    founder, file = swarm.machines[0], write_model(tmp_path / "small.gguf", seed=1)
+    own = FetchedDrafter.decode((await outcome(capsys, founder, str(file)))[-1]["drafter"])
+    assert (own.name, own.title, own.root) == (str(file), "small.gguf", "")
+
+    joined = await swarm.join(**EVENTS)
+    sent_before = founder.tap.sent
+    *_, downloading, ready = await outcome(capsys, joined, "auto")
+    copy = FetchedDrafter.decode(ready["drafter"])
+    assert copy == replace(own, name="small.gguf", root=founder.record().sharing.drafter_root)
+    assert (downloading["name"], downloading["from_peers"]) == ("small.gguf", True)
+    assert downloading["total_bytes"] <= founder.tap.sent - sent_before
+
+
+@pytest.mark.parametrize(
+    ("kind", "cause"),
+    [("missing", "there is no file"), ("damaged", "not a GGUF file"), ("foreign", "different token ids"), ("large", "2.0 GiB")],
+)
+async def test_a_drafter_that_cannot_be_used_is_one_line_and_is_not_offered(swarm, tmp_path, capsys, kind, cause):
+    founder, file = swarm.machines[0], tmp_path / "small.gguf"
+    if kind == "damaged":
+        file.write_bytes(b"<html>" * 100)
+    elif kind != "missing":
+        write_model(file, {"tokenizer.ggml.tokens": [f"other {number}" for number in range(VOCABULARY)]})
+    failed = (await outcome(capsys, founder, str(file), 2 << 30 if kind == "large" else 0))[-1]
+    assert (failed["state"], cause in failed["message"], ";" in failed["message"]) == ("failed", True, False)
+    assert founder.record().sharing.drafter == ""

@@ -10,6 +10,7 @@ from pathlib import Path
 from dsd_core.backends.llama_cpp.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.torch_support import has_torch
 from dsd_core.errors import DsdError
 from dsd_core.gguf.choice import matching, models_among, part_names_of, quantisation
 from dsd_core.hub.cache import download_directory
@@ -19,6 +20,7 @@ from dsd_core.hub.repository import CONFIG, Directory, weight_files
 from dsd_core.hub.suggestions import cached_models
 
 HUB_CACHE, LM_STUDIO, OLLAMA = "hub cache", "LM Studio", "Ollama"
+CONVERSION = "Q8_0"
 CHECKPOINT_MEMORY_FACTOR = 1.5
 """The memory of a safetensors model as a multiple of its files. The exact figure would need PyTorch."""
 
@@ -29,15 +31,17 @@ class LocalModel:
     """A name that `find_model` resolves."""
     source: str
     size_bytes: int
-    gguf: Path | None = None
-    """The first or only file; None for a safetensors checkpoint."""
+    gguf: str | None = None
+    """A name that opens it on llama.cpp without the network; None for a checkpoint that PyTorch runs."""
+    stamp: str = ""
+    """Changes with its files."""
 
     def memory_bytes(self, positions: int, sessions: int) -> int | None:
         """Return the memory for the weights, the buffers and the KV cache of these sessions; None if it cannot be served."""
         if self.gguf is None:
             return int(CHECKPOINT_MEMORY_FACTOR * self.size_bytes)
         with suppress(DsdError, OSError):
-            return _gguf_memory(self.gguf, file_stamp(self.gguf), positions, sessions)
+            return _gguf_memory(self.gguf, self.stamp, positions, sessions)
         return None
 
 
@@ -62,22 +66,34 @@ def _in_hub_cache(repository_id: str) -> Iterator[LocalModel]:
             if file in same_kind and (model := _gguf_model(name, HUB_CACHE, snapshot / file)):
                 yield model
         with suppress(DsdError, OSError, ValueError, TypeError, KeyError):  # It is incomplete, or no language model.
-            if "CausalLM" in str(json.loads((snapshot / CONFIG).read_bytes())["architectures"]):
-                nbytes = sum((snapshot / file).stat().st_size for file in weight_files(Directory(snapshot)))
-                yield LocalModel(repository_id, HUB_CACHE, nbytes)
+            yield from _checkpoint(repository_id, snapshot)
+
+
+def _checkpoint(repository_id: str, snapshot: Path) -> Iterator[LocalModel]:
+    """Yield a safetensors model under a name that this installation can serve: without PyTorch, that of its conversion."""
+    is_causal = "CausalLM" in str(json.loads((snapshot / CONFIG).read_bytes())["architectures"])
+    nbytes = sum((snapshot / file).stat().st_size for file in weight_files(Directory(snapshot)))
+    if is_causal and has_torch():
+        yield LocalModel(repository_id, HUB_CACHE, nbytes)
+        return
+    converted = LocalModel(f"{repository_id}:{CONVERSION}", HUB_CACHE, nbytes, f"{snapshot}:{CONVERSION}")
+    if is_causal or converted.memory_bytes(1, 1):  # Of other kinds of model, only those with vision can be converted.
+        yield converted
 
 
 def _gguf_model(name: str, source: str, path: Path) -> LocalModel | None:
     """Describe a GGUF file, or return None if a part of it is missing."""
     with suppress(OSError, DsdError):
-        return LocalModel(name, source, sum(path.with_name(part).stat().st_size for part in part_names_of(path.name)), path)
+        nbytes = sum(path.with_name(part).stat().st_size for part in part_names_of(path.name))
+        # Ollama's name stands for its manifest, which may have layers that rule the model out.
+        return LocalModel(name, source, nbytes, name if source == OLLAMA else str(path), f"{path} {file_stamp(path)}")
     return None
 
 
 @lru_cache(maxsize=256)
-def _gguf_memory(path: Path, stamp: str, positions: int, sessions: int) -> int | None:
+def _gguf_memory(name: str, stamp: str, positions: int, sessions: int) -> int | None:
     """Return the figure that `dsd-node plan` prints for a CPU. `stamp` only keys the cache."""
-    model = find(str(path))
+    model = find(name)
     if model is None:
         return None
     runtime = GgufRuntime(Device("cpu", "", CPU, 0, 0, 0), model.shape, model.weights, model.cutter)

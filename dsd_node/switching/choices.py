@@ -14,6 +14,8 @@ from dsd_core.pipelines.switching import holders
 from dsd_node.sizing import Sizing
 
 SWARM, CATALOGUED = "swarm", "catalogue"
+CATALOGUE_CACHE_TOKENS = 16_384
+"""The tokens of KV cache for which the catalogue states its sizes."""
 BUFFER_FACTOR = 1.05
 """Allows for buffers, and for the memory that is left over because a layer cannot be divided."""
 
@@ -27,7 +29,7 @@ class ModelChoice:
     source: str
     size_bytes: int | None
     fits: bool | None
-    """An estimate from the machines' total memory; None without a swarm."""
+    """An estimate from the machines' total memory; None if that is unknown."""
     is_current: bool = False
     is_supported: bool = True
 
@@ -38,9 +40,14 @@ def swarm_memory(records: Sequence[PeerRecord]) -> list[int]:
     return [record.machine.memory_bytes for record in [each for each in nodes if each.switch is not None] or nodes]
 
 
-def list_choices(records: Sequence[PeerRecord], secret: bytes | None, sizing: Sizing) -> list[ModelChoice]:
-    """List the models for a swarm with these records, which may be none. This reads the disk, but not the network."""
-    memory = sum(swarm_memory(records))
+def list_choices(
+    records: Sequence[PeerRecord], secret: bytes | None, sizing: Sizing, own_memory: int = 0
+) -> list[ModelChoice]:
+    """List each model once, for a swarm with these records, or else for `own_memory` bytes. It reads the disk, not the network.
+
+    A model fits with one session, since nodes give up spare sessions before they give up layers.
+    """
+    memory = sum(swarm_memory(records)) or own_memory
 
     def fits(needed: float | None) -> bool | None:
         if not memory:
@@ -48,14 +55,21 @@ def list_choices(records: Sequence[PeerRecord], secret: bytes | None, sizing: Si
         return needed is not None and BUFFER_FACTOR * needed <= memory
 
     choices = _served(records, secret)
+    short_names = {entry.hub_name: name for name, entry in CATALOGUE.items()}
     for model in local_models():
-        needed = model.memory_bytes(sizing.context_length, sizing.sessions)
-        choices.append(ModelChoice(model.name, model.name, model.source, model.size_bytes, fits(needed), False, bool(needed)))
+        needed, name = model.memory_bytes(sizing.context_length, 1), short_names.get(model.name, model.name)
+        choices.append(ModelChoice(name, model.name, model.source, model.size_bytes, fits(needed), False, bool(needed)))
     for name, entry in CATALOGUE.items():
-        cache_gigabytes = entry.cache_gigabytes * sizing.context_length / Sizing().context_length
-        needed = int(1e9 * (entry.file_gigabytes + cache_gigabytes))
+        needed = int(1e9 * (entry.file_gigabytes + entry.cache_gigabytes * sizing.context_length / CATALOGUE_CACHE_TOKENS))
         choices.append(ModelChoice(name, entry.hub_name, CATALOGUED, int(1e9 * entry.file_gigabytes), fits(needed)))
-    return choices
+    # Models of the swarm are told apart by their hashes, so two of them may have one name.
+    listed, unique = set[str](), []
+    for choice in choices:
+        full_name = CATALOGUE[choice.name].hub_name if choice.name in CATALOGUE else choice.name
+        if choice.source == SWARM or full_name not in listed:
+            listed.add(full_name)
+            unique.append(choice)
+    return unique
 
 
 def _served(records: Sequence[PeerRecord], secret: bytes | None) -> list[ModelChoice]:

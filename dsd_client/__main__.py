@@ -8,6 +8,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from dsd_client.commands.home_swarm import with_home_swarm
 from dsd_client.commands.options import (
     GenerationOptions,
     Tolerances,
@@ -86,19 +87,26 @@ def generate(prompt: str | None, logprobs: int, schema: Path | None, form: str |
     command.run(generate(options, text, logprobs, form, schema))
 
 
-@cli.command()
+@cli.command(cls=_GenerateCommand)
 @with_generation_options
 @with_image_options
 @click.option("--system", type=UnsplitString(), metavar="TEXT", help="System prompt of the conversation.")
 @click.option("--resume", is_flag=True, help="Resume the latest saved conversation; /history lists the others.")
 @click.option("--no-history", is_flag=True, help="Do not save this conversation to disk. [default: the latest 20 are saved]")
-def chat(system: str | None, resume: bool, no_history: bool, **given: Any) -> None:
-    """Chat with the model in the terminal. /help lists the chat commands."""
+@click.argument("words", metavar="[QUESTION]", nargs=-1)
+def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: bool, **given: Any) -> None:
+    """Chat with the model in the terminal. /help lists the chat commands.
+
+    With a QUESTION, print the answer and exit. Text piped to stdin is prepended to it.
+    """
     options = GenerationOptions.parse(given)
+    question = prompt_text(" ".join(words)) if words else None
+    if question is not None and not question.strip():
+        raise click.UsageError("the question is empty; write one, or leave it out to chat")
     from dsd_client.commands.chat import chat
 
     is_model_named = click.get_current_context().get_parameter_source("model") is ParameterSource.COMMANDLINE
-    chat(options, system, resume=resume, keeps=not no_history, any_model=not is_model_named)
+    chat(options, system, resume=resume, keeps=not no_history, any_model=not is_model_named, question=question)
 
 
 @cli.command()
@@ -169,10 +177,8 @@ def bench(
     if report:
         _refuse_report_conflicts(what, given["max_new_tokens"])
         from dsd_client.commands.bench_report import bench_report
-        from dsd_client.commands.home_swarm import home_swarm_options
 
-        if not given["join"] and not given["data_dir"]:
-            given |= {name: given[name] or value for name, value in home_swarm_options().items()}
+        given = with_home_swarm(given, before_last_swarm=True)
         command.run(bench_report(GenerationOptions.parse(given), out or Path(), limit, started))
         return
     options = GenerationOptions.parse(given)
@@ -281,16 +287,15 @@ def serve(
 @cli.command()
 @with_swarm_options
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of a table.")
-def status(
-    join: tuple[str, ...], model: str | None, data_dir: Path | None, insecure_loopback: bool, as_json: bool
-) -> None:
+def status(as_json: bool, **given: Any) -> None:
     """List the nodes that serve the model, with their latency and load. Exits with 0 if all layers are covered."""
     from dsd_client.commands.status import status
     from dsd_core import data_dirs
     from dsd_core.cli import command
 
-    directory = data_dir or data_dirs.default("client")
-    command.run(status(join, model, directory, insecure_loopback=insecure_loopback, as_json=as_json))
+    given = with_home_swarm(given)
+    directory = given["data_dir"] or data_dirs.default("client")
+    command.run(status(given["join"], given["model"], directory, insecure_loopback=given["insecure_loopback"], as_json=as_json))
 
 
 @cli.command()
@@ -304,20 +309,14 @@ def status(
     metavar="M",
     help="Number of minutes to generate text for.",
 )
-def remember(
-    join: tuple[str, ...], model: str | None, data_dir: Path | None, insecure_loopback: bool, out: Path, minutes: float
-) -> None:
+def remember(out: Path, minutes: float, **given: Any) -> None:
     """Build a draft cache for --drafter recall:FILE by letting the model answer its own prompts."""
     from dsd_client.commands.remember import remember
     from dsd_core import data_dirs
     from dsd_core.cli import command
 
-    client = {
-        "join": join,
-        "model": model,
-        "data_dir": data_dir or data_dirs.default("client"),
-        "insecure_loopback": insecure_loopback,
-    }
+    client = with_home_swarm(given)
+    client["data_dir"] = client["data_dir"] or data_dirs.default("client")
     command.run(remember(client, out, minutes))
 
 

@@ -23,9 +23,8 @@ from dsd_client.conversation_options import (
     SchemaClass,
     complete,
 )
-from dsd_client.drafters.choice import choose_drafter
-from dsd_client.drafters.local import DrafterSource, DraftModelSource
-from dsd_client.drafters.recall import RecallSource
+from dsd_client.drafters.choice import choose_drafter, draft_model_in, name_of
+from dsd_client.drafters.local import DrafterSource
 from dsd_client.forks import closed, opened, require_own
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt
@@ -33,6 +32,7 @@ from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.model_choice import find_target, open_served
 from dsd_client.peers.peer_view import PeerView, Survey, survey
 from dsd_client.peers.swarm import Swarm
+from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.results import Chunk, PromptScores, Result
 from dsd_client.session.auditing import Auditor, pipeline_without
 from dsd_client.session.opening import SessionOpener
@@ -51,9 +51,11 @@ from dsd_client.session.setup import (
 from dsd_client.session.warm_start import MAX_PIPELINES, WarmStartCache
 from dsd_client.surrogates import replace_surrogates
 from dsd_client.target_model import TargetModel
+from dsd_core.address import Address
 from dsd_core.decoding.choice.audit import FLOOR
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import Grammar
+from dsd_core.disk.sweeping import sweep_if_due
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.grammar.grammars import Grammars
 from dsd_core.model.compute_thread import ComputeThread
@@ -154,6 +156,7 @@ class Client:
         self._swarm: Swarm | None = None
         self._target: TargetModel | None = None
         self._drafter: DrafterSource | None = None
+        self._load_drafter: Callable[[str | DrafterSource | None], DrafterSource | None]
         self._relaxer: Relaxer | None = None
         self._grammars: Grammars | None = None
         self._experiences = WarmStartCache()
@@ -180,9 +183,16 @@ class Client:
             self._grammars = Grammars(lambda: tokenizer, self._target.shape.vocab_size)
             self._context_length = await self._swarm.context_length(self._target.shape, patience=self._timeout)
             self._start_auditing()
-            self._drafter = await asyncio.to_thread(
-                choose_drafter, self._drafts, model, self._target, self._swarm, self._thread, lasting=self._memory_of_answers
+            await asyncio.to_thread(sweep_if_due)  # A machine without a node has caches too.
+            self._load_drafter = partial(
+                choose_drafter,
+                model=model,
+                target=self._target,
+                swarm=self._swarm,
+                thread=self._thread,
+                lasting=self._memory_of_answers,
             )
+            self._drafter = await asyncio.to_thread(self._load_drafter, self._drafts)
         except BaseException:
             await self.__aexit__()
             raise
@@ -201,12 +211,30 @@ class Client:
         self._thread.close()
         if self._images is not None:
             await asyncio.to_thread(self._images.close)
-        loaded = self._drafter.beside if isinstance(self._drafter, RecallSource) else self._drafter
-        if isinstance(loaded, DraftModelSource) and self._drafter is not self._drafts:  # The caller's own stays open.
-            await asyncio.to_thread(loaded.close)
+        await self._unload_draft_model()
         if self._target is not None:
             await asyncio.to_thread(self._target.close)
         closed(self)
+
+    async def _unload_draft_model(self) -> None:
+        if (loaded := draft_model_in(self._drafter)) and self._drafter is not self._drafts:  # The caller's own stays open.
+            self._drafter = None
+            await asyncio.to_thread(loaded.close)
+
+    async def replace_drafter(self, drafter: str) -> None:
+        """Let later sessions draft with `drafter`. A loaded draft model is unloaded first, so no session may be using it."""
+        await self._unload_draft_model()
+        self._drafter, self._drafts = await asyncio.to_thread(self._load_drafter, drafter), drafter
+        self._experiences = WarmStartCache()  # They hold the costs and acceptance rates of the last drafter.
+
+    @property
+    def has_draft_model(self) -> bool:
+        return draft_model_in(self._drafter) is not None
+
+    @property
+    def drafter_name(self) -> str:
+        """The name of the loaded draft model, or else the kind of drafter, such as "recall" or "none"."""
+        return name_of(self._drafter)
 
     @property
     def target(self) -> TargetModel:
@@ -250,6 +278,16 @@ class Client:
         """Return `peers()` together with what keeps the swarm from serving the model, if anything."""
         assert self._swarm is not None
         return await survey(self._swarm, self.target.shape)
+
+    async def listing(self) -> SwarmListing:
+        """Return the records of the model's nodes, and those that have left. No node is probed."""
+        assert self._swarm is not None
+        return await self._swarm.listing_of(self.target.shape)
+
+    def peers_at(self, route: Sequence[str]) -> tuple[str, ...]:
+        """Return the peer ids of a `Chunk.route`, since a node may have several addresses. An unknown address stays."""
+        assert self._swarm is not None
+        return tuple(self._swarm.peer_at(Address.parse(address)) or address for address in route)
 
     async def successor(self) -> SwarmModel | None:
         """Return the model that has replaced this client's as the swarm's default, or None. `Client(model=...)` takes it."""

@@ -6,15 +6,33 @@ from pathlib import Path
 import click
 
 from dsd_core.cli.option_types import UserPath
+from dsd_core.errors import UsageError
 
 PROGRAM = "dsd"
 DATA_DIR = click.option(
     "--data-dir", type=UserPath(), metavar="DIR", help="Directory for the join code, keys and log. [default: the user's]"
 )
 PASS_ON = {"ignore_unknown_options": True, "help_option_names": []}
+OTHER_NAMES = {
+    "run": "`dsd up MODEL` serves a model, and `dsd chat` talks to it",
+    "serve": "`dsd up` serves the API",
+    "pull": "`dsd up MODEL` and `dsd use MODEL` download what they need",
+    "list": "`dsd models` lists the models",
+    "ls": "`dsd models` lists the models",
+    "ps": "`dsd status` shows what runs where",
+    "stop": "`dsd pause` frees the memory, and `dsd down` stops everything",
+}
+"""What to type instead of Ollama's commands."""
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
+class _Commands(click.Group):
+    def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] in OTHER_NAMES and not ctx.resilient_parsing:
+            raise UsageError(f"there is no `dsd {args[0]}`; {OTHER_NAMES[args[0]]}")
+        return super().resolve_command(ctx, args)
+
+
+@click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
 @click.version_option(package_name="dsd", prog_name=PROGRAM)
 def cli() -> None:
     """Run one model on all of your machines.
@@ -34,9 +52,10 @@ def cli() -> None:
 @click.option("--model", "named_model", hidden=True)  # Errors of the node and the gateway advise --model.
 @click.option("--join", multiple=True, metavar="CODE[@HOST]|TOKEN", help="The swarm to join. On a LAN its code is enough.")
 @click.option("--new", is_flag=True, help="Leave the saved swarm, and create one with a new code.")
-@click.option("--memory", metavar="GIB", help="Memory for weights and KV cache. [default: the free memory]")
+@click.option("--memory", metavar="GIB", help="Memory for weights and KV cache, such as 8 or 8GB. [default: the free memory]")
 @click.option("--device", metavar="DEVICE", help="Device to compute on: cpu, cuda:1, all, ... [default: auto]")
-@click.option("--context-length", metavar="TOKENS", help="Session length to leave KV cache for.")
+@click.option("--context-length", metavar="TOKENS", help="Session length to leave KV cache for. [default: 32768 if it fits]")
+@click.option("--drafter", metavar="MODEL|none", help="Draft model for speculation. [default: auto, a small one of its family]")
 @click.option("--name", metavar="TEXT", help="This machine's name in the swarm. [default: the host name]")
 @click.option("--upload-limit", metavar="MBITS", help="Cap on the weights sent to other machines, in Mbit/s.")
 @click.option("--listen", metavar="HOST:PORT", help="Address of the node. [default: all, on port 4100 or the next free one]")
@@ -63,7 +82,9 @@ def up(
     MODEL is a Hugging Face model id, a directory or a GGUF file. The first run creates a private swarm, or joins one.
 
     The swarm, the model and the options from --memory to --api-key are saved, so `dsd up` alone resumes. An empty value, as in
-    --memory=, forgets an option. The settings of dsd-node and dsd-client in config.toml apply too.
+    --memory=, forgets an option. While it runs, a second `dsd up` changes --memory, --context-length or --drafter.
+
+    The settings of dsd-node and dsd-client in config.toml apply too.
     """
     from dsd_launcher.home import Home
     from dsd_launcher.saved_setup import updated
@@ -98,7 +119,7 @@ def use(model: str, data_dir: Path | None) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 @DATA_DIR
 def models(as_json: bool, data_dir: Path | None) -> None:
-    """List the models in the swarm, on this machine and in the catalogue.
+    """List the models in the swarm, on this machine and in the catalogue, and what DSD stores.
 
     It reads the Hugging Face cache and the folders of LM Studio and Ollama. `dsd use` and `dsd up` take every name listed.
     """
@@ -106,6 +127,27 @@ def models(as_json: bool, data_dir: Path | None) -> None:
     from dsd_launcher.models import print_models
 
     print_models(Home(data_dir), as_json=as_json, is_default_home=data_dir is None)
+
+
+@cli.command("rm")
+@click.argument("names", metavar="MODEL...", nargs=-1, required=True)
+def remove(names: tuple[str, ...]) -> None:
+    """Free the disk space that DSD takes for MODEL on this machine. Your own files are never touched."""
+    from dsd_launcher.disk import remove
+
+    remove(names)
+
+
+@cli.command()
+@click.option("-n", "--lines", type=click.IntRange(0), default=100, show_default=True, help="Number of last lines to print.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines, until Ctrl-C.")
+@DATA_DIR
+def logs(lines: int, follow: bool, data_dir: Path | None) -> None:
+    """Print the log of this machine's node and gateway."""
+    from dsd_launcher.home import Home
+    from dsd_launcher.logs import print_logs
+
+    print_logs(Home(data_dir).log_file, lines, follow=follow)
 
 
 @cli.command()
@@ -121,7 +163,7 @@ def down(data_dir: Path | None) -> None:
 @cli.command()
 @DATA_DIR
 def pause(data_dir: Path | None) -> None:
-    """Drain this machine's node and free its memory. The page stays open."""
+    """Hand this machine's layers to the others, and free its memory. The page stays open."""
     from dsd_launcher import owner
     from dsd_launcher.home import Home
 
@@ -142,7 +184,7 @@ def resume(data_dir: Path | None) -> None:
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @DATA_DIR
 def chat(arguments: tuple[str, ...], data_dir: Path | None) -> None:
-    """Chat with the swarm's model in the terminal."""
+    """Chat with the swarm's model in the terminal, or ask it one question."""
     from dsd_launcher.clients import run_client
     from dsd_launcher.home import Home
 

@@ -4,11 +4,11 @@ import os
 from collections.abc import Sequence
 
 from dsd_client.__main__ import cli as client_cli
-from dsd_core.address import Address
 from dsd_core.errors import NoPeers
-from dsd_launcher.home import Home, Phase
+from dsd_core.home_files import Phase, State
+from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
-from dsd_launcher.up import client_join
+from dsd_launcher.programs import client_drafter
 
 
 def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
@@ -18,14 +18,25 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
         setup = home.require_setup()
         state = home.read_state() if home.is_running() else None
         if name == "status" and "--json" not in flags:
-            show(f"this machine: {printable(state.describe()) if state else 'stopped; `dsd up` starts it'}")
-            if state and state.url:
-                show(f"page: {state.url}")
+            _show_machine(state)
         if state and state.phase == Phase.WAITING and setup.model is None and state.model is None:
             raise NoPeers(printable(state.detail))  # A client would wait for half a minute to learn the same.
-        own_node = Address.parse(state.listen) if state and state.listen and state.phase != Phase.PAUSED else None
-        os.environ["DSD_JOIN"] = client_join(setup, own_node)
+        os.environ["DSD_JOIN"] = " ".join(home.client_options()["join"])
         os.environ["DSD_DATA_DIR"] = str(home.client_dir)
         if setup.model and not (name == "chat" and setup.is_founder):  # The founder's chat follows its own switches.
             os.environ["DSD_MODEL"] = setup.model
+        if state:
+            os.environ["DSD_DRAFTER"] = client_drafter(setup, state.drafter)
     client_cli.main([name, *arguments], prog_name="dsd", standalone_mode=False, windows_expand_args=False)
+
+
+def _show_machine(state: State | None) -> None:
+    if state is None:
+        show("this machine: stopped; `dsd up` starts it")
+        return
+    drafts = "; ".join(filter(None, (state.drafts, state.drafter_detail)))
+    # The table waits up to 10 s for a machine without power, so the outage comes first.
+    lines = {"this machine": state.describe(), "page": state.describe_page(), "drafts": drafts, "waiting": state.outage}
+    for label, text in lines.items():
+        if text:
+            show(f"{label}: {printable(text)}")

@@ -6,9 +6,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dsd_client import __main__ as client
+from dsd_core.home_files import Phase
 from dsd_core.membership.record import PeerRecord
-from dsd_launcher.home import Home, Phase, Wish
+from dsd_launcher.advice import for_use
+from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import invitation
+from dsd_launcher.programs import client_drafter
 from dsd_launcher.switching import request_switch, why_no_switch
 from dsd_node.switching.requests import Report, Step, read_report
 
@@ -27,10 +30,21 @@ class HomeControls:
         state, is_paused = self._home.read_state(), self._home.has_wish(Wish.PAUSE)
         if is_paused and state.phase not in (Phase.DRAINING, Phase.PAUSED):  # The launcher has yet to see the wish.
             state.phase, state.detail = Phase.DRAINING, ""
-        return {"state": state.phase, "detail": state.detail, "is_paused": is_paused, "peer_id": state.peer_id}
+        return {
+            "state": state.phase,
+            "detail": state.detail,
+            "is_paused": is_paused,
+            "peer_id": state.peer_id,
+            "is_needed": state.is_needed,
+            "drafter": state.drafter_detail,
+            "problem": state.problem,
+        }
+
+    def drafter(self) -> str:
+        return client_drafter(self._home.require_setup(), self._home.read_state().drafter)
 
     def set_paused(self, is_paused: bool) -> None:
-        self._home.set_wish(Wish.PAUSE, is_paused)
+        self._home.set_paused(is_paused)
 
     def invitation(self) -> "Invitation":
         return invitation(self._home, self._home.require_setup(), self._home.read_state().listen)
@@ -66,7 +80,7 @@ def _as_switch(report: Report) -> "Switch":
     return {
         "model": report.model,
         "state": Step.CHECKING if report.step == Step.WAITING else report.step,
-        "detail": report.detail,
+        "detail": for_use(report.detail),
         "loaded_bytes": report.loaded_bytes,
         "total_bytes": report.total_bytes,
     }

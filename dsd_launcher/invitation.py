@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 from dsd_core.address import DEFAULT_PORT, Address
 from dsd_core.cli.shell import Shell, quote
 from dsd_core.errors import UsageError
+from dsd_core.home_files import Setup
 from dsd_core.network.interfaces import local_hosts
 from dsd_core.network.last_swarm import LastSwarm
 from dsd_launcher.home import Home
-from dsd_launcher.saved_setup import Setup
 
 if TYPE_CHECKING:
     from dsd_client.gateway.web.controls import Invitation

@@ -8,19 +8,20 @@ from dataclasses import asdict
 from itertools import groupby
 
 from dsd_client.peers.swarm import Swarm
-from dsd_core.address import Address
 from dsd_core.cli import command
 from dsd_core.errors import DsdError
+from dsd_core.home_files import Setup
+from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import transport
-from dsd_core.sizes import format_bytes
-from dsd_launcher.home import Home, Phase
+from dsd_core.sizes import GIB, format_bytes, parse_gib
+from dsd_launcher.disk import disk_usage, print_disk_usage
+from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
-from dsd_launcher.saved_setup import Setup
+from dsd_launcher.saved_setup import chosen
 from dsd_launcher.switching import plain_node
-from dsd_launcher.up import client_join
 from dsd_node.sizing import Sizing
 from dsd_node.switching.choices import CATALOGUED, SWARM, ModelChoice, list_choices, swarm_memory
 
@@ -34,20 +35,27 @@ MAX_NAME_COLUMN = 60
 
 def print_models(home: Home, *, as_json: bool, is_default_home: bool) -> None:
     setup, plain = home.read_setup(), plain_node(home, is_default_home=is_default_home)
-    seeds = _seeds(home, setup) if setup else LastSwarm(plain).seeds(())
+    seeds = LastSwarm(home.client_dir).seeds(home.client_options()["join"]) if setup else LastSwarm(plain).seeds(())
     records = command.run(_records(seeds)) if seeds.peers or seeds.code else []
-    choices, memory = list_choices(records, seeds.secret, sizing_of(setup)), swarm_memory(records)
+    memory, disk = swarm_memory(records), disk_usage()
+    fast_bytes, own_bytes = (0, 0) if sum(memory) else _own_memory(setup)
+    choices = list_choices(records, seeds.secret, sizing_of(setup), own_bytes)
     if as_json:
-        show(json.dumps({"machines": len(memory), "memory_bytes": sum(memory), "models": list(map(asdict, choices))}))
+        listed = {"machines": len(memory), "memory_bytes": sum(memory), "models": list(map(asdict, choices))}
+        show(json.dumps({**listed, "own_memory_bytes": own_bytes or None, "disk": disk}))
         return
     width = min(MAX_NAME_COLUMN, max(len(choice.name) for choice in choices))
     for source, group in groupby(choices, key=lambda choice: choice.source):
         show(HEADINGS.get(source, f"on this machine ({source}):"))
         for choice in group:
             show(printable(_line(choice, width)))
+    print_disk_usage(disk, width)
     if sum(memory):
         machines = "1 machine" if len(memory) == 1 else f"{len(memory)} machines"
         show(f"\nThe fit is an estimate for {format_bytes(sum(memory))} on {machines}. `dsd use NAME` checks it, and switches.")
+    elif own_bytes:
+        share = f", {format_bytes(fast_bytes)} of it on the GPU" if fast_bytes < own_bytes else ""
+        show(f"\nThe fit is estimated for this machine alone: {format_bytes(own_bytes)}{share}. `dsd up NAME` serves a model.")
     else:
         show("\nNo machine of a swarm answers, so the fit is unknown. `dsd up NAME` serves a model.")
 
@@ -58,10 +66,16 @@ def sizing_of(setup: Setup | None) -> Sizing:
     return Sizing(context_length=int(length)) if length.isdecimal() else Sizing()
 
 
-def _seeds(home: Home, setup: Setup) -> Seeds:
-    state = home.read_state() if home.is_running() else None
-    own_node = Address.parse(state.listen) if state and state.listen and state.phase != Phase.PAUSED else None
-    return LastSwarm(home.client_dir).seeds(client_join(setup, own_node).split())
+def _own_memory(setup: Setup | None) -> tuple[int, int]:
+    """Return the bytes that a node here could fill on its fastest devices, and in all; zeros if that cannot be measured."""
+    from dsd_node.__main__ import cli as node_cli
+    from dsd_node.placement.machine_bytes import machine_bytes
+
+    setup = setup or Setup(())
+    with suppress(DsdError):
+        gib = parse_gib(chosen(setup, node_cli, "memory") or "")
+        return machine_bytes(chosen(setup, node_cli, "device") or "auto", None if gib is None else int(gib * GIB))
+    return 0, 0
 
 
 async def _records(seeds: Seeds) -> Sequence[PeerRecord]:
@@ -78,5 +92,5 @@ async def _records(seeds: Seeds) -> Sequence[PeerRecord]:
 def _line(choice: ModelChoice, width: int) -> str:
     size = format_bytes(choice.size_bytes) if choice.size_bytes else "?"
     fit = FITS[choice.fits] if choice.is_supported else "unsupported"
-    title = choice.title if choice.source == CATALOGUED else ""
+    title = choice.title if choice.name in CATALOGUE else ""
     return f"{'*' if choice.is_current else ' '} {choice.name:{width}}  {size:>9}  {fit:9}  {title}".rstrip()

@@ -4,26 +4,48 @@ import time
 from collections.abc import Callable
 
 from dsd_core.errors import TimedOut, UsageError
+from dsd_core.home_files import Phase
 from dsd_launcher.child import STOP_SECONDS
-from dsd_launcher.home import Home, Phase, Wish
+from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import printable, show
+from dsd_launcher.progress import HANDING_OVER, PAUSE_STOPS_MODEL
+from dsd_launcher.supervisor import PAUSE_HAND_OVER_SECONDS, STOP_HAND_OVER_SECONDS
 
-WAIT_SECONDS = STOP_SECONDS + 10.0
+WAIT_SECONDS = STOP_HAND_OVER_SECONDS + STOP_SECONDS + 10.0
 POLL_SECONDS = 0.1
+QUIET_SECONDS, PROGRESS_SECONDS = 3.0, 20.0
+"""A hand-over is first shown after the one, and then at intervals of the other."""
 
 
 def pause(home: Home) -> None:
-    """Drain the node, and return once its process has ended."""
+    """Hand the layers over, drain the node, and return once its process has ended. Ctrl-C skips the hand-over."""
     _require_running(home)
-    home.set_wish(Wish.PAUSE, True)
-    _wait(home, lambda: home.read_state().phase == Phase.PAUSED or not home.has_wish(Wish.PAUSE))
+    state = home.read_state()
+    if state.is_needed and state.phase == Phase.SERVING:
+        show(f"warning: {PAUSE_STOPS_MODEL}")
+    home.set_paused(True)
+
+    def has_ended() -> bool:
+        return home.read_state().phase == Phase.PAUSED or not home.has_wish(Wish.PAUSE)
+
+    try:
+        shown_at = time.monotonic() + QUIET_SECONDS - PROGRESS_SECONDS
+        deadline = time.monotonic() + PAUSE_HAND_OVER_SECONDS
+        while not has_ended() and home.is_running() and time.monotonic() < deadline:
+            if (detail := home.read_state().detail).startswith(HANDING_OVER) and time.monotonic() > shown_at + PROGRESS_SECONDS:
+                shown_at = time.monotonic()
+                show(f"pausing: {printable(detail)}; Ctrl-C pauses at once")
+            time.sleep(POLL_SECONDS)
+    except KeyboardInterrupt:
+        home.set_wish(Wish.AT_ONCE, True)
+    _wait(home, has_ended)
     show(printable(home.read_state().describe()) if home.is_running() else "stopped")
 
 
 def resume(home: Home) -> None:
     """Start the node again. This does not wait for its layers, which may have to be downloaded."""
     _require_running(home)
-    home.set_wish(Wish.PAUSE, False)
+    home.set_paused(False)
     _wait(home, lambda: home.read_state().phase not in (Phase.PAUSED, Phase.DRAINING))
     show("resumed; `dsd status` shows when it serves" if home.is_running() else "stopped")
 
@@ -47,5 +69,5 @@ def _wait(home: Home, is_done: Callable[[], bool]) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while not is_done() and home.is_running():
         if time.monotonic() > deadline:
-            raise TimedOut(f"`dsd up` has not responded in {WAIT_SECONDS:.0f} s; see {home.log_file}")
+            raise TimedOut(f"`dsd up` has not responded in {WAIT_SECONDS:.0f} s; see `dsd logs`")
         time.sleep(POLL_SECONDS)

@@ -1,18 +1,15 @@
 """The ports of the node and the gateway: the usual ones, or the next free ones."""
 
 import errno
-import os
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-import click
-
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.address import DEFAULT_PORT, Address
-from dsd_core.cli import settings
 from dsd_core.errors import AddressInUse, UsageError
-from dsd_launcher.saved_setup import Setup
+from dsd_core.home_files import Setup
+from dsd_launcher.saved_setup import chosen
 from dsd_node.__main__ import cli as node_cli
 
 GATEWAY_PORT = 4180
@@ -31,8 +28,8 @@ class Ports:
 
 def choose_ports(setup: Setup) -> Ports:
     """Choose the ports. Those that the user chose are kept even if they are taken. Raises AddressInUse or UsageError."""
-    listen, port = _chosen(setup, node_cli, "listen"), _chosen(setup, client_cli, "port")
-    free = {usual: _free_port(usual) for usual, chosen in ((DEFAULT_PORT, listen), (GATEWAY_PORT, port)) if chosen is None}
+    listen, port = chosen(setup, node_cli, "listen"), chosen(setup, client_cli, "port")
+    free = {usual: _free_port(usual) for usual, given in ((DEFAULT_PORT, listen), (GATEWAY_PORT, port)) if given is None}
     node = Address("0.0.0.0", free[DEFAULT_PORT]) if listen is None else Address.parse_host(listen)
     if not node.port:
         raise UsageError("the gateway must know the node's port; name one in --listen, or leave the option out")
@@ -57,11 +54,3 @@ def _is_taken(port: int) -> bool:
             if isinstance(error, PermissionError) or error.errno == errno.EADDRINUSE:  # Hyper-V reserves ranges of ports.
                 return True
     return False
-
-
-def _chosen(setup: Setup, program: click.Group, key: str) -> str | None:
-    """Return the option's value from the setup, the environment or config.toml, or None if the user has set none."""
-    assert isinstance(program, settings.Program)
-    value = setup.options.get(key) or os.environ.get(settings.variable(program.options[key]))
-    value = value or settings.read(settings.config_file(), program).get(key)
-    return None if value is None else str(value)

@@ -1,16 +1,27 @@
 """Turns the children's events into this machine's state, and into a few lines for the user."""
 
+import time
 from collections.abc import Callable
 from functools import partial
 
+from dsd_core.address import Address
+from dsd_core.home_files import Phase, State
+from dsd_core.network.interfaces import local_hosts
+from dsd_core.sizes import format_bytes
 from dsd_core.waiting import Reason
+from dsd_launcher.advice import for_up
 from dsd_launcher.child import Message
-from dsd_launcher.home import Phase, State
 from dsd_launcher.output import Output
+from dsd_launcher.programs import GATEWAY, NODE
+from dsd_launcher.swarm_news import SwarmNews
+from dsd_launcher.transfer import Transfer, percent
+from dsd_node.switching.requests import Report
 
-NODE, GATEWAY = "node", "gateway"
 PERCENT_STEP = 20
 """The terminal gets a line for each such step of a download. The state has every percent."""
+PAUSE_STOPS_MODEL = "the other machines cannot hold the model, so it stops until `dsd resume`"
+MAX_LAN_URLS = 2
+HANDING_OVER = "it serves until the other machines have taken over its layers"
 
 
 class Progress:
@@ -22,7 +33,12 @@ class Progress:
         """The children that got as far as serving, or for the gateway listening, in this run of `dsd up`."""
         self.on_switch: Callable[[str], None] = lambda _: None
         """Gets the model's name when this machine's node has switched its swarm."""
+        self.is_serving = False
+        """Whether the running node has loaded layers, which others could take over."""
         self._output = output
+        self._news = SwarmNews(output.say, self._say_ready)
+        self._download, self._drafter_download = Transfer(), Transfer()
+        self._announced_drafter = ""
         self._on_page = on_page
         self._shown_step: tuple[str, int] | None = None
         self._serving = ""
@@ -33,16 +49,27 @@ class Progress:
         self.state.phase, self.state.detail = phase, detail
         self._output.say(self.state.describe())
 
+    def tick(self) -> None:
+        if self.state.phase in (Phase.WAITING, Phase.LOADING, Phase.SERVING):  # Otherwise this machine is the missing one.
+            self._news.tell(time.monotonic())
+
     def on_pause(self) -> None:
         if self.state.phase == Phase.SERVING:
+            if self.state.is_needed:
+                self._output.say(f"warning: {PAUSE_STOPS_MODEL}")
             self.enter(Phase.DRAINING, "running requests move to other machines, or get 30 s to end")
+
+    def on_hand_over(self, report: Report) -> None:
+        if not report.has_ended:
+            done = f", {self._download.describe(report.loaded_bytes, report.total_bytes)}" if report.total_bytes else ""
+            self.state.detail = f"{HANDING_OVER}{done}"
 
     def on_stop(self) -> None:
         self.state.phase, self.state.detail = Phase.DRAINING, ""
         self._output.say("stopping: running requests get 30 s; Ctrl-C stops at once")
 
     def on_crash(self, name: str, cause: str, pause_seconds: float) -> None:
-        detail = f"the {name} stopped, and starts again in {pause_seconds:.0f} s: {cause}"
+        detail = f"the {name} stopped, and starts again in {pause_seconds:.0f} s: {for_up(cause)}"
         if name == NODE:
             self.enter(Phase.RESTARTING, detail)
         else:
@@ -53,6 +80,10 @@ class Progress:
         match event:
             case {"event": "started", "pid": pid}:
                 state.phase, state.detail, state.pids[NODE], self._shown_step = Phase.STARTING, "", pid, None
+                # The gateway unloads its draft model, so that the new node measures the memory without it.
+                self.is_serving, state.drafter, state.drafter_detail, state.problem = False, "", "", ""
+            case {"event": "drafter"}:
+                self._on_drafter(event)
             case {"event": "switched", "model": model}:
                 self.on_switch(model)
             case _ if state.phase == Phase.DRAINING:
@@ -60,28 +91,48 @@ class Progress:
             case {"event": "listening", "peer_id": peer_id}:
                 state.peer_id = peer_id
             case {"event": "waiting", "message": message}:
-                state.phase, state.detail = Phase.WAITING, message
-                self._output.warn(Phase.WAITING, message)
+                state.phase, state.detail = Phase.WAITING, for_up(message)
+                self._output.warn(Phase.WAITING, state.detail)
             case {"event": "loading", "layers": [first, end], "loaded_bytes": loaded, "total_bytes": total}:
                 self._on_loading(f"layers {first}:{end}", loaded, total)
             case {"event": "ready", "layers": [first, end], "model": model, "peer_id": peer_id}:
                 self.has_worked.add(NODE)
-                state.peer_id, self._serving = peer_id, f"layers {first}:{end} of {model}"
+                self.is_serving, state.peer_id, self._serving = True, peer_id, f"layers {first}:{end} of {model}"
                 self.enter(Phase.SERVING, self._serving)
+                if layout := event.get("layout"):
+                    self._output.say(f"memory: {layout}")
                 self._say_gateway_wait()
+            case {"event": "unloaded"}:
+                self.enter(Phase.SERVING, f"{self._serving}, unloaded until the next request")
             case {"event": "problem", "reason": reason, "message": message}:
+                state.problem = for_up(message)
                 if state.phase == Phase.SERVING:
-                    state.detail = f"{self._serving}, but {message}" if reason else self._serving
+                    state.detail = f"{self._serving}, but {for_up(message)}" if reason else self._serving
                 if reason:
-                    self._output.warn("warning", message)
+                    self._output.warn("warning", for_up(message))
 
     def _on_loading(self, layers: str, loaded: int, total: int) -> None:
-        percent = 100 * loaded // max(total, 1)
-        self.state.phase, self.state.detail = Phase.LOADING, f"{layers}, {percent}% of {total / (1 << 20):,.0f} MiB"
-        step = (layers, percent // PERCENT_STEP)
-        if step != self._shown_step and percent < 100:
+        self.state.phase, self.state.detail = Phase.LOADING, f"{layers}, {self._download.describe(loaded, total)}"
+        step = (layers, percent(loaded, total) // PERCENT_STEP)
+        if step != self._shown_step and loaded < total:
             self._shown_step = step
             self._output.say(self.state.describe())
+
+    def _on_drafter(self, event: Message) -> None:
+        state = self.state
+        match event:
+            case {"state": "downloading", "name": name, "loaded_bytes": loaded, "total_bytes": total}:
+                state.drafter_detail = f"fetching {name}, {self._drafter_download.describe(loaded, total)}"
+                if name != self._announced_drafter:
+                    self._announced_drafter, source = name, " from another machine" if event.get("from_peers") else ""
+                    self._output.say(f"drafter: fetching {name} ({format_bytes(total)}){source} in the background")
+            case {"state": "ready", "drafter": drafter}:
+                state.drafter, state.drafter_detail = drafter, ""
+            case {"state": "failed", "message": message}:
+                state.drafter_detail = message
+                self._output.warn("drafter", f"{message}; answers are the same without it, but slower")
+            case _:
+                state.drafter, state.drafter_detail, self._announced_drafter = "", "", ""
 
     def on_gateway_event(self, event: Message) -> None:
         state = self.state
@@ -91,15 +142,23 @@ class Progress:
             case {"event": "listening", "url": url}:
                 self.has_worked.add(GATEWAY)
                 is_first, state.url = state.url is None, url.replace("//0.0.0.0:", "//127.0.0.1:").replace("[::]", "[::1]")
+                state.lan_urls = _lan_urls(url) if state.url != url else []
                 if is_first:
-                    self._output.say(f"page: {state.url}")
+                    self._output.say(f"page: {state.describe_page()}")
                     self._on_page(state.url)
             case {"event": "waiting", "reason": reason, "message": message}:
-                self._gateway_wait = message if reason in (Reason.LAYERS, Reason.HUB) else ""
+                self._gateway_wait = for_up(message) if reason in (Reason.LAYERS, Reason.HUB) else ""
                 self._say_gateway_wait()
             case {"event": "ready", "model": model}:
                 state.model, self._gateway_wait = model, ""
-                self._output.say(f"ready: chat at {state.url} or with `dsd chat`; the API is at {state.url}/v1")
+                self._news.note_new_model()
+                self._say_ready()
+            case {"event": "swarm", "needed": needed, "outage": outage, "drafts": drafts}:
+                state.is_needed, state.outage, state.drafts = state.peer_id in needed, outage or "", _describe_drafts(drafts)
+                self._news.note(event)
+
+    def _say_ready(self) -> None:
+        self._output.say(f"ready: chat at {self.state.url} or with `dsd chat`; the API is at {self.state.url}/v1")
 
     def _say_gateway_wait(self) -> None:
         """Say what the gateway lacks, unless this machine's node may be about to supply it."""
@@ -115,4 +174,15 @@ class Progress:
         # Waits arrive as events too, and until the gateway is ready its other warnings repeat the node's.
         is_news = not text.startswith("waiting: ") and (name == NODE or self.state.model is not None)
         if level in ("warning", "error", "critical") and is_news:
-            self._output.warn(level, text)
+            self._output.warn(level, for_up(text))
+
+
+def _lan_urls(url: str) -> list[str]:
+    """Return the addresses at which other devices reach a page that listens on all of this machine's."""
+    port, has_ipv6 = int(url.rpartition(":")[2]), "[::]" in url
+    return [f"http://{Address(host, port)}" for host in local_hosts() if has_ipv6 or ":" not in host][:MAX_LAN_URLS]
+
+
+def _describe_drafts(drafts: Message) -> str:
+    rate = f", {drafts['tokens_per_round']:.1f} tokens per round" if drafts["tokens_per_round"] else ""
+    return f"{drafts['source'] or 'none'}{rate}"

@@ -1,40 +1,24 @@
-"""A machine's setup: its swarm, model and options, and how the arguments of `dsd up` change them."""
+"""How the arguments of `dsd up` change a machine's saved setup."""
 
 import ipaddress
+import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
+
+import click
 
 from dsd_core import embedded
 from dsd_core.address import Address
+from dsd_core.cli import settings
 from dsd_core.errors import UsageError
+from dsd_core.fetched_drafter import needs_fetching
+from dsd_core.home_files import HOW_TO_START, Setup
 from dsd_core.hub.names import expand_short_name
 from dsd_core.network.join_code import JoinCode
 from dsd_core.network.seeds import Seeds
-
-HOW_TO_START = "run `dsd up MODEL` on the first machine, such as `dsd up smollm2`, and `dsd up --join CODE` on the others"
-
-
-@dataclass(frozen=True, slots=True)
-class Setup:
-    """The settings that `dsd up` saves between runs."""
-
-    join: tuple[str, ...] = field(repr=False)
-    """The swarm, as values of `--join`: its code or tokens, and any hosts."""
-    model: str | None = None
-    """The model that the user named here, or None to serve the swarm's. On the founder, `dsd use` changes it."""
-    is_founder: bool = False
-    """Whether the swarm was created here. Without a model, such a machine would wait for peers that do not exist."""
-    options: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """Options for the node and the gateway, by their flag without the dashes. They may include the API key."""
-
-    @property
-    def seeds(self) -> Seeds:
-        return Seeds.parse(self.join)
-
-    def is_same_swarm(self, other: "Setup") -> bool:
-        return self.seeds.secret == other.seeds.secret
+from dsd_core.sizes import parse_gib
 
 
 def updated(
@@ -65,12 +49,38 @@ def updated(
         setup = Setup((), saved.model if saved else None, is_founder=True)
     else:
         setup = saved
-    merged = {**(saved.options if saved else {}), **options}
+    merged = {**(saved.options if saved else {}), **checked_options(options)}
     model = None if argument == "" else model or setup.model
     setup = replace(setup, model=model, options={flag: value for flag, value in merged.items() if value})
     if setup.is_founder and setup.model is None:
         raise UsageError(f"no model is chosen yet; {HOW_TO_START}")
     return setup if setup.join else replace(setup, join=(new_code().encode(),))
+
+
+def checked_options(given: Mapping[str, str]) -> dict[str, str]:
+    """Return options from the command line in the form in which they are saved. Raises UsageError."""
+    options = dict(given)
+    if memory := options.get("memory"):
+        gib = parse_gib(memory)
+        if gib is None:
+            raise UsageError(f"--memory is {memory[:40]!r}; write a size such as 8, 8GB or 512MB")
+        options["memory"] = f"{gib:.12g}"
+    if (length := options.get("context-length")) and not (length.isdecimal() and 0 < len(length.lstrip("0")) < 10):
+        raise UsageError(f"--context-length is {length[:40]!r}; write a number of tokens, such as 32768")
+    drafter = options.get("drafter", "")
+    if drafter.startswith("recall:"):
+        options["drafter"] = f"recall:{Path(drafter.removeprefix('recall:')).expanduser().absolute()}"
+    elif drafter not in ("", "auto") and needs_fetching(drafter):
+        options["drafter"] = model_name(drafter)
+    return options
+
+
+def chosen(setup: Setup, program: click.Group, key: str) -> str | None:
+    """Return an option's value from the setup, the environment or config.toml, or None if the user has set none."""
+    assert isinstance(program, settings.Program)
+    value = setup.options.get(key) or os.environ.get(settings.variable(program.options[key]))
+    value = value or settings.read(settings.config_file(), program).get(key)
+    return None if value is None else str(value)
 
 
 def rolled_back(refused: Setup, previous: Setup | None) -> Setup:

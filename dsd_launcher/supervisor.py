@@ -2,22 +2,33 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from copy import deepcopy
+from functools import partial
 
 from dsd_core import errors
 from dsd_core.cli.stop_signals import stop_signal
-from dsd_core.errors import DsdError, StorageFull, UsageError
-from dsd_core.tasks import first_of
+from dsd_core.errors import ProcessFailed, StorageFull, UsageError
+from dsd_core.home_files import Phase, State
+from dsd_core.tasks import first_of, in_background
+from dsd_launcher.advice import for_up
 from dsd_launcher.child import Exit, Message, Program, run_child
-from dsd_launcher.home import Home, Phase, State, Wish
-from dsd_launcher.progress import GATEWAY, NODE, Progress
+from dsd_launcher.home import Home, Wish
+from dsd_launcher.programs import GATEWAY, NODE
+from dsd_launcher.progress import Progress
+from dsd_node import control
 
 POLL_SECONDS = 0.2
 """The interval at which the owner's wishes are read, and the state is published."""
 FIRST_RESTART_SECONDS, MAX_RESTART_SECONDS = 1.0, 60.0
 """The pause before a restart doubles between these. A child that ran for the longer one starts again from the shorter."""
+PAUSE_HAND_OVER_SECONDS = 900.0
+"""How long a pausing node serves on while the other machines download and load its layers."""
+STOP_HAND_OVER_SECONDS = 8.0
+"""The same for a stop: enough for layers that are on their disks. A service manager waits only 50 s for it and the drain."""
+ANSWER_SECONDS = 3.0
+"""A node that has not taken the request to hand over by then is stopped by a signal."""
 MAX_FAILED_STARTS = 4
 """A child that has never worked is given up after this many runs."""
 PERMANENT_ERRORS = (
@@ -27,29 +38,21 @@ PERMANENT_ERRORS = (
 """Errors of a first start that only the user can fix."""
 
 
-class CannotStart(DsdError):
-    """A child has never worked. The message and the exit code are the child's."""
-
-    def __init__(self, message: str, exit_code: int) -> None:
-        super().__init__(message)
-        self.exit_code = exit_code
-
-
 class Supervisor:
     """Runs both children until it is told to stop."""
 
-    def __init__(self, home: Home, node: Program, gateway: Program, progress: Progress) -> None:
+    def __init__(self, home: Home, program_of: Callable[[str], Program], progress: Progress) -> None:
+        """`program_of` returns the command for a child's next start, by its name."""
         self._home = home
-        self.programs = {NODE: node, GATEWAY: gateway}
-        """The commands for the next start of each child."""
+        self._program_of = program_of
         self._progress = progress
         self._stop = asyncio.Event()
         self._stop_node = asyncio.Event()
-        """Set while the node is paused, and at the end."""
+        """Set while the node is paused or told to restart, and at the end."""
         self._published: State | None = None
 
     async def run(self) -> None:
-        """Run until Ctrl-C, SIGTERM or `dsd down`, and then drain. Raises CannotStart."""
+        """Run until Ctrl-C, SIGTERM or `dsd down`, and then drain. Raises ProcessFailed if a child has never worked."""
         self._stop = stop_signal(ctrl_c=True)
         self._read_wishes()
         async with asyncio.TaskGroup() as tasks:
@@ -64,7 +67,7 @@ class Supervisor:
             if not self._stop_node.is_set():
                 await self._keep_running(NODE, self._stop_node, self._progress.on_node_event)
                 if not self._stop.is_set() and not self._home.has_wish(Wish.PAUSE):
-                    self._stop_node.clear()  # It was resumed while it drained.
+                    self._stop_node.clear()  # It is to restart, or was resumed while it drained.
                 continue
             self._progress.enter(Phase.PAUSED, "its memory is free; `dsd resume` rejoins")
             while self._home.has_wish(Wish.PAUSE) and not self._stop.is_set():
@@ -75,8 +78,9 @@ class Supervisor:
         """Run a program, and restart it with backoff until `stop` is set."""
         pause, runs = FIRST_RESTART_SECONDS, 0
         while not stop.is_set():
-            program, began_at, runs = self.programs[name], time.monotonic(), runs + 1
-            ended = await run_child(program, stop, on_event, self._progress.log_of(program.name))
+            program, began_at, runs = self._program_of(name), time.monotonic(), runs + 1
+            run = partial(run_child, program, on_event=on_event, on_log=self._progress.log_of(name))
+            ended = await (self._run_with_hand_over(run) if name == NODE else run(stop))
             if stop.is_set():
                 return
             if program.name not in self._progress.has_worked:
@@ -87,13 +91,46 @@ class Supervisor:
             await _wait(stop, pause)
             pause = min(2 * pause, MAX_RESTART_SECONDS)
 
+    async def _run_with_hand_over(self, run: Callable[[asyncio.Event], Awaitable[Exit]]) -> Exit:
+        signal = asyncio.Event()
+
+        async def end() -> None:
+            await self._stop_node.wait()
+            if self._progress.is_serving:
+                with suppress(StorageFull, UsageError):  # Without the request, the signal stops it.
+                    await self._hand_over()
+            signal.set()
+
+        with suppress(OSError):  # The last node's request is not meant for this one.
+            (self._home.node_dir / control.REQUEST_FILE).unlink()
+        async with in_background(end()):
+            return await run(signal)
+
+    async def _hand_over(self) -> None:
+        """Ask the node to leave once the others have its layers, and return when it has had its time for that."""
+        clock, directory = asyncio.get_running_loop().time, self._home.node_dir
+        asked_at = clock()
+        until = asked_at + PAUSE_HAND_OVER_SECONDS
+        await asyncio.to_thread(control.ask, directory, control.Leave(PAUSE_HAND_OVER_SECONDS))
+        while clock() < until:
+            await asyncio.sleep(POLL_SECONDS)
+            report = await asyncio.to_thread(control.read_report, directory)
+            if report is None or report.step == control.Step.WAITING:
+                if clock() > asked_at + ANSWER_SECONDS:
+                    return
+            elif self._stop.is_set():
+                until = min(until, clock() + STOP_HAND_OVER_SECONDS)
+            elif self._home.has_wish(Wish.AT_ONCE) or not self._home.has_wish(Wish.PAUSE):
+                return
+            else:
+                self._progress.on_hand_over(report)
+
     def _require_hope(self, program: Program, ended: Exit, runs: int) -> None:
-        """Raise CannotStart unless another try of a program that has never worked may help."""
+        """Raise ProcessFailed unless another try of a program that has never worked may help."""
         if ended.code in (error.exit_code for error in PERMANENT_ERRORS):
-            raise CannotStart(ended.cause, ended.code)
+            raise ProcessFailed(for_up(ended.cause), ended.code)
         if runs >= MAX_FAILED_STARTS:
-            code = ended.code if 0 < ended.code < 128 else DsdError.exit_code
-            raise CannotStart(f"the {program.name} does not start: {ended.cause}; see {self._home.log_file}", code)
+            raise ProcessFailed(f"the {program.name} does not start: {for_up(ended.cause)}; `dsd logs` has more", ended.code)
 
     async def _poll(self) -> None:
         is_stopping = False
@@ -102,6 +139,7 @@ class Supervisor:
             if self._stop.is_set() and not is_stopping:
                 is_stopping = True
                 self._progress.on_stop()
+            self._progress.tick()
             await self._publish()
             await (asyncio.sleep(POLL_SECONDS) if is_stopping else _wait(self._stop, POLL_SECONDS))
 
@@ -113,6 +151,9 @@ class Supervisor:
         elif self._home.has_wish(Wish.PAUSE) and not self._stop_node.is_set():
             self._stop_node.set()
             self._progress.on_pause()
+        elif self._home.has_wish(Wish.RESTART):
+            self._home.set_wish(Wish.RESTART, False)
+            self._stop_node.set()
 
     async def _publish(self) -> None:
         if self._progress.state != self._published:

@@ -5,16 +5,18 @@ from pathlib import Path
 
 from dsd_core import data_dirs
 from dsd_core.address import DEFAULT_PORT
-from dsd_core.errors import DsdError, UsageError
+from dsd_core.errors import DsdError, ProcessFailed, UsageError
+from dsd_core.home_files import Phase
 from dsd_core.network.founder import PROOFS_FILE, saved_proof
 from dsd_core.network.identity import KEY_FILE, Identity
 from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
-from dsd_core.sizes import format_bytes
-from dsd_launcher.home import Home, Phase, Wish
+from dsd_launcher.advice import for_use
+from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import printable, show
 from dsd_launcher.progress import PERCENT_STEP
 from dsd_launcher.saved_setup import model_name
+from dsd_launcher.transfer import Transfer, percent
 from dsd_node.switching.requests import Report, Step, read_report, submit
 
 POLL_SECONDS = 0.1
@@ -23,12 +25,21 @@ QUIET_SECONDS = 2.0
 NOT_FOUNDER = "only the machine that created this swarm can change its model; run `dsd use` there"
 
 
-class SwitchFailed(DsdError):
-    """A switch did not happen. The message and the exit code are the node's."""
+class StepLines:
+    """Prints a line for each step of a request to the node, and for each fifth of its download."""
 
-    def __init__(self, message: str, exit_code: int) -> None:
-        super().__init__(message)
-        self.exit_code = exit_code
+    def __init__(self) -> None:
+        self._shown: tuple[str, str, int] | None = None
+        self._quiet_until = time.monotonic() + QUIET_SECONDS
+        self._download = Transfer()
+
+    def show(self, report: Report) -> None:
+        loaded, total = report.loaded_bytes, report.total_bytes
+        text = f"{self._download.describe(loaded, total)}; {report.detail}" if total else report.detail
+        step = (report.step, report.detail, percent(loaded, total) // PERCENT_STEP)
+        if step != self._shown and (report.step != Step.WAITING or time.monotonic() > self._quiet_until):
+            self._shown = step
+            show(f"{report.step}: {printable(text)}")
 
 
 def use(home: Home, model: str, *, is_default_home: bool) -> None:
@@ -37,20 +48,16 @@ def use(home: Home, model: str, *, is_default_home: bool) -> None:
     if plain is not None and not _is_founder(plain, LastSwarm(plain).seeds(())):
         raise UsageError(f"{NOT_FOUNDER} (a public swarm, or one created by a relay or an earlier release, cannot switch)")
     request = submit(plain, model_name(model)) if plain else request_switch(home, model)
-    shown: tuple[str, str, int] | None = None
-    quiet_until = time.monotonic() + QUIET_SECONDS
+    lines = StepLines()
     while (report := read_report(plain or home.node_dir) or request).id == request.id and not report.has_ended:
         if plain is None and (refusal := _why_not_running(home)):
             raise UsageError(f"the switch was interrupted: {refusal}")
-        step = (report.step, report.detail, _percent(report) // PERCENT_STEP)
-        if step != shown and (report.step != Step.WAITING or time.monotonic() > quiet_until):
-            shown = step
-            show(f"{report.step}: {printable(describe(report))}")
+        lines.show(report)
         time.sleep(POLL_SECONDS)
     if report.id != request.id:
         raise DsdError(f"a later request has replaced this one; it asks for {report.model}")
     if report.step == Step.FAILED:
-        raise SwitchFailed(printable(report.detail), report.exit_code)
+        raise ProcessFailed(printable(report.detail if plain else for_use(report.detail)), report.exit_code)
     show(printable(report.detail))
 
 
@@ -76,16 +83,6 @@ def plain_node(home: Home, *, is_default_home: bool) -> Path | None:
     directory = data_dirs.of_node(DEFAULT_PORT) if is_default_home else home.directory
     is_node = directory is not None and any((directory / name).exists() for name in (PROOFS_FILE, KEY_FILE))
     return directory if is_node and not home.setup_file.exists() else None
-
-
-def describe(report: Report) -> str:
-    if not report.total_bytes:
-        return report.detail
-    return f"{_percent(report)}% of {format_bytes(report.total_bytes)}; {report.detail}"
-
-
-def _percent(report: Report) -> int:
-    return 100 * report.loaded_bytes // max(1, report.total_bytes)
 
 
 def _is_founder(node_dir: Path, seeds: Seeds) -> bool:

@@ -1,6 +1,7 @@
 """`dsd up`: settle the setup, say how to add a machine, and run the node and the gateway."""
 
 import os
+import subprocess
 import sys
 import threading
 import time
@@ -8,26 +9,27 @@ import webbrowser
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 
 import psutil
 
-from dsd_core.address import Address
 from dsd_core.cli import command
 from dsd_core.cli.child_process import ORPHAN_SECONDS
-from dsd_core.errors import StorageFull, UsageError
+from dsd_core.errors import ProcessFailed, StorageFull, UsageError
+from dsd_core.home_files import Setup, State
+from dsd_launcher.advice import for_up
 from dsd_launcher.child import Program
-from dsd_launcher.home import Home, State, Wish
+from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import invitation
+from dsd_launcher.live_settings import change_settings
 from dsd_launcher.output import Output, printable, show
 from dsd_launcher.ports import Ports, choose_ports
-from dsd_launcher.progress import GATEWAY, NODE, Progress
-from dsd_launcher.saved_setup import Setup, rolled_back
-from dsd_launcher.supervisor import CannotStart, Supervisor
+from dsd_launcher.programs import NODE, gateway_program, node_program
+from dsd_launcher.progress import Progress
+from dsd_launcher.saved_setup import rolled_back
+from dsd_launcher.supervisor import PERMANENT_ERRORS, Supervisor
 from dsd_node.directory_lock import DirectoryLock
 
-NODE_OPTIONS = ("memory", "device", "context-length", "name", "upload-limit")
-"""The saved options that go to `dsd-node start` as they are."""
+MODEL_CHECK_SECONDS = 20.0
 LOCK_ATTEMPTS, LOCK_PAUSE_SECONDS = 5, 0.1
 """Other commands hold the lock for an instant, to see whether a launcher runs."""
 
@@ -48,12 +50,18 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
     setup = update(previous)
     with _only_launcher(home) as is_only:
         if not is_only:
-            _join_running(home, setup, previous, presentation)
+            if setup == previous:
+                _show_running(home, setup, presentation)
+            else:
+                change_settings(home, setup, previous)
             return
-        home.set_wish(Wish.STOP, False)
+        is_new_code = previous is None or previous.model is None or not previous.is_same_swarm(setup)
+        if setup.is_founder and setup.model and is_new_code:
+            _require_model(setup.model)
+        for wish in (Wish.STOP, Wish.RESTART, Wish.AT_ONCE):
+            home.set_wish(wish, False)
         _wait_for_orphans(home)
         ports = choose_ports(setup)
-        programs = _node(home, setup, ports.node), _gateway(home, setup, ports)
         _save(home, setup, previous)
         state = State(listen=str(ports.node))
         home.publish(state)
@@ -63,11 +71,11 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
             _say_notes(output, home, setup, previous, ports)
             progress = Progress(state, output, _open_page if presentation.opens_browser else lambda _: None)
-            supervisor = Supervisor(home, *programs, progress)
-            progress.on_switch = partial(_keep_model, home, setup, ports, supervisor, output)
+            programs = _Programs(home, setup, ports, output)
+            progress.on_switch = programs.keep_model
             try:
-                command.run(supervisor.run())
-            except* CannotStart:
+                command.run(Supervisor(home, programs, progress).run())
+            except* ProcessFailed:
                 if setup != previous:
                     home.save_setup(rolled_back(setup, previous))
                 raise
@@ -90,16 +98,11 @@ def _only_launcher(home: Home) -> Iterator[bool]:
     yield False
 
 
-def _join_running(home: Home, setup: Setup, previous: Setup | None, presentation: Presentation) -> None:
-    """Show the launcher that runs already. Raises UsageError if the user asked for another setup."""
-    if previous and setup.is_founder and setup.model != previous.model and replace(setup, model=previous.model) == previous:
-        raise UsageError("`dsd up` is already running here with another model; `dsd use MODEL` switches all machines")
-    if setup != previous:
-        raise UsageError("`dsd up` is already running here with other settings; stop it with `dsd down`, and try again")
+def _show_running(home: Home, setup: Setup, presentation: Presentation) -> None:
     state = home.read_state()
     show(f"`dsd up` is already running here ({printable(state.describe())}); `dsd down` stops it")
     if state.url:
-        show(f"page: {state.url}")
+        show(f"page: {state.describe_page()}")
     if not presentation.is_service:
         _show_invitation(home, setup, state)
     if state.url and presentation.opens_browser:
@@ -123,44 +126,49 @@ def _save(home: Home, setup: Setup, previous: Setup | None) -> None:
         home.save_setup(setup)
 
 
-def _keep_model(home: Home, setup: Setup, ports: Ports, supervisor: Supervisor, output: Output, model: str) -> None:
-    """Start the node with the model of `dsd use` from now on. A founder orders the model that it is started with."""
-    setup = replace(setup, model=model)
-    supervisor.programs[NODE] = _node(home, setup, ports.node)
-    try:
-        home.save_setup(setup)
-    except (StorageFull, UsageError) as error:
-        output.warn("warning", f"the next `dsd up` returns to the earlier model: {error}")
+def _require_model(model: str) -> None:
+    """Raise the error of a model that cannot be served. A hub that is slow or away is for the node to wait for."""
+    words = [sys.executable, "-m", "dsd_node.commands.model_check", "--", model]
+    with suppress(subprocess.TimeoutExpired):
+        done = subprocess.run(
+            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=MODEL_CHECK_SECONDS
+        )
+        if done.returncode in (error.exit_code for error in PERMANENT_ERRORS):
+            cause = done.stderr.strip().rpartition("\n")[2].removeprefix("dsd-node: ")
+            raise ProcessFailed(printable(for_up(cause)), done.returncode)
 
 
-# -- the children ----------------------------------------------------------------------------------------------------------
+class _Programs:
+    """Builds a child's command anew for each start, since `dsd use` and a second `dsd up` change the saved setup."""
 
+    def __init__(self, home: Home, setup: Setup, ports: Ports, output: Output) -> None:
+        self._home = home
+        self._setup = setup
+        self._ports = ports
+        self._last: dict[str, Program] = {}
+        self._output = output
 
-def _node(home: Home, setup: Setup, listen: Address) -> Program:
-    arguments = ["start", *_common_arguments(setup.model), f"--data-dir={home.node_dir}", f"--listen={listen}"]
-    arguments += [f"--{flag}={setup.options[flag]}" for flag in NODE_OPTIONS if flag in setup.options]
-    return Program(NODE, "dsd_node", arguments, {"DSD_JOIN": " ".join(setup.join)})
+    def __call__(self, name: str) -> Program:
+        self._refresh()
+        try:
+            self._last[name] = (node_program if name == NODE else gateway_program)(self._home, self._setup, self._ports)
+        except UsageError:  # config.toml has become invalid, which the child reports.
+            if name not in self._last:
+                raise
+        return self._last[name]
 
+    def keep_model(self, model: str) -> None:
+        """Start the node with the model of `dsd use` from now on. A founder orders the model that it is started with."""
+        self._refresh()
+        self._setup = replace(self._setup, model=model)
+        try:
+            self._home.save_setup(self._setup)
+        except (StorageFull, UsageError) as error:
+            self._output.warn("warning", f"the next `dsd up` returns to the earlier model: {error}")
 
-def _gateway(home: Home, setup: Setup, ports: Ports) -> Program:
-    arguments = [str(home.directory), "serve", *_common_arguments(None if setup.is_founder else setup.model)]
-    arguments += [f"--data-dir={home.client_dir}", f"--port={ports.gateway}"]
-    arguments += [f"--host={setup.options['host']}"] if "host" in setup.options else []
-    environment = {"DSD_JOIN": client_join(setup, ports.node)}
-    environment |= {"DSD_API_KEY": setup.options["api-key"]} if "api-key" in setup.options else {}
-    return Program(GATEWAY, "dsd_launcher.gateway", arguments, environment)
-
-
-def _common_arguments(model: str | None) -> list[str]:
-    return ["--wait", "--json", "--log-format=json", *([f"--model={model}"] if model else [])]
-
-
-def client_join(setup: Setup, listen: Address | None) -> str:
-    """Return a client's $DSD_JOIN: the swarm, and this machine's node, which it finds without multicast."""
-    if listen is None:
-        return " ".join(setup.join)
-    own = Address("127.0.0.1", listen.port) if listen.is_unspecified else listen
-    return " ".join([str(own), *setup.join])
+    def _refresh(self) -> None:
+        with suppress(UsageError):  # A file that is damaged meanwhile is reported by the next command.
+            self._setup = replace(self._setup, options=self._home.require_setup().options)
 
 
 # -- what the user sees ----------------------------------------------------------------------------------------------------

@@ -159,7 +159,7 @@ class TimedRun:
                     if not commits:
                         limit.reschedule(now + decode_seconds(deadline - now, now - started, waiting))
                     commits.append((now, count))
-                    self.has_changed_route |= bool(self.route) and chunk.route != self.route
+                    self.has_changed_route |= bool(self.route) and client.peers_at(chunk.route) != client.peers_at(self.route)
         if not count:
             return None
         return Timing(commits, answers.result, is_cut=limit.expired() and count < tokens)

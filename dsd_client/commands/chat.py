@@ -60,16 +60,22 @@ PRIVACY_NOTICE = "The operators of the nodes can read what you write."
 
 
 def chat(
-    options: GenerationOptions, system: str | None, *, resume: bool = False, keeps: bool = True, any_model: bool = False
+    options: GenerationOptions,
+    system: str | None,
+    *,
+    resume: bool = False,
+    keeps: bool = True,
+    any_model: bool = False,
+    question: str | None = None,
 ) -> None:
-    """Run an interactive chat until stdin ends.
+    """Run an interactive chat until stdin ends, or answer only `question`.
 
     A terminal gets rendered Markdown; otherwise output is plain text and notices go to stderr. `keeps` saves the conversation
     in the data directory. `resume` continues the latest saved one, and also switches to its model if `any_model` is set.
     """
     screen, keyboard = _terminal(options, keeps)
     chats = SavedChats(options.client["data_dir"], writes=keeps)
-    resumed = _latest(chats, screen) if resume else None
+    resumed = _latest(chats, screen, is_shown=question is None) if resume else None
     if resumed and system is not None:
         resumed = replace(resumed, system=system)
     is_unnamed = not options.client["model"]
@@ -88,6 +94,9 @@ def chat(
                     history.restore(resumed)
                     resumed = None
                 repl = _Chat(client, options, history, screen, chats, attachments)
+                if question is not None:
+                    before = options  # Another model is tried only if this one cannot be opened.
+                    return repl.answer_once(question)
                 repl.follows_swarm = is_unnamed and not (isinstance(options.client["model"], str) and client.successor())
                 if sys.stdin.isatty():
                     screen.note(client.target.name)
@@ -111,14 +120,15 @@ def chat(
                 is_unnamed = False
 
 
-def _latest(chats: SavedChats, screen: Screen) -> SavedChat | None:
+def _latest(chats: SavedChats, screen: Screen, *, is_shown: bool) -> SavedChat | None:
     found = chats.latest(screen.note)
     if found is None:
         screen.note("There is no saved conversation to resume; starting a new one.")
         return None
     path, saved = found
     chats.begin(path)
-    _show_last_turn(saved, screen)
+    if is_shown:
+        _show_last_turn(saved, screen)
     return saved
 
 
@@ -183,6 +193,15 @@ class _Chat:
                 self._turn(unsent)
             while (line := keyboard.read()) is not None and self._handle_line(line.strip()):
                 pass
+        finally:
+            self._close()
+
+    def answer_once(self, question: str) -> None:
+        """Answer one message, which is never taken for a command. Errors are raised, so that a script sees them."""
+        try:
+            prompt = self.history.prompt(question, [])
+            if not self._answer(self._open(prompt), prompt):
+                raise KeyboardInterrupt
         finally:
             self._close()
 
@@ -282,7 +301,9 @@ class _Chat:
     def _note_too_long(self, error: PromptTooLong) -> None:
         self._note("The conversation is full: use /clear, or send a shorter message." if self.history.messages else str(error))
 
-    def _answer(self, answers: SyncAnswers, prompt: Sequence[int]) -> None:
+    def _answer(self, answers: SyncAnswers, prompt: Sequence[int]) -> bool:
+        """Show and save a completion. Return False if the user has stopped it."""
+        is_whole = True
         stop = (*self._options.stop, *self.history.stop)
         form = self.history.output_format
         reader, marks = OutputParser(form), form.marks(self._client.target.tokenizer)
@@ -295,6 +316,7 @@ class _Chat:
                     peers = chunk.route
                 show(Chunk((), peers), reader.flush())
         except KeyboardInterrupt:
+            is_whole = False
             self._note("[stopped]")
         self._last_stats = answers.result.stats
         self._screen.answered(self._last_stats, len(peers))
@@ -306,6 +328,7 @@ class _Chat:
         if self._needs_session_per_turn:
             self._session.close()
             self._answers = None
+        return is_whole
 
     def _autosave(self) -> None:
         try:

@@ -1,31 +1,25 @@
-"""Finds the swarm of a `dsd up` that runs on this machine, from the files that docs/HOME.md lists."""
+"""Points a command that names no swarm at the one of a `dsd up` that runs on this machine."""
 
-import json
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
-import psutil
-
 from dsd_core import data_dirs
-from dsd_core.address import Address
 from dsd_core.errors import UsageError
-from dsd_core.network import private_file
-
-MAX_FILE_BYTES = 1 << 16
 
 
-def home_swarm_options() -> dict[str, Any]:
-    """Return the `join`, `data_dir` and `model` that `dsd status` would use, or nothing unless `dsd up` is running."""
-    home = data_dirs.default("home")
-    try:
-        setup = json.loads(private_file.read(home / "setup.json", MAX_FILE_BYTES) or "{}")
-        state = json.loads(private_file.read(home / "state.json", MAX_FILE_BYTES) or "{}")
-    except (ValueError, RecursionError, UsageError):  # `dsd` itself reports damaged files.
-        return {}
-    match setup, state:
-        case {"join": [*join]}, {"pids": dict(pids)} if any(isinstance(n, int) and psutil.pid_exists(n) for n in pids.values()):
-            if listen := state.get("listen"):  # This machine's node is found without multicast, which a VPN may block.
-                node = Address.parse(str(listen))
-                join.insert(0, Address("127.0.0.1", node.port) if node.is_unspecified else node)
-            return {"join": tuple(map(str, join)), "data_dir": home / "client", "model": setup.get("model")}
-        case _:
-            return {}
+def with_home_swarm(given: Mapping[str, Any], *, before_last_swarm: bool = False) -> dict[str, Any]:
+    """Fill in a command's `join`, `data_dir` and `model` from `dsd up`.
+
+    The client's own last swarm comes first, unless `before_last_swarm`.
+    """
+    if given["join"] or given["data_dir"] or given["insecure_loopback"]:
+        return dict(given)
+    from dsd_core.home_files import HomeFiles  # `--help` should not wait for the imports of cryptography.
+    from dsd_core.network.last_swarm import LastSwarm
+
+    home = HomeFiles()
+    with suppress(UsageError):  # `dsd` itself reports damaged files.
+        if home.is_running() and (before_last_swarm or LastSwarm(data_dirs.default("client")).read() is None):
+            return {**given, **{name: given[name] or value for name, value in home.client_options().items()}}
+    return dict(given)

@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 import click
 
+from dsd_client.commands.home_swarm import with_home_swarm
 from dsd_client.commands.telemetry import with_telemetry
 from dsd_client.conversation_options import (
     HEAD_DRAFTS,
@@ -324,6 +325,7 @@ class GenerationOptions:
 
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> "GenerationOptions":
+        given = with_home_swarm(given)
         client = {name: given[name] for name in _CLIENT}
         client |= {name: given[name] for name in ("mmproj", "image_max_tokens") if given.get(name) is not None}
         client["memory_of_answers"] = given["memory_of_answers"] == "on"

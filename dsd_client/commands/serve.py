@@ -14,7 +14,9 @@ from dsd_client.commands.options import GenerationOptions
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.http.keys import read_keys
+from dsd_client.gateway.models.drafter_choice import follow_drafter
 from dsd_client.gateway.models.waiting import ClientOpener, follow_models, follows_swarm, open_default
+from dsd_client.gateway.monitoring.home_report import HomeReport
 from dsd_client.gateway.server import require_key_beyond_loopback, require_origins
 from dsd_client.gateway.server import serve as serve_gateway
 from dsd_client.gateway.web.controls import Controls
@@ -24,6 +26,7 @@ from dsd_core.network.http_server import listening
 from dsd_core.network.local_host import require_local
 from dsd_core.tasks import in_background
 from dsd_core.waiting import retry
+from dsd_core.wake_lock import stay_awake_while
 
 
 async def serve(
@@ -76,6 +79,11 @@ async def serve(
             gateway.open(await open_default(options.client, first_client), first_client)
             report()
         await cleanup.enter_async_context(in_background(_track_swarm(gateway, options, first_client, report)))
+        if controls is not None:
+            await cleanup.enter_async_context(in_background(HomeReport(gateway, events).run()))
+            drafters = follow_drafter(gateway.router.pool, options.client["drafter"], controls.drafter)
+            await cleanup.enter_async_context(in_background(drafters))
+            await cleanup.enter_async_context(in_background(stay_awake_while(lambda: gateway.admission.running > 0)))
         with _when_interrupted_again(gateway.stop):
             await serve_gateway(gateway, *listeners)
 

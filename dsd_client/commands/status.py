@@ -9,6 +9,7 @@ from typing import Any
 
 from rich.console import Console
 
+from dsd_client.peers.missing_machines import gone_from
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_view import Survey, survey
 from dsd_client.peers.swarm import Swarm
@@ -32,10 +33,13 @@ async def status(join: Sequence[str], model: str | None, data_dir: Path, *, inse
     try:
         source = await find_target(model, swarm)
         found, drafters = await asyncio.gather(survey(swarm, source.shape), swarm.known_drafters())
+        if found.problem is not None:
+            await swarm.explain(found.problem, source.shape)
     finally:
         await swarm.close()
     drafter_ids = {each.peer for each in drafters}  # A drafter that was named with --join is probed like a stage.
     found = replace(found, peers=[peer for peer in found.peers if peer.peer_id not in drafter_ids])
+    found = replace(found, departed=gone_from(source.shape, found.departed))
     if as_json:
         print(json.dumps(_as_json(source, found, drafters)), flush=True)
     else:
@@ -52,6 +56,11 @@ def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> di
         "covered": found.problem is None,
         "problem": str(found.problem) if found.problem else None,
         "missing_memory_bytes": found.missing_memory_bytes,
+        "context_length": found.context_length,
+        "departed": [
+            {"peer_id": each.record.peer, "name": each.record.machine.name or None, "left_at": each.at}
+            for each in found.departed
+        ],
         "peers": [asdict(peer) for peer in found.peers],
         "drafters": [
             {"address": str(each.addresses[0]), "peer_id": each.peer, "model": each.holding.model} for each in drafters

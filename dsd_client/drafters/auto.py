@@ -5,12 +5,15 @@ import logging
 from dsd_client.drafters.local import DrafterSource, load_drafter
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.drafter_cache import cached_drafter
+from dsd_core.backends.shared_models import PeerModels
 from dsd_core.backends.siblings import find_sibling
 from dsd_core.errors import DsdError
+from dsd_core.fetched_drafter import FetchedDrafter
 from dsd_core.hub.names import HubName
 from dsd_core.hub.repository import one_line
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Model, Tokenizer
+from dsd_core.sharing.peer_weights import PeerWeights
 
 log = logging.getLogger(__name__)
 
@@ -20,6 +23,22 @@ def drafter_candidates(model: Model, tokenizer: Tokenizer, recommended: str) -> 
     names = [recommended, find_sibling(model, tokenizer.get_vocab())]
     parsed = map(HubName.parse, dict.fromkeys(names))
     return [name for name in parsed if name is not None and "/" in name.repository_id]
+
+
+def load_fetched_drafter(
+    fetched: FetchedDrafter, target: TargetModel, peers: PeerWeights, thread: ComputeThread
+) -> DrafterSource | None:
+    """Load what this machine's node has put on the disk. A failure is reported in one line, and returns None."""
+    try:
+        models = PeerModels(peers, wait_seconds=0.0, needs_tensors=True)
+        model = models.open(fetched.name, fetched.root) if fetched.root else fetched.name
+        return load_drafter(
+            model, target.tokenizer, target.shape.vocab_size, thread, auto_name=fetched.title, device=fetched.device
+        )
+    except (DsdError, OSError, ImportError) as error:
+        cause = one_line(error).partition(";")[0]
+        log.warning("cannot load the draft model %s (%s); answers are the same without it, but slower", fetched.title, cause)
+        return None
 
 
 def load_auto_drafter(

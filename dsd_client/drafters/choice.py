@@ -3,13 +3,14 @@
 from functools import partial
 from pathlib import Path
 
-from dsd_client.drafters.auto import drafter_candidates, load_auto_drafter
-from dsd_client.drafters.local import DrafterSource, NgramSource, load_drafter
+from dsd_client.drafters.auto import drafter_candidates, load_auto_drafter, load_fetched_drafter
+from dsd_client.drafters.local import DrafterSource, DraftModelSource, NgramSource, load_drafter
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.drafters.remote import SwarmSource
 from dsd_client.peers.swarm import Swarm
 from dsd_client.target_model import TargetModel
 from dsd_core import embedded
+from dsd_core.fetched_drafter import FETCHED, FetchedDrafter
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Model
 from dsd_core.model.tokenizer import vocabulary_hash
@@ -25,8 +26,14 @@ def choose_drafter(
     lasting: bool,
 ) -> DrafterSource | None:
     """Load the drafter that `Client` documents for this value. A `lasting` draft cache outlives a conversation."""
+    name, colon, quantisation = target.name.partition(":")
+    if isinstance(drafter, str) and drafter.startswith(FETCHED):
+        fetched = FetchedDrafter.decode(drafter)
+        if fetched and fetched.target == target.shape.manifest_hash:
+            found = load_fetched_drafter(fetched, target, swarm.weights, thread)
+            return RecallSource.load(target, lasting=lasting, beside=found)
+        drafter = None if name == embedded.TARGET_NAME else "recall"
     if not drafter or drafter == "auto":
-        name, colon, quantisation = target.name.partition(":")
         if name != embedded.TARGET_NAME:
             names = drafter_candidates(model, target.tokenizer, swarm.recommended_drafter(target.shape))
             found = load_auto_drafter(names, target, thread, download=drafter == "auto")
@@ -48,3 +55,17 @@ def choose_drafter(
     if kind in ("ngram", embedded.DRAFTER_NAME):
         return drafts
     return RecallSource.load(target, lasting=lasting, beside=drafts)
+
+
+def draft_model_in(source: DrafterSource | None) -> DraftModelSource | None:
+    """Return the model that a source has loaded on this machine, if any."""
+    loaded = source.beside if isinstance(source, RecallSource) else source
+    return loaded if isinstance(loaded, DraftModelSource) else None
+
+
+def name_of(source: DrafterSource | None) -> str:
+    """Return the name of a source's draft model, or else the value of `--drafter` that selects such a source."""
+    if model := draft_model_in(source):
+        return model.name
+    inner = source.beside or source if isinstance(source, RecallSource) else source
+    return {RecallSource: "recall", NgramSource: "ngram", SwarmSource: "swarm", type(None): "none"}.get(type(inner), "custom")

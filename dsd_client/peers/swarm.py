@@ -13,6 +13,7 @@ from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.informants import PeerDiscovery
+from dsd_client.peers.missing_machines import describe_outage
 from dsd_client.peers.other_models import refusals_of_other_models
 from dsd_client.peers.peer_list import PeerList
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
@@ -20,7 +21,7 @@ from dsd_client.peers.pipeline_finder import PipelineFinder, Selection, ban_erro
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, UsageError
+from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, TimedOut, UsageError
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import Order
@@ -51,6 +52,10 @@ is missing.
 """
 RELAY_WAIT_SECONDS = 20.0
 """The time to wait for a needed peer whose relays have all failed, in seconds. It must notice, and register with another."""
+WAKE_WAIT_SECONDS = 600.0
+"""How long a request waits for a node that reloads after --idle-unload: tens of gigabytes from a slow disk."""
+EXPLAIN_SECONDS = 1.0
+"""The time that an error waits for a new peer list, which may name the machine that has left."""
 CHOOSING_SECONDS = 35.0
 """The time that a client without a model name waits for reachable peers to advertise a model, in seconds.
 
@@ -76,6 +81,8 @@ class Swarm:
         self._informants = PeerDiscovery(self._directory, self._dialler, seeds)
         self.weights = PeerWeights(transport, seeds, self.list_nodes, banned=self._banned)
         self._looked_at = -math.inf
+        self._listed = PeerList()
+        """The last list of a model's peers."""
         self._chosen: dict[tuple[ModelShape, RouteConstraints], tuple[float, Selection]] = {}
         """The cached (time, selection) for each model and set of requirements."""
         self._limits = ContextLimits()
@@ -145,9 +152,12 @@ class Swarm:
             try:
                 found = await self._chain(model, wishes)
             except (Refused, NoPeers, NotCovered) as gap:
+                if patience and isinstance(gap, Refused) and gap.is_waking:
+                    patience = max(patience, WAKE_WAIT_SECONDS)
                 lacks_relay = self._dialler.relay_failed_at >= tried_at
                 seconds = min(patience, max(self._seconds_worth_waiting(gap), RELAY_WAIT_SECONDS if lacks_relay else 0.0))
                 if clock() + PAUSE_SECONDS > began + seconds:
+                    await self.explain(gap, model)
                     raise
                 if type(gap) not in logged:
                     whom = "it" if isinstance(gap, Refused) else "one that may be coming"
@@ -155,10 +165,25 @@ class Swarm:
                     logged.add(type(gap))
                 if isinstance(gap, NotCovered) or lacks_relay:
                     self._looked_at = -math.inf  # The cached list lacks peers that have joined since.
+            except TimedOut as silence:
+                await self.explain(silence, model)
+                raise
             else:
                 self._has_found = True
                 return found
             await asyncio.sleep(PAUSE_SECONDS)
+
+    async def explain(self, error: DsdError, model: ModelShape) -> None:
+        """Reword the error of a swarm without a pipeline, if a machine has left with layers that no other has."""
+        if self._is_closed or (isinstance(error, Refused) and error.is_loading):
+            return
+        with suppress(DsdError, TimeoutError):
+            async with asyncio.timeout(EXPLAIN_SECONDS):  # A silent machine may have been noticed while it was probed.
+                await self._refresh_peers(model)
+        if outage := describe_outage(model, self._listed.alive, self._listed.departed):
+            error.args = (outage,)
+        elif isinstance(error, NotCovered) and self._seeds.code:
+            error.args = (f"{str(error).partition(';')[0]}; run `dsd up` on the machine that had them, or add a machine",)
 
     def _seconds_worth_waiting(self, gap: DsdError) -> float:
         if isinstance(gap, Refused):
@@ -232,6 +257,16 @@ class Swarm:
     async def _other_models(self, model: ModelShape) -> dict[Contact, Refused]:
         found = await self._informants.stages("") if self._gossips else None
         return refusals_of_other_models(found.alive if found else (), model)
+
+    async def listing_of(self, model: ModelShape) -> SwarmListing:
+        """Return the latest list of a model's nodes. It is refreshed unless it is recent."""
+        await self._refresh_peers(model)
+        return SwarmListing(self._listed.alive, self._order, self._listed.departed)
+
+    def peer_at(self, address: Address) -> PeerId | None:
+        """Return the peer that has answered at an address, or else the one that advertises it."""
+        advertising = (peer for peer, record in self._directory.records.items() if address in record.addresses)
+        return self._dialler.holders.get(address) or next(advertising, None)
 
     def record_of(self, peer: PeerId | None) -> PeerRecord | None:
         """Return the last listed record of a peer, whichever model it holds."""
@@ -353,7 +388,7 @@ class Swarm:
             self._directory.forget_expired(now)
             return False
         self._looked_at = now
-        found = found.of(lambda record: is_same_model(record.holding, model))
+        found = self._listed = found.of(lambda record: is_same_model(record.holding, model))
         self._directory.update_from(found, asyncio.get_running_loop().time())
         return True
 

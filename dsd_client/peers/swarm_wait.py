@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from dsd_client.peers.missing_machines import describe_outage
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import PeerRecord, State, is_same_model
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS, has_same_dimensions
 from dsd_core.pipelines.needs import SwarmModel, served_models
@@ -21,21 +23,25 @@ class SwarmWait:
     """The name that the nodes give their model. It is a peer's text."""
     records: tuple[PeerRecord, ...] = ()
     """The live target nodes of all models, including those that are loading."""
+    is_outage: bool = False
+    """Whether `message` names a machine that has left."""
 
 
-def what_is_missing(records: Sequence[PeerRecord]) -> SwarmWait | None:
+def what_is_missing(records: Sequence[PeerRecord], departed: Sequence[Departure] = ()) -> SwarmWait | None:
     """Return what the most complete model of a swarm lacks, or None if nodes serve all layers of some model."""
-    waits = [wait_for(model, tuple(records)) for model in served_models(records)]
+    waits = [wait_for(model, tuple(records), departed) for model in served_models(records)]
     if not waits:
         message = "no node of the swarm has a model yet; if none is starting, start one with --model"
         return SwarmWait(Reason.PEERS, message, None, tuple(records))
     return waits[0] if all(waits) else None
 
 
-def wait_for(model: SwarmModel, records: tuple[PeerRecord, ...]) -> SwarmWait | None:
+def wait_for(model: SwarmModel, records: tuple[PeerRecord, ...], departed: Sequence[Departure] = ()) -> SwarmWait | None:
     """Return what `model` lacks, or None if nodes serve all of its layers."""
     holders = [record for record in records if is_same_model(record.holding, model) and record.state is not State.DRAINING]
     name = model.names[0][:MAX_NAME_CHARACTERS]
+    if outage := describe_outage(model, records, departed):
+        return SwarmWait(Reason.LAYERS, outage, name, records, is_outage=True)
     if not holders:
         return SwarmWait(Reason.LAYERS, f"no node holds {name!r}; add a machine", name, records)
     first = holders[0].holding

@@ -5,7 +5,8 @@ from collections.abc import Iterator, Sequence
 from rich.console import Console
 from rich.text import Text
 
-from dsd_client.peers.peer_view import PeerView, Survey
+from dsd_client.peers.missing_machines import describe_departure
+from dsd_client.peers.peer_view import UNREACHABLE, PeerView, Survey
 from dsd_client.terminal.colors import strip_controls
 from dsd_core.address import Address
 from dsd_core.membership.record import PeerRecord, Reachability, State
@@ -28,10 +29,12 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
     """Return the lines of the table, each at most `width` columns wide."""
     lines = [Text(HEADER, "bold")] if found.peers else []
     for peer in found.peers:
-        lines += _peer_lines(peer, width)
+        lines += _peer_lines(peer, width, has_left=any(each.record.peer == peer.peer_id for each in found.departed))
     notes = [f"drafting with {each.holding.model}: {each.addresses[0]}" for each in drafters]
     notes += [f"relay {address}: forwards to {count} node{'s' * (count != 1)}" for address, count in found.relays.items()]
+    notes += map(describe_departure, found.departed)
     if found.problem is None:
+        notes += [f"context length: {found.context_length:,} tokens"] if found.context_length else []
         notes.append(f"all {num_layers} layers of {model} are covered")
         notes.append(f"pipeline: {' -> '.join(peer.name or peer.address for peer in found.peers if peer.in_route)}")
     elif found.missing_memory_bytes:
@@ -43,7 +46,7 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
     return lines
 
 
-def _peer_lines(peer: PeerView, width: int) -> Iterator[Text]:
+def _peer_lines(peer: PeerView, width: int, *, has_left: bool) -> Iterator[Text]:
     """Yield a peer's row, and below it its machine, its other attributes, its id and the reason why it is unavailable."""
     style = "" if peer.state == State.SERVING.value else "yellow"
     layers = f"{peer.layers[0]}:{peer.layers[1]}" if peer.layers else "?"
@@ -67,16 +70,23 @@ def _peer_lines(peer: PeerView, width: int) -> Iterator[Text]:
         peer.draft_head and f"{peer.draft_head} draft head",
         peer.next_layers and f"moving to {peer.next_layers[0]}:{peer.next_layers[1]}",
         peer.is_spare and "spare",
+        peer.is_leaving and "handing its layers over",
     ]
     for text, shade in (
         (_machine(peer), "bold"),
+        (peer.layout, ""),
         (_progress(peer), style),
         (", ".join(attribute for attribute in attributes if isinstance(attribute, str) and attribute), ""),
         (peer.peer_id and f"id {peer.peer_id}", "dim"),
         (peer.problem, style),
+        (_firewall_hint(peer) if peer.state == UNREACHABLE and peer.name and not has_left else "", style),
     ):
         if text:
             yield from _wrap(text, width, indent=LAYERS_WIDTH, style=shade)
+
+
+def _firewall_hint(peer: PeerView) -> str:
+    return f"other machines hear from it, so its firewall may block TCP port {Address.parse(peer.address).port}"
 
 
 def _machine(peer: PeerView) -> str:

@@ -48,6 +48,10 @@ def install(home: Home, platform: str = sys.platform) -> None:
         show("`dsd up` starts now and at every login; `dsd status` shows it")
     if isinstance(manager, Systemd):
         show("to run it from boot, without a login: loginctl enable-linger")
+    elif isinstance(manager, Launchd):
+        show("macOS must let it reach other machines: allow Python in System Settings > Privacy & Security > Local Network")
+    else:
+        show("if Windows asks whether Python may use private networks, allow it; `dsd-node doctor` checks the firewall")
 
 
 def uninstall(home: Home, platform: str = sys.platform) -> None:

@@ -234,6 +234,17 @@ def test_a_piped_chat_writes_answers_to_stdout_and_stats_to_stderr(
 
 
 @pytest.mark.faults("commands")
+def test_a_question_is_answered_once_and_a_failure_is_an_exit_code(commands: Commands, join: list[str]) -> None:
+    def asked(*words: str, piped: str = "") -> tuple[int, str]:
+        chat = commands.start("dsd-client", "chat", *join, "--max-new-tokens", "12", *words, stdin=subprocess.PIPE)
+        out, _ = chat.communicate(piped, timeout=SECONDS)
+        return chat.returncode, out
+
+    assert asked("hello", "there") == asked(piped="hello there\n")
+    assert asked("question", piped="x y " * 4 * POSITIONS) == (10, "")
+
+
+@pytest.mark.faults("commands")
 def test_reaching_the_token_limit_during_reasoning_prints_advice(
     commands: Commands, join: list[str], target: TinyModel, tmp_path: Path
 ) -> None:

@@ -9,6 +9,8 @@ import pytest
 from click.testing import CliRunner
 from huggingface_hub import constants
 
+from dsd_core import embedded
+from dsd_core.backends import model_list
 from dsd_core.backends.find import find_model
 from dsd_core.errors import ModelNotFound, UsageError
 from dsd_core.hub import local_models
@@ -67,7 +69,8 @@ def listed(user, *options):
     return CliRunner().invoke(cli, ["models", f"--data-dir={user / 'home'}", *options], catch_exceptions=False).stdout
 
 
-def test_every_local_model_is_listed_with_its_size_under_a_name_that_opens_it(user):
+def test_every_local_model_is_listed_with_its_size_under_a_name_that_opens_it(user, monkeypatch):
+    monkeypatch.setattr("dsd_launcher.models._own_memory", lambda setup: (0, 0))
     before = sorted(user.glob("[.d]*/**/*"))
     models = [model for model in json.loads(listed(user, "--json"))["models"] if model["source"] != "catalogue"]
     assert [model["name"] for model in models] == LOCAL_NAMES
@@ -86,9 +89,26 @@ def test_fit_counts_only_machines_that_follow_switches_and_includes_the_kv_cache
     records = [follower, replace(follower, peer=Identity.ephemeral().peer_id), pinned]
     choices = {choice.name: choice for choice in list_choices(records, None, Sizing())}
     assert (choices[HOLDING.model].is_current, choices[HOLDING.model].size_bytes) == (True, 123)
-    assert [choices[name].fits for name in ("ollama:tiny:latest", "qwen3-8b", "gemma4-12b")] == [True, True, False]
+    assert [choices[name].fits for name in ("ollama:tiny:latest", "qwen3-8b", "gpt-oss-20b")] == [True, True, False]
     assert not next(each for each in list_choices(records, None, Sizing(32_768)) if each.name == "qwen3-8b").fits
     assert {choice.fits for choice in list_choices([], None, Sizing())} == {None}
+
+
+def test_before_the_first_up_the_fit_is_that_of_this_machine(user, monkeypatch):
+    monkeypatch.setenv("DSD_MEMORY", "8GB")
+    monkeypatch.setenv("DSD_DEVICE", "cpu")
+    fits = {model["name"]: model["fits"] for model in json.loads(listed(user, "--json"))["models"]}
+    assert (fits["qwen3-8b"], fits["llama3.3-70b"]) == (True, False)
+
+
+def test_a_cached_checkpoint_is_listed_once_under_a_name_that_needs_no_pytorch(user, monkeypatch):
+    monkeypatch.setattr(model_list, "has_torch", lambda: False)
+    for repository in ("HuggingFaceTB--SmolLM2-135M-Instruct", "org--other"):
+        snapshot = user / "hf" / "hub" / f"models--{repository}" / "snapshots" / COMMIT
+        shutil.copytree(embedded.TARGET, snapshot, ignore=shutil.ignore_patterns("tokenizer.json"))
+    choices = [(each.name, each.source, each.is_supported) for each in list_choices([], None, Sizing())]
+    assert [each for each in choices if "smol" in each[0].lower()] == [("smollm2", "hub cache", True)]
+    assert ("org/other:Q8_0", "hub cache", True) in choices
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ from xml.etree import ElementTree
 
 import pytest
 
+from dsd_core.home_files import Setup
 from dsd_core.network.join_code import JoinCode
 from dsd_launcher.home import Home
-from dsd_launcher.saved_setup import Setup
 from dsd_launcher.service.environment import restore_environment
 from dsd_launcher.service.installation import install, manager_of, uninstall
 from dsd_launcher.service.manager import ServiceFailed
@@ -68,6 +68,13 @@ def test_a_refusal_is_quoted_and_leaves_nothing_behind(home, calls, platform, mo
         install(home, platform)
     assert not manager_of(home, platform).file.exists()
     assert not home.environment_file.exists()
+
+
+def test_launchd_is_asked_again_while_the_earlier_agent_still_drains(home, calls, tmp_path):
+    refusal = f'echo "Bootstrap failed: 5: Input/output error"; : > {tmp_path}/drained; exit 5'
+    (tmp_path / "launchctl").write_text(f'#!/bin/sh\n[ "$1" = bootout ] || [ -e {tmp_path}/drained ] || {{ {refusal}; }}\n')
+    install(home, "darwin")
+    assert (manager_of(home, "darwin").file.exists(), (tmp_path / "drained").exists()) == (True, True)
 
 
 def test_without_systemd_the_error_suggests_an_alternative(home):

@@ -9,13 +9,14 @@ from click.testing import CliRunner
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
+from dsd_core.home_files import Setup
 from dsd_core.membership.ids import peer_id_of
 from dsd_core.network.join_code import JoinCode
 from dsd_core.network.join_token import JoinToken
 from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home
 from dsd_launcher.invitation import invitation
-from dsd_launcher.saved_setup import Setup, rolled_back, updated
+from dsd_launcher.saved_setup import rolled_back, updated
 
 CODE, OTHER_CODE = JoinCode.generate().encode(), JoinCode.generate().encode()
 MISTYPED = CODE[:-1] + ("0" if CODE[-1] != "0" else "1")
@@ -49,6 +50,7 @@ def test_the_new_option_changes_only_the_join_code():
 def test_options_are_merged_and_an_empty_one_is_forgotten():
     assert after(FOUNDER, name="attic").options == {"memory": "8", "name": "attic"}
     assert after(FOUNDER, memory="").options == {}
+    assert after(FOUNDER, memory="8GB") == FOUNDER
 
 
 @pytest.mark.parametrize(
@@ -104,13 +106,17 @@ def test_a_refused_model_is_rolled_back_but_the_code_stays():
         (["up", TOKEN], "looks like a join code"),
         (["up", "--join", "attic"], "CODE@HOST"),
         (["up", "--new", "--join", CODE], "leave out one"),
+        (["up", "smollm2", "--memory", "lots"], "such as 8, 8GB"),
+        (["up", "smollm2", "--context-length", "32k"], "such as 32768"),
+        (["logs"], "no log yet"),
+        (["ps"], "`dsd status` shows"),
         (["chat"], "in no swarm yet"),
         (["status"], "in no swarm yet"),
         (["service", "install"], "in no swarm yet"),
         (["pause"], "start it with `dsd up`"),
         (["resume"], "start it with `dsd up`"),
     ],
-    ids=range(12),
+    ids=range(16),
 )
 def test_invalid_arguments_are_explained_and_write_nothing(tmp_path, arguments, message):
     error = CliRunner().invoke(cli, [*arguments, "--data-dir", str(tmp_path / "home")]).exception
@@ -124,10 +130,39 @@ def test_the_documented_file_opens_and_unknown_keys_are_ignored(tmp_path):
     home = Home(tmp_path / "home")
     home.save_setup(FOUNDER)
     content = {"join": [CODE], "model": "smollm2", "is_founder": True, "options": {"memory": "8"}}
-    assert json.loads(home.setup_file.read_text()) == content
+    assert json.loads(home.setup_file.read_text()) == {"version": 1} | content
     home.setup_file.write_text(json.dumps(content | {"later": 1}))
     assert home.read_setup() == FOUNDER
     assert CODE not in repr(FOUNDER)
+
+
+@pytest.mark.parametrize(
+    ("damage", "reason"),
+    [
+        ({"options": {"port": 4181}}, "'options.port' must be a string"),
+        ({"options": {"api-key": ["hunter2"]}}, "'options.api-key' must be a string"),
+        ({"is_founder": "yes"}, "'is_founder' must be true or false"),
+        ({"join": CODE}, "'join' must be a list"),
+        ({"join": [MISTYPED]}, "in 'join', .*mistyped"),
+        ({"version": 2}, "format 2, from a later release"),
+    ],
+    ids=range(6),
+)
+def test_a_damaged_file_names_the_key_and_the_reason_but_no_secret(tmp_path, damage, reason):
+    home = Home(tmp_path)
+    home.save_setup(FOUNDER)
+    home.setup_file.write_text(json.dumps(json.loads(home.setup_file.read_text()) | damage))
+    with pytest.raises(UsageError, match=reason) as raised:
+        home.read_setup()
+    assert ("hunter2" in str(raised.value), CODE[:11] in str(raised.value)) == (False, False)
+
+
+def test_renaming_the_previous_setup_returns_to_its_swarm(tmp_path):
+    home = Home(tmp_path)
+    home.save_setup(FOUNDER, home.previous_setup_file)
+    home.save_setup(Setup((OTHER_CODE,)))
+    (tmp_path / "previous-setup.json").replace(home.setup_file)
+    assert home.read_setup() == FOUNDER
 
 
 def test_a_damaged_file_is_reported_or_still_names_the_same_swarm(tmp_path):

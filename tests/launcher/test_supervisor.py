@@ -2,17 +2,22 @@
 
 import asyncio
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 
 import pytest
 
+from dsd_core.errors import ProcessFailed
+from dsd_core.home_files import State
 from dsd_core.tasks import first_of
 from dsd_launcher import supervisor
 from dsd_launcher.child import Exit, Program
 from dsd_launcher.gateway import HomeControls
-from dsd_launcher.home import Home, State, Wish
+from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import Output
-from dsd_launcher.progress import GATEWAY, NODE, Progress
-from dsd_launcher.supervisor import CannotStart, Supervisor
+from dsd_launcher.programs import GATEWAY, NODE
+from dsd_launcher.progress import Progress
+from dsd_launcher.supervisor import Supervisor
+from dsd_node import control
 
 READY = {"event": "ready", "layers": [0, 4], "model": "a/b", "peer_id": "id"}
 CRASH = Exit(-9, "it was killed")
@@ -59,14 +64,14 @@ def children(monkeypatch):
     monkeypatch.setattr(supervisor, "run_child", scripted)
     monkeypatch.setattr(supervisor, "stop_signal", lambda **_: asyncio.Event())
     monkeypatch.setattr(supervisor, "POLL_SECONDS", 0.005)
+    monkeypatch.setattr(supervisor, "ANSWER_SECONDS", 0.0)
     monkeypatch.setattr(supervisor, "FIRST_RESTART_SECONDS", 0.001)
     return scripted
 
 
 async def supervise(home):
     with closing(Output(home.log_file, verbose=False)) as output:
-        programs = [Program(name, "", (), {}) for name in (NODE, GATEWAY)]
-        await Supervisor(home, *programs, Progress(State(), output, print)).run()
+        await Supervisor(home, lambda name: Program(name, "", (), {}), Progress(State(), output, print)).run()
 
 
 @asynccontextmanager
@@ -104,7 +109,7 @@ async def test_a_node_that_never_starts_ends_the_launcher_with_its_cause(home, c
     with pytest.raises(ExceptionGroup) as raised:
         await supervise(home)
     (error,) = raised.value.exceptions
-    assert (type(error), error.exit_code, failure.cause in str(error)) == (CannotStart, exit_code, True)
+    assert (type(error), error.exit_code, failure.cause in str(error)) == (ProcessFailed, exit_code, True)
     assert (children.node_runs, children.running) == (runs, set())
 
 
@@ -129,6 +134,33 @@ async def test_a_resume_during_the_drain_is_not_lost(home, children):
         children.drained.set()
         await phase(home, "serving")
     assert children.node_runs == 2
+
+
+@pytest.mark.parametrize("impatience", [Wish.AT_ONCE, Wish.STOP])
+async def test_a_pausing_node_serves_on_during_the_hand_over_until_the_owner_insists(home, children, monkeypatch, impatience):
+    monkeypatch.setattr(supervisor, "ANSWER_SECONDS", 10.0)
+    monkeypatch.setattr(supervisor, "STOP_HAND_OVER_SECONDS", 0.01)
+    async with supervised(home):
+        await phase(home, "serving")
+        home.set_paused(True)
+        await until(lambda: control.pending(home.node_dir))
+        report, request = control.pending(home.node_dir)
+        assert request == control.Leave(supervisor.PAUSE_HAND_OVER_SECONDS)
+        control.write_report(home.node_dir, replace(report, step="downloading", loaded_bytes=1 << 30, total_bytes=4 << 30))
+        await until(lambda: home.read_state().detail.endswith("25% of 4.0 GiB"))
+        assert NODE in children.running
+        home.set_wish(impatience, True)
+        await until(lambda: NODE not in children.running)
+
+
+async def test_a_resumed_node_does_not_find_the_request_to_leave(home, children):
+    async with supervised(home):
+        await phase(home, "serving")
+        home.set_paused(True)
+        await phase(home, "paused")
+        home.set_paused(False)
+        await phase(home, "serving")
+        assert control.pending(home.node_dir) is None
 
 
 async def test_a_pause_set_before_startup_keeps_the_node_stopped(home, children):
@@ -161,4 +193,4 @@ def test_the_page_never_sees_a_paused_machine_as_serving(home):
     home.publish(State("serving", "layers 0:4", "id"))
     controls = HomeControls(home)
     controls.set_paused(True)
-    assert controls.machine() == {"state": "draining", "detail": "", "is_paused": True, "peer_id": "id"}
+    assert controls.machine().items() >= {"state": "draining", "detail": "", "is_paused": True, "peer_id": "id"}.items()

@@ -8,11 +8,12 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, gene
 
 from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished
-from dsd_client.results import Result
+from dsd_client.results import Result, Stats
 from dsd_core.decoding.events import Origin
 
 SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0)
 """Upper bounds of the histograms' buckets, in seconds."""
+RECENT_COMPLETIONS = 16
 RECENT_SECONDS = 10.0
 """Length of the sliding window over which total throughput is measured, in seconds."""
 
@@ -38,7 +39,9 @@ class Metrics:
         waiting.set_function(lambda: admission.waiting)
         for origin in Origin:
             self._new.labels(origin.value)
-        self._recent: deque[tuple[float, int]] = deque()
+        self.recent: deque[Stats] = deque(maxlen=RECENT_COMPLETIONS)
+        """The statistics of the latest completions."""
+        self._chunks: deque[tuple[float, int]] = deque()
         """The arrival time and token count of each chunk within the throughput window."""
 
     def exposition(self) -> bytes:
@@ -49,26 +52,27 @@ class Metrics:
     def last_token_at(self) -> float | None:
         """Event loop time of the latest token, or None if there was none in the last `RECENT_SECONDS`."""
         self._drop_expired()
-        return self._recent[-1][0] if self._recent else None
+        return self._chunks[-1][0] if self._chunks else None
 
     @property
     def tokens_per_second(self) -> float:
         """Total throughput of all completions over the last `RECENT_SECONDS`, in tokens per second."""
         self._drop_expired()
-        return sum(tokens for _, tokens in self._recent) / RECENT_SECONDS
+        return sum(tokens for _, tokens in self._chunks) / RECENT_SECONDS
 
     def request(self, asked_at: float) -> "RequestMeter":
         return RequestMeter(self, asked_at)
 
     def record_tokens(self, tokens: int) -> None:
         self._drop_expired()
-        self._recent.append((_now(), tokens))
+        self._chunks.append((_now(), tokens))
 
     def first_token(self, seconds: float) -> None:
         self._first.observe(seconds)
 
     def finished(self, result: Result) -> None:
         stats = result.stats
+        self.recent.append(stats)
         self._answers.labels(result.finish_reason.value).inc()
         self._prompt.inc(stats.prompt_tokens)
         self._drafted.inc(stats.drafted)
@@ -79,8 +83,8 @@ class Metrics:
             self._new.labels(token.origin.value).inc()
 
     def _drop_expired(self) -> None:
-        while self._recent and self._recent[0][0] < _now() - RECENT_SECONDS:
-            self._recent.popleft()
+        while self._chunks and self._chunks[0][0] < _now() - RECENT_SECONDS:
+            self._chunks.popleft()
 
 
 class RequestMeter:

@@ -7,15 +7,23 @@ from typing import Any
 
 from typing_extensions import TypedDict
 
+from dsd_client.client import Client
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.served_model import advertised_name
+from dsd_client.gateway.monitoring.drafts import Drafts, drafts_of
+from dsd_client.peers.missing_machines import describe_departure, describe_outage, gone_from
 from dsd_client.peers.peer_list import MAX_PROBED_PEERS
-from dsd_client.peers.peer_view import REFUSED, PeerView, coverage, listing
+from dsd_client.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
 from dsd_client.peers.swarm_wait import SwarmWait, wait_for
+from dsd_core.errors import NotCovered
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import is_same_model
 from dsd_core.pipelines.needs import held_models
 from dsd_core.pipelines.shortfall import missing_memory
+from dsd_core.tasks import first_of
 from dsd_core.waiting import Reason, describe_problem
+
+OUTAGE_POLL_SECONDS = 1.0
 
 
 class Load(TypedDict):
@@ -33,8 +41,20 @@ class Waiting(TypedDict):
     message: str
 
 
+class Departed(TypedDict):
+    """A machine that has left within a day. `left_at` is a Unix time."""
+
+    peer_id: str
+    name: str | None
+    left_at: float
+    message: str
+
+
 class SwarmView(TypedDict):
-    """A snapshot of the swarm. `coverage` counts the peers that serve each layer; `is_covered` means that none has zero."""
+    """A snapshot of the swarm. `coverage` counts the peers that serve each layer; `is_covered` means that none has zero.
+
+    `outage` names the machines that have left with layers that no other has, and says what to do.
+    """
 
     model: str
     default_model: str | None
@@ -49,6 +69,9 @@ class SwarmView(TypedDict):
     missing_memory_bytes: int | None
     waiting: Waiting | None
     has_controls: bool
+    outage: str | None
+    departed: list[Departed]
+    drafts: Drafts | None
 
 
 async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
@@ -59,15 +82,22 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
     peers: Sequence[PeerView]
     router = gateway.router
     other = router.others.get(wanted or "")
-    wait = wait_for(other, router.listing.records) if other else gateway.waiting
+    wait = wait_for(other, router.listing.records, router.listing.departed) if other else gateway.waiting
+    drafts, outage, departed = None, None, list[Departure]()
     if wait:
         model, context_length, takes_images = (wanted if other else wait.model) or "", 0, False
         peers, missing = await asyncio.to_thread(_advertised, wait)
+        outage = wait.message if wait.is_outage else None
     else:
         async with gateway.using(wanted if other else None) as served:
-            queries = served.client.survey(), served.client.context_length(), served.takes_images()
+            client = served.client
+            queries = first_of(client.survey(), _survey_of_outage(client)), client.context_length(), served.takes_images()
             found, context_length, takes_images = await asyncio.gather(*queries)
+            if found.problem:
+                outage = describe_outage(client.target.shape, (await client.listing()).records, found.departed)
         model, peers, missing = served.name, found.peers, found.missing_memory_bytes
+        departed = gone_from(client.target.shape, found.departed)
+        drafts = drafts_of(client, gateway.metrics.recent, has_head=any(peer.in_route and peer.draft_head for peer in peers))
     order = router.listing.order
     layers = coverage(peers)
     return {
@@ -88,7 +118,31 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         "missing_memory_bytes": missing,
         "waiting": {"reason": wait.reason, "message": wait.message} if wait else None,
         "has_controls": gateway.config.controls is not None,
+        "outage": outage,
+        "departed": [
+            {
+                "peer_id": each.record.peer,
+                "name": each.record.machine.name or None,
+                "left_at": each.at,
+                "message": describe_departure(each),
+            }
+            for each in departed
+        ],
+        "drafts": drafts,
     }
+
+
+async def _survey_of_outage(client: Client) -> Survey:
+    """Once the peer list shows an outage, describe the swarm from it. A probe of a machine without power takes 10 s."""
+    while True:
+        await asyncio.sleep(OUTAGE_POLL_SECONDS)
+        found, shape = await client.listing(), client.target.shape
+        if outage := describe_outage(shape, found.records, found.departed):
+            absent = {each.record.peer for each in found.departed}
+            records = [record for record in found.records[:MAX_PROBED_PEERS] if record.peer not in absent]
+            missing = await asyncio.to_thread(missing_memory, records, shape)
+            peers = listing(map(PeerView.advertised, records))
+            return Survey(peers, NotCovered(outage), missing_memory_bytes=missing, departed=found.departed)
 
 
 def _advertised(wait: SwarmWait) -> tuple[list[PeerView], int | None]:

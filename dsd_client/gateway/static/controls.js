@@ -4,6 +4,7 @@ import { byId, copyButton, create } from "./dom.js";
 import { get, post } from "./gateway.js";
 
 const ROUTE = "v1/dsd/machine";
+const HANDING_OVER = "it serves until";
 const PLAIN_COMMAND = "dsd-node start --listen 0.0.0.0:4100 --join TOKEN";
 
 /** This machine's node as the gateway reports it, or null if it does not. */
@@ -39,6 +40,8 @@ function show(found) {
   if (machine) {
     byId("machine-state").textContent = machine.state;
     byId("machine-detail").textContent = machine.detail;
+    byId("pause-warning").hidden = !machine.is_needed || machine.is_paused || machine.state !== "serving";
+    byId("pause-now").hidden = !machine.is_paused || !machine.detail.startsWith(HANDING_OVER);
     byId("pause").textContent = machine.is_paused ? "Resume" : "Pause";
     byId("pause").title = machine.is_paused ? "Serve layers again" : "Stop serving layers, and free this machine's memory";
   }
@@ -83,6 +86,7 @@ async function openInvitation() {
 }
 
 byId("pause").addEventListener("click", () => setPaused(!machine.is_paused));
+byId("pause-now").addEventListener("click", () => setPaused(true));
 byId("waiting-resume").addEventListener("click", () => setPaused(false));
 for (const id of ["add-machine", "waiting-add"]) byId(id).addEventListener("click", openInvitation);
 byId("invite").addEventListener("close", () => byId("invitation").replaceChildren()); // the command holds the swarm's secret

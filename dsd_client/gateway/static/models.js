@@ -28,7 +28,9 @@ export function drawModels(latest, mayControl) {
   [swarm, hasControls] = [latest ?? swarm, mayControl];
   if (!swarm) return;
   const served = [swarm.default_model, ...swarm.other_models].filter(Boolean);
-  byId("model").textContent = byId("model").title = swarm.model;
+  const [, owner, name] = swarm.model.match(/^(.*\/(?=.)|)(.*)$/s); // a phone has room only for the name
+  update(byId("model"), swarm.model ? [create("span", "owner", owner), create("span", "", name)] : []);
+  byId("model").title = swarm.model;
   byId("open-models").disabled = served.length < 2 && !hasControls;
   byId("served-models").hidden = served.length < 2;
   byId("switch").hidden = !hasControls;

@@ -24,7 +24,7 @@ function showStatus(state, text, reason = "") {
 
 function draw() {
   const shown = swarm && { ...swarm, peers: markOwn(swarm.peers, machine) };
-  if (shown) drawSwarm(shown);
+  if (shown) drawSwarm(shown, machine);
   drawWaiting(shown, machine);
   drawModels(swarm, Boolean(machine));
 }
@@ -43,7 +43,7 @@ async function refreshSwarm() {
   if (swarm.waiting) return showStatus("soon", "waiting", swarm.waiting.message);
   setContextLength(swarm.context_length);
   setTakesImages(swarm.takes_images);
-  if (!swarm.is_covered) return showStatus("no", "not ready", byId("coverage-text").textContent);
+  if (!swarm.is_covered) return showStatus("no", "not ready", swarm.outage ?? byId("coverage-text").textContent);
   if (swarm.model !== swarm.default_model) return showStatus("yes", "ready"); // the probe is of the default model
   if (byId("ready").className !== "yes") await checkReadiness(); // on an idle gateway, each check costs the swarm a token
 }

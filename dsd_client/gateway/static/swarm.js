@@ -11,7 +11,7 @@ export function drawSwarmError(error) {
   byId("swarm").classList.add("stale");
 }
 
-export function drawSwarm(swarm) {
+export function drawSwarm(swarm, machine) {
   byId("swarm").classList.remove("stale");
   showPeers(swarm.peers);
   drawCoverage(swarm.coverage);
@@ -19,7 +19,16 @@ export function drawSwarm(swarm) {
   byId("load-running").textContent = swarm.load.running;
   byId("load-waiting").textContent = swarm.load.waiting;
   update(byId("peers"), swarm.peers.map(peerItem));
+  update(byId("departed"), swarm.departed.map(({ message }) => create("li", "hint", create("bdi", "", message))));
+  byId("drafts").textContent = draftsText(swarm.drafts, machine?.drafter);
   update(byId("relays"), relayItems(swarm.peers));
+}
+
+/** Return the source of drafts and their gain. `pending` says why this machine has no draft model yet. */
+function draftsText(drafts, pending) {
+  if (!drafts) return "";
+  const gain = drafts.tokens_per_round ? `, ${drafts.tokens_per_round.toFixed(1)} tokens per round` : "";
+  return `Drafts: ${drafts.source ?? "none"}${gain}${pending ? `; ${pending}` : ""}.`;
 }
 
 function drawCoverage(coverage) {
@@ -41,6 +50,7 @@ function peerItem(peer) {
     peer.layers && layers(peer),
     peer.next_layers && `moving to ${peer.next_layers.join(":")}`,
     peer.is_spare && "spare",
+    peer.is_leaving && "handing its layers over",
     peer.name && peer.address,
     reachability(peer),
     peer.round_trip_seconds && `RTT ${duration(peer.round_trip_seconds)}`,
@@ -52,7 +62,7 @@ function peerItem(peer) {
     ...peer.relays.map((relay) => `via ${relay}`),
   );
   const span = peer.layers && spanBar(peer.layers, peer.num_layers);
-  return create("li", peer.state, heading(peer), facts(...hardware(peer)), span, details, progress(peer), problem(peer));
+  return create("li", peer.state, heading(peer), facts(...hardware(peer)), span, details, peer.layout && facts(peer.layout), progress(peer), problem(peer));
 }
 
 function spanBar([first, end], numLayers) {

@@ -6,7 +6,7 @@ the rest of the API: `--cors-origin` does not apply, and without an API key a re
 
 import ipaddress
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, NotRequired, Protocol
 from urllib.parse import urlsplit
 
 from fastapi import APIRouter, Depends, HTTPException, Request, Response
@@ -29,12 +29,19 @@ class NotLocal(HTTPException):
 
 
 class Machine(TypedDict):
-    """The state of this machine's node. `is_paused` is the owner's wish, which `state` follows after draining."""
+    """The state of this machine's node. `is_paused` is the owner's wish, which `state` follows after draining.
+
+    `is_needed` means that a pause would stop the model. `drafter` says why there is no draft model yet, and `problem` what
+    keeps the node from being of use; both may be empty.
+    """
 
     state: str
     detail: str
     is_paused: bool
     peer_id: str | None
+    is_needed: NotRequired[bool]
+    drafter: NotRequired[str]
+    problem: NotRequired[str]
 
 
 class Invitation(TypedDict):
@@ -90,6 +97,9 @@ class Controls(Protocol):
     def use(self, model: str) -> Switch: ...
 
     def switch(self) -> Switch | None: ...
+
+    def drafter(self) -> str | None:
+        """Return the `drafter` that the default model's client should have now, or None to keep the present one."""
 
 
 def routes(controls: Controls, key_required: list[Any], records: Callable[[], Sequence[PeerRecord]] = tuple) -> APIRouter:

@@ -17,20 +17,24 @@ from dsd_client.bench.markdown_report import render
 from dsd_client.bench.swarm_facts import CLIENT, MachineFacts, facts_of, public_drafter_name, public_model_name
 from dsd_client.bench.timed_run import PROMPTS, Ending, TimedRun
 from dsd_client.commands.bench_report import BUDGET_SECONDS, write_new_file
-from dsd_client.commands.home_swarm import home_swarm_options
+from dsd_client.commands.home_swarm import with_home_swarm
 from dsd_client.peers.stage import Stage
 from dsd_client.results import Stats
 from dsd_core import data_dirs
 from dsd_core.address import Address
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import PeerLost, UsageError
+from dsd_core.home_files import Setup
+from dsd_core.home_files import State as LauncherState
 from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, Role, State
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.identity import Identity
+from dsd_core.network.join_code import JoinCode
+from dsd_core.network.join_token import JoinToken
+from dsd_core.network.last_swarm import LastSwarm
 from dsd_core.wire.v1 import stage_pb2
 from dsd_launcher.home import Home
-from dsd_launcher.home import State as LauncherState
-from dsd_launcher.saved_setup import Setup
+from dsd_node.directory_lock import DirectoryLock
 
 ROUTE = ("192.0.2.7:4100",)
 ALL_MODES = [mode.name for mode in MODES]
@@ -55,6 +59,9 @@ class ScriptedClient:
 
     async def context_length(self):
         return 4096
+
+    def peers_at(self, route):
+        return ROUTE if route == ("127.0.0.1:4100",) else route
 
     @asynccontextmanager
     async def question(self, prompt, *, max_new_tokens, caller, **_):
@@ -170,6 +177,11 @@ def test_a_change_of_pipeline_is_reported(measure):
     assert "another pipeline" in render(facts(), run)
 
 
+def test_another_address_of_the_same_node_is_no_change_of_pipeline(measure):
+    run, _ = measure(lambda *_: (0.1, 0.01), tokens=2, route=("127.0.0.1:4100",))
+    assert "another pipeline" not in render(facts(), run)
+
+
 def test_what_an_older_stage_does_not_tell_is_unknown():
     report = render(facts(), TimedRun([], MODES, 8, SamplingParams()))
     assert "| stage 1 |" + " unknown |" * 6 + "\n" in report
@@ -243,13 +255,19 @@ def test_an_earlier_report_is_kept_and_the_new_one_is_utf_8(tmp_path):
 
 def test_the_home_swarm_is_the_default_only_while_dsd_up_runs(tmp_path, monkeypatch):
     monkeypatch.setattr(data_dirs, "default", lambda name: tmp_path / name)
-    home = Home()
-    assert home_swarm_options() == {}
-    home.save_setup(Setup(("CODE",), "qwen3-8b"))
+    home, code = Home(), JoinCode.generate().encode()
+    nothing = {"join": (), "data_dir": None, "model": None, "insecure_loopback": False}
+    home.save_setup(Setup((code,), "qwen3-8b"))
     home.publish(LauncherState(listen="0.0.0.0:4101", pids={"node": os.getpid()}))
-    assert home_swarm_options() == {"join": ("127.0.0.1:4101", "CODE"), "data_dir": home.client_dir, "model": "qwen3-8b"}
-    monkeypatch.setattr("psutil.pid_exists", lambda pid: False)
-    assert home_swarm_options() == {}
+    assert with_home_swarm(nothing) == nothing
+    with DirectoryLock(home.directory) as lock:
+        lock.take()
+        found = {"join": ("127.0.0.1:4101", code), "data_dir": home.client_dir, "model": "qwen3-8b"}
+        assert with_home_swarm(nothing) == nothing | found
+        assert with_home_swarm(nothing | {"join": ("attic",)})["data_dir"] is None
+        LastSwarm(tmp_path / "client").keep(JoinToken(((Address("192.0.2.1", 4100), Identity.ephemeral().peer_id),)))
+        assert with_home_swarm(nothing) == nothing
+        assert with_home_swarm(nothing, before_last_swarm=True) == nothing | found
 
 
 @pytest.mark.parametrize("words", ["adaptive", "--json", "--prompts x", "--repeats 3", "--lookahead 2", "--max-new-tokens 1"])

@@ -1,0 +1,31 @@
+"""Where a gateway's drafts come from, and what they have gained lately."""
+
+from collections.abc import Iterable
+
+from typing_extensions import TypedDict
+
+from dsd_client.client import Client
+from dsd_client.results import Stats
+
+SOURCES = {"recall": "the draft cache", "ngram": "n-gram lookup", "swarm": "a drafter node"}
+
+
+class Drafts(TypedDict):
+    """`source` is for display, and null without drafts. `tokens_per_round` is of the latest completions, if there are any."""
+
+    source: str | None
+    tokens_per_round: float | None
+
+
+def drafts_of(client: Client, recent: Iterable[Stats], *, has_head: bool = False) -> Drafts:
+    """A round ends with the first token that was not drafted, so plain decoding has one token per round."""
+    name = client.drafter_name
+    counted = [stats for stats in recent if (stats.drafter or "none").startswith(name)]
+    tokens, accepted = sum(stats.new_tokens for stats in counted), sum(stats.accepted for stats in counted)
+    source = SOURCES.get(name, name)
+    if has_head or any("head" in stats.drafts for stats in counted):
+        source += " and the model's draft head"
+    return {
+        "source": None if name == "none" else source,
+        "tokens_per_round": round(tokens / max(tokens - accepted, len(counted)), 1) if tokens else None,
+    }

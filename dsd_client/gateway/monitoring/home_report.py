@@ -1,0 +1,68 @@
+"""What the gateway tells `dsd up` about the swarm, for the terminal and for `dsd status`."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.monitoring.drafts import drafts_of
+from dsd_client.peers.missing_machines import describe_departure, describe_outage, gone_from
+from dsd_core.cli.events import Events
+from dsd_core.errors import DsdError
+from dsd_core.membership.record import PeerRecord, State
+from dsd_core.pipelines.leaving import can_do_without
+
+POLL_SECONDS = 1.0
+
+
+class HomeReport:
+    """Emits a `swarm` event for the default model whenever its content changes."""
+
+    def __init__(self, gateway: Gateway, events: Events) -> None:
+        self._gateway = gateway
+        self._events = events
+        self._layout: object = None
+        """The machines and their layers, as `_capacity` last saw them."""
+        self._capacity: dict[str, Any] = {}
+
+    async def run(self) -> None:
+        last = None
+        while True:
+            with suppress(DsdError):  # There is no model for now, which other events report.
+                if not self._gateway.waiting and (report := await self._report()) != last:
+                    last = report
+                    self._events.emit("swarm", **report)
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _report(self) -> dict[str, Any]:
+        served = self._gateway.router.default
+        client, shape = served.client, served.client.target.shape
+        with served.in_use():
+            listing = await client.listing()
+            outage = describe_outage(shape, listing.records, listing.departed)
+            is_ready = listing.is_ready(shape) and outage is None
+            layout = shape, is_ready, sorted(map(_place_of, listing.records))
+            if layout != self._layout:  # Asking for the context length probes the stages.
+                self._layout, self._capacity = layout, {
+                    "context_length": await client.context_length() if is_ready else None,
+                    "needed": await asyncio.to_thread(_needed_peers, listing.records) if is_ready else [],
+                }
+        return {
+            "is_ready": is_ready,
+            "outage": outage,
+            "departed": {each.record.peer: describe_departure(each) for each in gone_from(shape, listing.departed)},
+            "model_context_length": shape.max_positions,
+            "draft_model": client.drafter_name if client.has_draft_model else None,
+            "drafts": drafts_of(client, self._gateway.metrics.recent),
+            **self._capacity,
+        }
+
+
+def _place_of(record: PeerRecord) -> tuple[str, int, int, int, bool]:
+    span = record.holding.span
+    return record.peer, span.start, span.stop, record.capacity.total_positions, record.state is State.SERVING
+
+
+def _needed_peers(records: tuple[PeerRecord, ...]) -> list[str]:
+    """Return the machines without which the model would stop."""
+    return [record.peer for record in records if not can_do_without(records, record.peer)]

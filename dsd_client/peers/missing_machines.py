@@ -1,0 +1,40 @@
+"""Says which machine has left and when, and what to do if the model has stopped for it."""
+
+import time
+from collections.abc import Iterable, Sequence
+
+from dsd_core.membership.departures import Departure
+from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
+
+MAX_NAMED_MACHINES = 3
+
+
+def describe_departure(departure: Departure) -> str:
+    """Return a clause such as "laptop (layers 14:30) stopped answering at 21:07", in this machine's time zone."""
+    record, span = departure.record, departure.record.holding.span
+    who = record.machine.name or f"the node at {record.addresses[0]}"
+    what = "was paused or stopped" if departure.is_announced else "stopped answering"
+    return f"{who} (layers {span.start}:{span.stop}) {what} at {time.strftime('%H:%M', time.localtime(departure.at))}"
+
+
+def gone_from(model: ModelIdentity, departed: Iterable[Departure]) -> list[Departure]:
+    return [each for each in departed if each.record.role is Role.TARGET and is_same_model(each.record.holding, model)]
+
+
+def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departed: Iterable[Departure]) -> str | None:
+    """Name the machines that have left with layers that no other holds or loads, and say what to do; None if there is none."""
+    gone = gone_from(model, departed)
+    absent = {each.record.peer for each in gone}
+    present = (record for record in records if record.peer not in absent and record.state is not State.DRAINING)
+    held = {layer for record in present if is_same_model(record.holding, model) for layer in record.holding.span}
+    missed = [each for each in gone if not held.issuperset(each.record.holding.span)][:MAX_NAMED_MACHINES]
+    if not missed:
+        return None
+    it = "it" if len(missed) == 1 else "them"
+    if not missed[0].record.swarm:  # `dsd up` runs private swarms.
+        advice = f"start {it} again, or another node"
+    elif all(each.is_announced for each in missed):
+        advice = f"run `dsd resume` or `dsd up` on {it}, or add a machine"
+    else:
+        advice = f"check the power and the network, and run `dsd up` on {it}, or add a machine"
+    return f"{' and '.join(map(describe_departure, missed))}; {advice}"

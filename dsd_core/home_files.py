@@ -1,0 +1,183 @@
+"""Reads the data directory of `dsd up`: its saved setup, its published state, and how a client reaches its swarm.
+
+`dsd` and `dsd-client` both find the swarm of this machine here. docs/HOME.md lists the files.
+"""
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, fields
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+from dsd_core import data_dirs
+from dsd_core.address import Address
+from dsd_core.errors import UsageError
+from dsd_core.file_lock import lock_file
+from dsd_core.network import private_file
+from dsd_core.network.seeds import Seeds
+
+MAX_FILE_BYTES = 1 << 16
+SETUP_VERSION = 1
+"""The format of setup.json. A file without a version has format 1."""
+LOCK_FILE = "node.lock"
+HOW_TO_START = "run `dsd up MODEL` on the first machine, such as `dsd up smollm2`, and `dsd up --join CODE` on the others"
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The settings that `dsd up` saves between runs."""
+
+    join: tuple[str, ...] = field(repr=False)
+    """The swarm, as values of `--join`: its code or tokens, and any hosts."""
+    model: str | None = None
+    """The model that the user named here, or None to serve the swarm's. On the founder, `dsd use` changes it."""
+    is_founder: bool = False
+    """Whether the swarm was created here. Without a model, such a machine would wait for peers that do not exist."""
+    options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """Options for the node and the gateway, by their flag without the dashes. They may include the API key."""
+
+    @property
+    def seeds(self) -> Seeds:
+        return Seeds.parse(self.join)
+
+    def is_same_swarm(self, other: "Setup") -> bool:
+        return self.seeds.secret == other.seeds.secret
+
+    def client_join(self, listen: Address | None) -> tuple[str, ...]:
+        """Return a client's `--join`: this machine's node, which it then finds without multicast, and the swarm."""
+        if listen is None:
+            return self.join
+        return str(Address("127.0.0.1", listen.port) if listen.is_unspecified else listen), *self.join
+
+
+class Phase(StrEnum):
+    """The state of this machine's node."""
+
+    STARTING = "starting"
+    WAITING = "waiting"
+    LOADING = "loading"
+    SERVING = "serving"
+    DRAINING = "draining"
+    PAUSED = "paused"
+    RESTARTING = "restarting"
+
+
+@dataclass(slots=True)
+class State:
+    """The published state of a launcher. It holds no secret."""
+
+    phase: str = Phase.STARTING
+    detail: str = ""
+    peer_id: str | None = None
+    listen: str | None = None
+    """The HOST:PORT on which the node listens."""
+    url: str | None = None
+    """The address of the page, once the gateway listens."""
+    model: str | None = None
+    """The gateway's model, once it can answer."""
+    pids: dict[str, int] = field(default_factory=dict)
+    """The process id of each child, by its name."""
+    drafter: str = ""
+    """The draft model that the node has fetched, as a client's `drafter`."""
+    drafter_detail: str = ""
+    """Why there is none yet: the progress of its download, or a failure."""
+    drafts: str = ""
+    """The gateway's source of drafts and its tokens per round, for display."""
+    is_needed: bool = False
+    """Whether the model would stop without this machine."""
+    problem: str = ""
+    """What keeps the node from being of use to its swarm."""
+    outage: str = ""
+    """Which machine the model has stopped for, and what to do."""
+    lan_urls: list[str] = field(default_factory=list)
+    """The page's addresses for other devices, if it listens on all."""
+
+    def describe_page(self) -> str:
+        return f"{self.url}, and from other devices {' or '.join(self.lan_urls)}" if self.lan_urls else self.url or ""
+
+    def describe(self) -> str:
+        return f"{self.phase}: {self.detail}" if self.detail else self.phase
+
+
+class HomeFiles:
+    """The files of one machine's launcher, for reading."""
+
+    def __init__(self, directory: Path | None = None) -> None:
+        self.directory = (directory or data_dirs.default("home")).absolute()
+        self.client_dir = self.directory / "client"
+        self.setup_file = self.directory / "setup.json"
+        self.state_file = self.directory / "state.json"
+
+    def read_setup(self) -> Setup | None:
+        """Return the saved setup, or None before the first `dsd up`. Raises UsageError if it is damaged."""
+        content = private_file.read(self.setup_file, MAX_FILE_BYTES)
+        if content is None:
+            return None
+        try:
+            return _parse_setup(content)
+        except ValueError as error:
+            raise UsageError(f"{self.setup_file} is damaged: {error}; repair it, or move it away and {HOW_TO_START}") from None
+
+    def require_setup(self) -> Setup:
+        setup = self.read_setup()
+        if setup is None:
+            raise UsageError(f"this machine is in no swarm yet; {HOW_TO_START}")
+        return setup
+
+    def read_state(self) -> State:
+        """Return the last published state, which is stale unless `is_running`."""
+        with suppress(ValueError, TypeError, UsageError):
+            content = json.loads(private_file.read(self.state_file, MAX_FILE_BYTES) or "{}")
+            return State(**{each.name: content[each.name] for each in fields(State) if each.name in content})
+        return State()
+
+    def is_running(self) -> bool:
+        """Return whether a launcher holds this directory's lock."""
+        with suppress(OSError), (self.directory / LOCK_FILE).open("r+b") as file:
+            try:
+                lock_file(file.fileno())
+            except (BlockingIOError, PermissionError):
+                return True
+        return False
+
+    def client_options(self) -> dict[str, Any]:
+        """Return the `join`, `data_dir` and `model` with which a client reaches the swarm. Raises UsageError."""
+        setup, state = self.require_setup(), self.read_state()
+        has_node = self.is_running() and state.phase != Phase.PAUSED
+        own_node = Address.parse(state.listen) if has_node and state.listen else None
+        return {"join": setup.client_join(own_node), "data_dir": self.client_dir, "model": setup.model}
+
+
+def _parse_setup(content: bytes) -> Setup:
+    """Raise ValueError with the key and the reason. No value is quoted, since it may be a secret."""
+    try:
+        stored = json.loads(content)
+    except (ValueError, RecursionError) as error:
+        place = f" in line {error.lineno}" if isinstance(error, json.JSONDecodeError) else ""
+        raise ValueError(f"it is not valid JSON{place}") from None
+    if not isinstance(stored, dict):
+        raise ValueError("it must be a JSON object")
+    version = stored.get("version", SETUP_VERSION)
+    if type(version) is int and version > SETUP_VERSION:
+        raise UsageError(f"this machine's setup has format {version}, from a later release; update DSD")
+    join, options = stored.get("join"), stored.get("options")
+    rules = [
+        ("version", version == SETUP_VERSION, "a whole number above 0"),
+        ("join", isinstance(join, list) and join and all(isinstance(text, str) for text in join), "a list of strings"),
+        ("model", isinstance(stored.get("model", 0), str | None), "a string or null"),
+        ("is_founder", isinstance(stored.get("is_founder"), bool), "true or false"),
+        ("options", isinstance(options, dict), "an object"),
+    ]
+    for flag, value in options.items() if isinstance(options, dict) else ():
+        rules.append((f"options.{flag[:40]}", isinstance(value, str), "a string, in double quotes"))
+    for key, holds, wanted in rules:
+        if not holds:
+            raise ValueError(f"{key!r} must be {wanted}")
+    setup = Setup(tuple(stored["join"]), stored["model"], stored["is_founder"], stored["options"])
+    try:
+        _ = setup.seeds
+    except UsageError as error:
+        raise ValueError(f"in 'join', {str(error).partition(';')[0]}") from None
+    return setup

@@ -1,0 +1,38 @@
+"""Rewords the advice of the node and the gateway for a user of `dsd`, whose commands have fewer flags."""
+
+import re
+
+UP_FLAGS = frozenset({
+    "--model", "--join", "--new", "--memory", "--device", "--context-length", "--drafter", "--name", "--upload-limit",
+    "--listen", "--host", "--port", "--api-key", "--no-browser", "--service", "--verbose", "--data-dir",
+})  # fmt: skip
+_FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
+_QUOTED_COMMAND = re.compile(r"`[^`]*`")
+_BETWEEN_REMEDIES = re.compile(r",? or (?=[a-z-])|, (?![^()]*\))")
+
+
+def for_up(message: str) -> str:
+    """Leave out the remedies that need a flag which `dsd up` lacks. If none is left, say where such a flag is set."""
+    cause, _, advice = message.rpartition("; ")
+    if not cause or not _flags_in(advice) - UP_FLAGS:
+        return message
+    purpose = found[0] if (found := re.match(r"for [^,]*, ", advice)) else ""
+    remedies = _BETWEEN_REMEDIES.split(advice.removeprefix(purpose))
+    if kept := [remedy for remedy in remedies if _flags_in(remedy) <= UP_FLAGS]:
+        return f"{cause}; {purpose}{', or '.join(kept)}"
+
+    def as_setting(flag: re.Match[str]) -> str:
+        return flag[0] if flag[0] in UP_FLAGS else f"the setting `{flag[0].removeprefix('--')}`"
+
+    return f"{cause}; {_FLAG.sub(as_setting, advice)} (`dsd-node config show` lists the settings)"
+
+
+def for_use(message: str) -> str:
+    """Do the same for `dsd use`, which has none of the flags, so that the rest are named with their command."""
+    parts = _QUOTED_COMMAND.sub(lambda quoted: f"\0{quoted[0]}\0", for_up(message)).split("\0")
+    return "".join(part if part.startswith("`") else _FLAG.sub(lambda flag: f"`dsd up {flag[0]}`", part) for part in parts)
+
+
+def _flags_in(text: str) -> set[str]:
+    """Return the flags that are not part of a quoted command."""
+    return set(_FLAG.findall(_QUOTED_COMMAND.sub("", text)))

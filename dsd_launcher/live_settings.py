@@ -1,0 +1,83 @@
+"""A second `dsd up` with other settings: the running node drains and reloads with them, or refuses and keeps serving."""
+
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+
+from dsd_core.errors import ProcessFailed, UsageError
+from dsd_core.fetched_drafter import needs_fetching
+from dsd_core.home_files import Phase, Setup
+from dsd_core.sizes import GIB, parse_gib
+from dsd_launcher.advice import for_up
+from dsd_launcher.home import Home, Wish
+from dsd_launcher.output import printable, show
+from dsd_launcher.programs import drafter_of
+from dsd_launcher.saved_setup import chosen
+from dsd_launcher.switching import POLL_SECONDS, StepLines
+from dsd_node import control
+from dsd_node.__main__ import cli as node_cli
+from dsd_node.sizing import DEFAULT_SIZING
+
+LIVE_OPTIONS = ("memory", "context-length", "drafter")
+"""The options that a running machine applies. The others decide its addresses or its device."""
+
+
+def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
+    """Apply `setup` to the running launcher, and return once it is in force. Raises DsdError, and then nothing has changed."""
+    if previous is None or replace(setup, model=previous.model, options=previous.options) != previous:
+        raise UsageError("`dsd up` is already running here with another swarm or host; stop it with `dsd down`, and try again")
+    if setup.model != previous.model:
+        remedy = "`dsd use MODEL` switches all machines" if setup.is_founder else "stop it with `dsd down`, and try again"
+        raise UsageError(f"`dsd up` is already running here with another model; {remedy}")
+    changed = [flag for flag in {**previous.options, **setup.options} if setup.options.get(flag) != previous.options.get(flag)]
+    if fixed := [f"--{flag}" for flag in changed if flag not in LIVE_OPTIONS]:
+        raise UsageError(f"{' and '.join(fixed)} cannot change while `dsd up` runs; stop it with `dsd down`, and try again")
+    state = home.read_state()
+    if state.phase == Phase.PAUSED:
+        home.save_setup(setup)
+        show("saved; this machine is paused, and `dsd resume` starts it with the new settings")
+    elif state.phase == Phase.SERVING:
+        _reload(home, setup, previous, changed)
+    elif state.phase == Phase.DRAINING:
+        raise UsageError("this machine is pausing or stopping; try again when `dsd status` shows that it has")
+    else:  # The node holds no request, and its download resumes.
+        home.save_setup(setup)
+        home.set_wish(Wish.RESTART, True)
+        show("saved; this machine's node starts again with the new settings, and `dsd status` shows how that goes")
+
+
+def _reload(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> None:
+    """The settings are saved once the node has accepted them, so that they also hold if this command is interrupted."""
+    request, lines, is_saved = control.ask(home.node_dir, _reload_request(setup)), StepLines(), False
+    while (report := control.read_report(home.node_dir) or request).id == request.id and not report.has_ended:
+        if not home.is_running():
+            break
+        if report.step not in (control.Step.WAITING, control.Step.CHECKING) and not is_saved:
+            _save_options(home, setup.options, changed)
+            is_saved = True
+        lines.show(report)
+        time.sleep(POLL_SECONDS)
+    if report.id != request.id or not report.has_ended:
+        raise UsageError("this machine was paused, stopped or changed again meanwhile; `dsd status` shows its state")
+    if report.step == control.Step.FAILED:
+        _save_options(home, previous.options, changed)
+        raise ProcessFailed(f"the settings stay as they were: {printable(for_up(report.detail))}", report.exit_code)
+    _save_options(home, setup.options, changed)
+    show(f"applied: {printable(report.detail)}")
+
+
+def _reload_request(setup: Setup) -> control.Reload:
+    memory, length, drafter = chosen(setup, node_cli, "memory"), chosen(setup, node_cli, "context-length"), drafter_of(setup)
+    gib = parse_gib(memory or "")
+    sizing = {
+        "context_length": int(length) if length and length.isdecimal() else DEFAULT_SIZING.context_length,
+        "drafter": drafter if needs_fetching(drafter) else None,
+    }
+    return control.Reload(memory=None if gib is None else int(gib * GIB), sizing=sizing)
+
+
+def _save_options(home: Home, values: Mapping[str, str], flags: list[str]) -> None:
+    """Save only `flags`, since a switch may have changed the saved model meanwhile."""
+    saved = home.require_setup()
+    kept = {flag: value for flag, value in saved.options.items() if flag not in flags}
+    home.save_setup(replace(saved, options=kept | {flag: values[flag] for flag in flags if flag in values}))

@@ -1,0 +1,48 @@
+"""The commands of the node and the gateway, from this machine's setup."""
+
+
+from dsd_client.__main__ import cli as client_cli
+from dsd_core.fetched_drafter import FETCHED, needs_fetching
+from dsd_core.home_files import Setup
+from dsd_launcher.child import Program
+from dsd_launcher.home import Home
+from dsd_launcher.ports import Ports
+from dsd_launcher.saved_setup import chosen
+
+NODE, GATEWAY = "node", "gateway"
+NODE_OPTIONS = ("memory", "device", "context-length", "name", "upload-limit")
+"""The saved options that go to `dsd-node start` as they are."""
+
+
+def node_program(home: Home, setup: Setup, ports: Ports) -> Program:
+    arguments = ["start", *_common_arguments(setup.model), f"--data-dir={home.node_dir}", f"--listen={ports.node}"]
+    arguments += [f"--{flag}={setup.options[flag]}" for flag in NODE_OPTIONS if flag in setup.options]
+    if needs_fetching(drafter := drafter_of(setup)):
+        arguments.append(f"--reserve-for-drafter={drafter}")
+    return Program(NODE, "dsd_node", arguments, {"DSD_JOIN": " ".join(setup.join)})
+
+
+def gateway_program(home: Home, setup: Setup, ports: Ports) -> Program:
+    arguments = [str(home.directory), "serve", *_common_arguments(None if setup.is_founder else setup.model)]
+    arguments += [f"--data-dir={home.client_dir}", f"--port={ports.gateway}", f"--drafter={client_drafter(setup, '')}"]
+    arguments += [f"--host={setup.options['host']}"] if "host" in setup.options else []
+    environment = {"DSD_JOIN": " ".join(setup.client_join(ports.node))}
+    environment |= {"DSD_API_KEY": setup.options["api-key"]} if "api-key" in setup.options else {}
+    return Program(GATEWAY, "dsd_launcher.gateway", arguments, environment)
+
+
+def _common_arguments(model: str | None) -> list[str]:
+    return ["--wait", "--json", "--log-format=json", *([f"--model={model}"] if model else [])]
+
+
+def drafter_of(setup: Setup) -> str:
+    """Return the --drafter in force. A client that is set not to draft needs no draft model."""
+    if chosen(setup, client_cli, "speculation") == "off" or chosen(setup, client_cli, "head-drafts") == "only":
+        return "none"
+    return chosen(setup, client_cli, "drafter") or "auto"
+
+
+def client_drafter(setup: Setup, fetched: str) -> str:
+    """Return the `drafter` of this machine's clients, given the one that the node has `fetched`, or ""."""
+    drafter = drafter_of(setup)
+    return (fetched or FETCHED) if needs_fetching(drafter) else drafter

@@ -1,0 +1,98 @@
+"""Turns the gateway's reports on the swarm into lines for the terminal: who has left, when it answers again, and how well."""
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any
+
+AGENT_TOKENS = 32_768
+"""The context length that coding agents need, and that nodes aim at."""
+ABSENCE_SECONDS = 3.0
+"""How long a machine that the model does not need must be gone to be named. A busy one is often suspected for a moment."""
+MAX_OUTAGES, STEADY_SECONDS = 3, 120.0
+"""After this many outages within such a time, one line stands for all further ones, until the swarm has been steady."""
+SETTLED_SECONDS = 30.0
+"""How long a state must last to be told while the swarm is unsteady."""
+
+
+class SwarmNews:
+    """`tell` is called several times a second, with the time in seconds."""
+
+    def __init__(self, say: Callable[[str], None], say_ready: Callable[[], None]) -> None:
+        self._say = say
+        self._say_ready = say_ready
+        self._report: Mapping[str, Any] = {}
+        self._outage: str | None = None
+        self._changed_at = 0.0
+        self._outages: deque[float] = deque(maxlen=MAX_OUTAGES)
+        self._is_unsteady = False
+        self._told_outage: str | None = None
+        self._told_context: object = None
+        self._told_draft_model: str | None = None
+        self._gone_since: dict[str, float] = {}
+        self._told_gone: set[str] = set()
+
+    def note(self, report: Mapping[str, Any]) -> None:
+        self._report = report
+
+    def note_new_model(self) -> None:
+        """The gateway has just said that it is ready, with a model of which nothing has been told."""
+        self._report, self._outage, self._told_outage, self._told_context, self._told_draft_model = {}, None, None, None, None
+
+    def tell(self, now: float) -> None:
+        if self._report:
+            self._follow_outage(now)
+            if not self._is_unsteady or now - self._changed_at >= SETTLED_SECONDS:
+                self._tell_outage()
+                self._tell_departures(now)
+                self._tell_capacity()
+
+    def _follow_outage(self, now: float) -> None:
+        # An outage lasts until the swarm answers again, also while another machine loads the layers.
+        outage = self._report["outage"] or (None if self._report["is_ready"] else self._outage)
+        if bool(outage) != bool(self._outage):
+            self._changed_at = now
+        if outage and not self._outage:
+            was_unsteady = self._is_unsteady
+            self._is_unsteady = len(self._outages) == MAX_OUTAGES and now - self._outages[0] < STEADY_SECONDS
+            self._is_unsteady |= was_unsteady and now - self._outages[-1] < STEADY_SECONDS
+            self._outages.append(now)
+            if self._is_unsteady and not was_unsteady:
+                self._told_outage = outage
+                who = outage.partition(" (layers")[0]
+                self._say(f"warning: {who} keeps leaving and returning; check its network, or take it out with `dsd down`")
+        self._outage = outage
+
+    def _tell_outage(self) -> None:
+        if self._outage and self._outage != self._told_outage:
+            self._say(f"waiting: {self._outage}")
+        elif self._told_outage and not self._outage:
+            self._say_ready()
+        self._told_outage = self._outage
+
+    def _tell_departures(self, now: float) -> None:
+        departed: Mapping[str, str] = self._report["departed"]
+        self._gone_since = {peer: self._gone_since.get(peer, now) for peer in departed}
+        self._told_gone &= departed.keys()
+        for peer, text in departed.items():
+            if text in (self._outage or ""):
+                self._told_gone.add(peer)
+            elif peer not in self._told_gone and now - self._gone_since[peer] >= ABSENCE_SECONDS:
+                self._told_gone.add(peer)
+                self._say(f"note: {text}")
+
+    def _tell_capacity(self) -> None:
+        tokens, longest, draft_model = (self._report[key] for key in ("context_length", "model_context_length", "draft_model"))
+        if tokens and tokens != self._told_context:
+            self._told_context = tokens
+            self._say(f"context: {describe_context(tokens, longest)}")
+        if draft_model and draft_model != self._told_draft_model:
+            self._say(f"drafter: {draft_model} is in use")
+        self._told_draft_model = draft_model
+
+
+def describe_context(tokens: int, longest: int) -> str:
+    """Say how long a request may be, and how to get more if agents need it and the model has it."""
+    wanted = min(AGENT_TOKENS, longest)
+    if tokens >= wanted:
+        return f"{tokens:,} tokens" + (", the model's limit" if tokens >= longest else "")
+    return f"{tokens:,} of the model's {longest:,} tokens; for more, add a machine, or run `dsd up --context-length {wanted}`"

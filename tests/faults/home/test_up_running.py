@@ -1,0 +1,105 @@
+"""What happens while `dsd up` runs: a drafter arrives, settings change, and machines pause, lose power or are walled in."""
+
+import json
+import sys
+import time
+
+from tests.core.gguf import tiny_models
+from tests.faults.home.machines import MODEL, lan  # noqa: F401
+from tests.faults.nat.programs import wait_until
+
+# ruff: noqa: F811
+
+WHOLE_MODEL_GIB = "1"
+ASK = """
+import json, sys, urllib.error, urllib.request
+body = json.dumps({"prompt": "a b a b a", "max_tokens": 24, "temperature": 0}).encode()
+request = urllib.request.Request("http://127.0.0.1:4180/v1/completions", body, {"Content-Type": "application/json"})
+try:
+    print(json.load(urllib.request.urlopen(request))["usage"]["completion_tokens"])
+except urllib.error.HTTPError as error:
+    print(error.code, json.load(error)["error"]["message"])
+"""
+SWARM = "import urllib.request; print(urllib.request.urlopen('http://127.0.0.1:4180/v1/dsd/swarm').read().decode())"
+
+
+def ask(machine):
+    return machine.host.run(sys.executable, "-c", ASK).strip()
+
+
+def swarm_of(machine):
+    return json.loads(machine.host.run(sys.executable, "-c", SWARM))
+
+
+def test_a_drafter_reaches_every_gateway_without_a_restart_and_can_be_turned_off(lan):
+    desk, laptop = lan.machine("desk", WHOLE_MODEL_GIB), lan.machine("laptop", WHOLE_MODEL_GIB)
+    laptop.environment["HF_HOME"] = str(laptop.directory / "cache")
+    target = tiny_models.write("llama", desk.directory / "target.gguf", chat=True)
+    drafter = tiny_models.write("llama", desk.directory / "small.gguf", chat=True)
+    first = desk.up(str(target), "--drafter", str(drafter))
+    second = laptop.up(*first.invitations[0])
+    second.wait_for(r"^drafter: fetching small.gguf \(.* MiB\) from another machine")
+    for up in (first, second):
+        up.wait_for("^drafter: small.gguf is in use")
+    pids = laptop.state["pids"]
+    assert ask(laptop).isdecimal()
+    drafts = swarm_of(laptop)["drafts"]
+    assert (drafts["source"], drafts["tokens_per_round"] > 1) == ("small.gguf", True)
+    wait_until(lambda: "tokens per round" in laptop.state["drafts"])
+    assert "\ndrafts: small.gguf, " in laptop.dsd("status").stdout
+
+    assert laptop.dsd("up", "--drafter", "none").returncode == 0
+    wait_until(lambda: laptop.state["drafts"].startswith("none"))
+    assert laptop.dsd("up", "--drafter", "./missing.gguf").returncode == 0
+    second.wait_for("^drafter: cannot use missing.gguf: there is no file .*; answers are the same")
+    assert (ask(laptop).isdecimal(), laptop.state["pids"]) == (True, pids)
+
+
+def test_settings_change_while_it_runs_and_a_refused_one_changes_nothing(lan):
+    pc = lan.machine("pc")
+    up = pc.up(MODEL)
+    up.wait_for("^waiting: no node holds layers")
+    pids = pc.state["pids"]
+    applied = pc.dsd("up", "--memory", "1GB")
+    assert applied.returncode == 0, applied.stderr
+    up.wait_for("^ready: ")
+    up.wait_for("^context: .* tokens")
+
+    refused = pc.dsd("up", "--memory", "20MB")
+    assert (refused.returncode, refused.stderr.count("\n"), "stay as they were" in refused.stderr) == (15, 1, True)
+    assert json.loads((pc.home / "setup.json").read_text())["options"] == {"memory": "1"}
+    assert "3 + 4 = 7" in pc.dsd("chat", "Mia has 3 shells and finds 4 more. How many shells does she have?").stdout
+    assert pc.state["pids"] == pids
+    assert "node: " in pc.dsd("logs").stdout
+
+
+def test_a_machine_that_pauses_or_loses_power_is_named_everywhere(lan):
+    desk, laptop = lan.machine("desk"), lan.machine("laptop")
+    first = desk.up(MODEL)
+    second = laptop.up(*first.invitations[0])
+    first.wait_for("^ready: ")
+    wait_until(lambda: laptop.state["is_needed"])
+    assert laptop.dsd("pause").stdout.startswith("warning: the other machines cannot hold the model")
+    first.wait_for(r"^waiting: laptop \(layers .*\) was paused or stopped at \d\d:\d\d; run `dsd resume`")
+    laptop.dsd("resume")
+    first.wait_for("^ready: ", times=2)
+
+    laptop.host.configure("link set wan down")
+    second.kill()
+    cut_at, named = time.monotonic(), "stopped answering at "
+    first.wait_for(f"^waiting: laptop .*{named}.*`dsd up`")
+    print(f"named after {time.monotonic() - cut_at:.1f} s")
+    assert named in swarm_of(desk)["outage"]
+    answer, status = ask(desk), desk.dsd("status")
+    assert (answer.startswith("503 laptop "), named in answer) == (True, True), answer
+    assert (named in status.stdout, named in status.stderr, "--layers" in status.stderr) == (True, True, False)
+
+
+def test_a_firewall_is_suggested_if_multicast_passes_and_connections_do_not(lan):
+    desk, laptop = lan.machine("desk"), lan.machine("laptop")
+    for machine in (desk, laptop):
+        machine.host.filter("oifname wan tcp dport 4100 drop")
+    first = desk.up(MODEL)
+    second = laptop.up(*first.invitations[0])
+    for up, other in ((first, laptop), (second, desk)):
+        up.wait_for(f"the machine at {other.host.ip} is on this LAN, but takes no connection; allow TCP port 4100")

@@ -1,0 +1,99 @@
+"""A second `dsd up` with other settings, against a scripted node."""
+
+from dataclasses import replace
+
+import pytest
+from click.testing import CliRunner
+
+from dsd_core.address import Address
+from dsd_core.home_files import Setup, State
+from dsd_core.network.join_code import JoinCode
+from dsd_launcher import live_settings, up
+from dsd_launcher.__main__ import cli
+from dsd_launcher.home import Home, Wish
+from dsd_launcher.ports import Ports
+from dsd_launcher.programs import gateway_program, node_program
+from dsd_node import control
+from dsd_node.directory_lock import DirectoryLock
+
+SETUP = Setup((JoinCode.generate().encode(),), "smollm2", is_founder=True, options={"context-length": "8192"})
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    """A machine on which `dsd up` runs."""
+    monkeypatch.setattr(up, "LOCK_ATTEMPTS", 1)
+    monkeypatch.setattr(up, "LOCK_PAUSE_SECONDS", 0)
+    running = Home(tmp_path)
+    running.save_setup(SETUP)
+    running.publish(State("serving"))
+    with DirectoryLock(tmp_path) as lock:
+        lock.take()
+        yield running
+
+
+def dsd_up(home, *options):
+    return CliRunner().invoke(cli, ["up", *options, f"--data-dir={home.directory}"])
+
+
+def script_node(home, monkeypatch, *reports):
+    """Answer with the next report whenever the command waits. Return the requests that the node has seen."""
+    seen, upcoming = [], iter(reports)
+
+    def answer(_):
+        report, request = control.pending(home.node_dir)
+        seen.append(request)
+        control.write_report(home.node_dir, replace(report, **next(upcoming)))
+
+    monkeypatch.setattr(live_settings.time, "sleep", lambda seconds: seconds and answer(seconds))
+    return seen
+
+
+def test_a_running_node_gets_all_settings_and_they_are_saved(home, monkeypatch):
+    seen = script_node(home, monkeypatch, {"step": "loading"}, {"step": "done", "detail": "layers 0:9"})
+    assert dsd_up(home, "--memory", "8GB").stdout.endswith("applied: layers 0:9\n")
+    assert (seen[0].memory, seen[0].sizing) == (8 << 30, {"context_length": 8192, "drafter": "auto"})
+    assert home.read_setup().options == {"context-length": "8192", "memory": "8"}
+
+
+def test_settings_that_fail_to_load_are_not_kept(home, monkeypatch):
+    failure = {"step": "failed", "detail": "too large; add a machine, or lower --sessions", "exit_code": 15}
+    script_node(home, monkeypatch, {"step": "loading"}, failure)
+    error = dsd_up(home, "--context-length", "99999", "--drafter", "none").exception
+    assert (error.exit_code, str(error)) == (15, "the settings stay as they were: too large; add a machine")
+    assert home.read_setup() == SETUP
+
+
+@pytest.mark.parametrize(("phase", "restarts"), [("paused", False), ("waiting", True), ("loading", True)])
+def test_a_node_that_does_not_serve_gets_the_settings_at_its_next_start(home, phase, restarts):
+    home.publish(State(phase))
+    assert dsd_up(home, "--context-length=").stdout.startswith("saved; ")
+    assert (home.read_setup().options, home.has_wish(Wish.RESTART)) == ({}, restarts)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [(["--port=1", "--memory=2"], "--port cannot change"), (["qwen3-8b"], "`dsd use MODEL`"), (["--new"], "`dsd down`")],
+)
+def test_other_changes_are_refused_with_what_to_do(home, options, message):
+    assert message in str(dsd_up(home, *options).exception)
+    assert home.read_setup() == SETUP
+
+
+@pytest.mark.parametrize(
+    ("options", "environment", "reserved", "gateways"),
+    [
+        ({}, {}, "auto", "fetched:"),
+        ({"drafter": "org/small"}, {"DSD_DRAFTER": "none"}, "org/small", "fetched:"),
+        ({"drafter": "none"}, {}, None, "none"),
+        ({}, {"DSD_DRAFTER": "ngram"}, None, "ngram"),
+        ({}, {"DSD_SPECULATION": "off"}, None, "none"),
+    ],
+)
+def test_a_drafter_is_fetched_unless_the_user_chose_otherwise(home, monkeypatch, options, environment, reserved, gateways):
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    setup, ports = replace(SETUP, options=options), Ports(Address("127.0.0.1", 1), "2", {})
+    flags = dict(word.split("=", 1) for word in node_program(home, setup, ports).arguments if "=" in word)
+    assert flags.get("--reserve-for-drafter") == reserved
+    assert f"--drafter={gateways}" in gateway_program(home, setup, ports).arguments

@@ -1,0 +1,114 @@
+"""The words of `dsd`: advice, progress, news of the swarm, and the log."""
+
+from contextlib import closing
+
+import pytest
+from click.testing import CliRunner
+
+from dsd_core.home_files import State
+from dsd_launcher import logs, progress
+from dsd_launcher.__main__ import cli
+from dsd_launcher.advice import UP_FLAGS, for_up, for_use
+from dsd_launcher.output import Output
+from dsd_launcher.progress import Progress
+from dsd_launcher.swarm_news import SETTLED_SECONDS, SwarmNews
+from dsd_launcher.transfer import Transfer
+
+LEFT = "laptop (layers 4:8) stopped answering at 21:07"
+WELL = {"is_ready": True, "outage": None, "departed": {}, "context_length": 32768, "model_context_length": 131072}
+WELL |= {"draft_model": None}
+DOWN = WELL | {"is_ready": False, "outage": f"{LEFT}; do this", "departed": {"id": LEFT}, "context_length": None}
+
+
+@pytest.mark.parametrize(
+    ("advice", "reworded"),
+    [
+        ("raise --memory, or serve fewer layers", "raise --memory, or serve fewer layers"),
+        ("choose another head, or pass --draft-head off", "choose another head"),
+        ("use --cpu-moe, or start with --device cpu", "start with --device cpu"),
+        ("for more, raise --memory (9, or 10 for all), or serve fewer --layers", None),
+        ("run `dsd-node setup --yes`", "run `dsd-node setup --yes`"),
+        ("leave --kv-cache-type out", "leave the setting `kv-cache-type` out (`dsd-node config show` lists the settings)"),
+    ],
+)
+def test_advice_names_only_flags_of_dsd_up(advice, reworded):
+    assert for_up(f"it failed; {advice}") == f"it failed; {reworded or advice.removesuffix(', or serve fewer --layers')}"
+
+
+def test_the_list_of_flags_is_that_of_the_command():
+    assert {flag for option in cli.commands["up"].params for flag in option.opts if flag.startswith("--")} == UP_FLAGS
+
+
+def test_advice_of_dsd_use_names_the_command_that_has_the_flag():
+    message = "too large; lower --context-length, or raise `dsd up --memory N`, or lower --sessions"
+    assert for_use(message) == "too large; lower `dsd up --context-length`, or raise `dsd up --memory N`"
+
+
+def test_a_download_shows_its_recent_speed_and_not_that_of_its_resumption():
+    transfer, mib = Transfer(), 1 << 20
+    assert transfer.describe(0, 4096 * mib, now=0) == "0% of 4.0 GiB"
+    texts = [transfer.describe((1024 + 20 * second) * mib, 4096 * mib, now=second) for second in range(1, 13)]
+    assert texts[-1] == "30% of 4.0 GiB, 20 MiB/s, 2 min left"
+    assert transfer.describe(mib, 100 * mib, now=13) == "1% of 100 MiB"
+
+
+def told(*timed_reports):
+    lines = []
+    news = SwarmNews(lines.append, lambda: lines.append("ready"))
+    for now, report in timed_reports:
+        news.note(report)
+        news.tell(now)
+    return lines
+
+
+def test_a_lost_machine_is_named_once_and_its_return_is_told():
+    loading = DOWN | {"outage": None, "departed": {}}
+    lines = told((0, WELL), (1, DOWN), (9, DOWN), (20, loading), (30, WELL), (31, WELL))
+    assert lines == ["context: 32,768 tokens", f"waiting: {LEFT}; do this", "ready"]
+
+
+def test_a_spare_machine_is_named_only_if_it_stays_away():
+    away = WELL | {"departed": {"id": LEFT}}
+    assert told((0, away), (1, WELL), (9, WELL))[1:] == []
+    assert told((0, away), (4, away), (9, away))[1:] == [f"note: {LEFT}"]
+
+
+def test_a_flapping_machine_ends_in_one_line_until_it_is_steady():
+    flaps = [(second, DOWN if second % 10 else WELL) for second in range(0, 605, 5)]
+    lines = told(*flaps)
+    assert (len(lines), lines[-1].startswith("warning: laptop keeps leaving and returning")) == (8, True)
+    assert told(*flaps, (600 + SETTLED_SECONDS, WELL))[8:] == ["ready"]
+
+
+@pytest.mark.parametrize(
+    ("tokens", "longest", "text"),
+    [(8192, 8192, "8,192 tokens, the model's limit"), (14336, 40960, "14,336 of the model's 40,960 tokens; for more")],
+)
+def test_a_short_context_comes_with_advice_only_if_the_model_has_more(tokens, longest, text):
+    [line] = told((0, WELL | {"context_length": tokens, "model_context_length": longest}))
+    assert (line.startswith(f"context: {text}"), "--context-length 32768" in line) == (True, tokens < longest)
+
+
+def test_a_page_on_all_addresses_is_shown_with_those_of_the_lan(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(progress, "local_hosts", lambda: ["192.0.2.5", "2001:db8::5"])
+    with closing(Output(tmp_path / "log", verbose=False)) as output:
+        Progress(State(), output, lambda url: None).on_gateway_event({"event": "listening", "url": "http://0.0.0.0:4180"})
+    assert capsys.readouterr().out == "page: http://127.0.0.1:4180, and from other devices http://192.0.2.5:4180\n"
+
+
+def test_the_log_is_printed_and_followed_across_a_rotation(tmp_path, monkeypatch):
+    log, older = tmp_path / "dsd.log", tmp_path / "dsd.log.1"
+    older.write_text("a\nb\n")
+    log.write_text("c\nhalf")
+
+    def rotate():
+        log.write_text("c\nhalf a line\n")
+        log.replace(older)
+        log.write_text("d\n")
+
+    def interrupt():
+        raise KeyboardInterrupt
+
+    steps = iter([rotate, interrupt])
+    monkeypatch.setattr(logs.time, "sleep", lambda _: next(steps)())
+    assert CliRunner().invoke(cli, ["logs", "-fn2", f"--data-dir={tmp_path}"]).stdout == "b\nc\nhalf a line\nd\n"

@@ -4,6 +4,7 @@ import asyncio
 import json
 import socket
 import threading
+import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from unittest.mock import AsyncMock
@@ -11,10 +12,12 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dsd_client.peers.peer_view import PeerView, Survey, listing
+from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.peers.swarm_wait import SwarmWait, what_is_missing
 from dsd_core.address import Address
 from dsd_core.backends.pytorch.runtime import TorchRuntime
 from dsd_core.errors import NoPeers, TimedOut
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import Capacity, MachineInfo, PlacementInfo, State
 from dsd_core.network.identity import Identity
 from dsd_core.network.last_swarm import LastSwarm
@@ -258,6 +261,29 @@ async def test_real_nodes_report_names_progress_and_missing_memory(browser, targ
         assert "4\xa0tokens" in await page.texts(".stats span")
         assert await page.texts("#pipeline .machine-name") == ["desk", laptop["name"]]
         assert page.complaints == []
+
+
+async def test_the_page_names_a_lost_machine_while_its_probe_hangs(browser, client, monkeypatch):
+    shape = client.target.shape
+    own = {"manifest_hash": shape.manifest_hash, "fingerprint": shape.fingerprint}
+    desk, laptop = (replace(each, swarm=b"home", holding=replace(each.holding, **own)) for each in (DESK, LAPTOP))
+    controls = Controls()
+    controls.status |= {"is_needed": True, "drafter": "fetching Qwen/Qwen3-0.6B-GGUF:Q8_0, 40% of 610 MiB"}
+    report(client, monkeypatch, replace(desk, machine=replace(desk.machine, layout="0:40 on RTX 4070 (10.2 GiB)")), laptop)
+    async with served(client, controls=controls) as gateway, ready_page(browser, gateway) as page:
+        await exchange(page, "Hello", "Hello! How can I help?")
+        await page.until("/^Drafts: .* tokens per round; fetching Qwen/.test(document.getElementById('drafts').textContent)")
+        assert await is_visible(page, "#pause-warning")
+        assert "0:40 on RTX 4070 (10.2 GiB)" in await page.texts("#peers .facts span")
+        await assert_fits(page, "drafts", in_drawer=True)
+
+        gone = SwarmListing((desk,), None, (Departure(laptop, time.time()),))
+        monkeypatch.setattr(client, "listing", AsyncMock(return_value=gone))
+        monkeypatch.setattr(client, "survey", asyncio.Event().wait)
+        await until_text(page, "#waiting-title", "A machine is missing")
+        [text] = await page.texts("#waiting-text")
+        assert (text.startswith("laptop (layers 40:64) stopped answering at "), "`dsd up`" in text) == (True, True)
+        await assert_fits(page, "lost")
 
 
 # -- controls ------------------------------------------------------------------------------------------------------------

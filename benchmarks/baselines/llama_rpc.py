@@ -27,7 +27,12 @@ CONTEXT_TOKENS = 4096
 OPENMP = {"GOMP_SPINCOUNT": "100000"}
 """As for DSD's workers. By default an idle server's threads would spin on the cores that the next server needs."""
 PLAIN_STEPS = re.compile(r" eval time = +[0-9.]+ ms / +([0-9]+) runs")
-SPECULATIVE_TOKENS = re.compile(r"decoded +([0-9]+) tokens")
+SPECULATIVE_END = re.compile(r"decoded +[0-9]+ tokens")
+DRAFT_START, DRAFT_END = b"\x1b[36m", b"\x1b[37m"
+"""With `--color on`, these enclose each accepted draft. The last token of a round follows without colour."""
+
+Output = Sequence[tuple[float, bytes]]
+"""The pieces of a program's output, each with the time at which it was read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,22 +114,23 @@ class LlamaRpc:
         arguments = [
             "--model", self._model, "--rpc", ",".join(map(str, servers)), "--gpu-layers", "99", "--fit", "off",
             "--tensor-split", self._split, "--ctx-size", context, "--batch-size", context, "--ubatch-size", str(pass_rows),
-            "--threads", self._threads, "--no-escape", "--prompt", prompt, "--predict", str(new_tokens),
+            "--threads", self._threads, "--no-escape", "--prompt", prompt,
             "--temp", str(temperature), "--top-k", "0", "--top-p", "1", "--min-p", "0", "--seed", "0", *options,
         ]  # fmt: skip
         if drafts is None:
-            name, arguments = CLIENT, [*arguments, "--no-conversation", "--special", "--perf"]
+            name, arguments = CLIENT, [*arguments, "--predict", str(new_tokens), "--no-conversation", "--special", "--perf"]
         else:
-            name = SPECULATIVE_CLIENT
+            # Near its token limit it shortens its drafts, and each new graph costs round trips. Those rounds are not timed.
+            name, arguments = SPECULATIVE_CLIENT, [*arguments, "--predict", str(new_tokens + drafts.length), "--color", "on"]
             arguments += ["--spec-type", "draft-simple", "-md", str(drafter), "-ngld", "0", "-devd", "none"]
             arguments += ["--spec-draft-n-max", str(drafts.length), "--spec-draft-p-min", str(drafts.min_probability)]
         printed, log = await self._run(name, arguments, delay or 0.0)
-        counted = (SPECULATIVE_TOKENS if drafts else PLAIN_STEPS).search(log)
+        counted = (SPECULATIVE_END if drafts else PLAIN_STEPS).search(log)
         if counted is None:
             raise DsdError(f"{name} failed; its last line is {log.strip().splitlines()[-1:]}")
-        return timed_answer(printed, prompt, int(counted[1]) + (drafts is None))
+        return timed_rounds(printed, prompt, new_tokens) if drafts else timed_answer(printed, prompt, int(counted[1]) + 1)
 
-    async def _run(self, name: str, arguments: Sequence[str], delay: float) -> tuple[list[tuple[float, bytes]], str]:
+    async def _run(self, name: str, arguments: Sequence[str], delay: float) -> tuple[Output, str]:
         """Return a client's output in timed pieces, and its log."""
         await self._links.set_delay(0.0)  # Loading takes a round trip per tensor.
         async with AsyncExitStack() as stack, asyncio.timeout(RUN_SECONDS), asyncio.TaskGroup() as tasks:
@@ -164,21 +170,41 @@ class LlamaRpc:
                     return probe.close()
 
 
-def timed_answer(printed: Sequence[tuple[float, bytes]], prompt: str, tokens: int) -> RpcAnswer:
-    """Time the `tokens` tokens that follow the echo of `prompt` in a client's output. Raises DsdError.
+def timed_answer(printed: Output, prompt: str, tokens: int) -> RpcAnswer:
+    """Time the `tokens` tokens that follow the echo of `prompt` in a client's output. Raises DsdError."""
+    pieces = _after_echo(printed, prompt)
+    text = b"".join(piece for _, piece in pieces).replace(DRAFT_START, b"").replace(DRAFT_END, b"")
+    first_at, last_at = pieces[0][0], pieces[-1][0]
+    return RpcAnswer(text.decode(errors="replace"), tokens, first_at - printed[0][0], (last_at - first_at) / max(1, tokens - 1))
 
-    llama.cpp's own figure for speculation includes part of the prefill. This one favours it instead: the drafts that it accepts
-    in its first round take no time.
+
+def timed_rounds(printed: Output, prompt: str, tokens: int) -> RpcAnswer:
+    """Time the rounds of speculation that yield the first `tokens` tokens, or all if the answer ends before. Raises DsdError.
+
+    llama.cpp's own figure includes part of the prefill. This one favours it instead: the drafts that it accepts in its first
+    round take no time.
     """
+    pieces = _after_echo(printed, prompt)
+    unused, count = len(pieces), 0
+    for _, piece in pieces[:-1]:  # The last piece is a blank line, which follows the teardown.
+        unused -= 1
+        ends_round = not piece.endswith(DRAFT_END)
+        count += piece.count(DRAFT_END) + ends_round
+        if count >= tokens and ends_round:
+            break
+    return timed_answer(printed[: len(printed) - unused], prompt, count)
+
+
+def _after_echo(printed: Output, prompt: str) -> Output:
     _, echo, answer = b"".join(piece for _, piece in printed).partition(prompt.encode())
     if not echo or not answer:
         raise DsdError("llama.cpp did not print the prompt and an answer; its tokenizer may change the prompt's text")
-    left, first_at = len(answer), 0.0
+    left, pieces = len(answer), []
     for at, piece in reversed(printed):
         if left > 0:
-            left, first_at = left - len(piece), at
-    tpot = (printed[-1][0] - first_at) / max(1, tokens - 1)
-    return RpcAnswer(answer.decode(errors="replace"), tokens, first_at - printed[0][0], tpot)
+            pieces.append((at, piece[-left:]))
+            left -= len(piece)
+    return pieces[::-1]
 
 
 def _tensor_split(layers: int, nodes: int) -> str:

@@ -47,11 +47,13 @@ def write_random_model(
     layer_type: int = Q4_K,
     outer_type: int = Q4_K,
     distinct_rows: int | None = None,
+    layer_copies: int = 1,
 ) -> int:
     """Write a quantised model, and return its number of parameters.
 
     Its LM head is its embedding shifted by one row, so it counts upwards. With `distinct_rows`, each matrix repeats that many
-    rows, which is quicker to write.
+    rows, which is quicker to write. `layer_copies` repeats the layer of a one-layer model: llama.cpp names a model's tensors
+    only after allocating them in float32, which a large one does not fit.
     """
     values = {f"{architecture}.{key}": value for key, value in settings.items()} | byte_tokenizer(vocab_size)
     metadata = {key: encode(value) for key, value in (values | {"general.architecture": architecture}).items()}
@@ -63,6 +65,10 @@ def write_random_model(
         if not re.search(r"(?<!ssm_dt)\.bias|scale$|^cls\.|rope_f", name):
             matrix_type = layer_type if name.startswith("blk.") else outer_type
             tensors[name] = TensorShape(matrix_type if len(shape) >= 2 and shape[0] % 256 == 0 else F32, shape)
+    if layer_copies > 1:
+        layer = {name.removeprefix("blk.0."): tensor for name, tensor in tensors.items() if name.startswith("blk.0.")}
+        tensors |= {f"blk.{number}.{name}": tensor for number in range(layer_copies) for name, tensor in layer.items()}
+        metadata[f"{architecture}.block_count"] = encode(layer_copies)
 
     @cache
     def quantised(tensor: TensorShape, deviation: float) -> NDArray[np.uint8]:

@@ -95,9 +95,10 @@ def cached_model(directory: Path, layers: int, experts: int, vocab_size: int) ->
     path = directory.resolve() / f"moe-{layers}-{experts}-{vocab_size}.gguf"
     if not path.exists():
         directory.mkdir(parents=True, exist_ok=True)
-        settings, unfinished = SHAPES | {"block_count": layers, "expert_count": experts}, path.with_suffix(".part")
+        settings, unfinished = SHAPES | {"block_count": 1, "expert_count": experts}, path.with_suffix(".part")
         write_random_model(
-            unfinished, "qwen3moe", settings, vocab_size, layer_type=Q4_0, outer_type=Q4_0, distinct_rows=DISTINCT_ROWS
-        )
+            unfinished, "qwen3moe", settings, vocab_size,
+            layer_type=Q4_0, outer_type=Q4_0, distinct_rows=DISTINCT_ROWS, layer_copies=layers,
+        )  # fmt: skip
         unfinished.rename(path)
     return path

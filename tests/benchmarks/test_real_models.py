@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.baselines.llama_rpc import timed_answer
+from benchmarks.baselines.llama_rpc import timed_answer, timed_rounds
 from benchmarks.real_models import main
 from benchmarks.real_models.model_files import model_file
 from benchmarks.real_models.prompts import read_texts
@@ -62,6 +62,14 @@ def test_rpc_decoding_is_timed_from_the_first_token_after_the_prompts_echo():
     assert (answer.ttft_seconds, answer.tpot_seconds, answer.text.strip()) == (3.0, 0.5, "abcde")
     with pytest.raises(DsdError, match="did not print the prompt"):
         timed_answer(printed, "Another prompt", 5)
+
+
+@pytest.mark.parametrize(("tokens", "counted", "seconds"), [(4, 6, 1.0), (7, 7, 4.0), (99, 7, 4.0)])
+def test_rpc_speculation_is_timed_in_whole_rounds_and_without_its_teardown(tokens, counted, seconds):
+    draft = b"\x1b[36mx\x1b[37m"
+    printed = [(10.0, b"Hi"), (13.0, draft + b"a"), (14.0, 2 * draft), (14.0, draft + b"b"), (17.0, b"c"), (20.0, b"\n\n")]
+    answer = timed_rounds(printed, "Hi", tokens)
+    assert (answer.text, answer.ttft_seconds, answer.tpot_seconds) == ("xaxxxbc"[:counted], 3.0, seconds / (counted - 1))
 
 
 def test_a_different_text_is_reported_and_a_shortened_one_is_not():

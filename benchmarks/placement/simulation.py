@@ -11,7 +11,7 @@ from dsd_core.pipelines.members import Member, Speed
 from dsd_core.pipelines.own_speed import PROVISIONAL_ROUNDS, OwnSpeed
 from dsd_core.pipelines.placement import ModelSize
 from dsd_core.pipelines.rebalancing import Rebalancer
-from dsd_core.pipelines.splits import STAGE_SECONDS, reach_of
+from dsd_core.pipelines.splits import STAGE_SECONDS
 from dsd_core.pipelines.tiers import SpanEstimate, profile_of
 
 CLAIM_ROUNDS, MAX_CLAIMS = 3, 8
@@ -188,6 +188,17 @@ class Home:
         others = (other.published for other in self.nodes.values() if other is not node and other.published)
         seen = [records[-self._delays.randint(1, MAX_GOSSIP_ROUNDS) :][0] for records in others]
         return sorted([node.record, *seen], key=lambda member: member.peer)
+
+
+def reach_of(size: ModelSize, memory: int) -> bytes:
+    """Return, for each layer, the length of the longest span from it on that can be served with this memory."""
+    count = len(size.layers)
+
+    def longest(start: int) -> int:
+        spans = (range(start, stop) for stop in range(count, start, -1))
+        return next((len(span) for span in spans if span not in size.refused and size.fits(span, memory)), 0)
+
+    return bytes(map(longest, range(count)))
 
 
 def _store(node: SimulatedNode, span: range) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
+from dsd_core.membership.names import clean_name
 from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.pipelines.flow import HeldSpan
@@ -95,7 +96,7 @@ def members_of(records: Iterable[PeerRecord]) -> list[Member]:
             is_ready=record.placement.is_ready,
             round_trips={peers[handle]: seconds for handle, seconds in record.round_trips.items() if handle in peers},
             profile=record.placement.profile,
-            gpu=record.machine.gpu,
+            gpu=clean_name(record.machine.gpu),  # as peers read it, also in the node's own record
             is_provisional=record.placement.is_provisional,
             is_leaving=record.placement.is_leaving,
             layer_bytes=record.placement.model_bytes / record.holding.num_layers,

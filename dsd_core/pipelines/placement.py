@@ -149,17 +149,6 @@ def better_span(machine: Machine, size: ModelSize, current: HeldSpan, others: Se
     return span if gains else None
 
 
-def shortest_pipeline(size: ModelSize, memory: int, host_memory: int | None = None) -> list[range] | None:
-    """Return the spans of the fewest equal machines that hold the model, wide ones first, or None if no number does."""
-    count = len(size.layers)
-    rests: dict[int, list[range]] = {count: []}
-    for start in reversed(range(count)):
-        spans = (span for stop in rests if (span := range(start, stop)) not in size.refused)
-        if pipelines := [[span, *rests[span.stop]] for span in spans if size.fits(span, memory, host_memory)]:
-            rests[start] = min(pipelines, key=len)
-    return rests.get(0)
-
-
 def throughput(num_layers: int, held: Iterable[HeldSpan]) -> float:
     """Return the combined frames per second of all pipelines in a swarm."""
     return Flow(num_layers, held).rate

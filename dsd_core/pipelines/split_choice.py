@@ -14,10 +14,10 @@ from collections.abc import Sequence, Set
 import numpy as np
 
 from dsd_core.pipelines.members import Member
+from dsd_core.pipelines.memory_plan import TARGET_CONTEXT
 from dsd_core.pipelines.splits import Bounds, Prices, Split, SplitSearch
 from dsd_core.pipelines.tiers import layer_units, span_tables
 
-TARGET_CONTEXT = 32_768
 ABOUT_EQUAL = 1.05
 """Splits within this factor of the fastest count as equally fast."""
 TARGET_SLOWDOWN = 4 / 3

@@ -15,7 +15,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.pipelines.members import Member
-from dsd_core.pipelines.placement import ModelSize
 from dsd_core.pipelines.tiers import span_tables
 
 MAX_SMALL_SWARM = 8
@@ -65,17 +64,6 @@ class Prices:
 
 
 UNBOUNDED = Bounds()
-
-
-def reach_of(size: ModelSize, memory: int, host_memory: int | None = None) -> bytes:
-    """Return, for each layer, the length of the longest span from it on that can be served with this memory."""
-    count = len(size.layers)
-
-    def longest(start: int) -> int:
-        spans = (range(start, stop) for stop in range(min(count, start + 255), start, -1))
-        return next((len(span) for span in spans if span not in size.refused and size.fits(span, memory, host_memory)), 0)
-
-    return bytes(map(longest, range(count)))
 
 
 class SplitSearch:

@@ -9,7 +9,9 @@ from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
 from dsd_core.backends.siblings import drafter_bytes
 from dsd_core.membership.ids import PeerId
+from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
+from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
 from dsd_core.model.host_memory import usable_bytes
 from dsd_core.model.interface import Model, Runtime, Span
@@ -20,9 +22,9 @@ from dsd_core.pipelines.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.needs import SwarmModel, held_models, ordered_model
 from dsd_core.pipelines.placement import ModelSize
 from dsd_core.pipelines.rebalancing import Rebalancer
-from dsd_core.pipelines.splits import reach_of
-from dsd_core.pipelines.tiers import SpanEstimate
+from dsd_core.pipelines.tiers import SpanEstimate, profile_of
 from dsd_core.wire.orders import MAX_REACH_LAYERS
+from dsd_node.membership.machine_report import describe_gpus
 from dsd_node.placement.blank_timing import time_blank_layers
 from dsd_node.sizing import DEFAULT_SIZING, SESSION_POSITIONS, SESSIONS, Sizing
 
@@ -74,14 +76,6 @@ class ServingPlan:
             return None
         return SpanEstimate(layout.layer_units, self.planner.context_tokens(layout), layout.spills)
 
-    def slowdown(self, span: range) -> float:
-        estimate = self.estimate(span)
-        return estimate.layer_units / len(span) if estimate else 1.0
-
-    def context_tokens(self, span: range) -> int:
-        estimate = self.estimate(span)
-        return estimate.context if estimate else 0
-
     def layout_of(self, span: Span) -> Layout | None:
         """Return the layout with which a span was loaded, or None if it exceeds the plan."""
         return getattr(span, "layout", None) or self.planner.layout(span.layers)
@@ -122,7 +116,15 @@ class ServingPlan:
         """Return the span that `peer` should load, given the swarm's `records`. Raises OutOfCapacity if no layer fits."""
         members = {member.peer: member for member in self.members(records)}
         claimed = members.pop(peer, None) or Member(peer, range(0), Speed(0.0), is_serving=False)
-        members[peer] = replace(claimed, speed=self.speed or median_speed(members.values()), reach=self.offer().reach)
+        offer = self.offer()
+        members[peer] = replace(
+            claimed,
+            speed=self.speed or median_speed(members.values()),
+            reach=offer.reach,
+            profile=offer.profile,
+            gpu=clean_name(describe_gpus(self.runtime.gpus)),
+            is_provisional=True,
+        )
         ordered = [members[each] for each in sorted(members)]
         return self.rebalancer(peer).first_span(ordered, elders, self.last_layers, on_gpu=self.runtime.device != "cpu")
 
@@ -135,7 +137,7 @@ class ServingPlan:
         return members_of(record for record in same if (record.holding.num_layers, record.holding.dtype) == kind)
 
     def rebalancer(self, peer: PeerId) -> Rebalancer:
-        return Rebalancer(peer, self.size, self.memory, self.host_memory)
+        return Rebalancer(peer, self.size, self.memory, self.host_memory, (self.fits_fully, self.fits))
 
     def sizes(self) -> dict[str, Any]:
         """Return the fields of `PlacementInfo` from which clients tell how much memory the swarm lacks."""
@@ -144,10 +146,17 @@ class ServingPlan:
         return {"layer_bytes": max(size.layers), "end_bytes": end_bytes, "model_bytes": self.weight_bytes}
 
     def offer(self) -> PlacementInfo:
-        """Return what a node with automatic placement advertises: its speed, and the spans that fit."""
-        speed = self.speed or Speed(0.0)
-        reach = reach_of(self.size, self.memory, self.host_memory) if len(self.all_layers) <= MAX_REACH_LAYERS else b""
-        return PlacementInfo(speed.layer_seconds, speed.head_seconds, reach)
+        """Return what a node with automatic placement advertises: its speed, the spans that fit, and what they cost."""
+        speed, (reach, profile) = self.speed or Speed(0.0), self._spans
+        return PlacementInfo(speed.layer_seconds, speed.head_seconds, reach, profile=profile, is_provisional=True)
+
+    @cached_property
+    def _spans(self) -> tuple[bytes, Profile | None]:
+        """The reach and the profile. They take up to a few seconds for a large model that spills."""
+        if len(self.all_layers) > MAX_REACH_LAYERS:
+            return b"", None
+        reach = bytes(len(self.planner.widest(start)) for start in self.all_layers)
+        return reach, profile_of(self.estimate, reach)
 
 
 class PeerSource(Protocol):

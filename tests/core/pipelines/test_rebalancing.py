@@ -6,13 +6,13 @@ from itertools import permutations
 import pytest
 
 from benchmarks.placement.homes import TARGET_RATIO, simulate
-from benchmarks.placement.simulation import LOAD_ROUNDS, MAX_GOSSIP_ROUNDS, Computer, Home
+from benchmarks.placement.simulation import LOAD_ROUNDS, MAX_GOSSIP_ROUNDS, Computer, Home, reach_of
 from dsd_core.pipelines import rebalancing, reliability
 from dsd_core.pipelines.members import Member, Speed
 from dsd_core.pipelines.placement import ModelSize
 from dsd_core.pipelines.rebalancing import AWAY_ROUNDS, REPAIR_ROUNDS, SLOWDOWN_ROUNDS, Rebalancer
 from dsd_core.pipelines.reliability import FOLLOW_ROUNDS
-from dsd_core.pipelines.splits import MAX_SMALL_SWARM, reach_of
+from dsd_core.pipelines.splits import MAX_SMALL_SWARM
 
 SIZE = ModelSize((1,) * 36)
 CPU, GPU = Speed(0.008), Speed(0.0004)

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.placement.homes import random_home
-from benchmarks.placement.simulation import best_seconds, true_seconds
+from benchmarks.placement.simulation import best_seconds, reach_of, true_seconds
 from dsd_core.membership.record import Capacity, PlacementInfo, State
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.members import MIN_LAYER_SECONDS, Member, Speed, members_of
 from dsd_core.pipelines.own_speed import SLOWDOWN_SAMPLES, OwnSpeed
 from dsd_core.pipelines.placement import ModelSize
 from dsd_core.pipelines.shortfall import missing_memory
-from dsd_core.pipelines.splits import SplitSearch, reach_of
+from dsd_core.pipelines.splits import SplitSearch
 from tests.core.membership.conftest import HOLDING, record_of
 
 SIZE = ModelSize((100,) * 12, embedding=200, head=200)

@@ -5,13 +5,12 @@ from functools import partial
 
 import pytest
 
-from benchmarks.placement.simulation import Computer
+from benchmarks.placement.simulation import Computer, reach_of
 from dsd_core.membership.profile import MAX_POINTS
 from dsd_core.pipelines.members import Speed
+from dsd_core.pipelines.memory_plan import TARGET_CONTEXT
 from dsd_core.pipelines.own_speed import OwnSpeed
 from dsd_core.pipelines.placement import Machine, ModelSize, choose_span
-from dsd_core.pipelines.split_choice import TARGET_CONTEXT
-from dsd_core.pipelines.splits import reach_of
 from dsd_core.pipelines.tiers import profile_of, span_tables
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from tests.core.pipelines.test_rebalancing import home_of, moves, widths

@@ -1,0 +1,42 @@
+"""How two real homes' machines split a large model, from their own memory plans. Only the headers of the models exist."""
+
+from dataclasses import replace
+
+import pytest
+
+from dsd_core.pipelines.members import Member, Speed, without_speed_noise
+from dsd_core.pipelines.memory_plan import TARGET_CONTEXT
+from dsd_core.pipelines.split_choice import SplitChoice
+from dsd_core.pipelines.tiers import span_tables
+from tests.core.gguf.real_sizes import qwen3_30b_a3b
+from tests.node.placement.home_models import llama_70b
+from tests.node.placement.test_homes import CARD_24, pc, plan_of
+
+
+def member(name, plan, layer_seconds, gpu=""):
+    offer = replace(plan, speed=Speed(layer_seconds)).offer()
+    speed = Speed(offer.layer_seconds)
+    return Member(name, range(0), speed, offer.reach, False, profile=offer.profile, gpu=gpu, is_provisional=True)
+
+
+def test_two_equal_machines_split_a_mixture_evenly_and_reach_the_target_context(tmp_path):
+    plan = plan_of(qwen3_30b_a3b(tmp_path), pc(13))
+    one = member("a", plan, 0.003)
+    split = SplitChoice(48).choose(without_speed_noise([one, replace(one, peer="b", speed=Speed(0.005))]))
+    assert [len(span) for span in split.spans.values()] == [24, 24]
+    assert min(plan.estimate(span).context for span in split.spans.values()) >= TARGET_CONTEXT
+
+
+def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_laptop_does_not(tmp_path):
+    plan = plan_of(llama_70b(tmp_path), pc(40, CARD_24))
+    one = member("a", plan, 0.0007, "RTX 3090")
+    assert plan.estimate(plan.all_layers).spills
+    units = span_tables(one.profile, 80)[0]
+    for span in (range(30), range(10, 70), range(25, 80)):
+        assert units[span.start, span.stop] == pytest.approx(plan.estimate(span).layer_units, rel=0.1)
+
+    split = SplitChoice(80).choose([one, replace(one, peer="b")])
+    assert len(split.spans) == 2
+    assert not any(plan.estimate(span).spills for span in split.spans.values())
+    laptop = Member("b", range(0), Speed(0.03), bytes([10] * 80), False, profile=one.profile)
+    assert SplitChoice(80).choose([one, laptop]).spans == {"a": range(80)}

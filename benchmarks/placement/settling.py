@@ -77,7 +77,7 @@ class ReadyMessages(io.StringIO):
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--homes", default=",".join(HOMES))
-    parser.add_argument("--quiet-seconds", type=float, default=45.0)
+    parser.add_argument("--quiet-seconds", type=float, default=60.0)
     given = parser.parse_args(arguments)
     columns = "home", "layers", "settled after, s", "ms per token", "requests", "failed", "slowest, s"
     table = Table(*columns, title="Settling (emulated speeds, random weights)")

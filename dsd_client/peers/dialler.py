@@ -42,6 +42,7 @@ class Dialler:
     def learn(self, records: Iterable[PeerRecord]) -> None:
         """Remember the other addresses and the relays of these peers."""
         for record in records:
+            self._transport.links.learn(record)
             self._records.pop(record.peer, None)
             self._records[record.peer] = record
             if len(self._records) > MAX_ANSWERED:

@@ -15,6 +15,7 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, PeerLost, Refused, TimedOut
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
+from dsd_core.membership.links import Link, link_in_use
 from dsd_core.membership.names import distinct_names
 from dsd_core.membership.record import MachineInfo, PeerRecord, State
 from dsd_core.model.shape import ModelShape
@@ -91,6 +92,8 @@ class PeerView:
     """Which parts of the peer's span lie in which memory: one line of the peer's own text."""
     is_leaving: bool = False
     """Whether the peer is about to stop, and serves only until others have taken over its layers."""
+    links: Mapping[str, Link] = field(default_factory=dict, hash=False)
+    """The local link over which the peer calls each other one, by peer id."""
 
     @classmethod
     def advertised(cls, record: PeerRecord) -> "PeerView":
@@ -245,7 +248,8 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
             peer = replace(peer, **_machine(other.machine))
         if contact in bans:
             peer = replace(peer, state=BANNED, problem=str(bans[contact]))
-        peers.append(replace(peer, upstream_round_trips=upstream.get(peer.peer_id or "", {})))
+        links = _links(records[contact.peer], records.values()) if contact.peer and contact.peer in records else {}
+        peers.append(replace(peer, upstream_round_trips=upstream.get(peer.peer_id or "", {}), links=links))
     # The record of a machine that has just gone outlives it by some seconds.
     present = {peer.peer_id for peer in peers if peer.state in (State.SERVING.value, State.JOINING.value)}
     helping = [record for record in records.values() if record.peer in present]
@@ -257,6 +261,11 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     limits = [stage.max_session_tokens for stage in answers.values() if isinstance(stage, Stage) and stage.contact in route]
     context = min([model.max_positions, *(limit for limit in limits if limit is not None)]) if route else None
     return Survey(listing(peers), problem, relays, missing, departed, context)
+
+
+def _links(record: PeerRecord, others: Iterable[PeerRecord]) -> dict[str, Link]:
+    found = ((other, link_in_use(record.adapters, record.handle, other.adapters, other.handle)) for other in others)
+    return {other.peer: link for other, link in found if link}
 
 
 def _upstream_round_trips(records: Mapping[PeerId, PeerRecord]) -> dict[str, dict[str, float]]:

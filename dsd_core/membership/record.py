@@ -7,6 +7,7 @@ from typing import Protocol
 
 from dsd_core.address import Address
 from dsd_core.membership.ids import Handle, PeerId, handle_of
+from dsd_core.membership.links import Adapter
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.profile import Profile
 
@@ -202,6 +203,8 @@ class PeerRecord:
     """The founder's signed order as the peer passes it on. `network.founder.latest_order` verifies it."""
     switch: SwitchInfo | None = None
     """None unless the peer follows the founder's orders."""
+    adapters: tuple[Adapter, ...] = ()
+    """The peer's interfaces on local networks, which may be faster than the way to its `addresses`."""
 
     @property
     def handle(self) -> Handle:

@@ -1,4 +1,4 @@
-"""This machine's IP addresses, ranked by how likely another machine can dial them."""
+"""This machine's IP addresses, ranked by how likely another machine can dial them, and its adapters on local networks."""
 
 import re
 import socket
@@ -7,9 +7,12 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_address, ip_network
 
 import ifaddr
+import psutil
+
+from dsd_core.membership.links import MAX_ADAPTERS, Adapter, Link, LinkKind, link_rank
 
 _MESH_NAMES = re.compile(r"\b(tailscale|zerotier|zt|feth|hamachi|ham\d|radmin|netbird|wt\d|nebula)", re.IGNORECASE)
 _TUNNEL_NAMES = re.compile(
@@ -22,6 +25,9 @@ _VIRTUAL_NAMES = re.compile(
     re.IGNORECASE,
 )
 """Networks of containers and VMs. Windows calls them vEthernet (WSL) and the like, and macOS bridge100 and up."""
+_THUNDERBOLT_NAMES = re.compile(r"\b(thunderbolt(?!.*ethernet)|usb4|bridge0\b)", re.IGNORECASE)
+"""bridge0 is the Thunderbolt Bridge of macOS."""
+_WIFI_NAMES = re.compile(r"\b(wl|wi-?fi|wireless|802\.11)", re.IGNORECASE)
 _MESH_NETWORKS = (ip_network("100.64.0.0/10"), ip_network("fd7a:115c:a1e0::/48"))
 """Tailscale's ranges. On macOS its interface is a utun like that of any other VPN."""
 _INTERNAL_NETWORKS = (ip_network("192.0.0.0/29"), ip_network("198.18.0.0/15"))
@@ -89,6 +95,37 @@ def rank(interfaces: Iterable[Interface], default_routes: Sequence[str]) -> list
         keys[str(each.ip)] = (not leads, kind is Kind.VIRTUAL, seen[kind, each.ip.version], each.ip.version, kind)
         seen[kind, each.ip.version] += 1
     return sorted(keys, key=keys.__getitem__)
+
+
+def local_adapters() -> tuple[Adapter, ...]:
+    """Return this machine's connected IPv4 interfaces on local networks, self-assigned ones included, the fastest first.
+
+    Raises OSError if an adapter goes away meanwhile, or a sandbox hides them.
+    """
+    # They are matched by address, because the two libraries name adapters differently on Windows.
+    stats = psutil.net_if_stats()
+    by_ip = {each.address: stats.get(name) for name, addresses in psutil.net_if_addrs().items() for each in addresses}
+    found = []
+    for adapter in ifaddr.get_adapters():
+        for ip in adapter.ips:
+            if isinstance(ip.ip, str) and (state := by_ip.get(ip.ip)) and state.isup:
+                interface = IPv4Interface((ip.ip, ip.network_prefix))
+                if link := link_of(Interface(f"{adapter.nice_name} {ip.nice_name}", interface.ip), state.speed):
+                    found.append(Adapter(interface, link))
+    return tuple(sorted(found, key=lambda each: link_rank(each.link))[:MAX_ADAPTERS])
+
+
+def link_of(interface: Interface, megabits: int) -> Link | None:
+    """Classify an interface with this negotiated speed, 0 if unknown. Return None unless it is on a physical local network."""
+    if not _is_usable(interface.ip) or interface.kind is not Kind.LAN:
+        return None
+    if _WIFI_NAMES.search(interface.name):
+        return Link(LinkKind.WIFI, megabits)
+    if _THUNDERBOLT_NAMES.search(interface.name):
+        return Link(LinkKind.THUNDERBOLT, megabits)
+    if interface.ip.is_link_local:
+        return Link(LinkKind.DIRECT, megabits)
+    return Link(LinkKind.ETHERNET if megabits else LinkKind.LAN, megabits)
 
 
 def _is_usable(ip: IPv4Address | IPv6Address) -> bool:

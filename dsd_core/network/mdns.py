@@ -17,7 +17,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, parse_peer_id
-from dsd_core.network.interfaces import local_hosts
+from dsd_core.network.interfaces import local_adapters, local_hosts
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.swarm_secret import is_member, membership_proof
 from dsd_core.tasks import TaskSet, cancel_all
@@ -100,6 +100,9 @@ def member_in(info: AsyncServiceInfo, seeds: Seeds) -> tuple[PeerId, tuple[Addre
 async def _sockets() -> AsyncIterator[list[AsyncZeroconf]]:
     """Open one mDNS stack for each IP version that works. A dual-stack socket does not work on macOS."""
     hosts = await asyncio.to_thread(local_hosts)
+    # A machine whose only network is a direct cable is heard on the self-assigned address of that.
+    with suppress(OSError):
+        hosts += [each.address.host for each in await asyncio.to_thread(local_adapters) if each.address.host not in hosts]
     failure = OSError("this machine has no network")
     stacks = []
     async with AsyncExitStack() as cleanup:

@@ -1,6 +1,7 @@
 """A pool of gRPC channels, shared by all calls to the same peer at the same address."""
 
 import asyncio
+from functools import partial
 from types import TracebackType
 
 import grpc
@@ -9,7 +10,7 @@ import grpc.aio
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, PeerLost, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.paths import Paths, RelayAddress, race
+from dsd_core.network.paths import HEAD_START_SECONDS, Paths, RelayAddress, race
 from dsd_core.network.transport import Transport
 from dsd_core.tasks import cancel_all
 
@@ -17,6 +18,8 @@ MAX_CHANNELS = 256
 """Maximum open channels. Clients and gossip records decide which peers are dialled, so the pool needs a bound."""
 DIRECT_RETRY_SECONDS = 10.0
 """The interval at which the own addresses of a relayed peer are tried again while it is being called."""
+KNOWN_LINK_SECONDS = 2.0
+"""How long a call waits for the handshake on a fast link that has worked before. A session keeps the path that it starts on."""
 
 
 class SharedChannel:
@@ -89,6 +92,8 @@ class SharedChannels:
         self._races: dict[tuple[Paths, PeerId], asyncio.Task[Address | None]] = {}
         self._no_direct_path: dict[tuple[Paths, PeerId], float] = {}
         """The direct paths that lost their last race, each with the time at which to try them again."""
+        self._on_links: set[tuple[Address, PeerId]] = set()
+        """The keys of the channels that were chosen for their link."""
         self._may_open = asyncio.Event()
         self._may_open.set()
 
@@ -107,15 +112,17 @@ class SharedChannels:
         return shared
 
     async def shortest(self, paths: Paths, peer: PeerId, seconds: float | None = None) -> SharedChannel:
-        """Like `to`, but on the best of several paths: direct before relayed, and then the first to connect.
+        """Like `to`, but on the best path: the fastest local link, or else the first to connect, direct before relayed.
 
         Raises PeerLost if none connects, or none has within `seconds`.
         """
+        if link := await self._fastest_link(peer):
+            return await self.to(link, peer)
         if len(paths) == 1:
             return await self.to(paths[0], peer)
         await self._may_open.wait()
         direct = tuple(path for path in paths if not isinstance(path, RelayAddress))
-        best = next((path for path in paths if (shared := self._shared.get((path, peer))) and shared.is_connected), None)
+        best = next((path for path in paths if self._is_connected(path, peer)), None)
         if best is None:
             racing = self._start_race(direct, paths[len(direct) :], peer)
             await asyncio.wait([racing], timeout=seconds)
@@ -127,6 +134,42 @@ class SharedChannels:
             how = f", directly or through the relay at {relays}" if relays else " or went away"
             raise PeerLost(f"the peer at {paths[0]} cannot be reached{how}; check that its dsd-node is running")
         return await self.to(best, peer)
+
+    async def drop_lost_links(self) -> None:
+        """Close the channels on links that have been unplugged at either end. They would look connected for many seconds."""
+        if not self._on_links:
+            return
+        await self._transport.links.refresh()
+        lost = {(address, peer) for address, peer in self._on_links if self._transport.links.is_lost(peer, address)}
+        self._on_links = (self._on_links - lost) & self._shared.keys()
+        for address, peer in lost:
+            await self.hang_up(peer, (address,))
+
+    async def _fastest_link(self, peer: PeerId) -> Address | None:
+        """Return the peer's address on the fastest link that connects, or None if it offers no choice of links."""
+        links = self._transport.links
+        await self.drop_lost_links()
+        for address in await links.preferred(peer):
+            await self._may_open.wait()
+            if not self._is_connected(address, peer):
+                racing = self._start_race((address,), (), peer)
+                racing.add_done_callback(partial(self._note_link, address, peer))
+                has_worked = links.has_worked(peer, address)
+                if has_worked is not False:  # One that has failed is only tried in the background.
+                    await asyncio.wait([racing], timeout=KNOWN_LINK_SECONDS if has_worked else HEAD_START_SECONDS)
+            if self._is_connected(address, peer):
+                self._on_links.add((address, peer))
+                links.note(peer, address, works=True)
+                return address
+        return None
+
+    def _note_link(self, address: Address, peer: PeerId, racing: "asyncio.Task[Address | None]") -> None:
+        if not racing.cancelled():
+            self._transport.links.note(peer, address, works=racing.result() is not None)
+
+    def _is_connected(self, address: Address, peer: PeerId) -> bool:
+        shared = self._shared.get((address, peer))
+        return shared is not None and shared.is_connected
 
     def _is_due(self, direct: Paths, peer: PeerId) -> bool:
         now = asyncio.get_running_loop().time()

@@ -16,6 +16,7 @@ from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, RELAYED_GO
 from dsd_core.network.identity import Identity
 from dsd_core.network.known_peers import KnownPeers
 from dsd_core.network.leaf import relayed_name
+from dsd_core.network.link_table import LinkTable
 from dsd_core.network.paths import RelayAddress
 from dsd_core.network.swarm_secret import PROOF_KEY, ProofInEachCall, membership_proof, proof, require_proof
 
@@ -24,6 +25,9 @@ log = logging.getLogger(__name__)
 
 class Transport(Protocol):
     """The interface through which a peer listens, dials and authenticates callers."""
+
+    links: LinkTable
+    """The fast local links to other peers, which all pools of channels on this transport prefer."""
 
     @property
     def peer_id(self) -> PeerId:
@@ -57,8 +61,10 @@ class Secure:
         secret: bytes | None = None,
         options: Options = CLIENT_OPTIONS,
         relayed_options: Options | None = None,
+        links: LinkTable | None = None,
     ) -> None:
         self.identity = identity
+        self.links = links or LinkTable()
         self._known = known
         self._secret = secret
         """A private swarm's secret. Callers that cannot prove it are refused (swarm_secret.py)."""
@@ -74,11 +80,11 @@ class Secure:
 
     def for_gossip(self) -> "Secure":
         """Return a transport with the same identity that uses the gossip channel options."""
-        return Secure(self.identity, self._known, self._secret, GOSSIP_OPTIONS, RELAYED_GOSSIP_OPTIONS)
+        return Secure(self.identity, self._known, self._secret, GOSSIP_OPTIONS, RELAYED_GOSSIP_OPTIONS, self.links)
 
     def for_stage(self) -> "Secure":
         """Return a transport with the same identity whose channels may carry hidden states over a slow link."""
-        return Secure(self.identity, self._known, self._secret, STAGE_OPTIONS)
+        return Secure(self.identity, self._known, self._secret, STAGE_OPTIONS, links=self.links)
 
     @property
     def peer_id(self) -> PeerId:
@@ -126,6 +132,9 @@ id.
 
 class Plaintext:
     """An unauthenticated, unencrypted transport for loopback only. All peers share one id."""
+
+    def __init__(self) -> None:
+        self.links = LinkTable()
 
     @property
     def peer_id(self) -> PeerId:

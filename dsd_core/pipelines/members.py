@@ -15,8 +15,8 @@ MIN_LAYER_SECONDS, MAX_LAYER_SECONDS = 1e-6, 60.0
 """Advertised compute times are clamped to these. No real layer is outside them."""
 SPEED_NOISE, PROVISIONAL_SPEED_NOISE = 1.15, 4.0
 """The factor by which timings of equal machines may differ: after some time, and while one may just be busy."""
-DEFAULT_BYTES_PER_SECOND = 50e6
-"""The assumed download rate of a node whose link is unknown: good Wi-Fi."""
+DEFAULT_BYTES_PER_SECOND, MAX_BYTES_PER_SECOND = 50e6, 500e6
+"""The assumed download rate of a node whose link is unknown, which is that of good Wi-Fi, and the most that a disk takes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +100,7 @@ def members_of(records: Iterable[PeerRecord]) -> list[Member]:
             is_provisional=record.placement.is_provisional,
             is_leaving=record.placement.is_leaving,
             layer_bytes=record.placement.model_bytes / record.holding.num_layers,
+            bytes_per_second=_download_rate(record),
         )
         for record in records
     ]
@@ -135,6 +136,12 @@ def median_speed(members: Iterable[Member]) -> Speed:
 
 def _median(speeds: Sequence[Speed]) -> Speed:
     return Speed(median(speed.layer_seconds for speed in speeds) if speeds else DEFAULT_LAYER_SECONDS)
+
+
+def _download_rate(record: PeerRecord) -> float:
+    """Return the bytes per second of the fastest link over which a node calls any peer."""
+    rates = (1e6 / 8 * adapter.link.expected_megabits for adapter in record.adapters if adapter.peers)
+    return min(max(rates, default=DEFAULT_BYTES_PER_SECOND), MAX_BYTES_PER_SECOND)
 
 
 def _advertised_speed(record: PeerRecord) -> Speed | None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import replace
 
 from dsd_core.address import Address
-from dsd_core.errors import DsdError
+from dsd_core.errors import DsdError, PeerLost, TimedOut
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.events import (
     Action,
@@ -48,6 +48,7 @@ from dsd_core.wire.gossip import request_to_wire, response_from_wire
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.membership.endpoints import Endpoints
+from dsd_node.membership.own_links import OwnLinks
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.reached_addresses import ReachedAddresses
 
@@ -76,6 +77,7 @@ class Gossiper:
         self._channels = SharedChannels(transport.for_gossip())
         self._round_trips = RoundTrips[Handle]()
         self._reached = ReachedAddresses()
+        self.links = OwnLinks(transport.links)
         self.membership_proof = transport.membership_proof
         self._tasks = TaskSet()
         self._is_closed = False
@@ -165,6 +167,8 @@ class Gossiper:
                 own = self._membership.table.get(handle_of(self._transport.peer_id))
                 if own is not None and own.record.sharing != self.sharing(own.record.holding):
                     self._republish()
+                if await self.links.refresh():
+                    self._republish()
                 await asyncio.sleep(self._config.round_seconds)
         finally:
             await self._close()
@@ -243,7 +247,8 @@ class Gossiper:
             return False
         address, request = member.record.addresses[0], peer_pb2.ProbeRequest(peer=public_bytes_of(peer))
         try:
-            with await self._channel(helper, member.record.addresses) as channel, errors_of(f"the peer at {address}"):
+            shared = await self._channel(helper, member.record.addresses, self._call_seconds)
+            with shared as channel, errors_of(f"the peer at {address}"):
                 return (await peer_stub(channel).Probe(request, timeout=2 * self._call_seconds)).alive
         except DsdError:
             return False
@@ -283,6 +288,7 @@ class Gossiper:
             sharing=self.sharing(own.holding),
             order=self._order,
             switch=self._switch,
+            adapters=self.links.adapters,
         )
 
     # -- calls ---------------------------------------------------------------------------------------------------------
@@ -299,18 +305,35 @@ class Gossiper:
         member = self._membership.table.get(handle)
         return member.record.relays if member else ()
 
-    async def _channel(self, peer: PeerId, addresses: tuple[Address, ...]) -> SharedChannel:
+    async def _channel(self, peer: PeerId, addresses: tuple[Address, ...], seconds: float) -> SharedChannel:
         paths = paths_of((*addresses, *self._reached.of(peer, self._advertised(peer))), self._relays_of(handle_of(peer)))
-        return await self._channels.shortest(paths, peer, self._call_seconds)
+        return await self._channels.shortest(paths, peer, seconds)
 
     async def _call(self, peer: PeerId, addresses: tuple[Address, ...], gossip: Gossip) -> Gossip:
         """Exchange gossip over the shortest path, and measure its round-trip time. Raises DsdError."""
-        shared = await self._channel(peer, addresses)
+        deadline = _now() + self._call_seconds
+        shared = await self._channel(peer, addresses, self._call_seconds)
+        if shared.address not in await self._transport.links.preferred(peer):
+            return await self._call_on(shared, peer, gossip, self._call_seconds)
+        # A pulled cable must not make its peer a suspect, and a second attempt must not delay the suspicion of a dead peer.
+        try:
+            return await self._call_on(shared, peer, gossip, self._call_seconds / 2)
+        except (PeerLost, TimedOut):
+            self._transport.links.doubt(peer, shared.address)
+            await self._channels.hang_up(peer, (shared.address,))
+        shared = await self._channel(peer, addresses, max(0.0, deadline - _now()))
+        return await self._call_on(shared, peer, gossip, max(0.0, deadline - _now()))
+
+    async def _call_on(self, shared: SharedChannel, peer: PeerId, gossip: Gossip, seconds: float) -> Gossip:
         with shared as channel, errors_of(f"the peer at {shared.address}"):
             asked_at = _now()
-            answer = await peer_stub(channel).Exchange(request_to_wire(gossip), timeout=self._call_seconds)
+            answer = await peer_stub(channel).Exchange(request_to_wire(gossip), timeout=seconds)
         self._round_trips.add(handle_of(peer), _now() - asked_at)
-        self._reached.add(peer, shared.address, self._advertised(peer))
+        self.links.note_call(handle_of(peer), shared.address)
+        # A cable's address belongs into join tokens and dial-backs only if there is no other way.
+        links = self._transport.links.shared(peer)
+        if shared.address not in links or links.keys().isdisjoint(self._advertised(peer)):
+            self._reached.add(peer, shared.address, self._advertised(peer))
         return response_from_wire(answer)
 
     async def _verified(self, gossip: Gossip) -> Gossip:
@@ -321,6 +344,8 @@ class Gossiper:
         news = tuple(passed for passed in gossip.records if self._is_new(passed.signed))
         if news:
             await asyncio.to_thread(_require_signatures, [passed.signed for passed in news])
+        for passed in news:
+            self._transport.links.learn(passed.signed.record)
         suspected = {
             handle: sequence
             for handle, sequence in gossip.suspected.items()
@@ -338,6 +363,7 @@ class Gossiper:
 
     async def _disconnect(self, peer: PeerId) -> None:
         self._round_trips.forget(handle_of(peer))
+        self.links.forget(handle_of(peer))
         await self._channels.hang_up(peer)
 
     async def _close(self) -> None:

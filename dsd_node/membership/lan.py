@@ -36,7 +36,7 @@ class LanDiscovery:
         try:
             while True:
                 self._changed.clear()
-                await first_of(self._changed.wait(), self._run_mdns())
+                await first_of(self._changed.wait(), self._gossiper.links.wait_for_change(), self._run_mdns())
         finally:
             await self.blocked.close()
 

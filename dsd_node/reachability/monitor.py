@@ -63,6 +63,8 @@ class ReachabilityMonitor:
         self._membership = membership
         self._bound = Address(config.listen.host, port)
         self._local = local_addresses(self._bound)
+        if self._bound.is_unspecified:
+            membership.gossiper.links.port = port
         self._relay = relay
         self._dial_back = DialBackClient(transport, membership.testers)
         self._mapper = PortMapper(transport.peer_id, "0.0.0.0" if self._bound.is_unspecified else self._bound.host)

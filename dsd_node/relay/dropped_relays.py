@@ -1,4 +1,4 @@
-"""Closes a stage's connections through relays that the next stage has given up.
+"""Closes a stage's connections through relays that the next stage has given up, and over cables that have been unplugged.
 
 Between stages a ping may take 40 s, so a connection through a frozen relay would look alive for that long, and would even get
 the session that is to replace a lost one. The relayed node notices within seconds, and removes the relay from its record.
@@ -23,4 +23,5 @@ async def watch_dropped_relays(channels: SharedChannels, records: Callable[[], I
         for peer, relays in listed.items():
             if dropped := before.get(peer, relays) - relays:
                 await channels.hang_up(peer, paths_of((), dropped))
+        await channels.drop_lost_links()
         await asyncio.sleep(every)

@@ -16,10 +16,11 @@ from dsd_core.errors import OutOfCapacity, StorageFull
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.pipelines.members import Speed
 from dsd_core.pipelines.own_speed import OwnSpeed
+from dsd_node import control
 from dsd_node.commands.start import serve
 from dsd_node.placement.last_layers import FILE
 from tests.conftest import LAYERS, eventually
-from tests.node.placement.test_newcomers import Nodes, config, room_for, stopped
+from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, room_for, stopped
 from tests.ports import free_port
 
 SLOW, FAST = 0.04, 0.002
@@ -78,9 +79,9 @@ async def test_no_request_fails_while_a_boundary_moves(target, nodes):
 
 
 async def test_no_request_fails_while_two_serving_nodes_move_together(target, nodes, monkeypatch):
-    """The second node looks as slow as the first until it has served for a while."""
+    """The second node looks slower than the first, and then as slow, until it has served for a while."""
     is_known, observe = False, OwnSpeed.observe
-    monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", lambda plan: Speed(2 * SLOW))
+    monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", lambda plan: Speed(10 * SLOW))
     monkeypatch.setattr(OwnSpeed, "observe", lambda *given: observe(*given) if is_known else Speed(SLOW))
     async with stopped(nodes):
         (cpu,) = await nodes.start(machine(target, SLOW, 3))
@@ -90,6 +91,39 @@ async def test_no_request_fails_while_two_serving_nodes_move_together(target, no
             is_known = True
             moved = {each["peer_id"]: width(each) for each in (await nodes.another(), await nodes.another())}
     assert moved == {cpu["peer_id"]: 1, gpu["peer_id"]: 3}
+
+
+async def test_no_request_fails_while_a_needed_node_pauses(target, nodes, tmp_path):
+    async with stopped(nodes):
+        (cpu,) = await nodes.start(machine(target, SLOW, LAYERS))
+        await nodes.start(machine(target, FAST, 3, [cpu["join"]], data_dir=tmp_path))
+        assert width(await nodes.another()) == 1
+        async with asking(target, cpu["join"], new_tokens=30):
+            control.ask(tmp_path, control.Leave(60))
+            assert width(await nodes.another()) == LAYERS
+            await asyncio.wait_for(nodes.running[1], 60)
+
+
+async def test_equal_nodes_that_start_together_agree_on_an_even_split_before_they_load(target, nodes, monkeypatch):
+    """The second node takes many rounds to read the model's header, as it does while a founder hashes a large file."""
+    loads, here = [], Address("127.0.0.1", free_port())
+
+    def load(runtime, layers, progress=None, real=SlowRuntime.load):
+        loads.append(len(layers))
+        return real(runtime, layers, progress)
+
+    def measure(plan):
+        is_second = next(turns)
+        time.sleep(20 * ROUND_SECONDS * is_second)
+        return Speed(SLOW * (2.5 if is_second else 1.0))
+
+    turns = iter((False, True))
+    monkeypatch.setattr(SlowRuntime, "load", load)
+    monkeypatch.setattr(SlowRuntime, "is_at_hand", lambda *_: False, raising=False)
+    monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", measure)
+    async with stopped(nodes):
+        await nodes.start(machine(target, SLOW, 3, listen=here), machine(target, SLOW, 3, [str(here)]))
+    assert loads == [2, 2]
 
 
 async def test_a_node_returns_to_its_layers_if_the_new_ones_fail_to_load(target, nodes, monkeypatch, caplog):

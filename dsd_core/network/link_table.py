@@ -1,0 +1,93 @@
+"""The local links from this machine to each peer, and what is known about whether they work.
+
+A record's addresses lead with the default route, which is often Wi-Fi, and omit self-assigned ones. Its adapters name them all.
+"""
+
+import asyncio
+import math
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from dsd_core.address import Address
+from dsd_core.membership.ids import PeerId
+from dsd_core.membership.links import Adapter, Link, shared_links
+from dsd_core.membership.record import PeerRecord
+from dsd_core.membership.table import MAX_MEMBERS
+from dsd_core.network.interfaces import local_adapters
+
+REFRESH_SECONDS = 0.5
+"""How long the list of this machine's adapters is kept. Reading it takes tens of milliseconds on Windows."""
+RETRY_SECONDS = 10.0
+"""How long a link that has failed to connect is left alone."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    record: PeerRecord
+    has_worked: dict[Address, bool] = field(default_factory=dict)
+    failed_at: dict[Address, float] = field(default_factory=dict)
+
+
+class LinkTable:
+    """One process's view of its links. The least recently learnt peers are evicted."""
+
+    def __init__(self) -> None:
+        self.own: tuple[Adapter, ...] = ()
+        """This machine's adapters as of the last `refresh`."""
+        self._refreshed_at = -math.inf
+        self._peers: dict[PeerId, _Peer] = {}
+
+    def learn(self, record: PeerRecord) -> None:
+        """Note the adapters in a verified record. If their addresses have changed, earlier attempts are forgotten."""
+        known = self._peers.pop(record.peer, None)
+        if known and (record.sequence < known.record.sequence or not record.adapters):  # A full record omits them.
+            record = known.record
+        if known is None or _addresses(known.record) != _addresses(record):
+            known = _Peer(record)
+        known.record, self._peers[record.peer] = record, known
+        if len(self._peers) > MAX_MEMBERS:
+            del self._peers[next(iter(self._peers))]
+
+    async def refresh(self) -> None:
+        if time.monotonic() - self._refreshed_at >= REFRESH_SECONDS:
+            with suppress(OSError):  # The old list stays, since an empty one would close the sessions on every link.
+                self.own = await asyncio.to_thread(local_adapters)
+            self._refreshed_at = time.monotonic()
+
+    def shared(self, peer: PeerId) -> dict[Address, Link]:
+        """Return the peer's addresses on this machine's networks, the fastest first."""
+        return shared_links(self.own, self._peers[peer].record.adapters) if peer in self._peers else {}
+
+    async def preferred(self, peer: PeerId) -> list[Address]:
+        """Return the addresses to try before the advertised ones, in order. A peer with one, advertised adapter has none."""
+        record = self._peers[peer].record if peer in self._peers else None
+        if record is None or (len(record.adapters) <= 1 and _addresses(record) <= set(record.addresses)):
+            return []
+        await self.refresh()
+        return [address for address in self.shared(peer) if not self._has_just_failed(peer, address)]
+
+    def has_worked(self, peer: PeerId, address: Address) -> bool | None:
+        """Return the outcome of the last attempt to connect, or None if it is unknown."""
+        return self._peers[peer].has_worked.get(address) if peer in self._peers else None
+
+    def is_lost(self, peer: PeerId, address: Address) -> bool:
+        """Return whether a link has been unplugged at either end, or no longer connects."""
+        return peer in self._peers and (address not in self.shared(peer) or self._has_just_failed(peer, address))
+
+    def note(self, peer: PeerId, address: Address, *, works: bool) -> None:
+        if known := self._peers.get(peer):
+            known.has_worked[address] = works
+            known.failed_at[address] = -math.inf if works else time.monotonic()
+
+    def doubt(self, peer: PeerId, address: Address) -> None:
+        """Note that a call on a link has failed. The peer may only be busy, so sessions stay on it until a handshake fails."""
+        if known := self._peers.get(peer):
+            known.has_worked.pop(address, None)
+
+    def _has_just_failed(self, peer: PeerId, address: Address) -> bool:
+        return time.monotonic() - self._peers[peer].failed_at.get(address, -math.inf) < RETRY_SECONDS
+
+
+def _addresses(record: PeerRecord) -> set[Address]:
+    return {adapter.address for adapter in record.adapters}

@@ -271,7 +271,7 @@ async def test_the_page_names_a_lost_machine_while_its_probe_hangs(browser, clie
     controls.status |= {"is_needed": True, "drafter": "fetching Qwen/Qwen3-0.6B-GGUF:Q8_0, 40% of 610 MiB"}
     report(client, monkeypatch, replace(desk, machine=replace(desk.machine, layout="0:40 on RTX 4070 (10.2 GiB)")), laptop)
     async with served(client, controls=controls) as gateway, ready_page(browser, gateway) as page:
-        await exchange(page, "Hello", "Hello! How can I help?")
+        await ask(page, "Hello")
         await page.until("/^Drafts: .* tokens per round; fetching Qwen/.test(document.getElementById('drafts').textContent)")
         assert await is_visible(page, "#pause-warning")
         assert "0:40 on RTX 4070 (10.2 GiB)" in await page.texts("#peers .facts span")

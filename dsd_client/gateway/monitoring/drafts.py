@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing_extensions import TypedDict
 
 from dsd_client.client import Client
+from dsd_client.gateway.models.served_model import advertised_name
 from dsd_client.results import Stats
 
 SOURCES = {"recall": "the draft cache", "ngram": "n-gram lookup", "swarm": "a drafter node"}
@@ -20,9 +21,10 @@ class Drafts(TypedDict):
 def drafts_of(client: Client, recent: Iterable[Stats], *, has_head: bool = False) -> Drafts:
     """A round ends with the first token that was not drafted, so plain decoding has one token per round."""
     name = client.drafter_name
-    counted = [stats for stats in recent if (stats.drafter or "none").startswith(name)]
+    # Completions from before a change of drafter, or of other models, do not count. A drafter node is named by its address.
+    counted = [stats for stats in recent if name == "swarm" or (stats.drafter or "none").startswith(name)]
     tokens, accepted = sum(stats.new_tokens for stats in counted), sum(stats.accepted for stats in counted)
-    source = SOURCES.get(name, name)
+    source = SOURCES.get(name) or advertised_name(name)
     if has_head or any("head" in stats.drafts for stats in counted):
         source += " and the model's draft head"
     return {

@@ -127,6 +127,10 @@ class Footprint:
             return Ends(first, last)
         return Ends(first + head, last + embedding, embedding + head)
 
+    def lazy_bytes(self, cut: Cut) -> int:
+        """Return the bytes of a span's lookup tables that stay on the disk."""
+        return self._lazy_bytes * (PER_LAYER_EMBEDDING in cut.tensors)
+
     def describe(self, file: SpanFile, cut: Cut) -> SpanFile:
         """Return `file` with its KV cache sizes and the placement of its tensors."""
         layers, ends = file.layers, file.layers.stop == file.num_layers
@@ -137,7 +141,7 @@ class Footprint:
         unused = [name for name, piece in cut.tensors.items() if not piece.source]
         holes = [name for name in unused if not (has_device_head and name.startswith(HEAD))]
         on_host = [] if has_device_head else [name for name in cut.tensors if name.startswith((EMBEDDING, "output_norm."))]
-        lazy_bytes = self._lazy_bytes * (PER_LAYER_EMBEDDING in cut.tensors)
+        lazy_bytes = self.lazy_bytes(cut)
         weights, host_bytes = Counter[str](), -lazy_bytes * self._on_gpu
         for name, piece in cut.tensors.items():
             if name in holes:

@@ -13,6 +13,7 @@ from pathlib import Path
 from dsd_core.backends.llama_cpp import blank_weights
 from dsd_core.backends.llama_cpp.devices import CPU, Device, choose_all, devices_in
 from dsd_core.backends.llama_cpp.footprint import Footprint, require_quantisable_cache
+from dsd_core.backends.llama_cpp.linked_stream import can_stream
 from dsd_core.backends.llama_cpp.machine import Machine
 from dsd_core.backends.llama_cpp.process import WorkerProcess
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
@@ -20,7 +21,7 @@ from dsd_core.backends.llama_cpp.self_test import check_rollback, check_state_re
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
 from dsd_core.backends.llama_cpp.span import MIN_CELLS, LlamaSpan
 from dsd_core.errors import DsdError, OutOfCapacity, UnsupportedModel, UsageError
-from dsd_core.gguf import span_files
+from dsd_core.gguf import span_files, span_links
 from dsd_core.gguf.cuts import Cut, Cutter
 from dsd_core.gguf.draft_heads import HeadPlan
 from dsd_core.gguf.lease import Lease
@@ -68,6 +69,8 @@ class GgufRuntime:
     machine: Machine | None = field(default=None, repr=False)
     workload: Workload | None = None
     """What a node plans its memory for. Without one, a span goes to the selected devices whole."""
+    name: str = ""
+    """The model's name, under which its span files are listed."""
 
     @classmethod
     def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
@@ -199,7 +202,7 @@ class GgufRuntime:
 
     def _load(self, layers: range, progress: Progress | None) -> LlamaSpan:
         with ExitStack() as leases:
-            file, lease = self.span_file(layers, progress)
+            file, lease = self.span_file(layers, progress, may_link=True)
             if lease is not None:
                 leases.callback(lease.close)
             if self.head is not None and layers.stop == self.shape.num_layers:
@@ -213,7 +216,7 @@ class GgufRuntime:
         return span
 
     def download(self, layers: range, progress: Progress | None = None) -> None:
-        _, lease = self.span_file(layers, progress)
+        _, lease = self.span_file(layers, progress, may_link=True)
         if lease is not None:
             lease.close()
 
@@ -231,10 +234,13 @@ class GgufRuntime:
     def head_layers(self) -> float:
         return blank_weights.head_layers(self.cutter)
 
-    def span_file(self, layers: range, progress: Progress | None = None) -> tuple[SpanFile, Lease | None]:
+    def span_file(
+        self, layers: range, progress: Progress | None = None, *, may_link: bool = False
+    ) -> tuple[SpanFile, Lease | None]:
         """Return a file of `layers` that llama.cpp can load, and a lease that prevents its eviction until closed.
 
-        A local model that is served whole is normally loaded from its original file, and the lease is None.
+        A local model that is served whole is normally loaded from its original file, and the lease is None. With `may_link`
+        the file may only refer to weights that are on the disk already, and then only a worker can read it.
         """
         cut, lease = self.cutter.cut(layers), None
         path = self.weights.local_path if self.cutter.can_use_original_file and len(layers) == self.shape.num_layers else None
@@ -242,7 +248,10 @@ class GgufRuntime:
             self.weights.require_intact()
         else:
             directory = span_files.root() / (self.shape.manifest_hash + (f"-{self.head.file.kind}" if self.head else ""))
-            path, lease = span_files.provide(directory, layers, cut, self.weights, progress or (lambda loaded, total: None))
+            span_files.name_model(directory, self.weights, self.name)
+            is_mapped = self._footprint.lazy_bytes(cut) > 0  # llama.cpp can map only a real file
+            store = span_links if may_link and can_stream() and not (self.cutter.quirks.is_early or is_mapped) else span_files
+            path, lease = store.provide(directory, layers, cut, self.weights, progress or (lambda loaded, total: None))
         file = self._describe(layers, cut, path)
         return file if lease else replace(file, stored_layers=self.cutter.model.stored_layers), lease
 

@@ -53,7 +53,7 @@ def test_split_spans_give_the_logits_of_the_unsplit_model(runtime: GgufRuntime) 
 def test_a_closed_spans_file_is_removed_as_stale(runtime: GgufRuntime) -> None:
     span = runtime.load(range(1, 2))
     span_files.remove_stale(0)
-    [path] = span_files.root().rglob("1-2.gguf")
+    [path] = span_files.root().rglob("1-2*.link")
     span.close()
     del span
     span_files.remove_stale(0)

@@ -84,7 +84,7 @@ class HeadDrafter:
         choices = {verdict.node: verdict.choice for verdict in verdicts}
         nbytes = len(taps.data) // taps.rows
         for index, (row, position) in enumerate(zip(frame.nodes, rows.positions.tolist(), strict=True)):
-            own = taps.data[index * nbytes : (index + 1) * nbytes]
+            own = bytes(taps.data[index * nbytes : (index + 1) * nbytes])
             self._rows[row.id] = _Row(row.id, row.parent, row.token, position, own, choices.get(row.id))
 
     def _take_path(self, keep: TreeTokenId) -> list[_Row]:

@@ -21,6 +21,7 @@ import select
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import BinaryIO
@@ -31,6 +32,8 @@ from dsd_core.backends.llama_cpp.messages import Message, RequestHandler, error_
 from dsd_core.backends.llama_cpp.worker import context, dry_run, error_log, loaded_vocabulary, mtmd
 from dsd_core.backends.llama_cpp.worker.sampler import WorkerSampler
 from dsd_core.errors import DsdError
+
+PIPE_BYTES = 512 << 10
 
 HANDLER_FACTORIES: tuple[Callable[[Library], dict[str, RequestHandler]], ...] = (
     devices.answers,
@@ -100,7 +103,18 @@ def _end_with_input() -> None:
         os._exit(0)
 
 
+def _widen_pipes() -> None:
+    """Enlarge the pipes to the parent, which then carry the hidden states of a large pass more than twice as fast."""
+    if sys.platform == "linux":
+        import fcntl
+
+        with suppress(OSError):  # The user's pipes have used up their quota.
+            for descriptor in (0, 1):
+                fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+
+
 def main() -> None:
+    _widen_pipes()
     # Redirect the library's prints to stderr, so that they cannot corrupt the replies.
     replies = os.fdopen(os.dup(1), "wb", buffering=1 << 16)
     os.dup2(2, 1)

@@ -25,9 +25,10 @@ MODULES = {
     "real_models": "benchmarks.real_models",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
     "weights": "benchmarks.weights.transfer",
+    "storage": "benchmarks.weights.storage",
 }
 """The module whose `main` runs each benchmark."""
-NEED_INPUT_FILES = ("real_models", "record", "fit_ranking", "weights")
+NEED_INPUT_FILES = ("real_models", "record", "fit_ranking", "weights", "storage")
 NEED_TOOLS = ("devices", "installed_size", "windows", "home_start")
 
 

@@ -26,8 +26,9 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.overhead.home_start import on_half_the_cores, printed
+from dsd_core.home_files import Phase
 from dsd_core.tasks import in_background
-from dsd_launcher.home import Home, Phase
+from dsd_launcher.home import Home
 
 STEP_SECONDS = 600.0
 """The limit for a start or a switch, which may include a download."""

@@ -37,11 +37,11 @@ class Machine:
 
 
 @asynccontextmanager
-async def run(home: Path, *command: str, source: Path = SOURCE) -> AsyncIterator[Machine]:
+async def run(home: Path, *command: str, source: Path = SOURCE, threads: int = 1) -> AsyncIterator[Machine]:
     """Run `python -m COMMAND` of the checkout `source` in the directory `home`, and kill it after the block."""
     await asyncio.to_thread(home.mkdir, parents=True, exist_ok=True)
     own = {"HF_HOME": str(home / "cache"), "HF_HUB_CACHE": str(home / "cache" / "hub"), "PYTHONPATH": str(source)}
-    settings = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "DSD_NO_PORT_MAPPING": "1", "DSD_KEEP": "0"}
+    settings = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": str(threads), "DSD_NO_PORT_MAPPING": "1", "DSD_KEEP": "0"}
     environment = os.environ | own | settings
     with (home / "log").open("wb") as log:
         pipes: dict[str, Any] = {"stdin": asyncio.subprocess.DEVNULL, "stdout": asyncio.subprocess.PIPE, "stderr": log}

@@ -91,7 +91,7 @@ async def _transfer(folder: Path, model: GgufModel, second: range, tokens: int) 
 
 
 async def _download(founder: Machine, token: str, layers: range, metrics: Address, header_bytes: int) -> None:
-    seeds, sent = Seeds.parse([token]), await asyncio.to_thread(_sent_bytes, metrics)
+    seeds, sent = Seeds.parse([token]), await asyncio.to_thread(sent_bytes, metrics)
     processes = {"joiner": psutil.Process(), "founder": psutil.Process(founder.process.pid)}
     swarm = Swarm(seeds, Secure.from_data_dir(None, seeds.secret))
     try:
@@ -105,7 +105,7 @@ async def _download(founder: Machine, token: str, layers: range, metrics: Addres
             seconds, cpu_seconds = time.perf_counter() - started, cpu_seconds + _cpu_seconds(processes)
     finally:
         await swarm.close()
-    sent, span_bytes = await asyncio.to_thread(_sent_bytes, metrics) - sent, model.cutter.cut(layers).weight_bytes
+    sent, span_bytes = await asyncio.to_thread(sent_bytes, metrics) - sent, model.cutter.cut(layers).weight_bytes
     print(f"received: {sent / (span_bytes + header_bytes):.4f} times the {span_bytes / 1e6:.1f} MB of the span plus the header")
     print(f"speed: {span_bytes / seconds / 1e6:.0f} MB/s, verified and on the disk, in {cpu_seconds:.1f} CPU seconds of both")
     print("extra memory: " + ", ".join(f"{nbytes / 1e6:.0f} MB on the {name}" for name, nbytes in growth.items()))
@@ -221,7 +221,7 @@ def _cpu_seconds(processes: dict[str, psutil.Process]) -> float:
     return float(sum(sum(process.cpu_times()[:2]) for process in processes.values()))
 
 
-def _sent_bytes(metrics: Address) -> float:
+def sent_bytes(metrics: Address) -> float:
     """Return the bytes of all the gRPC messages that a node has sent."""
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{metrics}/metrics", timeout=30) as page:
         return sum(map(float, re.findall(r'^\w+_bytes_total\{\w+="sent"\} (\S+)', page.read().decode(), re.MULTILINE)))

@@ -93,6 +93,11 @@ async def test_the_head_computes_on_a_device_too(capsys):
     assert min(float(accepted), float(head_passes)) > 0
 
 
+async def test_both_machines_of_dsd_up_find_the_drafter(capsys):
+    await main(["up", "--profile", "moe", "--repeats", "1", "--tokens", "8"])
+    assert [row[0] for row in rows_of(capsys.readouterr().out)][1:] == ["first machine", "second machine"]
+
+
 async def test_acceptance_reports_the_loss_beside_the_gain(tmp_path, capsys):
     (tmp_path / "test.jsonl").write_text(lines(*({"question": question} for question in QUESTIONS)))
     files = ["--target", f"{embedded.TARGET_NAME}:Q8_0", "--drafter", f"{embedded.DRAFTER_NAME}:Q8_0", "--data", str(tmp_path)]

@@ -112,6 +112,12 @@ cli.command_class = GroupedCommand
     metavar="MINUTES",
     help="Prefix cache lifetime; 0 disables it. Cached prefixes are evicted earlier if sessions need the memory.",
 )
+@click.option(
+    "--idle-unload",
+    type=click.FloatRange(0, min_open=True),
+    metavar="MINUTES",
+    help="Free the model's memory after this long without a request; the next one waits for the reload. [default: never]",
+)
 @click.option("--insecure-loopback", is_flag=True, help="Disable TLS. Allowed only on a loopback address.")
 @click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
 @click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
@@ -153,6 +159,7 @@ def start(
     data_dir: Path | None,
     peer_share: float,
     keep: float,
+    idle_unload: float | None,
     insecure_loopback: bool,
     device: str,
     dtype: str,
@@ -199,6 +206,7 @@ def start(
         insecure_loopback=insecure_loopback,
         peer_share=peer_share,
         keep_seconds=keep * 60,
+        idle_unload_seconds=idle_unload and idle_unload * 60,
         join=join,
         recommend_drafter=recommend_drafter and expand_short_name(strip_hub_url(recommend_drafter)),
         name=name,

@@ -81,7 +81,7 @@ class Node:
         self._status = status
         self._transport = ends
         self._metrics = metrics
-        self._quotas = Quotas(Limits(peer_share=config.peer_share))
+        self._quotas = Quotas(Limits(peer_share=config.peer_share, is_private=seeds.secret is not None))
         banned = BannedPeers(config.data_dir)
         self._admission = Admission(ends, self._quotas, banned, metrics)
         self._late = LateServices(DRAFT_SERVICE if config.role is Role.DRAFTER else STAGE_SERVICE, HEALTH_SERVICE)
@@ -258,8 +258,11 @@ class Node:
                 jobs.append(mover.speed.time_when_idle(scheduler, loaded.service.is_idle))
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
-            change = await first_of(stop.wait(), self._next_change(scheduler.costs))
+            change = await first_of(stop.wait(), self._next_change(scheduler.costs), self._until_idle(loaded.service))
             if isinstance(change, Move):
+                if change.cause is Cause.IDLE:
+                    description = loaded.service.describe(self._transport.peer_id)
+                    self._unloaded = UnloadedStage(description, uses_cpu=scheduler.uses_cpu), scheduler.costs
                 self._begin(change)
                 seconds = _drain_seconds(change.cause)
                 await first_of(drain(loaded.service, loaded.health, seconds), _after_stop(stop, DRAIN_SECONDS))
@@ -272,6 +275,18 @@ class Node:
         goes_on = not stop.is_set()
         stop.set()  # A stop signal while the next span loads should end the process immediately.
         return goes_on
+
+    async def _until_idle(self, service: StageService) -> Move:
+        """Wait until no request has run for as long as --idle-unload says."""
+        clock = asyncio.get_running_loop().time
+        busy_at, admitted = clock(), service.admitted
+        while True:
+            await asyncio.sleep(self._config.round_seconds)
+            limit = self._current.config.idle_unload_seconds
+            if service.admitted != admitted or not service.is_idle():
+                busy_at, admitted = clock(), service.admitted
+            elif limit is not None and clock() - busy_at >= limit:
+                return self._current.as_move(Cause.IDLE)
 
     async def _rest(self, stage: UnloadedStage, costs: PassCosts) -> bool:
         """Keep this node's place without a span, until a request or a move needs one. Return False if it should exit."""

@@ -6,9 +6,11 @@ from dataclasses import replace
 
 import psutil
 
+from dsd_client import Client
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_node import control
+from dsd_node.commands.health import require_healthy
 from dsd_node.control import Leave, Reload, Step
 from tests.conftest import eventually
 from tests.node.switching.swarm import LARGE, MEMORY, SMALL, started
@@ -100,3 +102,29 @@ async def test_no_request_fails_while_a_leaving_node_hands_over(started):
             while not leaving.done():
                 assert await swarm.answer(LARGE) == expected
         assert await swarm.answer(LARGE) == expected
+
+
+async def test_idle_nodes_unload_keep_their_places_and_reload_for_the_next_request(started):
+    others = running_workers()
+    async with started(LARGE) as swarm, Client([swarm.token], LARGE, "none") as client:
+        before, layers = await swarm.answer(LARGE), [ready["layers"] for ready in swarm.nodes.ready]
+        for machine in ("desktop", "laptop"):
+            await ask(swarm, Reload(MEMORY, {}, idle_unload_seconds=3.0), machine)
+        await eventually(lambda: running_workers() == others, seconds=30)
+        await asyncio.sleep(2)
+        assert await client.context_length()
+        await require_healthy(swarm.token, insecure_loopback=False, join=())
+        assert (running_workers(), len(swarm.nodes.ready)) == (others, 2), "looking at the swarm wakes nobody"
+        assert await swarm.answer(LARGE) == before
+        assert swarm.loads("desktop") == [LARGE, LARGE]
+        assert sorted(ready["layers"] for ready in swarm.nodes.ready[2:4]) == sorted(layers)
+
+
+async def test_an_unloaded_node_follows_a_switch(started):
+    other = "dsd-embedded-drafter:Q8_0"
+    workers = running_workers()
+    async with started(others=()) as swarm:
+        await ask(swarm, Reload(MEMORY, {}, idle_unload_seconds=2.0))
+        await eventually(lambda: running_workers() == workers, seconds=30)
+        assert (await swarm.use(other)).step == Step.DONE
+        assert await swarm.answer(other)

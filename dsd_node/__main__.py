@@ -113,6 +113,13 @@ cli.command_class = GroupedCommand
     help="Prefix cache lifetime; 0 disables it. Cached prefixes are evicted earlier if sessions need the memory.",
 )
 @click.option(
+    "--prefix-cache-disk",
+    type=click.FloatRange(0, 1 << 20),
+    default=0,
+    metavar="GIB",
+    help="Keep cached prefixes on the disk too, in at most this many GiB, so that they outlast a restart. GGUF only.",
+)
+@click.option(
     "--idle-unload",
     type=click.FloatRange(0, min_open=True),
     metavar="MINUTES",
@@ -159,6 +166,7 @@ def start(
     data_dir: Path | None,
     peer_share: float,
     keep: float,
+    prefix_cache_disk: float,
     idle_unload: float | None,
     insecure_loopback: bool,
     device: str,
@@ -206,6 +214,7 @@ def start(
         insecure_loopback=insecure_loopback,
         peer_share=peer_share,
         keep_seconds=keep * 60,
+        prefix_cache_disk_bytes=int(prefix_cache_disk * GIB),
         idle_unload_seconds=idle_unload and idle_unload * 60,
         join=join,
         recommend_drafter=recommend_drafter and expand_short_name(strip_hub_url(recommend_drafter)),

@@ -75,6 +75,8 @@ class NodeConfig:
     """Whether to offer the model's weights to peers, and to ask them before the hub. None does so in a private swarm."""
     upload_megabits: float | None = None
     """The cap on weights sent to all peers together, in Mbit/s."""
+    prefix_cache_disk_bytes: int = 0
+    """The disk budget of cached prefixes; 0 keeps them only in memory."""
     idle_unload_seconds: float | None = None
     """The time without a request after which the span is unloaded until the next one; None keeps it loaded."""
 

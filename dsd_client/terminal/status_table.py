@@ -11,6 +11,7 @@ from dsd_client.terminal.colors import strip_controls
 from dsd_core.address import Address
 from dsd_core.membership.record import PeerRecord, Reachability, State
 
+MAX_LINKS = 3
 LAYERS_WIDTH = 8
 ADDRESS_WIDTH = len("255.255.255.255:65535")
 """A longer address gets a line of its own, as a long device name does in `df`."""
@@ -29,7 +30,8 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
     """Return the lines of the table, each at most `width` columns wide."""
     lines = [Text(HEADER, "bold")] if found.peers else []
     for peer in found.peers:
-        lines += _peer_lines(peer, width, has_left=any(each.record.peer == peer.peer_id for each in found.departed))
+        has_left = any(each.record.peer == peer.peer_id for each in found.departed)
+        lines += _peer_lines(peer, _links(peer, found.peers), width, has_left=has_left)
     notes = [f"drafting with {each.holding.model}: {each.addresses[0]}" for each in drafters]
     notes += [f"relay {address}: forwards to {count} node{'s' * (count != 1)}" for address, count in found.relays.items()]
     notes += map(describe_departure, found.departed)
@@ -46,7 +48,7 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
     return lines
 
 
-def _peer_lines(peer: PeerView, width: int, *, has_left: bool) -> Iterator[Text]:
+def _peer_lines(peer: PeerView, links: Sequence[str], width: int, *, has_left: bool) -> Iterator[Text]:
     """Yield a peer's row, and below it its machine, its other attributes, its id and the reason why it is unavailable."""
     style = "" if peer.state == State.SERVING.value else "yellow"
     layers = f"{peer.layers[0]}:{peer.layers[1]}" if peer.layers else "?"
@@ -75,6 +77,7 @@ def _peer_lines(peer: PeerView, width: int, *, has_left: bool) -> Iterator[Text]
     for text, shade in (
         (_machine(peer), "bold"),
         (peer.layout, ""),
+        *((link, "") for link in links),
         (_progress(peer), style),
         (", ".join(attribute for attribute in attributes if isinstance(attribute, str) and attribute), ""),
         (peer.peer_id and f"id {peer.peer_id}", "dim"),
@@ -83,6 +86,12 @@ def _peer_lines(peer: PeerView, width: int, *, has_left: bool) -> Iterator[Text]
     ):
         if text:
             yield from _wrap(text, width, indent=LAYERS_WIDTH, style=shade)
+
+
+def _links(peer: PeerView, peers: Sequence[PeerView]) -> list[str]:
+    """Describe a peer's local links, first those to the machines of the pipeline."""
+    linked = sorted((other for other in peers if other.peer_id in peer.links), key=lambda other: not other.in_route)
+    return [f"to {other.name or other.address}: {peer.links[other.peer_id or ''].describe()}" for other in linked[:MAX_LINKS]]
 
 
 def _firewall_hint(peer: PeerView) -> str:

@@ -30,7 +30,7 @@ function draw() {
     return;
   }
   const hops = hopSeconds(stages);
-  const items = stages.flatMap((stage, index) => [hopItem(hops[index], index ? "hidden states" : "tokens"), stageItem(stage)]);
+  const items = stages.flatMap((stage, index) => [hopItem(hops[index], index ? `hidden states${over(stages[index - 1].links?.[stage.peer_id])}` : "tokens"), stageItem(stage)]);
   const gateway = () => create("li", "endpoint", "Gateway");
   update(byId("pipeline"), [gateway(), ...items, hopItem(hops.at(-1), "sampled tokens"), gateway()]);
   update(byId("round"), roundSummary(hops, stages.map((stage) => stage.frame_seconds)));
@@ -58,6 +58,12 @@ function hopSeconds(stages) {
 
 function time(seconds) {
   return seconds === null ? create("span", "time unknown", "not measured yet") : create("span", "time", duration(seconds));
+}
+
+function over(link) {
+  if (!link) return "";
+  const speed = link.megabits >= 1000 ? `${link.megabits / 1000}\u00a0Gbit/s` : `${link.megabits}\u00a0Mbit/s`;
+  return ` (${link.kind}${link.megabits ? `, ${speed}` : ""})`;
 }
 
 function hopItem(seconds, payload) {

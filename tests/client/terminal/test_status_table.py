@@ -8,6 +8,7 @@ from dsd_client.commands.status import MAX_TABLE_WIDTH
 from dsd_client.peers.peer_view import PeerView, Survey
 from dsd_client.terminal.status_table import render
 from dsd_core.errors import NoPeers
+from dsd_core.membership.links import Link, LinkKind
 from dsd_core.membership.names import clean_name
 
 IPV6 = "[2001:db8:85a3:1234:5678:8a2e:1370:7334]:65535"
@@ -43,6 +44,12 @@ def table(*peers, model="smollm2", problem=None, relays=None, missing=0):
     lines = render(model, 30, Survey(peers, problem, relays or {}, missing), [], MAX_TABLE_WIDTH)
     assert max(line.cell_len for line in lines) <= 80
     return [line.plain for line in lines]
+
+
+def test_a_machine_shows_what_lies_where_and_its_link():
+    desk = replace(FIRST, layout="0:15 on RTX 3060 (9.1 GiB)", links={LAST.peer_id: Link(LinkKind.THUNDERBOLT, 20_000)})
+    lines = table(desk, replace(LAST, name="laptop"))
+    assert lines[2:4] == ["        0:15 on RTX 3060 (9.1 GiB)", "        to laptop: Thunderbolt, 20 Gbit/s"]
 
 
 def test_the_table_lists_peers_relays_coverage_and_the_pipeline():

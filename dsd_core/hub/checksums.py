@@ -4,7 +4,7 @@ import hashlib
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +17,7 @@ from dsd_core.written_text import detect_encoding
 CHECKSUMS = "SHA256SUMS"
 MIN_REMEMBERED_BYTES = 64 << 20
 """Smaller files are hashed in a fraction of a second, and so at every start."""
+READ_BYTES = 2 << 20
 _LINE = re.compile(r"[ \t]*(?P<escaped>\\?)(?P<sum>[0-9a-fA-F]{64})[ \t][ *]?(?P<name>.+)", re.DOTALL)
 _TAGGED_LINE = re.compile(
     r"[ \t]*(?P<escaped>\\?)SHA256 ?\((?P<name>.+)\)[ \t]*=[ \t]*(?P<sum>[0-9a-fA-F]{64})[ \t]*", re.DOTALL
@@ -77,8 +78,8 @@ def blob_checksum(path: Path) -> str | None:
     return blob.name if _SHA256.fullmatch(blob.name) else None
 
 
-def require_intact(path: Path, expected: str) -> None:
-    """Raise InvalidWeights, naming the file and both hashes, unless its SHA-256 is `expected`.
+def require_intact(path: Path, expected: str, on_read: Callable[[int], None] = lambda nbytes: None) -> None:
+    """Raise InvalidWeights, naming the file and both hashes, unless its SHA-256 is `expected`. `on_read` may pause or raise.
 
     A large file that passes leaves its stamp in HF_HOME/dsd/verified, and is not read again until the stamp changes.
     """
@@ -89,7 +90,7 @@ def require_intact(path: Path, expected: str) -> None:
             return
     try:
         status, started = path.stat(), time.time()
-        found = _sha256(path)
+        found = _sha256(path, on_read)
     except OSError as error:
         raise InvalidWeights(f"cannot read {path}: {error.strerror or error}; check the file") from error
     if found != expected:
@@ -100,6 +101,10 @@ def require_intact(path: Path, expected: str) -> None:
             record.write_bytes(intact)
 
 
-def _sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+def _sha256(path: Path, on_read: Callable[[int], None] = lambda nbytes: None) -> str:
+    digest, buffer = hashlib.sha256(), memoryview(bytearray(READ_BYTES))
+    with path.open("rb", buffering=0) as file:
+        while count := file.readinto(buffer):
+            digest.update(buffer[:count])
+            on_read(count)
+    return digest.hexdigest()

@@ -1,8 +1,9 @@
 """The list of SHA-256 hashes that identifies a model's files. Its own SHA-256 is the model's root."""
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import pairwise
 
 from google.protobuf.message import DecodeError
@@ -25,7 +26,7 @@ MODEL, HEAD, PROJECTOR = "model", "head", "projector"
 """The roles of a file."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Extent:
     """The byte range of a header or tensor in its file, with the concatenated SHA-256 hashes of its chunks."""
 
@@ -33,7 +34,7 @@ class Extent:
     length: int
     hashes: bytes
 
-    @property
+    @cached_property
     def key(self) -> bytes:
         """The name under which peers ask for it, whichever list or file they know it from."""
         return hashlib.sha256(self.hashes).digest()
@@ -42,10 +43,13 @@ class Extent:
     def stop(self) -> int:
         return self.start + self.length
 
-    def chunks(self) -> list["Chunk"]:
-        key, offsets = self.key, range(0, self.length, CHUNK_BYTES)
-        hashes = (self.hashes[at : at + HASH_BYTES] for at in range(0, len(self.hashes), HASH_BYTES))
-        return [Chunk(key, at, min(CHUNK_BYTES, self.length - at), sha) for at, sha in zip(offsets, hashes, strict=True)]
+    def chunk(self, number: int) -> "Chunk":
+        offset, sha256 = number * CHUNK_BYTES, self.hashes[number * HASH_BYTES : (number + 1) * HASH_BYTES]
+        return Chunk(self.key, offset, min(CHUNK_BYTES, self.length - offset), sha256)
+
+    def chunks(self, first: int = 0) -> Iterator["Chunk"]:
+        """Yield the chunks from number `first` on. A lookup table has tens of thousands."""
+        return map(self.chunk, range(first, len(self.hashes) // HASH_BYTES))
 
 
 @dataclass(frozen=True, slots=True)

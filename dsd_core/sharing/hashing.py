@@ -11,6 +11,7 @@ from huggingface_hub import constants
 
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.hub.cache import store
+from dsd_core.hub.checksums import require_intact
 from dsd_core.hub.file_stamp import STAMP_RESOLUTION_SECONDS
 from dsd_core.sharing.hash_list import CHUNK_BYTES, HASH_BYTES
 
@@ -21,11 +22,26 @@ def hash_bytes(content: bytes) -> bytes:
     return b"".join(hashlib.sha256(view[at : at + CHUNK_BYTES]).digest() for at in range(0, len(view), CHUNK_BYTES))
 
 
-def hash_ranges(file: LocalFile, ranges: Sequence[range], on_chunk: Callable[[int], None]) -> list[bytes]:
-    """Return the chunk hashes of each byte range. `on_chunk` gets each chunk's size, and may pause or raise.
+def hash_chunk(file: LocalFile, start: int, count: int) -> bytes:
+    return hashlib.sha256(file.read(start, count)).digest()
+
+
+def hash_ranges(file: LocalFile, ranges: Sequence[range], on_progress: Callable[[float], None]) -> list[bytes]:
+    """Return the chunk hashes of each byte range. `on_progress` gets the fraction that is done, and may pause or raise.
 
     Raises InvalidWeights if the file fails a known checksum, such as the hub's, or has changed since it was opened.
     """
+    done, total = 0, sum(map(len, ranges))
+
+    def advance(nbytes: int) -> None:
+        nonlocal done
+        done += nbytes
+        on_progress(done / total)
+
+    if (checksum := file.checksum) is not None:  # This reads the whole file, unless it has passed before.
+        total += file.size
+        require_intact(file.path, checksum, advance)
+        done = file.size
     file.require_intact()
     record = Path(constants.HF_HOME, "dsd", "hashes", hashlib.sha256(os.fsencode(os.path.realpath(file.path))).hexdigest())
     wanted = f"{file.stamp} {ranges}".encode()
@@ -40,8 +56,8 @@ def hash_ranges(file: LocalFile, ranges: Sequence[range], on_chunk: Callable[[in
     for each in ranges:
         for start in each[::CHUNK_BYTES]:
             count = min(CHUNK_BYTES, each.stop - start)
-            hashes += hashlib.sha256(file.read(start, count)).digest()
-            on_chunk(count)
+            hashes += hash_chunk(file, start, count)
+            advance(count)
     if is_settled:  # Otherwise another write might have left the same stamp.
         store(record, hashlib.sha256(wanted + hashes).digest() + hashes)
     return _split(bytes(hashes), ranges)

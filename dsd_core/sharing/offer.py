@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeAlias
 
 from dsd_core.errors import DsdError
@@ -54,7 +55,7 @@ def copies_in_spans(weights: Weights, cut_of: Callable[[range], Cut]) -> Iterato
     identities = {file: file.identity for file in {place.file for place in weights.places.values()}}
     for path in sorted(span_files.root().glob(f"*-{weights.source_hash[:32]}/*.gguf")):
         with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
-            file, (first, end) = LocalFile.open(path), path.stem.split("-")
+            file, (first, end) = LocalFile.open(path), path.stem.split("-")[:2]
             if not path.with_suffix(".sums").read_bytes().endswith(f" {file.stamp}\n".encode()):
                 continue
             stored = read_header(file).tensors
@@ -77,7 +78,12 @@ def pass_on(model: SharedModel, opened: Container[StoredFile], copies: Copies) -
 
 
 def hash_and_offer(groups: Sequence[OwnFiles], copies: Copies, on_chunk: Callable[[int], None]) -> Offer:
-    """Make the hash list of a node's own files. Of a file that is not on the disk, it lists the tensors in `copies`."""
+    """Make the hash list of a node's own files. Of a file that is not on the disk, it lists the tensors in `copies`.
+
+    `on_chunk` gets the percentage that is done after each chunk, and may pause or raise.
+    """
+    tensors = {file: _held_tensors(file, group.weights, copies) for group in groups for file in group.weights.files}
+    hasher = _Hasher(sum(len(each) for held in tensors.values() for each in held.values()), on_chunk)
     items: dict[bytes, bytes | FileRange] = {}
     listed = []
     for group in groups:
@@ -85,7 +91,7 @@ def hash_and_offer(groups: Sequence[OwnFiles], copies: Copies, on_chunk: Callabl
             header = file.beginning(header_bytes)
             extents = [Extent(0, header_bytes, hash_bytes(header))]
             items[extents[0].key] = FileRange(file, 0, header_bytes) if isinstance(file, LocalFile) else header
-            for extent, held in _hash_tensors(_held_tensors(file, group.weights, copies), on_chunk):
+            for extent, held in hasher.extents(tensors[file]):
                 extents.append(extent)
                 items[extent.key] = held
             extents.sort(key=lambda extent: extent.start)
@@ -106,14 +112,27 @@ def _held_tensors(file: StoredFile, weights: Weights, copies: Copies) -> dict[in
     return held
 
 
-def _hash_tensors(held: Mapping[int, FileRange], on_chunk: Callable[[int], None]) -> Iterator[tuple[Extent, FileRange]]:
-    by_file: defaultdict[LocalFile, list[int]] = defaultdict(list)
-    for start in sorted(held):
-        by_file[held[start].file].append(start)
-    for file, starts in by_file.items():
-        ranges = [range(held[start].start, held[start].start + held[start].length) for start in starts]
-        for start, hashes in zip(starts, hash_ranges(file, ranges, on_chunk), strict=True):
-            yield Extent(start, held[start].length, hashes), held[start]
+@dataclass(slots=True)
+class _Hasher:
+    """Hashes tensors file by file, and reports the progress over all `total_bytes`."""
+
+    total_bytes: int
+    on_chunk: Callable[[int], None]
+    done_bytes: int = 0
+
+    def extents(self, held: Mapping[int, FileRange]) -> Iterator[tuple[Extent, FileRange]]:
+        by_file: defaultdict[LocalFile, list[int]] = defaultdict(list)
+        for start in sorted(held):
+            by_file[held[start].file].append(start)
+        for file, starts in by_file.items():
+            ranges = [range(held[start].start, held[start].start + held[start].length) for start in starts]
+            nbytes = sum(map(len, ranges))
+            for start, hashes in zip(starts, hash_ranges(file, ranges, partial(self._report, nbytes)), strict=True):
+                yield Extent(start, held[start].length, hashes), held[start]
+            self.done_bytes += nbytes
+
+    def _report(self, file_bytes: int, fraction: float) -> None:
+        self.on_chunk(int(100 * (self.done_bytes + fraction * file_bytes) / self.total_bytes))
 
 
 def _samples(file: StoredFile, group: OwnFiles) -> dict[int, bytes]:

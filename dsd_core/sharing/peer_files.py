@@ -110,8 +110,7 @@ class PeerFile:
         if extent is None or start + count > extent.stop:
             raise NoPeers(f"{self} lacks a tensor that this machine needs; connect to the hub, or name your copy with --model")
         first, skipped = divmod(start - extent.start, CHUNK_BYTES)
-        chunks = extent.chunks()[first:]
-        parts = [self._take(extent, chunks[number:]) for number in range(-(-(skipped + count) // CHUNK_BYTES))]
+        parts = [self._take(extent, first + number) for number in range(-(-(skipped + count) // CHUNK_BYTES))]
         return b"".join(parts)[skipped : skipped + count]
 
     def close(self) -> None:
@@ -124,14 +123,14 @@ class PeerFile:
         extent = self.listed.extents[bisect_right(self._starts, position) - 1]
         return extent if position < extent.stop else None
 
-    def _take(self, extent: Extent, chunks: Sequence[Chunk]) -> bytes:
-        """Return the first of `chunks`, the rest of `extent`, and keep the downloads of those that follow under way."""
-        ahead = self._ahead
-        while ahead.pending and ahead.pending[0][0] != chunks[0]:  # skipped, or read from the hub
+    def _take(self, extent: Extent, number: int) -> bytes:
+        """Return a chunk of `extent`, and keep the downloads of those that follow under way."""
+        ahead, wanted = self._ahead, extent.chunk(number)
+        while ahead.pending and ahead.pending[0][0] != wanted:  # skipped, or read from the hub
             ahead.pending.popleft()[1].cancel()
         if not ahead.pending:
             later = ahead.expected[ahead.expected.index(extent) + 1 :] if extent in ahead.expected else []
-            ahead.upcoming = chain(chunks, chain.from_iterable(each.chunks() for each in later))
+            ahead.upcoming = chain(extent.chunks(number), chain.from_iterable(each.chunks() for each in later))
         for chunk in islice(ahead.upcoming, READ_AHEAD_CHUNKS - len(ahead.pending)):
             ahead.pending.append((chunk, self.model.download(chunk)))
         return result_of(ahead.pending.popleft()[1])

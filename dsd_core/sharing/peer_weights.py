@@ -20,6 +20,7 @@ from dsd_core.sharing.fetcher import Fetcher, Records, result_of
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.25
+LOGGED_PERCENT = 10
 
 
 def vouched_for(
@@ -59,11 +60,11 @@ class PeerWeights:
         self._joined = seeds.peers[0][1] if seeds.peers else None
 
     def vouched_for(self, model: ModelIdentity, seconds: float) -> SharingInfo:
-        """Return the founder's statement about a model, after waiting up to `seconds` while it is hashing. It blocks."""
+        """Return the founder's statement about a model. It blocks while that hashes, up to `seconds` for each percent."""
         return result_of(self.fetcher.submit(partial(self._wait_for_root, model, seconds)))
 
     async def _wait_for_root(self, model: ModelIdentity, seconds: float) -> SharingInfo:
-        deadline, is_logged = time.monotonic() + seconds, False
+        deadline, percent = time.monotonic() + seconds, -1
         while True:
             records = await self.fetcher.records(max_age=0.0)
             if not any(record.sharing.is_on or record.order for record in records):
@@ -72,9 +73,10 @@ class PeerWeights:
                 with suppress(DsdError):  # A record may claim any address, so only a handshake tells who is there.
                     self._joined = await meet(self._transport, self._seeds.peers[0][0], self._seeds.code)
             info = vouched_for(model, records, self._seeds.secret, self._joined)
+            if info.is_hashing and info.hashed_percent > percent:
+                if info.hashed_percent // LOGGED_PERCENT > percent // LOGGED_PERCENT:
+                    log.info("waiting for the founder, which has hashed %d%% of the model", info.hashed_percent)
+                deadline, percent = time.monotonic() + seconds, info.hashed_percent
             if not info.is_hashing or time.monotonic() >= deadline:
                 return info
-            if not is_logged:
-                log.info("the founder is still hashing the model; waiting for that, %.0f s at most", seconds)
-                is_logged = True
             await asyncio.sleep(POLL_SECONDS)

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from dsd_core.backends.shared_models import can_share, is_local_file, make_offer
 from dsd_core.errors import DsdError, PeerLost
@@ -20,7 +21,7 @@ MAX_MODELS = 4
 """The latest models stay on offer, since peers may still need the one that the swarm is leaving."""
 BUSY_PAUSE_SECONDS = 0.005
 """The pause after hashing a chunk, which takes about 2 ms, while the node serves a request."""
-REPORT_BYTES = 4 << 30
+REPORT_SECONDS = 15.0
 
 
 @dataclass(slots=True)
@@ -29,6 +30,7 @@ class _Entry:
     offer: Offer | None
     """The last finished offer, which stays valid while the next one is made."""
     root: "Future[str]" = field(default_factory=Future)
+    hashed_percent: int = 0
 
 
 class Offers:
@@ -42,7 +44,7 @@ class Offers:
         self._lock = threading.Lock()
         self._turn = threading.Lock()
         self._is_closed = False
-        self._hashed = 0
+        self._reported_at = 0.0
 
     def add(self, model: Model) -> "Future[str]":
         """Offer a model, or its new spans. The future has its root, or "" if it cannot be shared."""
@@ -54,7 +56,7 @@ class Offers:
                 entry = _Entry(model, entry.offer if entry else None)
                 entry.root.set_running_or_notify_cancel()
                 if can_share(model):
-                    # A daemon, because the check of a whole file against the hub's checksum cannot be interrupted.
+                    # A daemon, because a read from the hub or from a stalled disk cannot be interrupted.
                     threading.Thread(target=self._make, args=(entry,), name="hash weights", daemon=True).start()
                 else:
                     entry.root.set_result("")
@@ -63,8 +65,10 @@ class Offers:
 
     def info(self, model: ModelIdentity) -> SharingInfo:
         entry = self._entries.get((model.manifest_hash, model.fingerprint))
-        is_hashing = entry is not None and not entry.root.done()
-        return SharingInfo(is_on=True, is_hashing=is_hashing, root=entry.offer.root if entry and entry.offer else "")
+        if entry is None:
+            return SharingInfo(is_on=True)
+        info = SharingInfo(is_on=True, root=entry.offer.root if entry.offer else "")
+        return info if entry.root.done() else replace(info, is_hashing=True, hashed_percent=entry.hashed_percent)
 
     def find(self, key: bytes) -> bytes | FileRange | None:
         offers = (entry.offer for entry in reversed(self._entries.values()) if entry.offer)
@@ -87,19 +91,20 @@ class Offers:
         name = None if self._draft_head in (AUTO, OFF) else self._draft_head
         try:
             with self._turn:
-                self._hashed = 0
-                entry.offer = make_offer(entry.model, name, self._on_chunk, with_head=self._draft_head != OFF)
+                self._reported_at, on_chunk = time.monotonic(), partial(self._on_chunk, entry)
+                entry.offer = make_offer(entry.model, name, on_chunk, with_head=self._draft_head != OFF)
         except DsdError as error:
             if not self._is_closed:
                 log.warning("%s is not offered to peers: %s", entry.model.name, error)
         finally:
             entry.root.set_result(entry.offer.root if entry.offer else "")
 
-    def _on_chunk(self, nbytes: int) -> None:
+    def _on_chunk(self, entry: _Entry, percent: int) -> None:
         if self._is_closed:
             raise PeerLost("the node has stopped")
-        self._hashed += nbytes
-        if self._hashed % REPORT_BYTES < nbytes:
-            log.info("hashed %d GiB of the model, so that peers can verify what they download", self._hashed >> 30)
+        entry.hashed_percent = percent
+        if time.monotonic() >= self._reported_at + REPORT_SECONDS:
+            self._reported_at = time.monotonic()
+            log.info("hashed %d%% of the model, so that peers can verify what they download", percent)
         if self._is_busy():
             time.sleep(BUSY_PAUSE_SECONDS)

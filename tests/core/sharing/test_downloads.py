@@ -1,6 +1,8 @@
 """Machines without the model's file get it from peers, and trust only the founder's root."""
 
 import asyncio
+import hashlib
+import itertools
 import os
 import threading
 from dataclasses import replace
@@ -10,6 +12,7 @@ import pytest
 from dsd_core.backends import shared_models
 from dsd_core.errors import ModelNotFound, NoPeers, UsageError
 from dsd_core.gguf.local_file import LocalFile
+from dsd_core.membership.record import SharingInfo
 from dsd_core.network.join_token import JoinToken
 from dsd_core.network.stubs import weight_stub
 from dsd_core.pipelines.needs import SwarmModel
@@ -118,6 +121,26 @@ async def test_a_joiner_waits_while_the_founder_is_hashing(swarm, model_file, mo
     assert (await joining).model.shape == founder.model.shape
 
 
+async def test_a_joiner_outwaits_its_deadline_only_while_the_hashing_advances(swarm, model_file, monkeypatch):
+    monkeypatch.setattr("dsd_core.sharing.peer_weights.POLL_SECONDS", 0.001)
+    await swarm.found(model_file)
+    peers, polls = (await swarm.add()).sharing._models.peers, itertools.count()
+
+    def one_percent_per_poll_up_to_40(*arguments):
+        return SharingInfo(True, True, hashed_percent=min(next(polls), 40))
+
+    monkeypatch.setattr("dsd_core.sharing.peer_weights.vouched_for", one_percent_per_poll_up_to_40)
+    assert (await asyncio.to_thread(peers.vouched_for, swarm.wanted, 0.02)).hashed_percent == 40
+
+
+def test_the_check_of_a_known_checksum_counts_as_progress(model_file, tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HOME", str(tmp_path / "home"))
+    (model_file.parent / "SHA256SUMS").write_text(f"{hashlib.sha256(model_file.read_bytes()).hexdigest()}  {model_file.name}\n")
+    file, fractions = LocalFile.open(model_file), []
+    hashing.hash_ranges(file, [range(file.size)], fractions.append)
+    assert fractions == [0.5, 1.0]
+
+
 def test_a_file_is_hashed_again_only_after_a_change(model_file, tmp_path, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HOME", str(tmp_path / "home"))
     ranges, read = [range(100), range(200, 5000)], []
@@ -127,7 +150,7 @@ def test_a_file_is_hashed_again_only_after_a_change(model_file, tmp_path, monkey
 
     os.utime(model_file, (1, 1))
     first = hashes()
-    assert (hashes(), read) == (first, [100, 4800])
+    assert (hashes(), read) == (first, [100 / 4900, 1.0])
     model_file.write_bytes(b"x" + model_file.read_bytes())
     assert hashes() == [hashing.hash_bytes(model_file.read_bytes()[each.start : each.stop]) for each in ranges] != first
 

@@ -194,7 +194,7 @@ async def test_mutated_replies_never_yield_wrong_bytes(swarm, model_file, monkey
 
     founder.tap.tamper = tamper
     root = bytes.fromhex(shared.root)
-    tensor = shared.files[0].listed.extents[2].chunks()[0]
+    tensor = shared.files[0].listed.extents[2].chunk(0)
     for number in range(count(20, 600)):
         chunk = tensor if number % 4 else Chunk(root, 0, None, root)
         try:

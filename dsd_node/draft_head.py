@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
 
+from dsd_core.backends.llama_cpp.dry_run import require_loadable_head
 from dsd_core.backends.shared_models import with_any_head
 from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, OutOfCapacity, UnsupportedModel
 from dsd_node.placement.serving_plan import SESSION_POSITIONS, ServingPlan
@@ -52,4 +53,5 @@ def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPla
     missing = runtime.size(positions).span_bytes(layers) - plan.memory
     if missing > 0:
         raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory; serve fewer layers, or raise --memory")
+    require_loadable_head(runtime)
     return replace(plan, runtime=runtime)

@@ -8,18 +8,17 @@ from dsd_client.peers.stage import Stage
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.frames import HeadInfo
 from dsd_core.errors import ProtocolError
-from dsd_core.wire.heads import head_info_from_wire, tap_bytes
+from dsd_core.wire.heads import BLOCK_KINDS, EARLIER_MAX_TAPS, head_info_from_wire, tap_bytes
 
 
 def usable_head(stages: Sequence[Stage]) -> HeadInfo | None:
-    """Return the last stage's head, unless it is invalid or needs taps that an older stage would drop."""
+    """Return the last stage's head, unless it is invalid or needs taps that an older stage would drop or refuse."""
     try:
         head = head_info_from_wire(stages[-1].description)
     except ProtocolError:
         return None  # A head affects only speed, so the stage can still serve.
-    if head is None or (head.taps and not all(stage.description.passes_taps for stage in stages[:-1])):
-        return None
-    return head
+    limits = [(each.max_taps or EARLIER_MAX_TAPS) * each.passes_taps for each in (stage.description for stage in stages[:-1])]
+    return head if head and all(len(head.taps) <= limit for limit in limits) else None
 
 
 def with_head_costs(costs: PipelineCosts, stages: Sequence[Stage], head: HeadInfo | None) -> PipelineCosts:
@@ -28,4 +27,5 @@ def with_head_costs(costs: PipelineCosts, stages: Sequence[Stage], head: HeadInf
         return costs
     extra = [tap_bytes(head.taps, end_layer=stage.span.stop, hidden_size=stage.model.hidden_size) for stage in stages[:-1]]
     tapped = pipeline_costs(stages, drafts_locally=False, extra_row_bytes=extra)
-    return replace(costs, has_head=True, tapped_link_row_seconds=tapped.link_row_seconds)
+    costs = replace(costs, has_head=True, head_drafts_blocks=head.kind in BLOCK_KINDS)
+    return replace(costs, tapped_link_row_seconds=tapped.link_row_seconds)

@@ -186,8 +186,14 @@ class Cutter:
             and (self.slides is None or bool(self.family.can_be_global) or bool(self.slides[span.start : span.stop].any()))
             and not self._missing_kind(span)
             and not any(0 < border < self._token_layers for border in (span.start, span.stop))
-            and (self._indexers is None or bool(self._indexers[span.start]))
+            and self._has_first_indexer(span)
         )
+
+    def _has_first_indexer(self, span: range) -> bool:
+        """Return whether a span's first attention layer selects its own tokens, and so needs none from the span before."""
+        if self._indexers is None:
+            return True
+        return all(self._indexers[layer] for layer in itertools.islice(filter(self._attends.__getitem__, span), 1))
 
     def _missing_kind(self, span: range) -> str:
         """Return a kind of layer that the model has and the span lacks, or "". llama.cpp aborts on an unused cache."""
@@ -228,7 +234,7 @@ class Cutter:
         if self.is_recurrent and model.architecture.startswith("qwen"):
             changes["attention.recurrent_layers"] = self._recurrent[span.start : span.stop]
         if self._indexers is not None:
-            changes[INDEXER_TYPES] = self._indexers[span.start : span.stop]
+            changes[INDEXER_TYPES] = self._indexers[span.start : min(span.stop, self.num_layers)]  # without MTP layers
         if self.family.scales_embeddings and span.start:
             changes["embedding_scale"] = 1.0  # even if the key is absent, since llama.cpp has its own defaults
         if model.architecture == "minicpm" and "residual_scale" not in model.values:
@@ -304,10 +310,12 @@ def _sliding_layers(model: Hyperparameters, family: Family) -> NDArray[np.bool_]
 
 def _indexer_layers(model: Hyperparameters) -> NDArray[np.bool_] | None:
     """Return a mask of the layers with their own sparse-attention indexer, or None. The others reuse the previous one's."""
-    if model.architecture != "glm-dsa":
+    if model.architecture not in ("glm-dsa", "glm5-next", "hy_v4"):
         return None
     if isinstance(types := model.values.get(INDEXER_TYPES), np.ndarray) and len(types) >= model.num_layers:
         return types.astype(np.bool_)
+    if model.architecture != "glm-dsa":
+        return None
     layers = np.arange(model.stored_layers)
     is_before_5_2 = model.number("context_length") < 1 << 20  # how llama.cpp tells the releases of GLM apart
     return np.asarray(is_before_5_2 | (layers < 2) | (layers % 4 == 2))

@@ -1,7 +1,7 @@
 """Recognises the draft heads in GGUF files, and checks them against their target model.
 
-An MTP layer becomes part of the last span's file, wherever it is stored, so it shares the embedding and the LM head. An EAGLE-3
-head is a model of its own.
+An MTP layer becomes part of the last span's file, wherever it is stored, so it shares the embedding and the LM head. An
+EAGLE-3, DFlash or DSpark head is a model of its own.
 """
 
 from dataclasses import dataclass, replace
@@ -9,22 +9,33 @@ from pathlib import Path
 
 import numpy as np
 
+from dsd_core.decoding.frames import MAX_HEAD_DEPTH
 from dsd_core.errors import UnsupportedModel
 from dsd_core.gguf.cuts import DRAFT_LAYERS, Cut, Cutter, Piece, position_bytes
 from dsd_core.gguf.format import damaged, decode, encode
+from dsd_core.gguf.head_block import Block
 from dsd_core.gguf.hyperparameters import Hyperparameters
 from dsd_core.gguf.weights import Weights
+from dsd_core.wire.heads import MAX_TAPS
 
-MTP, EAGLE3 = "mtp", "eagle3"
-MTP_ARCHITECTURES = ("qwen35", "qwen35moe", "qwen3next", "glm4moe", "deepseek2", "cohere2moe", "mimo2", "step35")
+MTP, EAGLE3, DFLASH, DSPARK = "mtp", "eagle3", "dflash", "dspark"
+MTP_ARCHITECTURES = (
+    "qwen35", "qwen35moe", "qwen3next", "qwen4exp", "glm4moe", "glm-dsa", "glm5-next", "deepseek2", "deepseek32", "deepseek4",
+    "cohere2moe", "mimo2", "step35", "hy_v3", "nemotron_h_moe", "bailingmoe3",
+)  # fmt: skip
 """The architectures whose MTP layer llama.cpp can run behind a span. Each is tested with a tiny model."""
+MTP_AFTER_MERGE = ("glm5-next",)
+"""Those among them whose MTP layer reads the residual streams after they are merged into one."""
 MTP_SHAPE_KEYS = ("embedding_length", "attention.key_length", "expert_count", "expert_feed_forward_length")
 """Hyperparameters in which an MTP file must equal its model."""
-MAX_MTP_LAYERS = 16
-"""The most MTP layers that a file may declare. Only the first is used, for every draft step."""
+MAX_HEAD_LAYERS = 16
+"""The most layers that a head's file may declare. Of MTP layers only the first is used, for every draft step."""
+FINAL_TAP_ARCHITECTURES = ("deepseek4",)
+"""The architectures whose last layer can be tapped too. The others compute it only for the rows with logits."""
 MAX_VOCABULARY_DIFFERENCE = 0.01
 """The fraction of tokens that may differ between a head and its model. Fine-tunes rename reserved tokens."""
 EMBEDDING, TOKENS = "token_embd.weight", "tokenizer.ggml.tokens"
+MASK_TOKEN = "tokenizer.ggml.mask_token_id"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,10 +45,18 @@ class HeadFile:
     kind: str
     layers: tuple[int, ...]
     """The layers whose inputs it reads, in its own order. The model's layer count stands for the final hidden state."""
+    tap_width: int
+    """The values per row in each tap."""
     position_bytes: int
     """Its KV cache bytes per token."""
     path: Path | None = None
     """Its own file, or None if it is part of the span's."""
+    inner_layers: tuple[int, ...] = ()
+    """The increasing `layers` that a stage before the last may have to tap."""
+    streams: int = 1
+    """The number of residual streams in a tap, of which the head reads the mean."""
+    block: Block | None = None
+    """Set for a head that drafts several tokens in one pass."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,10 +85,12 @@ def plan_head(head: Weights, target: Weights, cutter: Cutter) -> HeadPlan:
     model = Hyperparameters.of(head.header, str(head.file))
     if model.architecture == EAGLE3:
         plan = _plan_eagle3(model, head, target, cutter)
+    elif model.architecture == DFLASH:
+        plan = _plan_dflash(model, head, target, cutter)
     elif has_mtp_layer(head, model.num_layers):
         plan = _plan_mtp(model, head, target, cutter)
     else:
-        raise UnsupportedModel(f"{head.file} is neither an MTP nor an EAGLE-3 head; name one of those with --draft-head")
+        raise UnsupportedModel(f"{head.file} is no MTP, EAGLE-3, DFlash or DSpark head; name one of those with --draft-head")
     if head is not target:
         _require_same_vocabulary(model, head, target)
     return plan
@@ -79,7 +100,7 @@ def _plan_mtp(model: Hyperparameters, head: Weights, target: Weights, cutter: Cu
     base, layer = cutter.model, cutter.num_layers
     if (model.architecture, model.num_layers) != (base.architecture, layer):
         raise _mismatch(head, "model", f"{model.architecture[:100]} with {model.num_layers} layers")
-    if not 0 < (count := model.stored_layers - layer) <= MAX_MTP_LAYERS:
+    if not 0 < (count := model.stored_layers - layer) <= MAX_HEAD_LAYERS:
         raise damaged(str(head.file), f"it has an MTP layer, and its {model.key(DRAFT_LAYERS)} is {count}")
     for key in MTP_SHAPE_KEYS:
         if model.stored.get(model.key(key)) != base.stored.get(base.key(key)):
@@ -90,7 +111,8 @@ def _plan_mtp(model: Hyperparameters, head: Weights, target: Weights, cutter: Cu
     places |= {name: place for name, place in head.places.items() if name.startswith(f"blk.{layer}.")}
     weights = replace(target, places=places)
     with_head = cutter.for_head(_with_draft_layers(base, model), weights.tensors, draft_layers=1)
-    return HeadPlan(HeadFile(MTP, (layer,), with_head.position_bytes[layer]), weights, with_head, head)
+    width = base.number("embedding_length") if base.architecture in MTP_AFTER_MERGE else cutter.hidden_size
+    return HeadPlan(HeadFile(MTP, (layer,), width, with_head.position_bytes[layer]), weights, with_head, head)
 
 
 def _with_draft_layers(base: Hyperparameters, head: Hyperparameters) -> Hyperparameters:
@@ -112,15 +134,50 @@ def _plan_eagle3(model: Hyperparameters, head: Weights, target: Weights, cutter:
         raise _mismatch(head, "model", f"hidden size {width}, not {cutter.hidden_size}")
     if not 0 < layers.min() <= layers.max() < cutter.num_layers:
         raise _mismatch(head, "model", f"it reads layers {layers.tolist()}, and 1 to {cutter.num_layers - 1} can be tapped")
+    file = HeadFile(EAGLE3, tuple(layers.tolist()), width, int(position_bytes(model, None)[0]))
+    return _plan_own_file(file, model, head, target, cutter)
+
+
+def _plan_dflash(model: Hyperparameters, head: Weights, target: Weights, cutter: Cutter) -> HeadPlan:
+    """Plan a DFlash head, or one of its variants: DFlash 2 adds a selector, and DSpark a Markov head."""
+    layers, base = model.values.get("target_layers"), cutter.model
+    if not isinstance(layers, np.ndarray) or layers.dtype.kind not in "iu" or not 0 < len(layers) <= MAX_TAPS:
+        raise UnsupportedModel(f"{head.file} is not a DFlash head with 1 to {MAX_TAPS} target_layers; choose another")
+    if not 0 < model.stored_layers <= MAX_HEAD_LAYERS:
+        raise damaged(str(head.file), f"it has {model.stored_layers} layers")
+    if (width := model.number("embedding_length")) != base.number("embedding_length"):
+        raise _mismatch(head, "model", f"hidden size {width}, not {base.number('embedding_length')}")
+    last = cutter.num_layers - (base.architecture not in FINAL_TAP_ARCHITECTURES)
+    if not 0 < layers.min() <= layers.max() <= last:
+        raise _mismatch(head, "model", f"it reads layers {layers.tolist()}, and 1 to {last} can be tapped")
+    block = _block_of(model, head, _vocab_size(target))
+    kind, nbytes = DSPARK if block.follows_best else DFLASH, int(position_bytes(model, None).sum())
+    file = HeadFile(kind, tuple(layers.tolist()), cutter.hidden_size, nbytes, streams=cutter.hidden_size // width, block=block)
+    return _plan_own_file(file, model, head, target, cutter)
+
+
+def _block_of(model: Hyperparameters, head: Weights, vocab_size: int) -> Block:
+    """Return a head's block, shortened to the most drafts that a client can ask for."""
+    size, mask_token = model.number("block_size"), head.header.value(MASK_TOKEN)
+    if type(mask_token) is not int or not 0 <= mask_token < vocab_size or size < 2:
+        raise damaged(str(head.file), f"it needs a {MASK_TOKEN} within the vocabulary, and a block_size of at least 2")
+    is_dspark = "markov_w1.weight" in head.places
+    first_draft = 0 if is_dspark and model.values.get("sample_from_anchor") is not False else 1
+    candidates = model.number("selector_top_k") if "selector_hidden.weight" in head.places else 0
+    is_causal = model.values.get("attention.causal") is True
+    return Block(min(size, first_draft + MAX_HEAD_DEPTH), mask_token, first_draft, is_causal, is_dspark, candidates)
+
+
+def _plan_own_file(file: HeadFile, model: Hyperparameters, head: Weights, target: Weights, cutter: Cutter) -> HeadPlan:
     # The head takes the target's vocabulary size, which may be padded, so that both index logits alike.
     own = {
-        "general.architecture": encode(EAGLE3),
+        "general.architecture": encode(model.architecture),
         "tokenizer.ggml.model": encode("none"),
         model.key("vocab_size"): encode(_vocab_size(target)),
     }
     pieces = {name: Piece(tensor.type, tensor.shape, name) for name, tensor in head.tensors.items()}
     with_head = cutter if EMBEDDING in pieces else cutter.for_head(cutter.model, cutter.tensors, draft_layers=0)
-    file = HeadFile(EAGLE3, tuple(layers.tolist()), int(position_bytes(model, None)[0]))
+    file = replace(file, inner_layers=tuple(sorted(set(file.layers) - {cutter.num_layers})))
     return HeadPlan(file, target, with_head, head, (Cut({**model.stored, **own}, pieces, "", ""), head))
 
 

@@ -40,6 +40,8 @@ class Family:
     """Name of the graph tensor that incoming hidden states overwrite; "" if they are passed as input embeddings."""
     exit: str = "l_out-{last}"
     """Name of the graph tensor that holds the outgoing hidden states. `{last}` is the index of the span's last layer."""
+    layer_output: str = "l_out-{last}"
+    """Name of the output of the layer `{last}` inside a span, where `exit` has no such index."""
     period: int = 0
     """One layer in `period` has global attention, unless the file specifies a pattern. 0 means that there is no default."""
     is_first_global: bool = False
@@ -107,7 +109,8 @@ FAMILIES: Mapping[str, Family] = {
     "afmoe": Family(step=4, entry="inp_embd_scaled"),
     "muse-glimmer": Family(entry="embd_norm", period=4),
     "laguna": Family(entry="embd", period=4, is_first_global=True),
-    **dict.fromkeys(("qwen35", "qwen35moe"), Family(entry="model.input_embed", is_recurrent=True)),
+    "hy_v4": Family(entry="hc_init"),
+    **dict.fromkeys(("qwen35", "qwen35moe", "bailingmoe3"), Family(entry="model.input_embed", is_recurrent=True)),
     **dict.fromkeys(("qwen3next", "lfm2", "lfm2moe", "kimi-linear"), Family(entry="model.embed_tokens", is_recurrent=True)),
     **dict.fromkeys(("granitehybrid", "jamba", "falcon-h1", "mamba", "mamba2"), Family(entry="embd", is_recurrent=True)),
     **dict.fromkeys(
@@ -115,7 +118,7 @@ FAMILIES: Mapping[str, Family] = {
     ),
     "qwen4exp": Family(entry="hc_init", exit="l_last-{last}", is_recurrent=True, can_restore=False, can_compact=False),
     "glm5-next": Family(entry="hc_init", is_recurrent=True, can_compact=False),
-    "deepseek4": Family(entry="hc_init", exit="h_nextn", is_recurrent=True, shares_cells=False),
+    "deepseek4": Family(entry="hc_init", exit="h_nextn", layer_output="l_last-{last}", is_recurrent=True, shares_cells=False),
 }  # fmt: skip
 
 VISION: Mapping[str, Vision] = {

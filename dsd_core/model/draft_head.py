@@ -1,4 +1,4 @@
-"""The backend-independent interface of a trained draft head, such as MTP or EAGLE-3."""
+"""The backend-independent interface of a trained draft head, such as MTP, EAGLE-3 or DFlash."""
 
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
@@ -48,7 +48,8 @@ class DraftHead(Protocol):
     def best_logits(self, kv_cache: SessionKvCache, draft: int | None, count: int, mask: TokenMask | None) -> BestLogits | None:
         """Return the `count` best logits after the input just added, or after a `draft` chosen from the previous logits.
 
-        Only tokens of the head's vocabulary and of `mask` count. Returns None if the head has no memory or its values overflow.
+        Only tokens of the head's vocabulary and of `mask` count. Returns None if the head has no memory, its values overflow,
+        or its block has ended.
         """
 
     def copy(self, source: SessionKvCache, target: SessionKvCache, length: int) -> None:

@@ -9,11 +9,15 @@ from dsd_core.errors import ProtocolError
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import stage_pb2
 
-MAX_TAPS = 3
-"""Maximum tapped layers per session: as many as EAGLE-3 reads."""
+MAX_TAPS = 8
+"""Maximum tapped layers per session. EAGLE-3 reads three, and DFlash usually five."""
+EARLIER_MAX_TAPS = 3
+"""The same on a stage that passes taps, but states no `max_taps`."""
 TAP_DTYPE = DType.BFLOAT16
 """The type of tapped hidden states. Heads are trained in it, and rounding can affect only drafts."""
-HEAD_KINDS = ("mtp", "eagle3")
+BLOCK_KINDS = ("dflash", "dspark")
+"""The heads that draft all steps in one pass."""
+HEAD_KINDS = ("mtp", "eagle3", *BLOCK_KINDS)
 
 
 def head_info_to_wire(head: HeadInfo) -> stage_pb2.DraftHead:

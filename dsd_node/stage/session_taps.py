@@ -5,14 +5,9 @@ from dataclasses import dataclass, replace
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame
 from dsd_core.model.draft_head import head_of, passes_taps
 from dsd_core.model.interface import Span, Taps
-from dsd_core.network.channels import MAX_MESSAGE_BYTES
-from dsd_core.wire.codec import MAX_FRAME_ROWS
-from dsd_core.wire.heads import TAP_DTYPE, tap_bytes, tap_layers_from_wire
+from dsd_core.wire.heads import TAP_DTYPE, tap_layers_from_wire
 from dsd_core.wire.hidden import hidden_from_wire
 from dsd_core.wire.v1 import stage_pb2
-
-FRAME_OVERHEAD_BYTES = 1 << 16
-"""An upper bound on the bytes of a frame besides its tensors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,13 +37,6 @@ class SessionTaps:
         if not message.HasField("taps"):  # an older stage has dropped them
             return frame, None
         return frame, Taps(self.layers, hidden_from_wire(message.taps, rows=len(frame.nodes), width=width, dtype=TAP_DTYPE))
-
-    def max_rows(self, span: Span) -> int:
-        """Return the most rows whose hidden states and taps fit in one message to the next stage."""
-        added = 0 if span.ends else tap_bytes(self.layers, end_layer=span.layers.stop, hidden_size=span.hidden_size)
-        if not added:
-            return MAX_FRAME_ROWS
-        return (MAX_MESSAGE_BYTES - FRAME_OVERHEAD_BYTES) // (span.hidden_size * span.states.itemsize + added)
 
 
 NO_TAPS = SessionTaps()

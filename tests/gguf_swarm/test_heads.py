@@ -155,7 +155,7 @@ async def test_taps_cross_the_network_only_for_sessions_that_use_them(client, st
         return (sent / rows / headed.source.shape.hidden_size).tolist()
 
     tapped = [4 + 2 * sum(layer < span.stop for layer in headed.whole.draft_head.info.taps) for span in SPANS[:2]]
-    assert tapped == ([4, 4] if headed.head.file.kind == "mtp" else [6, 8])
+    assert tapped == {"mtp": [4, 4], "eagle3": [6, 8], "dflash": [6, 10], "dspark": [4, 6]}[headed.head.file.kind]
     assert await bytes_per_value(**FIXED) == pytest.approx(tapped, abs=0.2)
     assert await bytes_per_value(speculation="off") == pytest.approx([4, 4], abs=0.2)
     assert await bytes_per_value(speculation="blocking", head_drafts="off") == pytest.approx([4, 4], abs=0.2)

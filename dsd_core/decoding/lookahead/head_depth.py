@@ -22,6 +22,7 @@ class HeadDepth:
         """The depth with the most tokens per second; 0 if the head does not pay."""
         self.hits = HitRate(PRIOR_ACCEPTANCE, PRIOR_WEIGHT, memory=64)
         self.step = LowQuantile()
+        """The seconds of one pass of the head."""
         self._pause, self._tokens = MIN_PAUSE_TOKENS, 0
 
     @property
@@ -35,11 +36,16 @@ class HeadDepth:
             pause = self._pause // 2 if self.best else self._pause * 2
             self._pause, self._tokens = min(max(pause, MIN_PAUSE_TOKENS), MAX_PAUSE_TOKENS), 0
 
-    def replan(self, measured: Measurements, tap_seconds: float) -> None:
-        """Choose `best` for rounds of one frame. A round without the head is `tap_seconds` shorter than `measured`."""
+    def replan(self, measured: Measurements, tap_seconds: float, *, drafts_blocks: bool = False) -> None:
+        """Choose `best` for rounds of one frame. A round without the head is `tap_seconds` shorter than `measured`.
+
+        A head that `drafts_blocks` is asked for all steps if any pays. The policy sends the later ones in further frames, while
+        the first are verified, as far as the stages have time for them.
+        """
         self.best, best_seconds, tokens = 0, (measured.plain_seconds - tap_seconds) / MIN_SPEEDUP, 1.0
         for depth in range(1, min(MAX_HEAD_DEPTH + 1, len(measured.curve))):
             tokens += self.hits.value**depth
-            seconds = (measured.round_trip_seconds + measured.extra(1 + depth) + depth * self.step.seconds) / tokens
+            drafting = self.step.seconds * (1 if drafts_blocks else depth)
+            seconds = (measured.round_trip_seconds + measured.extra(1 + depth) + drafting) / tokens
             if seconds < best_seconds:
-                self.best, best_seconds = depth, seconds
+                self.best, best_seconds = MAX_HEAD_DEPTH if drafts_blocks else depth, seconds

@@ -1,4 +1,4 @@
-"""Speculation with a draft head at the last stage (MTP, EAGLE-3), whose drafts arrive with the verdicts.
+"""Speculation with a draft head at the last stage (MTP, EAGLE-3, DFlash), whose drafts arrive with the verdicts.
 
 They join the session's tree like those of any other source, and the policy sends the likeliest of all.
 """
@@ -33,6 +33,8 @@ class WithHead(Lookahead):
         self._fixed_depth = fixed_depth and min(fixed_depth, MAX_HEAD_DEPTH)
         self._tap_seconds: dict[LaneId, float] = {}
         """The transfer time that taps add to a row, for each lane that has a head."""
+        self._block_lanes: set[LaneId] = set()
+        """The lanes whose head drafts all steps in one pass."""
         self._arrived: tuple[TreeToken, HeadDrafts] | None = None
         self._unjudged: deque[TokenId] = deque()
         """The first candidates of the latest drafts, from the position after the tip up to their first miss."""
@@ -42,7 +44,8 @@ class WithHead(Lookahead):
         if self._arrived is not None:
             self._add_drafts(view, *self._arrived)
         if self._depth.asked and not view.tip_sent and self._estimates.known and view.lanes[0].id in self._tap_seconds:
-            self._depth.replan(self._estimates.measurements(), self._tap_seconds[view.lanes[0].id])
+            lane = view.lanes[0].id
+            self._depth.replan(self._estimates.measurements(), self._tap_seconds[lane], drafts_blocks=lane in self._block_lanes)
         moves = self._policy.moves(view)
         self.wake_at = self._policy.wake_at
         return moves
@@ -54,7 +57,7 @@ class WithHead(Lookahead):
             return
         self._arrived, self._silent_tokens = None, 0
         if self._estimates.target.passes:  # The drafts after a prefill include the head's own prefill.
-            self._depth.step.add(drafts.seconds / len(drafts.steps))
+            self._depth.step.add(drafts.seconds / (1 if view.lanes[0].id in self._block_lanes else len(drafts.steps)))
         steps = [[DraftedToken(*each, DraftKind.HEAD) for each in step[: self._candidates]] for step in drafts.steps]
         self._unjudged = deque(step[0].token for step in steps)
         if self._depth.best or self._fixed_depth:
@@ -68,6 +71,8 @@ class WithHead(Lookahead):
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         if costs.has_head:
             self._tap_seconds[lane] = costs.tap_seconds
+            if costs.head_drafts_blocks:
+                self._block_lanes.add(lane)
             costs = replace(costs, link_row_seconds=costs.tapped_link_row_seconds)
         self._policy.on_lane_opened(lane, costs)
 

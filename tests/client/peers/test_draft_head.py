@@ -32,6 +32,17 @@ def test_only_a_head_that_needs_taps_needs_current_stages():
     assert [usable_head(pipeline(MTP, older)) for older in (None, 0, 1)] == [MTP] * 3
 
 
+def test_more_than_three_taps_need_stages_that_state_a_higher_limit():
+    dflash = HeadInfo("dflash", (1, 2, 4, 5, 7))
+    stages = pipeline(dflash)
+    for stage in stages[:-1]:
+        assert usable_head(stages) is None
+        stage.description.max_taps = 8
+    assert usable_head(stages) == dflash
+    plain = pipeline_costs(stages, drafts_locally=False)
+    assert [with_head_costs(plain, stages, head).head_drafts_blocks for head in (dflash, EAGLE3)] == [True, False]
+
+
 @pytest.mark.parametrize("head", [None, HeadInfo("future"), HeadInfo("eagle3", (7, 4)), HeadInfo("eagle3", (2, 4, 99))])
 def test_a_stage_with_an_unusable_head_serves_without_it(head):
     assert usable_head(pipeline(head)) is None

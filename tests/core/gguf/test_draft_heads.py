@@ -11,13 +11,13 @@ from dsd_core.gguf.draft_heads import plan_head
 from dsd_core.gguf.format import decode, read_header
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
-from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, NEXTN, TAPPED, eagle3_for, header_only_target
+from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, NEXTN, TAPPED, block_head_for, eagle3_for, header_only_target
 from tests.scale import count
 
 pytestmark = pytest.mark.scaled("core")
 
 TARGET = header_only_target()
-HEADS = {"mtp": TARGET.only_mtp(), "eagle3": eagle3_for(TARGET)}
+HEADS = {"mtp": TARGET.only_mtp(), "eagle3": eagle3_for(TARGET), "dspark": block_head_for(TARGET, "dspark")}
 TOKENS = "tokenizer.ggml.tokens"
 
 
@@ -61,7 +61,7 @@ def test_a_fine_tune_may_rename_a_few_tokens(model, tmp_path, kind):
     [
         ("mtp", {"embedding_length": 128}, r"another model \(its embedding_length differs"),
         ("mtp", {"expert_count": 8}, r"another model \(its expert_count differs"),
-        ("mtp", {"block_count": LAYERS + 2}, "neither an MTP nor an EAGLE-3 head"),
+        ("mtp", {"block_count": LAYERS + 2}, "no MTP, EAGLE-3, DFlash or DSpark head"),
         ("mtp", {"block_count": LAYERS, NEXTN: None}, "its glm4moe.nextn_predict_layers is 0"),
         ("mtp", {"block_count": 2**31 + LAYERS, NEXTN: 2**31}, "not a valid GGUF file"),
         ("eagle3", {"target_hidden_size": 128}, r"another model \(hidden size 128, not 96"),
@@ -71,6 +71,11 @@ def test_a_fine_tune_may_rename_a_few_tokens(model, tmp_path, kind):
         ("eagle3", {"target_layers": None}, "three target_layers"),
         ("eagle3", {"block_count": 2}, "of one layer"),
         ("eagle3", {TOKENS: None, "vocab_size": 32000}, r"another vocabulary \(32000 tokens, not 260"),
+        ("dspark", {"embedding_length": 128}, r"another model \(hidden size 128, not 96"),
+        ("dspark", {"target_layers": np.array([2, LAYERS], np.int32)}, r"another model \(it reads layers \[2, 6\], and 1 to 5"),
+        ("dspark", {"target_layers": np.ones(9, np.int32)}, "1 to 8 target_layers"),
+        ("dspark", {"tokenizer.ggml.mask_token_id": 260}, "mask_token_id within the vocabulary"),
+        ("dspark", {"block_size": None}, "block_size is missing"),
         *((kind, {TOKENS: TARGET.metadata[TOKENS][::-1]}, r"another vocabulary \(260 tokens differ") for kind in HEADS),
         *((kind, {TOKENS: TARGET.metadata[TOKENS] * 2}, r"another vocabulary \(520 tokens, not 260") for kind in HEADS),
     ],

@@ -161,7 +161,7 @@ def hybrid(settings: Mapping[str, Value], layers: int = 8, architecture: str = "
     return Tiny({**narrow, "context_length": 4096, **settings}, layers, architecture, without)
 
 
-KV_HEADS, RATIOS = "attention.head_count_kv", "attention.compress_ratios"
+KV_HEADS, RATIOS, INDEXERS = "attention.head_count_kv", "attention.compress_ratios", "attention.indexer.types"
 QWEN_EXPERTS = {**EXPERTS, "expert_shared_feed_forward_length": 32}
 ROUTED = {key: value for key, value in SHARED.items() if key != "leading_dense_block_count"}
 DELTA = under("ssm", conv_kernel=4, inner_size=64, state_size=16, time_step_rank=4, group_count=2)
@@ -175,6 +175,7 @@ LFM2 = {"shortconv.l_cache": 3, KV_HEADS: by_layer(0, 0, 2)}
 KDA = {**LATENT, KV_HEADS: by_layer(0, 0, 0, 1), "ssm.conv_kernel": 4, "kda.head_dim": 16}
 INDEXER = under("attention.indexer", head_count=32, key_length=64, top_k=16)
 STREAMS = under("hyper_connection", count=4, sinkhorn_iterations=4, epsilon=1e-6)
+GLM5 = {**KDA, **INDEXER, **STREAMS, "attention.indexer.kpool": 4, "rope.dimension_count": 0, "attention.key_length": 32}
 QWEN4EXP = {
     **QWEN35, **QWEN_EXPERTS, **INDEXER, **under("hyper_connection", count=4, low_rank=16),
     **under("ple", layers=np.array([1], np.int32), ngram_size=3, heads_per_ngram=2, conv_kernel=4, eos_token_id=95),
@@ -210,15 +211,16 @@ SLOW: Mapping[str, Tiny] = {
     "mamba2": hybrid({**MAMBA2, **NO_ATTENTION}),
     "kimi-linear": hybrid(KDA),
     "qwen4exp": hybrid(QWEN4EXP),
-    "glm5-next": hybrid(
-        {**KDA, **INDEXER, **STREAMS, "attention.indexer.kpool": 4, "rope.dimension_count": 0, "attention.key_length": 32}
-    ),
+    "glm5-next": hybrid(GLM5),
     "deepseek4": hybrid(DEEPSEEK4),
     "glm-dsa": hybrid({**LATENT, **INDEXER, "context_length": 1 << 20}),
     "deepseek32": hybrid({**LATENT, **INDEXER}),
     "muse-glimmer": hybrid({**WINDOWED, "logit_scale": 1.0}),
     "laguna": hybrid({**SHARED, **WINDOWED, "attention.head_count": by_layer(4, 6, 6, 6)}),
     "hy_v3": hybrid(ROUTED),
+    "hy_v4": hybrid({**LATENT, **INDEXER, **STREAMS, "hyper_connection.magnitude": 2.0, INDEXERS: by_layer(1, 0, 1) > 0}),
+    "bailingmoe3": hybrid({**KDA, "kda.gate_lower_bound": -0.1}),
+    "glm5-next-shared": hybrid({**GLM5, KV_HEADS: by_layer(0, 1), INDEXERS: by_layer(1, 1, 1, 0) > 0}, 8, "glm5-next"),
     "gemma4-e2b": hybrid(GEMMA4_E2B, architecture="gemma4"),
 }
 """Families with unusual caches. `make faults-gguf` also runs each of them on random token trees."""

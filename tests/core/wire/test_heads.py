@@ -113,9 +113,9 @@ def test_only_a_few_increasing_inner_layers_can_be_tapped():
 
 
 def test_a_head_of_an_unknown_kind_is_ignored():
-    for head in (HeadInfo("mtp"), HeadInfo("eagle3", (2, 4, 7)), HeadInfo("dflash", (1, 2, 3, 4, 5)), None):
+    for head in (HeadInfo("mtp"), HeadInfo("eagle3", (2, 4, 7)), HeadInfo("future", (1, 2, 3, 4, 5)), None):
         described = stage_pb2.DescribeResponse(num_layers=8, head=head and head_info_to_wire(head))
-        assert head_info_from_wire(described) == (head if head and head.kind != "dflash" else None)
+        assert head_info_from_wire(described) == (head if head and head.kind != "future" else None)
 
 
 def test_a_tap_takes_bandwidth_only_after_its_own_stage():

@@ -1,4 +1,4 @@
-"""`tests/core/backends/llama_cpp/heads/test_head.py` on every family with an MTP layer, and on EAGLE-3 targets."""
+"""`tests/core/backends/llama_cpp/heads/test_head.py` on every family with an MTP layer, and with the other heads."""
 
 from contextlib import closing
 
@@ -19,8 +19,9 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import (
 
 CASES = [
     *(f"mtp-{family}" for family in MTP_ARCHITECTURES),
-    *(f"beside-{family}" for family in ("qwen35", "step35")),
+    *(f"beside-{family}" for family in ("qwen35", "step35", "glm5-next", "deepseek4", "qwen4exp")),
     *(f"eagle3-{family}" for family in ("llama", "qwen3", "gpt-oss", "qwen35", "nemotron_h")),
+    *("dflash-qwen3", "dflash-glm5-next", "dspark-qwen35", "dspark-deepseek4"),
 ]
 
 

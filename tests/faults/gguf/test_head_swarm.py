@@ -15,9 +15,10 @@ from tests.gguf_swarm.test_heads import *  # noqa: F403
 from tests.gguf_swarm.test_heads import FIXED, REQUESTS
 
 PROMPT = TEXT[800:830]
+CASES = "mtp-qwen35", "beside-qwen35moe", "mtp-deepseek2", "eagle3-llama", "eagle3-qwen35", "dflash-qwen3", "dspark-deepseek4"
 
 
-@pytest.fixture(scope="module", params=["mtp-qwen35", "beside-qwen35moe", "mtp-deepseek2", "eagle3-llama", "eagle3-qwen35"])
+@pytest.fixture(scope="module", params=CASES)
 def headed(request, tmp_path_factory):
     with headed_model(request.param, tmp_path_factory.mktemp("headed")) as model:
         yield model

@@ -7,11 +7,9 @@ import pytest
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame, FrameRow, HeadInfo
 from dsd_core.errors import ProtocolError
 from dsd_core.model.interface import Taps
-from dsd_core.network.channels import MAX_MESSAGE_BYTES
-from dsd_core.wire.codec import MAX_FRAME_ROWS
 from dsd_core.wire.hidden import DType, HiddenStates, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
-from dsd_node.stage.session_taps import NO_TAPS, SessionTaps
+from dsd_node.stage.session_taps import SessionTaps
 
 LAYERS, TAPS = 8, (2, 4, 7)
 EAGLE3 = SimpleNamespace(info=HeadInfo("eagle3", TAPS), layers=TAPS)
@@ -54,11 +52,5 @@ def test_incoming_taps_must_have_the_agreed_shape():
     for wrong in ((DType.FLOAT16, 2, 8, bytes(32)), (DType.BFLOAT16, 1, 16, bytes(32)), (DType.BFLOAT16, 2, 8, bytes(1 << 20))):
         with pytest.raises(ProtocolError):
             read(span(5, 8, EAGLE3), tensor=HiddenStates(*wrong))
-    with pytest.raises(ProtocolError, match="taps at most 3 layers"):
-        read(span(0, 3), taps=range(1, 7))
-
-
-def test_a_tapped_chunk_fits_in_a_message():
-    wide = span(0, 5, width=16384)
-    assert 0.9 * MAX_MESSAGE_BYTES < SessionTaps(3, TAPS).max_rows(wide) * 16384 * (4 + 2 * 2) < MAX_MESSAGE_BYTES
-    assert NO_TAPS.max_rows(wide) == MAX_FRAME_ROWS
+    with pytest.raises(ProtocolError, match="taps at most 8 layers from 1 to 7"):
+        read(span(0, 3), taps=range(1, 10))

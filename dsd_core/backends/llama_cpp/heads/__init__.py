@@ -1,1 +1,1 @@
-"""Trained draft heads (MTP and EAGLE-3) beside the last span, and the taps that feed them."""
+"""Trained draft heads (MTP, EAGLE-3, DFlash and DSpark) beside the last span, and the taps that feed them."""

@@ -4,7 +4,7 @@ import itertools
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,10 +16,10 @@ from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS
 from dsd_core.decoding.frames import HeadInfo
 from dsd_core.decoding.images import is_image_token
 from dsd_core.errors import DsdError, UnsupportedModel
-from dsd_core.gguf.draft_heads import MTP, HeadFile
+from dsd_core.gguf.draft_heads import HeadFile
 from dsd_core.model.draft_head import BestLogits, HeadInput
 from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.sampler import TokenMask
+from dsd_core.model.sampler import TokenMask, tokens_in
 
 
 @dataclass(slots=True)
@@ -31,17 +31,20 @@ class _Session:
     """The inputs after those cells. They wait for a full pass, or for the next draft."""
     drafted: int = 0
     """The number of draft steps whose cells follow. The next inputs overwrite them."""
+    block: list[BestLogits] = field(default_factory=list)
+    """What a head that drafts blocks has computed for the latest step and those after it."""
 
 
 class LlamaHead:
-    """An MTP or EAGLE-3 head run by llama.cpp. Implements `DraftHead`."""
+    """A head run by llama.cpp. Implements `DraftHead`."""
 
     def __init__(self, file: HeadFile, hidden_size: int, ask: Callable[..., Message]) -> None:
         """`ask` sends a request to the worker that has loaded the head."""
         self.layers = tuple(sorted(set(file.layers)))
-        self.info = HeadInfo(file.kind, () if file.kind == MTP else self.layers)
+        self.info = HeadInfo(file.kind, file.inner_layers)
         self._order = [self.layers.index(layer) for layer in file.layers]
-        self._hidden_size = hidden_size
+        self._streams, self._block = file.streams, file.block
+        self._width = file.tap_width // file.streams
         self._position_bytes = file.position_bytes
         self._ask = ask
         self._sessions: dict[SessionKvCache, _Session] = {}
@@ -50,8 +53,8 @@ class LlamaHead:
     def check(self) -> None:
         """Draft once, so that a head that llama.cpp cannot run fails at startup. Raises UnsupportedModel or PeerLost."""
         session = _Session(next(self._ids))
-        states = np.ones((2, len(self._order) * self._hidden_size), np.float32)
-        if self._decode(session, 0, np.zeros(2, np.int32), states, count=1) is None:
+        states = np.ones((2, len(self._order) * self._width), np.float32)
+        if not self._decode(session, 0, np.zeros(2, np.int32), states, count=1):
             raise UnsupportedModel("a trial draft gave no finite logits; choose another head, or pass --draft-head off")
         self._ask("head release", closed=[session.id], idle=[])
 
@@ -69,11 +72,13 @@ class LlamaHead:
 
     def best_logits(self, kv_cache: SessionKvCache, draft: int | None, count: int, mask: TokenMask | None) -> BestLogits | None:
         session = self._sessions[kv_cache]
+        if self._block is not None:
+            return self._next_in_block(session, draft, count, mask)
         if draft is None:
-            return self._decode_pending(session, count, mask)
+            return next(iter(self._decode_pending(session, count, mask)), None)
         start = len(session.positions) + session.drafted
         session.drafted += 1
-        return self._decode(session, start, np.array([draft], np.int32), count=count, mask=mask)
+        return next(iter(self._decode(session, start, np.array([draft], np.int32), count=count, mask=mask)), None)
 
     def copy(self, source: SessionKvCache, target: SessionKvCache, length: int) -> None:
         if (original := self._sessions.get(source)) is None:
@@ -82,7 +87,7 @@ class LlamaHead:
         session.positions, session.pending = list(original.positions), list(original.pending)
         self.truncate(target, length)
         if session.positions:
-            self._ask("head copy", source=original.id, session=session.id, length=len(session.positions))
+            self._ask("head copy", source=original.id, session=session.id)
 
     def release_unused(self) -> None:
         """Free the cells of closed sessions, and swap out those of cached prefixes, which would slow every pass."""
@@ -102,23 +107,44 @@ class LlamaHead:
         session = self._sessions[kv_cache] = _Session(next(self._ids))
         return session
 
-    def _decode_pending(self, session: _Session, count: int = 0, mask: TokenMask | None = None) -> BestLogits | None:
+    def _next_in_block(self, session: _Session, draft: int | None, count: int, mask: TokenMask | None) -> BestLogits | None:
+        """Compute a block for the first step, and answer the later ones from it."""
+        assert self._block is not None
+        predecessor = 0
+        if draft is None:
+            session.block = self._decode_pending(session, count, mask)
+        elif session.block:
+            before = session.block.pop(0)
+            if self._block.follows_best and draft != before.tokens[before.logits.argmax()]:
+                session.block = []
+            predecessor = int(np.argmax(before.tokens == draft))
+        if not session.block:
+            return None
+        tokens, logits = session.block[0]
+        if self._block.candidates:
+            logits = logits[predecessor]
+        kept = np.argsort(tokens)
+        if mask is not None:
+            kept = kept[np.isin(tokens[kept], tokens_in(mask))]
+        return BestLogits(tokens[kept], logits[kept])
+
+    def _decode_pending(self, session: _Session, count: int = 0, mask: TokenMask | None = None) -> list[BestLogits]:
         """Decode as many pending inputs as fit in a pass."""
         rows, session.pending = session.pending[:MAX_HEAD_ROWS], session.pending[MAX_HEAD_ROWS:]
         start, session.drafted = len(session.positions), 0
         session.positions += [row.position for row in rows]
         tokens = np.array([0 if is_image_token(row.next_token) else row.next_token for row in rows], np.int32)
-        tapped = from_bfloat16(b"".join(row.taps for row in rows)).reshape(len(rows), len(self.layers), -1)
-        states = tapped[:, self._order].reshape(len(rows), -1)
+        tapped = from_bfloat16(b"".join(row.taps for row in rows)).reshape(len(rows), len(self.layers), self._streams, -1)
+        states = tapped[:, self._order].mean(axis=2).reshape(len(rows), -1)
         return self._decode(session, start, tokens, states, count=count, mask=mask)
 
     def _decode(
         self, session: _Session, start: int, *arrays: NDArray[np.generic], count: int, mask: TokenMask | None = None
-    ) -> BestLogits | None:
-        """Decode rows, and return the `count` best logits after the last one. With 0, no logits are computed."""
+    ) -> list[BestLogits]:
+        """Decode rows, and return the `count` best logits after the last one, or for each position of a block. 0 gives none."""
         arrays += () if mask is None else (mask,)
-        fields = {"drafts": count > 0, "count": count, "masked": mask is not None}
+        fields = {"drafts": count > 0, "count": count, "masked": mask is not None, "block": self._block and asdict(self._block)}
         reply = self._ask("head decode", *arrays, session=session.id, start=start, **fields)
         if not reply.fields["ok"]:
             session.positions.clear()
-        return BestLogits(*reply.arrays) if reply.arrays else None
+        return list(map(BestLogits, reply.arrays[::2], reply.arrays[1::2]))

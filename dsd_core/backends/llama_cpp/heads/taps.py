@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.branches import Row, SessionTree
-from dsd_core.gguf.families import PLAIN
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.interface import Output, Taps
 from dsd_core.wire.heads import TAP_DTYPE
@@ -38,15 +37,16 @@ class BatchTaps:
     @property
     def wanted(self) -> list[str]:
         """The names of the graph tensors that the worker must tap. A layer's input is the output of the one before."""
-        exit_ = self._file.family.exit
-        layer_output = exit_ if "{last}" in exit_ else PLAIN.exit
-        return [layer_output.format(last=layer - 1) for layer in self._layers]
+        family, end = self._file.family, len(self._file.layers)
+        inner = family.exit if "{last}" in family.exit else family.layer_output
+        return [(family.exit if layer == end else inner).format(last=layer - 1) for layer in self._layers]
 
     def begin(self, owner: SessionTree, taps: Taps | None, inputs: NDArray[Any]) -> None:
         """Add a frame. In a later span, its `inputs` are the tap of the first layer."""
         if taps is None:
             return
-        span, shape = self._file.layers, (len(inputs), self._file.hidden_size)
+        span, head = self._file.layers, self._file.head
+        shape = len(inputs), head.tap_width if head else self._file.hidden_size
         layers = [layer - span.start for layer in taps.layers if layer < span.stop or span.stop == self._file.num_layers]
         states = self._frames[owner] = {layer: np.zeros(shape, np.uint16) for layer in layers}
         if taps.earlier is not None:

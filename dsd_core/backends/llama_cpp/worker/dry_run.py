@@ -1,7 +1,7 @@
 """Loads a GGUF file without its weights, to learn whether this llama.cpp would load it with them.
 
     dry run     path: llama.cpp checks the architecture, the hyperparameters and each tensor's shape, and builds the graph
-                name: the model's name for errors. vocab_only: load only the tokenizer
+                name: the model's name for errors. only: "vocabulary", or "tensors" without a graph, MTP layers included
                 -> has_state: whether the model is recurrent or hybrid
 """
 
@@ -24,14 +24,15 @@ def answers(library: Library) -> dict[str, RequestHandler]:
 def _dry_run(library: Library, request: Message) -> Message:
     calls, fields = library.calls, request.fields
     params, no_gpus = calls.llama_model_default_params(), (C.c_void_p * 1)()
-    params.devices, params.no_alloc, params.vocab_only = C.addressof(no_gpus), True, fields["vocab_only"]
+    params.devices, params.no_alloc, params.vocab_only = C.addressof(no_gpus), True, fields["only"] == "vocabulary"
+    params.load_mtp = fields["only"] == "tensors"
     params.load_mode, params.use_mmap = 0, False  # the old and the new name of one setting
     with collect_errors() as errors:
         model = calls.llama_model_load_from_file(os.fsencode(fields["path"]), params)
     if model is None:
         raise load_failure(f"load {fields['name']}", errors)
     try:
-        if not fields["vocab_only"]:
+        if not fields["only"]:
             settings = calls.llama_context_default_params()
             settings.n_ctx, settings.n_batch, settings.n_ubatch, settings.n_threads = CELLS, ROWS, ROWS, 1
             with collect_errors() as errors:

@@ -3,9 +3,11 @@
 import pytest
 
 from benchmarks.emulation.random_gguf import byte_tokenizer
-from dsd_core.backends.llama_cpp.dry_run import require_loadable
+from dsd_core.backends.capabilities import with_draft_head
+from dsd_core.backends.llama_cpp.dry_run import require_loadable, require_loadable_head
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import InvalidWeights, UnsupportedModel
+from tests.core.backends.llama_cpp.heads.tiny_heads import block_head_for, tiny_target
 from tests.core.gguf import real_sizes
 from tests.core.gguf.hub import REPOSITORY, serving
 from tests.core.gguf.small_model import write_model
@@ -29,6 +31,22 @@ def test_a_hub_model_that_llama_cpp_cannot_load_is_refused_in_one_line(tmp_path,
         require_loadable(find(REPOSITORY))
     assert "\n" not in str(refusal.value)
     assert not (tmp_path / "home" / "dsd" / "spans").exists()
+
+
+@pytest.mark.faults("gguf")
+@pytest.mark.parametrize(("kind", "lost"), [("mtp", "blk.6.nextn.enorm.weight"), ("dspark", "fc.weight")])
+def test_a_head_on_the_hub_is_tried_before_the_download(tmp_path, monkeypatch, kind, lost):
+    target, folder = tiny_target("qwen35", tmp_path), tmp_path / "repository"
+    target.without_mtp().write(folder / "tiny-Q4_K_M.gguf")
+    head = target.only_mtp() if kind == "mtp" else block_head_for(target, kind)
+    head.write(folder / f"{kind}-tiny-Q8_0.gguf")
+    head.changed(tensors={lost: None}).write(folder / f"{kind}-tiny-F32.gguf")
+    with serving(folder, tmp_path / "home", monkeypatch):
+        model = find(REPOSITORY)
+        runtime = model.runtime("cpu")
+        require_loadable_head(with_draft_head(model, runtime, f"{REPOSITORY}:Q8_0"))
+        with pytest.raises(InvalidWeights, match=r"cannot load the draft head in .*(missing tensor|not found)"):
+            require_loadable_head(with_draft_head(model, runtime, f"{REPOSITORY}:F32"))
 
 
 def test_a_part_of_another_model_is_refused(tmp_path):

@@ -7,7 +7,8 @@ import pytest
 
 from dsd_core.backends.llama_cpp.heads.taps import MAX_TAP_MAGNITUDE, from_bfloat16, to_bfloat16
 from dsd_core.backends.llama_cpp.span import INITIAL_CELLS
-from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS, SEQUENCES
+from dsd_core.backends.llama_cpp.worker.head_cells import SEQUENCES
+from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS
 from dsd_core.errors import PeerLost
 from dsd_core.model.interface import Taps, compute_alone
 from tests.core.backends.llama_cpp.heads.tiny_heads import (
@@ -72,7 +73,9 @@ def test_split_spans_give_the_unsplit_models_taps_and_taps_do_not_change_logits(
     assert split.taps == through([headed.whole], layers).taps
     assert from_bfloat16(split.taps.data).reshape(40, len(layers), -1).any(axis=2).all()
     assert untapped.taps is None
-    assert split.scores.tobytes() == untapped.scores.tobytes() == plain.scores.tobytes()
+    assert split.scores.tobytes() == untapped.scores.tobytes()
+    # With an MTP layer the last layer is computed for all rows, which changes the rounding unless it is batch-invariant.
+    assert distance(split.scores, plain.scores) <= (0 if headed.source.cutter.family.can_compact else 1e-4)
 
 
 def test_the_logits_depend_on_the_earlier_inputs(headed):
@@ -86,8 +89,21 @@ def test_head_inputs_can_be_added_in_any_chunks_and_overwritten(headed, session)
     head.extend(memory, others[5:])
     for start, stop in ((5, 6), (6, 9), (9, MAX_HEAD_ROWS + 9), (MAX_HEAD_ROWS + 9, length - 1)):
         head.extend(memory, inputs[start:stop])
-        drafted = [all_logits(head, memory, draft) for draft in (None, 51, 53)]  # the next inputs overwrite these steps
-        assert distance(np.array(drafted), headed.head_logits(TEXT[: stop + 1], (51, 53))) < TOLERANCE
+        drafts = headed.best_drafts(TEXT[: stop + 1], 2) if headed.head.file.block else (51, 53)
+        drafted = [all_logits(head, memory, draft) for draft in (None, *drafts)]  # the next inputs overwrite these steps
+        assert distance(np.array(drafted), headed.head_logits(TEXT[: stop + 1], drafts)) < TOLERANCE
+
+
+def test_another_session_leaves_the_cells_behind_a_sliding_window_alone(headed, session):
+    head, length = headed.whole.draft_head, MAX_HEAD_ROWS - 1
+    (early, _), (memory, inputs), (late, _) = session(TEXT[:4]), session(TEXT[9 : 9 + length]), session(TEXT[:length])
+    for each in (early, memory):
+        all_logits(head, each)
+    early.close()  # llama.cpp now searches for cells from the start.
+    head.release_unused()
+    all_logits(head, late)
+    head.extend(memory, inputs[10:11])
+    assert distance(all_logits(head, memory), headed.head_logits(TEXT[9:21])[0]) < TOLERANCE
 
 
 def test_logits_survive_swapping_when_sessions_outnumber_sequences(headed, session):

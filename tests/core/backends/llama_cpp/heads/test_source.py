@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from dsd_core.backends.llama_cpp.heads import source
-from dsd_core.backends.llama_cpp.heads.source import find_head, mtp_file_for
+from dsd_core.backends.llama_cpp.heads.source import find_head, head_file_for
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import InvalidWeights, ModelNotFound, UnsupportedModel
 from tests.core.backends.llama_cpp.heads.tiny_heads import eagle3_for, header_only_target
@@ -37,12 +37,14 @@ def file_of_head(model, name=None):
         (["MTP/mtp-big.gguf", "Small-Q8_0.gguf", "mtp-Small-Q4_K_M.gguf"], "MTP/mtp-big.gguf"),
         (["mtp-model.gguf", "mmproj-F16.gguf"], "mtp-model.gguf"),
         (["mtp-model.gguf", "eagle3-Big-Q8_0.gguf", "dflash-Big-Q8_0.gguf"], "mtp-model.gguf"),
+        (["dspark-Big-Q4_K_M.gguf", "mtp-Big-Q4_0.gguf"], "mtp-Big-Q4_0.gguf"),
+        (["dspark-Big-BF16.gguf", "dspark-Big-Q8_0.gguf", "eagle3-Big-Q4_K_M.gguf"], "dspark-Big-Q8_0.gguf"),
         (["Small-Q4_K_M.gguf", "mtp-Small-Q4_K_M.gguf"], None),
         (["mtp-Big-Q8_0-00001-of-00002.gguf", "mtp-Big-Q8_0-00002-of-00002.gguf"], "mtp-Big-Q8_0-00001-of-00002.gguf"),
     ],
 )
-def test_the_mtp_file_is_chosen_by_model_name_and_quantisation(files, chosen):
-    assert mtp_file_for("Big-Q4_K_M.gguf", ["Big-Q4_K_M.gguf", *files]) == chosen
+def test_a_head_is_chosen_by_model_name_kind_and_quantisation(files, chosen):
+    assert head_file_for("Big-Q4_K_M.gguf", ["Big-Q4_K_M.gguf", *files], ("mtp", "dspark")) == chosen
 
 
 def test_the_models_own_mtp_layer_takes_precedence_over_a_sibling_file(tmp_path):
@@ -52,6 +54,12 @@ def test_the_models_own_mtp_layer_takes_precedence_over_a_sibling_file(tmp_path)
     assert file_of_head(without) == file_of_head(f"{tmp_path}:Q4_0") == "mtp-tiny-F32.gguf"
     assert file_of_head(TARGET.write(tmp_path / "tiny-F32.gguf")) == "tiny-F32.gguf"
     assert file_of_head(tmp_path / "tiny-F32.gguf", tmp_path / "mtp-tiny-F32.gguf") == "mtp-tiny-F32.gguf"
+
+
+def test_a_head_is_found_beside_the_target_of_a_link(tmp_path):
+    (tmp_path / "link.gguf").symlink_to(TARGET.without_mtp().write(tmp_path / "store" / "tiny-Q4_0.gguf"))
+    TARGET.only_mtp().write(tmp_path / "store" / "mtp-tiny-F32.gguf")
+    assert file_of_head(tmp_path / "link.gguf") == "mtp-tiny-F32.gguf"
 
 
 def test_the_mtp_file_may_be_in_a_folder_of_its_own(tmp_path):
@@ -72,7 +80,7 @@ def test_heads_are_found_beside_a_model_on_the_hub(tmp_path, monkeypatch):
     }
     with serving(tmp_path / "repository", tmp_path / "home", monkeypatch):
         assert {name: file_of_head(REPOSITORY, name) for name in names} == names
-        with pytest.raises(UnsupportedModel, match="neither an MTP nor an EAGLE-3 head"):
+        with pytest.raises(UnsupportedModel, match="no MTP, EAGLE-3, DFlash or DSpark head"):
             file_of_head(REPOSITORY, f"{REPOSITORY}:tiny-Q8_0.gguf")
         for name in (f"{REPOSITORY}:Q2_K", "someone/else"):
             with pytest.raises(ModelNotFound):

@@ -21,7 +21,7 @@ from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.gguf import span_files
-from dsd_core.gguf.draft_heads import plan_head
+from dsd_core.gguf.draft_heads import MASK_TOKEN, plan_head
 from dsd_core.gguf.format import TensorShape, Value, decode, encode, lay_out, read_header
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
@@ -33,13 +33,22 @@ from tests.core.gguf import tiny_models
 LAYERS, NEXTN = 6, "nextn_predict_layers"
 TAPPED = (1, 3, 4)
 """With spans of two layers: a layer inside the first, one inside the second, and the input of the third."""
+BLOCK, BLOCK_TAPS, MASK = 6, (1, 2, 3, 5, 4), 200
+"""A block head's rows, its layers in an order of its own, and its mask token."""
 EMBEDDING_GAIN, OUTPUT_GAIN = 32.0, 4.0
-F32, I64 = 0, 27
+F32, I32, I64 = 0, 26, 27
+DTYPES = {F32: "<f4", I32: "<i4", I64: "<i8"}
 SPANS = (range(2), range(2, 4), range(4, LAYERS))
 TEXT = np.random.default_rng(0).integers(32, 127, 1000).tolist()
+ALTERNATING = np.array([*tiny_models.by_layer(0, 1, layers=LAYERS), 1], np.int32)
+"""1 for the attention layers of a hybrid, the MTP layer among them."""
 RESHAPED = {
     **{name: {"full_attention_interval": 2} for name in ("qwen35", "qwen35moe", "qwen3next")},
-    "nemotron_h": {tiny_models.KV_HEADS: tiny_models.by_layer(0, 2, layers=LAYERS), "feed_forward_length": 0},
+    **{name: {tiny_models.KV_HEADS: ALTERNATING} for name in ("glm5-next", "bailingmoe3")},
+    **{name: {tiny_models.KV_HEADS: 2 * ALTERNATING, "feed_forward_length": 0} for name in ("nemotron_h", "nemotron_h_moe")},
+    "qwen4exp": {"full_attention_interval": 2, tiny_models.RATIOS: 4 * ALTERNATING, "ple.layers": np.array([0], np.int32)},
+    "deepseek4": {"hash_layer_count": 1, tiny_models.RATIOS: np.array([4, 128, 0, 4, 4, 128, 0], np.int32)},
+    "glm-dsa": {tiny_models.INDEXERS: tiny_models.by_layer(1, 0, layers=LAYERS) > 0},
 }
 """Settings with which every span of two layers can be served."""
 
@@ -56,20 +65,21 @@ class Gguf:
         header, content = read_header(LocalFile.open(path)), path.read_bytes()
         metadata = {key: decode(content[place.start : place.stop]) for key, place in header.places.items()}
         tensors = {
-            name: np.frombuffer(content[each.start : each.start + each.nbytes], np.float32).reshape(each.shape[::-1])
+            name: np.frombuffer(content[each.start : each.start + each.nbytes], DTYPES[each.type]).reshape(each.shape[::-1])
             for name, each in header.tensors.items()
         }
         return cls(metadata, tensors)
 
     def write(self, path: Path) -> Path:
-        shapes = {name: TensorShape(I64 if name == "d2t" else F32, array.shape[::-1]) for name, array in self.tensors.items()}
+        types = {name: I64 if name == "d2t" else I32 if "tid2eid" in name else F32 for name in self.tensors}
+        shapes = {name: TensorShape(types[name], array.shape[::-1]) for name, array in self.tensors.items()}
         layout = lay_out({key: encode(value) for key, value in self.metadata.items()}, shapes)
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("wb") as file:
             file.write(layout.header)
             for name, tensor in layout.tensors.items():
                 file.seek(tensor.start)
-                file.write(self.tensors[name].astype("<i8" if name == "d2t" else "<f4").tobytes())
+                file.write(self.tensors[name].astype(DTYPES[tensor.type]).tobytes())
             file.truncate(layout.nbytes)
         return path
 
@@ -115,11 +125,16 @@ def tiny_target(family: str, folder: Path, mtp_layers: int = 1) -> Gguf:
         tensors["output.weight"] = tensors["output.weight"] * OUTPUT_GAIN
     for prefix in (f"blk.{LAYERS + layer}." for layer in range(mtp_layers)):
         width = model.setting("embedding_length")
+        if family == "deepseek4":  # llama.cpp asks for these only in a file that has them
+            tensors[prefix + "nextn.eh_proj.weight"] = np.random.default_rng(0).standard_normal((width, 2 * width)) / width**0.5
+            tensors[prefix + "nextn.hnorm.weight"] = np.ones(width)
         of_token = np.eye(width, 2 * width) * (8 if family in tiny_models.SLOW else 24)  # the others' layers add more
         tensors[prefix + "nextn.eh_proj.weight"] = tensors[prefix + "nextn.eh_proj.weight"] + of_token
         tensors[prefix + "nextn.enorm.weight"] = np.ones(width)
         if prefix + "nextn.shared_head_norm.weight" in tensors:
             tensors[prefix + "nextn.shared_head_norm.weight"] = tensors["output_norm.weight"]
+        if family == "qwen4exp":  # its gates damp the attention
+            tensors[prefix + "attn_output.weight"] = tensors[prefix + "attn_output.weight"] * 4
         if family == "mimo2":  # llama.cpp aborts unless these three are fused
             tensors[prefix + "attn_qkv.weight"] = np.vstack([tensors.pop(f"{prefix}attn_{part}.weight") for part in "qkv"])
     # Without matrices of its own, an MTP layer uses the model's embedding and LM head.
@@ -157,13 +172,50 @@ def eagle3_for(target: Gguf) -> Gguf:
     return Gguf({"general.architecture": "eagle3", **tokenizer}, tensors).changed(settings)
 
 
+def block_head_for(target: Gguf, kind: str) -> Gguf:
+    """Build a random "dflash", "dflash2" or "dspark" head of one layer, which borrows the embedding and the LM head.
+
+    For DeepSeek V4 that layer is the target's MTP layer, and the head also reads the last layer's output.
+    """
+    width, vocabulary = target.setting("embedding_length"), target.setting("vocab_size")
+    settings, tensors, taps = {**tiny_models.BASE, "vocab_size": vocabulary, "embedding_length": width}, {}, BLOCK_TAPS
+    layer = {
+        "attn_norm": (width,), "attn_q": (96, width), "attn_k": (48, width), "attn_v": (48, width), "attn_output": (width, 96),
+        "attn_q_norm": (24,), "attn_k_norm": (24,), "ffn_norm": (width,), "ffn_gate": (128, width), "ffn_up": (128, width),
+        "ffn_down": (width, 128),
+    }  # fmt: skip
+    if target.metadata["general.architecture"] == "deepseek4":
+        own = {key.partition(".")[2]: value for key, value in target.metadata.items() if key.startswith("deepseek4.")}
+        settings, layer, taps = own | dict.fromkeys((NEXTN, tiny_models.RATIOS, "hash_layer_count")), {}, (2, 5, LAYERS)
+        for name, array in target.tensors.items():
+            if name.startswith((f"blk.{LAYERS}.", "output_hc")) and "nextn" not in name:
+                tensors[name.replace(f"blk.{LAYERS}.", "blk.0.")] = array * (8 if "attn_output_b" in name else 1)
+    settings |= {"block_count": 1, "block_size": BLOCK, "target_layers": np.array(taps, np.int32)}
+    shapes = {"fc": (width, len(taps) * width), "enc.output_norm": (width,), "output_norm": (width,)}
+    shapes |= {f"blk.0.{name}": shape for name, shape in layer.items()}
+    if kind == "dspark":
+        shapes |= {"markov_w1": (vocabulary, 8), "markov_w2": (vocabulary, 8)}
+    if kind == "dflash2":
+        settings |= {"selector_rank": 8, "selector_top_k": 4, "conv_kernel_size": 2, "conv_group_size": 16}
+        shapes |= dict.fromkeys(("selector_predecessor", "selector_successor"), (vocabulary, 8))
+        shapes["selector_hidden"] = 8, width
+        shapes |= {f"blk.0.{part}_conv_proj": (width // 4, width) for part in ("attn", "ffn")}
+        tensors |= {f"blk.0.{part}_conv_base": np.full((2, 2, width), 0.5) for part in ("attn", "ffn")}
+    random = np.random.default_rng(0)
+    for name, shape in shapes.items():
+        gain = EMBEDDING_GAIN if name.endswith("attn_output") else 1.5
+        tensors[f"{name}.weight"] = random.standard_normal(shape) * gain / shape[1] ** 0.5 if shape[1:] else np.ones(shape)
+    tokenizer = {key: value for key, value in target.metadata.items() if key.startswith("tokenizer.")}
+    return Gguf({"general.architecture": "dflash", **tokenizer, MASK_TOKEN: MASK}, tensors).changed(settings)
+
+
 class HeadedModel:
     """A model file and the file with its head, usable wherever tests take a `TinyModel`."""
 
     def __init__(self, path: Path, head: Path, *, deterministic: bool = True) -> None:
         """A `deterministic` model is batch-invariant, so that outputs can be compared exactly."""
-        self._deterministic = deterministic
         self.source = source = find(str(path))
+        self._deterministic = deterministic and source.cutter.family.can_compact
         self.path, self.head_path = path, head
         weights = source.weights if head == path else Weights.of([LocalFile.open(head)])
         self.head = plan_head(weights, source.weights, source.cutter)
@@ -184,12 +236,18 @@ class HeadedModel:
             head.extend(memory, inputs_of(self.whole, memory, text)[skipped:])
             return np.array([all_logits(head, memory, draft) for draft in (None, *drafts)])
 
+    def best_drafts(self, text: Sequence[int], count: int) -> list[int]:
+        drafts = []
+        for _ in range(count):
+            drafts.append(int(self.head_logits(text, drafts)[-1].argmax()))
+        return drafts
+
 
 def all_logits(head, kv_cache, draft=None):
     """Return a head's next logits [vocabulary], with -inf for the tokens that it lacks, or None if it cannot draft."""
     if (best := head.best_logits(kv_cache, draft, 1 << 20, None)) is None:
         return None
-    logits = np.full(best.tokens[-1] + 1, -np.inf, np.float32)
+    logits = np.full(max(tiny_models.CHAT_VOCABULARY, best.tokens[-1] + 1), -np.inf, np.float32)
     logits[best.tokens] = best.logits
     return logits
 
@@ -207,14 +265,17 @@ def inputs_of(whole: LlamaSpan, memory, text: Sequence[int]) -> list[HeadInput]:
 
 @contextmanager
 def headed_model(case: str, folder: Path, *, deterministic: bool = True) -> Iterator[HeadedModel]:
-    """Build a case such as "mtp-qwen35", "beside-qwen35" (an `mtp-` file) or "eagle3-llama"."""
+    """Build a case such as "mtp-qwen35", "beside-qwen35" (an `mtp-` file), "eagle3-llama" or "dspark-qwen3"."""
     kind, _, family = case.partition("-")
-    target = tiny_target(family, folder, 0 if kind == "eagle3" else 3 if family in ("mimo2", "step35") else 1)
-    path = head = (target.without_mtp() if kind == "beside" else target).write(folder / "tiny-F32.gguf")
+    has_mtp = kind in ("mtp", "beside") or family == "deepseek4"
+    target = tiny_target(family, folder, 3 if family in ("mimo2", "step35") else int(has_mtp))
+    path = head = (target if kind == "mtp" else target.without_mtp()).write(folder / "tiny-F32.gguf")
     if kind == "beside":
         head = target.only_mtp().write(folder / "mtp-tiny-F32.gguf")
     elif kind == "eagle3":
         head = eagle3_for(target).write(folder / "eagle3-tiny-F32.gguf")
+    elif kind != "mtp":
+        head = block_head_for(target, kind).write(folder / f"{kind.rstrip('2')}-tiny-F32.gguf")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(span_files, "root", lambda: folder / "spans")
         model = HeadedModel(path, head, deterministic=deterministic)
@@ -225,6 +286,9 @@ def headed_model(case: str, folder: Path, *, deterministic: bool = True) -> Iter
 def _write_random(family: str, mtp_layers: int, path: Path) -> None:
     tiny, stored = tiny_models.ALL[family], LAYERS + mtp_layers
     settings = {**tiny.settings, **RESHAPED.get(family, {}), NEXTN: mtp_layers or None, "context_length": 4096}
+    for key in (tiny_models.KV_HEADS, tiny_models.RATIOS):
+        if isinstance(settings.get(key), np.ndarray):
+            settings[key] = settings[key][:stored]
     if tiny_models.PATTERN in settings or family == "cohere2moe":
         settings[tiny_models.PATTERN] = tiny_models.slides(stored, 2)
     tiny_models.ALL[family] = replace(tiny, settings=settings, layers=stored)

@@ -18,7 +18,7 @@ from dsd_core.model.interface import Model, Runtime
 log = logging.getLogger(__name__)
 
 SMALL_MODEL_BYTES = 1 << 30
-"""A local model up to this size loads about as fast as its dry run."""
+"""Up to this size, little is lost if a model fails only when it is loaded."""
 DRY_RUN_SECONDS = 60.0
 
 
@@ -26,7 +26,7 @@ def require_loadable(model: Model, *, even_if_small: bool = False) -> None:
     """Load all layers of a GGUF model without weights, a few at a time. Raises UnsupportedModel or InvalidWeights."""
     if not isinstance(model, GgufModel):
         return
-    is_small = model.weights.are_local and sum(file.size for file in model.weights.files) <= SMALL_MODEL_BYTES
+    is_small = sum(file.size for file in model.weights.files) <= SMALL_MODEL_BYTES
     if is_small and model.cutter.family.is_listed and not even_if_small:
         return
     with _dry_runs(model.name) as run:
@@ -43,7 +43,7 @@ def require_loadable(model: Model, *, even_if_small: bool = False) -> None:
 
 
 def require_loadable_head(runtime: Runtime) -> None:
-    """Do the same for a runtime's draft head, unless both it and the model are on this machine."""
+    """Load a runtime's draft head without weights, unless both it and the model are on this machine."""
     if not isinstance(runtime, GgufRuntime) or (plan := runtime.head) is None:
         return
     if plan.source.are_local and plan.weights.are_local:

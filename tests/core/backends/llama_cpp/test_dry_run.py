@@ -28,7 +28,7 @@ pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 def test_a_hub_model_that_llama_cpp_cannot_load_is_refused_in_one_line(tmp_path, monkeypatch, changes, error, message):
     path = write_model(tmp_path / "repository" / "small-Q4_K_M.gguf", changes)
     with serving(path.parent, tmp_path / "home", monkeypatch), pytest.raises(error, match=message) as refusal:
-        require_loadable(find(REPOSITORY))
+        require_loadable(find(REPOSITORY), even_if_small=True)
     assert "\n" not in str(refusal.value)
     assert not (tmp_path / "home" / "dsd" / "spans").exists()
 

@@ -28,6 +28,8 @@ class Head:
     right: float = 0.75
     step: float = 1.0
     wrong_until: float = 0
+    drafts_blocks: bool = False
+    """Whether all steps together take `step` ms."""
 
 
 class HeadWorld(World):
@@ -39,6 +41,7 @@ class HeadWorld(World):
         curve = CostCurve(tuple((rows, (cell.launch + cell.node * rows) / 1000) for rows in (1, 16)))
         network = (cell.stages + 1) * cell.delay / 1000
         costs = PipelineCosts((curve,) * cell.stages, network, prefers_chains=chains, has_head=head is not None)
+        costs = replace(costs, head_drafts_blocks=head is not None and head.drafts_blocks)
         super().__init__(policy, cell, acceptance(drafter or 0.5, seed=seed), costs=costs)
         self.session = Session(policy, replace(self.session.config, asks_drafter=drafter is not None))
         self.frames: list[Frame] = []
@@ -59,7 +62,8 @@ class HeadWorld(World):
         confirmed = [row.id for row in frame.nodes if self._right[lane, row.id]]
         self._confirmed[lane] += len(confirmed)
         depth = (frame.head_depth or 0) if confirmed else 0
-        steps, spent = tuple(self._head_step(self._confirmed[lane], step) for step in range(depth)), depth * self._head.step
+        steps = tuple(self._head_step(self._confirmed[lane], step) for step in range(depth))
+        spent = self._head.step * (min(1, depth) if self._head.drafts_blocks else depth)
         drafts = HeadDrafts(confirmed[-1], steps, spent / 1000) if steps else None
         self._later(spent + self._delay(), partial(self._step, VerdictsArrived(lane, verdicts, time, drafts)))
         self._later(spent, partial(self._compute, lane, number))

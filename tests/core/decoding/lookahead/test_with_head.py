@@ -11,7 +11,7 @@ from benchmarks.emulation.head_world import Head, HeadWorld
 from benchmarks.emulation.virtual_time import Cell, plain
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.events import Ask, DraftKind, LaneOpened, Send
-from dsd_core.decoding.frames import HeadDrafts
+from dsd_core.decoding.frames import MAX_HEAD_DEPTH, HeadDrafts
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
 from dsd_core.decoding.lookahead.with_head import WithHead
@@ -114,6 +114,17 @@ def test_a_paused_head_is_used_again_once_it_is_right():
 def test_a_head_that_is_slower_than_the_target_is_paused():
     session = HeadWorld(NEAR, Head(step=30), None).run(100).session
     assert session.counts.brought[DraftKind.HEAD] < 20
+
+
+def test_later_drafts_of_a_block_are_in_flight_while_the_first_are_verified():
+    cell = Cell(3, 10, 10, 5, 6)
+    world = HeadWorld(cell, Head(0.85, step=2, drafts_blocks=True), None, chains=True)
+    speedup = plain(cell) / world.run(100).milliseconds
+    later = [frame for frame in world.frames if frame.nodes[0].id != frame.keep]
+    assert len(later) > len(world.frames) / 2
+    assert {frame.head_depth for frame in later[10:]} == {MAX_HEAD_DEPTH}
+    # No round of one frame can be as fast, whatever its depth.
+    assert speedup > max(sum(0.85**step for step in range(rows)) * plain(cell) / cell.round_trip(rows) for rows in range(1, 10))
 
 
 def test_on_a_slow_link_only_the_end_of_a_prompt_is_tapped():

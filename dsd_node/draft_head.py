@@ -51,7 +51,7 @@ def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPla
     # Placement ignores heads, so that one never costs the swarm a layer. A head may take the KV cache of all sessions but one.
     positions = min(plan.source.shape.max_positions, SESSION_POSITIONS)
     missing = runtime.size(positions).span_bytes(layers) - plan.memory
-    if missing > 0:
+    if missing > 0 and not replace(plan, runtime=runtime).fits(layers):  # It may spill to the host.
         raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory; serve fewer layers, or raise --memory")
     require_loadable_head(runtime)
     return replace(plan, runtime=runtime)

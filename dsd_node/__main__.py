@@ -138,7 +138,7 @@ cli.command_class = GroupedCommand
     "--draft-head",
     default="auto",
     metavar="NAME|auto|off",
-    help="EAGLE-3 or MTP head in GGUF for the last stage to draft with. [default: auto, the model's MTP layer if it has one]",
+    help="MTP, EAGLE-3, DFlash or DSpark head in GGUF for the last stage. [default: auto, the model's own if it has one]",
 )
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over plain HTTP. [default: off]")
 @click.option("--wait", is_flag=True, help="Retry while the network, the peers or the hub are not up, instead of exiting.")

@@ -12,6 +12,7 @@ import grpc.aio
 
 from dsd_core import embedded
 from dsd_core.backends.capabilities import gguf_architecture
+from dsd_core.backends.llama_cpp.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.cli.stop_signals import stop_signal
 from dsd_core.disk.sweeping import sweep_daily
@@ -388,6 +389,7 @@ def _plan(
     if config.deterministic:  # which implies --swa-full
         sizing = replace(sizing, options=replace(sizing.options, swa_full=True))
     plan = plan_serving(model, config.device, config.dtype, config.memory, records, pin, sizing, peers)
+    require_loadable(plan.source)
     is_deterministic = config.deterministic and config.role is Role.TARGET
     return replace(plan, runtime=plan.runtime.deterministic()) if is_deterministic else plan
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from dsd_core.backends.capabilities import gguf_architecture
 from dsd_core.errors import DsdError, OutOfCapacity, StorageFull, UsageError
 from dsd_core.hub.names import is_commit
 from dsd_core.membership.orders import Order, OrderedModel
@@ -47,6 +48,7 @@ class Coordinator:
         current: CurrentModel,
         resolve: Callable[[str], ServingPlan],
         root_of: Callable[[Model], Awaitable[str]],
+        hashed_percent: Callable[[Model], int],
         on_switched: Callable[[str], None],
     ) -> None:
         self._identity = identity
@@ -55,11 +57,14 @@ class Coordinator:
         self._book = book
         self._resolve = resolve
         self._root_of = root_of
+        self._hashed_percent = hashed_percent
         self._on_switched = on_switched
         self._current = current
         self._resolved: tuple[ServingPlan, ...] = ()
         """The plans of the two models of the latest switch. The node may have to load either."""
         self._report: Report | None = None
+        self._caveat = ""
+        """Added to every report of the present switch."""
 
     def plan_of(self, model: OrderedModel) -> ServingPlan | None:
         """Return the plan of a model that was resolved here. An order may have only the start of its path."""
@@ -110,8 +115,16 @@ class Coordinator:
                     written = report
             await self._sleep(STEP_ROUNDS if report and not report.has_ended else POLL_ROUNDS)
 
+    async def _report_hashing(self, plan: ServingPlan) -> None:
+        while True:
+            percent, total = self._hashed_percent(plan.source), plan.weight_bytes
+            detail = "hashing the weights, so that the other machines can verify them"
+            self._say(Step.CHECKING, detail, -(-total * percent // 100), total if percent else 0)
+            await self._sleep(STEP_ROUNDS)
+
     def _say(self, step: Step, detail: str, loaded_bytes: int = 0, total_bytes: int = 0, exit_code: int = 0) -> None:
         assert self._report
+        detail += self._caveat
         self._report = Report(self._report.id, self._report.model, step, detail, loaded_bytes, total_bytes, exit_code)
 
     # -- one switch ----------------------------------------------------------------------------------------------------
@@ -131,11 +144,14 @@ class Coordinator:
 
     async def _switch(self, name: str) -> ServingPlan:
         """Switch the swarm, and return once the model serves. Raises DsdError, and the old model is then ordered again."""
+        self._caveat = ""
         self._say(Step.CHECKING, "reading the model")
         plan = await asyncio.to_thread(self._resolve, name)
         self._resolved = plan, self._current.plan
-        self._say(Step.CHECKING, "hashing the weights, so that the other machines can verify them")
-        new = _describe(plan, await self._root_of(plan.source))
+        if (architecture := gguf_architecture(plan.source)) and not architecture.is_listed:
+            self._caveat = f" ({architecture.name} is untested, so one machine must hold all of it)"
+        async with in_background(self._report_hashing(plan)):
+            new = _describe(plan, await self._root_of(plan.source))
         old = self._latest().current
         if is_same_model(old, new):
             self._order(new)

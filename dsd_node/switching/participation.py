@@ -74,6 +74,7 @@ class Participation:
                 current=current,
                 resolve=plan_later,
                 root_of=self._sharing.root_of,
+                hashed_percent=self._sharing.hashed_percent,
                 on_switched=status.report_switch,
             )
             jobs.append(coordinator.run(self._config.data_dir))

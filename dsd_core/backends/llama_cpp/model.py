@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -70,7 +70,7 @@ class GgufModel:
 
     def runtime(self, device: str = "auto", dtype: str = "auto") -> GgufRuntime:
         require_dtype(dtype)
-        return GgufRuntime.on(device, self.shape, self.weights, self.cutter)
+        return replace(GgufRuntime.on(device, self.shape, self.weights, self.cutter), name=self.name)
 
     def sampled_ranges(self) -> list[tuple[str, int, int]]:
         """Return the tensor name, file offset and length of each sample that `of` reads."""

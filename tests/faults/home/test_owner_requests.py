@@ -58,6 +58,8 @@ async def test_settings_that_would_stop_the_model_or_do_not_load_leave_the_old_o
         return load(runtime, layers, progress)
 
     async with started(LARGE) as swarm:
+        await swarm.answer(LARGE)
+        swarm.forget_earlier_loads()
         refusal = await ask(swarm, Reload(MEMORY // 3))
         assert refusal.exit_code == OutOfCapacity.exit_code
         assert "of the 8 layers, and the " in refusal.detail
@@ -92,22 +94,27 @@ async def test_a_node_exits_when_asked_to_leave(started):
         assert control.read_report(swarm.directory / "desktop").step == Step.DONE
 
 
-async def test_no_request_fails_while_a_leaving_node_hands_over(started):
+async def test_no_request_fails_while_a_leaving_node_hands_over(started, caplog):
+    caplog.set_level("INFO", "dsd_node.placement.hand_over")
     async with started(LARGE, others=("laptop", "server")) as swarm:
         expected = await swarm.answer(LARGE)
-        swarm.token = swarm.nodes.ready[-1]["join"]
-        leaving = swarm.nodes.running[0]
-        control.ask(swarm.directory / "desktop", Leave(120))
+        spare = swarm.last_ready("server")
+        index, name = (1, "laptop") if spare["layers"][0] == 0 else (0, "desktop")  # whose layers no other has
+        leaving, swarm.token = swarm.nodes.running[index], spare["join"]
+        control.ask(swarm.directory / name, Leave(120))
         async with asyncio.timeout(120):
             while not leaving.done():
                 assert await swarm.answer(LARGE) == expected
         assert await swarm.answer(LARGE) == expected
+    assert "handing this node's layers over" in caplog.text
 
 
 async def test_idle_nodes_unload_keep_their_places_and_reload_for_the_next_request(started):
     others = running_workers()
     async with started(LARGE) as swarm, Client([swarm.token], LARGE, "none") as client:
-        before, layers = await swarm.answer(LARGE), [ready["layers"] for ready in swarm.nodes.ready]
+        before = await swarm.answer(LARGE)
+        swarm.forget_earlier_loads()
+        layers = [ready["layers"] for ready in swarm.nodes.ready]
         for machine in ("desktop", "laptop"):
             await ask(swarm, Reload(MEMORY, {}, idle_unload_seconds=3.0), machine)
         await eventually(lambda: running_workers() == others, seconds=30)

@@ -28,7 +28,7 @@ from dsd_node.switching.requests import Step, submit
 from tests import releases
 from tests.conftest import eventually
 from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, stopped
-from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SMALL, Swarm, started
+from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SIZING, SMALL, Swarm, started
 
 __all__ = ["started"]
 
@@ -36,6 +36,7 @@ __all__ = ["started"]
 async def test_all_nodes_switch_and_switching_back_downloads_nothing(started, monkeypatch):
     async with started(LARGE) as swarm:
         before = await swarm.answer(LARGE)
+        swarm.forget_earlier_loads()
         assert (await swarm.use(SMALL)).step == Step.DONE
         assert await swarm.answer(SMALL)
         built = []
@@ -112,9 +113,9 @@ async def test_a_later_request_for_the_present_model_cancels_a_switch(started, m
 async def test_a_model_that_does_not_fit_or_exist_is_refused(started, monkeypatch):
     async with started(others=()) as swarm:
         report = await swarm.use(LARGE)
-        plan = plan_serving(LARGE, "cpu", "auto", MEMORY, ())
-        needed = format_bytes(plan.size.span_bytes(range(5, 8)))
-        assert f"its 1 machine holds 5 of the 8 layers, and the other 3 need {needed} more; " in report.detail
+        plan = plan_serving(LARGE, "cpu", "auto", MEMORY, (), sizing=SIZING)
+        needed = format_bytes(plan.size.span_bytes(range(6, 8)))
+        assert f"its 1 machine holds 6 of the 8 layers, and the other 2 need {needed} more; " in report.detail
         assert report.exit_code == OutOfCapacity.exit_code
         assert (await swarm.use(str(swarm.directory / "missing.gguf"))).exit_code == ModelNotFound.exit_code
         with monkeypatch.context() as patch:

@@ -8,6 +8,8 @@ import pytest
 
 from dsd_client import Client
 from dsd_core.gguf import span_files
+from dsd_core.network.identity import Identity
+from dsd_node.commands.start import serve
 from dsd_node.sizing import Sizing
 from dsd_node.switching.requests import read_report, submit
 from tests.conftest import eventually
@@ -39,9 +41,12 @@ class Swarm:
         given["sizing"] = SIZING
         first = config([self.token] if self.token else (), **given)
         self._configs[name] = replace(self._configs.get(name, first), **settings)
-        self.nodes.heard = self.nodes._count()
-        (ready,) = await self.nodes.start(self._configs[name])
-        self._tasks[name], self._peers[name] = self.nodes.running[-1], ready["peer_id"]
+        self._peers[name] = Identity.load_or_create(self.directory / name).peer_id
+        earlier = len(self.loads(name))
+        self._tasks[name] = asyncio.create_task(serve(self._configs[name]))
+        self.nodes.running.append(self._tasks[name])
+        await eventually(lambda: len(self.loads(name)) > earlier, seconds=60)  # Others may reload meanwhile, to make room.
+        ready = self.last_ready(name)
         self.token = self.token or ready["join"]
         await asyncio.sleep(3 * ROUND_SECONDS)  # for its record to spread
         return ready
@@ -53,6 +58,14 @@ class Swarm:
         """Return the models that a machine has become ready with, in order."""
         self.nodes._count()
         return [ready["model"] for ready in self.nodes.ready if ready["peer_id"] == self._peers[name]]
+
+    def last_ready(self, name):
+        self.nodes._count()
+        return next(ready for ready in reversed(self.nodes.ready) if ready["peer_id"] == self._peers[name])
+
+    def forget_earlier_loads(self):
+        """Count from the present spans on. The first machine loads again when it shares a model with the second."""
+        self.nodes.ready[:] = map(self.last_ready, self._peers)
 
     @property
     def report(self):

@@ -16,7 +16,8 @@ pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 
 GRANITE, OLMO = "ibm-granite/granite-3.1-1b-a400m-instruct", "allenai/OLMo-2-0425-1B-Instruct"
 CITY = {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}
-WEATHER = {"type": "function", "function": {"name": "get_weather", "description": "Tells the weather.", "parameters": CITY}}
+FUNCTION = {"name": "get_weather", "description": "Tells a city's weather.", "parameters": CITY}
+WEATHER = {"type": "function", "function": FUNCTION}
 GREEDY = {"sampling": SamplingParams(), "max_new_tokens": 60}
 
 

@@ -128,7 +128,7 @@ _MODE_OPTIONS = [
         type=click.Choice(HEAD_DRAFTS),
         default=OPTIONS["head_drafts"].default,
         show_default=True,
-        help="Use the last stage's MTP or EAGLE-3 head where it pays, as the only drafter, or never.",
+        help="Use the last stage's draft head where it pays, as the only drafter, or never.",
     ),
     click.option(
         "--acceptance",

@@ -175,6 +175,9 @@ def _named_layers(config: NodeConfig, plan: ServingPlan) -> range | None:
 
 def _memory(plan: ServingPlan, named: range | None) -> Finding:
     """Check that the memory budget fits both the weights and the KV cache."""
+    layout = plan.planner.layout(named or plan.all_layers)
+    if layout is not None and layout.spills:
+        return Finding("memory", Level.OK, layout.describe())
     if named is not None:
         needed, span = plan.size.span_bytes(named), f"{named.start}:{named.stop}"
         says = f"{plan.memory / GIB:.1f} GiB; layers {span} and their KV cache may take {needed / GIB:.1f}"

@@ -56,6 +56,8 @@ def cli() -> None:
 @click.option("--device", metavar="DEVICE", help="Device to compute on: cpu, cuda:1, all, ... [default: auto]")
 @click.option("--context-length", metavar="TOKENS", help="Session length to leave KV cache for. [default: 32768 if it fits]")
 @click.option("--drafter", metavar="MODEL|none", help="Draft model for speculation. [default: auto, a small one of its family]")
+@click.option("--idle-unload", metavar="MINUTES", help="Free the model's memory after this long without a request.")
+@click.option("--prefix-cache-disk", metavar="GIB", help="Disk space for cached prompts; 0 for none. [default: 20]")
 @click.option("--name", metavar="TEXT", help="This machine's name in the swarm. [default: the host name]")
 @click.option("--upload-limit", metavar="MBITS", help="Cap on the weights sent to other machines, in Mbit/s.")
 @click.option("--listen", metavar="HOST:PORT", help="Address of the node. [default: all, on port 4100 or the next free one]")
@@ -82,7 +84,8 @@ def up(
     MODEL is a Hugging Face model id, a directory or a GGUF file. The first run creates a private swarm, or joins one.
 
     The swarm, the model and the options from --memory to --api-key are saved, so `dsd up` alone resumes. An empty value, as in
-    --memory=, forgets an option. While it runs, a second `dsd up` changes --memory, --context-length or --drafter.
+    --memory=, forgets an option. While it runs, a second `dsd up` changes --memory, --context-length, --drafter or
+    --idle-unload.
 
     The settings of dsd-node and dsd-client in config.toml apply too.
     """

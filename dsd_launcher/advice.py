@@ -5,6 +5,7 @@ import re
 UP_FLAGS = frozenset({
     "--model", "--join", "--new", "--memory", "--device", "--context-length", "--drafter", "--name", "--upload-limit",
     "--listen", "--host", "--port", "--api-key", "--no-browser", "--service", "--verbose", "--data-dir",
+    "--idle-unload", "--prefix-cache-disk",
 })  # fmt: skip
 _FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
 _QUOTED_COMMAND = re.compile(r"`[^`]*`")
@@ -28,9 +29,9 @@ def for_up(message: str) -> str:
 
 
 def for_use(message: str) -> str:
-    """Do the same for `dsd use`, which has none of the flags, so that the rest are named with their command."""
-    parts = _QUOTED_COMMAND.sub(lambda quoted: f"\0{quoted[0]}\0", for_up(message)).split("\0")
-    return "".join(part if part.startswith("`") else _FLAG.sub(lambda flag: f"`dsd up {flag[0]}`", part) for part in parts)
+    """Do the same for `dsd use`, which has none of the flags, and name their command unless the message does."""
+    message = for_up(message)
+    return message if "`" in message else _FLAG.sub(lambda flag: f"`dsd up {flag[0]}`", message)
 
 
 def _flags_in(text: str) -> set[str]:

@@ -5,19 +5,21 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from dsd_core.disk.stored_models import other_bytes, remove_model, root, stored_models
+from dsd_core.disk.stored_models import other_bytes, remove_model, root, size_of, stored_models
 from dsd_core.sizes import format_bytes
+from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
 
 DAY_SECONDS = 24 * 3600
 
 
-def disk_usage() -> dict[str, Any]:
+def disk_usage(home: Home) -> dict[str, Any]:
     """Return the `disk` object of `dsd models --json`."""
     fields = ("name", "size_bytes", "is_in_use", "last_used")
     models = [{name: getattr(model, name) for name in fields} for model in stored_models()]
     existing = next(path for path in (root(), *root().parents) if path.exists())
-    return {"directory": str(root()), "free_bytes": shutil.disk_usage(existing).free, "models": models, "other": other_bytes()}
+    other = other_bytes() | {"cached prompts": size_of(home.node_dir / "prefix-cache")}
+    return {"directory": str(root()), "free_bytes": shutil.disk_usage(existing).free, "models": models, "other": other}
 
 
 def print_disk_usage(usage: dict[str, Any], width: int) -> None:

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from dsd_core.home_files import SETUP_VERSION, HomeFiles, Setup, State
-from dsd_core.home_files import Phase as Phase
 from dsd_core.network import private_file
 from dsd_core.network.founder import create_swarm
 from dsd_core.network.identity import Identity

@@ -12,14 +12,16 @@ from dsd_launcher.advice import for_up
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import printable, show
 from dsd_launcher.programs import drafter_of
-from dsd_launcher.saved_setup import chosen
+from dsd_launcher.saved_setup import chosen, parse_number
 from dsd_launcher.switching import POLL_SECONDS, StepLines
 from dsd_node import control
 from dsd_node.__main__ import cli as node_cli
 from dsd_node.sizing import DEFAULT_SIZING
 
-LIVE_OPTIONS = ("memory", "context-length", "drafter")
-"""The options that a running machine applies. The others decide its addresses or its device."""
+LIVE_OPTIONS = ("memory", "context-length", "drafter", "idle-unload")
+"""The options that a running machine applies. The others decide its addresses, its device or its disk."""
+PUBLISH_SECONDS = 0.5
+"""The launcher has published the node's new layers by then."""
 
 
 def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
@@ -63,7 +65,8 @@ def _reload(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> No
         _save_options(home, previous.options, changed)
         raise ProcessFailed(f"the settings stay as they were: {printable(for_up(report.detail))}", report.exit_code)
     _save_options(home, setup.options, changed)
-    show(f"applied: {printable(report.detail)}")
+    time.sleep(PUBLISH_SECONDS)
+    show(f"applied; {printable(home.read_state().describe())}")
 
 
 def _reload_request(setup: Setup) -> control.Reload:
@@ -73,7 +76,12 @@ def _reload_request(setup: Setup) -> control.Reload:
         "context_length": int(length) if length and length.isdecimal() else DEFAULT_SIZING.context_length,
         "drafter": drafter if needs_fetching(drafter) else None,
     }
-    return control.Reload(memory=None if gib is None else int(gib * GIB), sizing=sizing)
+    minutes = chosen(setup, node_cli, "idle-unload")
+    return control.Reload(
+        memory=None if gib is None else int(gib * GIB),
+        sizing=sizing,
+        idle_unload_seconds=60 * parse_number("idle-unload", minutes) if minutes else None,
+    )
 
 
 def _save_options(home: Home, values: Mapping[str, str], flags: list[str]) -> None:

@@ -37,7 +37,7 @@ def print_models(home: Home, *, as_json: bool, is_default_home: bool) -> None:
     setup, plain = home.read_setup(), plain_node(home, is_default_home=is_default_home)
     seeds = LastSwarm(home.client_dir).seeds(home.client_options()["join"]) if setup else LastSwarm(plain).seeds(())
     records = command.run(_records(seeds)) if seeds.peers or seeds.code else []
-    memory, disk = swarm_memory(records), disk_usage()
+    memory, disk = swarm_memory(records), disk_usage(home)
     fast_bytes, own_bytes = (0, 0) if sum(memory) else _own_memory(setup)
     choices = list_choices(records, seeds.secret, sizing_of(setup), own_bytes)
     if as_json:

@@ -3,6 +3,8 @@
 import time
 from collections.abc import Callable
 
+import click
+
 from dsd_core.errors import TimedOut, UsageError
 from dsd_core.home_files import Phase
 from dsd_launcher.child import STOP_SECONDS
@@ -22,7 +24,7 @@ def pause(home: Home) -> None:
     _require_running(home)
     state = home.read_state()
     if state.is_needed and state.phase == Phase.SERVING:
-        show(f"warning: {PAUSE_STOPS_MODEL}")
+        click.echo(f"warning: {PAUSE_STOPS_MODEL}", err=True)
     home.set_paused(True)
 
     def has_ended() -> bool:
@@ -34,7 +36,7 @@ def pause(home: Home) -> None:
         while not has_ended() and home.is_running() and time.monotonic() < deadline:
             if (detail := home.read_state().detail).startswith(HANDING_OVER) and time.monotonic() > shown_at + PROGRESS_SECONDS:
                 shown_at = time.monotonic()
-                show(f"pausing: {printable(detail)}; Ctrl-C pauses at once")
+                click.echo(f"pausing: {printable(detail)}; Ctrl-C pauses at once", err=True)
             time.sleep(POLL_SECONDS)
     except KeyboardInterrupt:
         home.set_wish(Wish.AT_ONCE, True)

@@ -1,6 +1,7 @@
 """How the arguments of `dsd up` change a machine's saved setup."""
 
 import ipaddress
+import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -67,12 +68,25 @@ def checked_options(given: Mapping[str, str]) -> dict[str, str]:
         options["memory"] = f"{gib:.12g}"
     if (length := options.get("context-length")) and not (length.isdecimal() and 0 < len(length.lstrip("0")) < 10):
         raise UsageError(f"--context-length is {length[:40]!r}; write a number of tokens, such as 32768")
+    if (disk := options.get("prefix-cache-disk")) and (gib := parse_gib(disk)):
+        options["prefix-cache-disk"] = f"{gib:.12g}"
+    elif disk:
+        parse_number("prefix-cache-disk", disk)
+    if minutes := options.get("idle-unload"):
+        options["idle-unload"] = minutes if parse_number("idle-unload", minutes) else ""  # 0 means never.
     drafter = options.get("drafter", "")
     if drafter.startswith("recall:"):
         options["drafter"] = f"recall:{Path(drafter.removeprefix('recall:')).expanduser().absolute()}"
     elif drafter not in ("", "auto") and needs_fetching(drafter):
         options["drafter"] = model_name(drafter)
     return options
+
+
+def parse_number(flag: str, text: str) -> float:
+    with suppress(ValueError):
+        if 0 <= float(text) < math.inf:
+            return float(text)
+    raise UsageError(f"--{flag} is {text[:40]!r}; write a number, such as 10")
 
 
 def chosen(setup: Setup, program: click.Group, key: str) -> str | None:

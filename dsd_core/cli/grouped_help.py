@@ -9,7 +9,10 @@ GROUPS = {
     "Swarm": "--join --private --name --data-dir --timeout",
     "Model": "--model --layers --role --draft-head --recommend-drafter --share-weights --upload-limit",
     "Images": "--mmproj --image-max-tokens",
-    "Hardware": "--device --dtype --deterministic --memory --context-length --sessions --kv-cache-type --cpu-moe --swa-full",
+    "Hardware": (
+        "--device --dtype --deterministic --memory --context-length --sessions --kv-cache-type --cpu-moe --swa-full "
+        "--idle-unload --prefix-cache-disk"
+    ),
     "HTTP server": "--host --port --api-key --api-keys --alias --cors-origin --concurrency --queue",
     "Sampling": (
         "--max-new-tokens --stop --temperature --top-p --top-k --min-p --repetition-penalty --frequency-penalty "

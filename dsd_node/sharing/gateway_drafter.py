@@ -60,16 +60,19 @@ class Candidate:
         return self.name if is_hub_name(self.name) else PureWindowsPath(self.name).name
 
 
-def next_candidate(own: str, held: Candidate | None, founder: PeerRecord | None, *, may_wait: bool) -> Candidate | None:
+def next_candidate(
+    own: str, held: Candidate | None, founder: PeerRecord | None, target: ModelIdentity, *, may_wait: bool
+) -> Candidate | None:
     """Return the drafter to fetch now for "auto", or None to keep what is `held` or to wait.
 
-    `own` is this machine's own pick, or "". `founder` is the record of another machine that founded the swarm and holds the
-    same model. Its drafter comes first, since that needs no hub.
+    `own` is this machine's own pick, or "". `founder` is the record of the other machine that founded the swarm. Its drafter
+    comes first, since that needs no hub. During a switch it may still hold the earlier model.
     """
-    if founder and founder.sharing.drafter and founder.sharing.drafter_root:
+    has_target = founder is not None and is_same_model(founder.holding, target)
+    if founder and has_target and founder.sharing.drafter and founder.sharing.drafter_root:
         offered = Candidate(founder.sharing.drafter, founder.sharing.drafter_root)
         return None if held and held.title == offered.title else offered
-    is_coming = founder is not None and (founder.state is State.JOINING or bool(founder.sharing.drafter))
+    is_coming = founder is not None and (not has_target or founder.state is not State.SERVING or bool(founder.sharing.drafter))
     return None if held or not own or (is_coming and may_wait) else Candidate(own)
 
 
@@ -99,7 +102,9 @@ class GatewayDrafter:
     def follow(self, request: Request | None) -> None:
         """Supply a drafter for a model that has just been loaded, or none. A move to other layers changes nothing."""
         if _key(request) != _key(self._request):
-            self._request, self._shared = request, None
+            # Peers must learn with this node's first serving record that a drafter may come, or they would ask the hub.
+            may_come = request and self._offers and not request.lacking_bytes
+            self._request, self._shared = request, Candidate(AUTO) if may_come else None
             self._changed.set()
 
     def stated_in(self, info: SharingInfo, model: ModelIdentity) -> SharingInfo:
@@ -120,6 +125,7 @@ class GatewayDrafter:
             try:
                 await self._supply(request)
             except DsdError as error:
+                self._shared = None
                 self._events.emit("drafter", state="failed", message=f"no draft model: {_cause(error)}")
         await self._changed.wait()
 
@@ -131,13 +137,14 @@ class GatewayDrafter:
             return
         own = await asyncio.to_thread(_own_pick, request.target, recommended_drafter(self._records(), request.target.shape))
         held: Candidate | None = None
+        self._shared = Candidate(own) if own and self._offers else None
         retry_at: dict[Candidate, float] = {}
         began = time.monotonic()
         while True:
             may_wait = time.monotonic() < began + FOUNDER_SECONDS
-            candidate = next_candidate(own, held, self._founders_record(request.target), may_wait=may_wait)
+            candidate = next_candidate(own, held, self._founders_record(), request.target.shape, may_wait=may_wait)
             if candidate and time.monotonic() < retry_at.get(candidate, 0.0):  # The founder's has failed, or this one.
-                candidate = next_candidate(own, held, None, may_wait=False)
+                candidate = next_candidate(own, held, None, request.target.shape, may_wait=False)
             if candidate and time.monotonic() >= retry_at.get(candidate, 0.0):
                 if await self._try(request, candidate, is_quiet=candidate in retry_at) is None:
                     held = candidate
@@ -155,10 +162,9 @@ class GatewayDrafter:
             await asyncio.sleep(RETRY_SECONDS)
         return True
 
-    def _founders_record(self, target: Model) -> PeerRecord | None:
+    def _founders_record(self) -> PeerRecord | None:
         founder = self._founder()
-        records = (record for record in self._records() if record.peer == founder)
-        return next((record for record in records if is_same_model(record.holding, target.shape)), None)
+        return next((record for record in self._records() if record.peer == founder), None)
 
     async def _try(self, request: Request, candidate: Candidate, *, is_quiet: bool) -> Exception | None:
         """Fetch, announce and offer a drafter. Return the error if that fails, which is reported unless `is_quiet`."""
@@ -167,7 +173,7 @@ class GatewayDrafter:
         try:
             model, fetched = await asyncio.to_thread(self._fetch, request, candidate, cancelled)
         except (DsdError, OSError, ImportError) as error:
-            self._shared = shared
+            self._shared = shared if shared and shared.root else None
             if not is_quiet:
                 self._events.emit("drafter", state="failed", message=f"cannot use {candidate.title}: {_cause(error)}")
             return error

@@ -45,15 +45,16 @@ def script_node(home, monkeypatch, *reports):
         seen.append(request)
         control.write_report(home.node_dir, replace(report, **next(upcoming)))
 
-    monkeypatch.setattr(live_settings.time, "sleep", lambda seconds: seconds and answer(seconds))
+    monkeypatch.setattr(live_settings.time, "sleep", lambda seconds: seconds == live_settings.POLL_SECONDS and answer(seconds))
     return seen
 
 
 def test_a_running_node_gets_all_settings_and_they_are_saved(home, monkeypatch):
-    seen = script_node(home, monkeypatch, {"step": "loading"}, {"step": "done", "detail": "layers 0:9"})
-    assert dsd_up(home, "--memory", "8GB").stdout.endswith("applied: layers 0:9\n")
+    seen = script_node(home, monkeypatch, {"step": "loading"}, {"step": "done"})
+    assert dsd_up(home, "--memory", "8GB", "--idle-unload", "2").stdout.endswith("applied; serving\n")
+    assert seen[0].idle_unload_seconds == 120
     assert (seen[0].memory, seen[0].sizing) == (8 << 30, {"context_length": 8192, "drafter": "auto"})
-    assert home.read_setup().options == {"context-length": "8192", "memory": "8"}
+    assert home.read_setup().options == {"context-length": "8192", "memory": "8", "idle-unload": "2"}
 
 
 def test_settings_that_fail_to_load_are_not_kept(home, monkeypatch):
@@ -96,4 +97,5 @@ def test_a_drafter_is_fetched_unless_the_user_chose_otherwise(home, monkeypatch,
     setup, ports = replace(SETUP, options=options), Ports(Address("127.0.0.1", 1), "2", {})
     flags = dict(word.split("=", 1) for word in node_program(home, setup, ports).arguments if "=" in word)
     assert flags.get("--reserve-for-drafter") == reserved
+    assert flags["--prefix-cache-disk"] == "20"
     assert f"--drafter={gateways}" in gateway_program(home, setup, ports).arguments

@@ -40,8 +40,8 @@ def test_the_list_of_flags_is_that_of_the_command():
 
 
 def test_advice_of_dsd_use_names_the_command_that_has_the_flag():
-    message = "too large; lower --context-length, or raise `dsd up --memory N`, or lower --sessions"
-    assert for_use(message) == "too large; lower `dsd up --context-length`, or raise `dsd up --memory N`"
+    assert for_use("too large; lower --context-length, or lower --sessions") == "too large; lower `dsd up --context-length`"
+    assert for_use("too large; run `dsd up` with more --memory") == "too large; run `dsd up` with more --memory"
 
 
 def test_a_download_shows_its_recent_speed_and_not_that_of_its_resumption():

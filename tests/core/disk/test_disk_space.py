@@ -1,5 +1,6 @@
 """The view of what DSD stores, `dsd rm`, and the limits of the small caches."""
 
+import json
 import os
 import time
 
@@ -7,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 from huggingface_hub import constants
 
+from dsd_core.backends.find import find_model
 from dsd_core.disk import sweeping
 from dsd_core.disk.stored_models import remove_model, root, stored_models
 from dsd_core.errors import ModelNotFound, UsageError
@@ -55,6 +57,14 @@ def test_removing_a_local_model_frees_its_layers_and_keeps_the_users_file(tmp_pa
     assert (stored_models(), file.read_bytes()) == ([], content)
     with pytest.raises(ModelNotFound, match="your own"):
         remove_model(str(file))
+
+
+def test_layers_that_a_node_stores_are_listed_under_the_models_name(tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_launcher.models._own_memory", lambda setup: (0, 0))
+    find_model("dsd-embedded:Q8_0").runtime("cpu").download(range(2))
+    [listed] = json.loads(dsd("models", "--json", f"--data-dir={tmp_path}"))["disk"]["models"]
+    assert (listed["name"], listed["is_in_use"]) == ("dsd-embedded:Q8_0", False)
+    assert listed["size_bytes"] > 100_000
 
 
 def test_layers_in_use_are_kept_whole():

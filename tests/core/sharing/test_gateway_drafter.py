@@ -14,7 +14,7 @@ from dsd_core.network.identity import Identity
 from dsd_node.sharing import gateway_drafter
 from dsd_node.sharing.gateway_drafter import Candidate, Request, next_candidate
 from tests.core.gguf.small_model import VOCABULARY, write_model
-from tests.core.membership.conftest import record_of
+from tests.core.membership.conftest import HOLDING, record_of
 from tests.core.sharing.machines import runtime_of, sharing_swarm
 
 OWN, OFFERED = Candidate("org/sibling"), Candidate("small.gguf", "ab" * 32)
@@ -28,16 +28,17 @@ EVENTS = {"json": True, "wait": True}
         (None, OFFERED, True, None),
         ({}, None, True, OWN),
         ({"state": State.JOINING}, None, True, None),
+        ({"holding": replace(HOLDING, manifest_hash="cd" * 32)}, None, True, None),
         ({"state": State.JOINING}, None, False, OWN),
         ({"sharing": SharingInfo(drafter="small.gguf")}, None, True, None),
         ({"sharing": SharingInfo(drafter="small.gguf", drafter_root=OFFERED.root)}, OWN, True, OFFERED),
         ({"sharing": SharingInfo(drafter=OWN.name, drafter_root=OFFERED.root)}, OWN, True, None),
     ],
-    ids=["alone", "founder left", "has none", "loads", "too slow", "downloads", "offers another", "offers the same"],
+    ids=["alone", "founder left", "none", "loads", "switches", "too slow", "downloads", "offers another", "offers the same"],
 )
 def test_the_founders_drafter_is_awaited_and_preferred(founder, held, may_wait, wanted):
     record = None if founder is None else record_of(Identity.ephemeral(), **founder)
-    assert next_candidate(OWN.name, held, record, may_wait=may_wait) == wanted
+    assert next_candidate(OWN.name, held, record, HOLDING, may_wait=may_wait) == wanted
 
 
 @pytest_asyncio.fixture(loop_scope="session")

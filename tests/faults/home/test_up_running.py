@@ -70,6 +70,7 @@ def test_settings_change_while_it_runs_and_a_refused_one_changes_nothing(lan):
     assert json.loads((pc.home / "setup.json").read_text())["options"] == {"memory": "1"}
     assert "3 + 4 = 7" in pc.dsd("chat", "Mia has 3 shells and finds 4 more. How many shells does she have?").stdout
     assert pc.state["pids"] == pids
+    assert "in use" in pc.dsd("rm", MODEL).stderr
     assert "node: " in pc.dsd("logs").stdout
 
 
@@ -79,7 +80,7 @@ def test_a_machine_that_pauses_or_loses_power_is_named_everywhere(lan):
     second = laptop.up(*first.invitations[0])
     first.wait_for("^ready: ")
     wait_until(lambda: laptop.state["is_needed"])
-    assert laptop.dsd("pause").stdout.startswith("warning: the other machines cannot hold the model")
+    assert laptop.dsd("pause").stderr.startswith("warning: the other machines cannot hold the model")
     first.wait_for(r"^waiting: laptop \(layers .*\) was paused or stopped at \d\d:\d\d; run `dsd resume`")
     laptop.dsd("resume")
     first.wait_for("^ready: ", times=2)

@@ -1,0 +1,112 @@
+"""Real models on Mesa's software Vulkan driver with a small budget: whatever spills to the host, the logits stay the same."""
+
+import shutil
+import subprocess
+from functools import cache
+
+import pytest
+
+from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp import device_speeds, library
+from dsd_node.cut_check import TOLERANCE, relative_error, run_spans
+from dsd_node.placement import serving_plan
+from tests.faults.gguf.test_real_families import GRANITE
+from tests.faults.software_gpu import driver_environment, vulkan_libraries
+
+MIB = 1 << 20
+DENSE, MIXTURE = "HuggingFaceTB/SmolLM2-135M-Instruct:F16", f"{GRANITE}:Q8_0"
+TOY = "dsd-embedded:Q8_0"
+DRIVER = "mesa-lavapipe=26.2"
+"""Debian's Mesa 22 crashes in its own thread when llama.cpp replaces a scratch buffer for the mixture."""
+F16_TOLERANCE = 0.02
+"""With quantised weights, a CPU also quantises the activations, which explains ten times as much."""
+
+
+@pytest.fixture(scope="module")
+def build(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("vulkan")
+    for name, content in vulkan_libraries(request.config.cache).items():
+        (folder / name).symlink_to(content) if isinstance(content, str) else (folder / name).write_bytes(content)
+    return folder / "libllama.so"
+
+
+@pytest.fixture(scope="module")
+def driver(request):
+    if not shutil.which("micromamba"):
+        pytest.skip("the driver is installed with micromamba")
+    prefix = request.config.cache.mkdir("lavapipe") / "environment"
+    if not (prefix / "conda-meta" / "history").exists():
+        command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix), "--channel", "conda-forge", DRIVER]
+        subprocess.run(command, check=True, capture_output=True, timeout=900)
+    return next(prefix.glob("share/vulkan/icd.d/lvp_icd*.json"))
+
+
+@pytest.fixture(autouse=True)
+def software_gpu(build, driver, monkeypatch):
+    for name, value in (driver_environment() | {library.VARIABLE: str(build), "VK_ICD_FILENAMES": str(driver)}).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(device_speeds, "_measured", {})
+
+
+@pytest.fixture
+def untimed(monkeypatch):
+    """Timing a real model's layers takes the software driver a minute."""
+    monkeypatch.setattr(serving_plan, "time_blank_layers", lambda runtime, memory: None)
+
+
+@cache
+def cpu_logits(name):
+    model = find_model(name)
+    return run_spans(model.runtime("cpu"), [range(model.shape.num_layers)])
+
+
+class Recording:
+    """A runtime that notes each loaded span's layout."""
+
+    def __init__(self, runtime):
+        self._runtime = runtime
+        self.layouts = []
+
+    def load(self, layers):
+        span = self._runtime.load(layers)
+        self.layouts.append(span.layout)
+        return span
+
+
+def layouts_with_the_cpus_logits(name, device, memory, border=None):
+    plan = serving_plan.plan_serving(name, device, "auto", memory, ())
+    runtime, layers = Recording(plan.runtime), plan.all_layers
+    error = relative_error(run_spans(runtime, [layers[:border], layers[border:]] if border else [layers]), cpu_logits(name))
+    print(f"{[layout.describe() for layout in runtime.layouts]} differ from the CPU by {error:.3f}")
+    assert error < (F16_TOLERANCE if name == DENSE else TOLERANCE)
+    return runtime.layouts
+
+
+def test_a_dense_model_with_some_layers_on_the_cpu(untimed):
+    [layout] = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 190 * MIB)
+    assert layout.device == "vulkan"
+    assert 0 < layout.cpu_layers < 29
+
+
+def test_a_mixture_with_some_experts_on_the_host(untimed):
+    [layout] = layouts_with_the_cpus_logits(MIXTURE, "vulkan,cpu", 800 * MIB)
+    assert layout.cpu_layers == 0
+    assert 0 < layout.host_experts < 24
+
+
+def test_both_stages_of_a_pipeline_spill(untimed):
+    layouts = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 160 * MIB, border=15)
+    assert all(0 < layout.cpu_layers < 15 for layout in layouts)
+
+
+def test_a_load_that_runs_out_of_gpu_memory_ends_on_a_smaller_plan(untimed, monkeypatch, caplog):
+    monkeypatch.setenv("GGML_VK_FORCE_MAX_BUFFER_SIZE", "4096")
+    [layout] = layouts_with_the_cpus_logits(TOY, "auto", None)
+    assert layout.device == "cpu"
+    assert all("trying a smaller plan: " in line for line in caplog.messages)
+    assert "0:8 on cpu" in caplog.messages[-1]
+
+
+def test_the_devices_are_timed_if_the_model_spills():
+    machine = serving_plan.plan_serving(TOY, "vulkan,cpu", "auto", 24 * MIB, ()).runtime.machine
+    assert machine.speeds["cpu"] > machine.speeds["vulkan"] > 0

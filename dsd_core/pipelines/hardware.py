@@ -34,6 +34,8 @@ class Hardware:
     """The most bytes of layers that may go to the host for lack of GPU memory; None leaves it to `host_budget`."""
     experts_on_host: bool = False
     """Whether the user wants all routed experts in host memory. They then do not count as spilled."""
+    spreads: bool = False
+    """Whether the user wants a span divided among all GPUs by their memory, although some are slower."""
     counts_transients: bool = True
     """Whether `host_budget` must also cover what lies there briefly: queued rows, and the copy of a KV cache that grows."""
     host_name: str = "cpu"

@@ -36,6 +36,8 @@ MAX_DRAFTER_SLOWDOWN = 1.3
 """The same for a draft model's memory. Speculation usually gains more than this."""
 RETRY_SHARES = (0.9, 0.75, 0.5, 0.25, 0.0)
 """After a load has run out of memory: the shares of its planned GPU memory that the next attempts may take."""
+MAX_SPREAD_TOKENS = 1 << 24
+"""A KV cache that fills any GPUs. Planning for the largest that fits divides the layers by the GPUs' memory."""
 CACHE_STEP = 256
 """The granularity of a KV cache, in tokens."""
 
@@ -166,10 +168,12 @@ class MemoryPlanner:
 
         def grown(tokens: int) -> Layout | None:
             larger = self._packer.like(layout, hardware, Demand(tokens, self._least.sessions, layout.pass_rows))
-            return larger if larger and larger.layer_units <= layout.layer_units else None
+            return larger if larger and (hardware.spreads or larger.layer_units <= layout.layer_units) else None
 
         workload = self.workload
         most = max(_cache_for(workload.max_context), workload.context_length * workload.sessions)
+        if len(hardware.gpus) > 1:  # A loaded span cannot move layers to make room for more sessions.
+            most = max(most, MAX_SPREAD_TOKENS if hardware.spreads else workload.max_context * workload.sessions)
         sizes = range(layout.tokens + CACHE_STEP, most + CACHE_STEP, CACHE_STEP)
         count = bisect_left(sizes, True, key=lambda tokens: grown(tokens) is None)
         return (grown(sizes[count - 1]) if count else None) or layout

@@ -48,6 +48,8 @@ def compare_with_cpu(device: str) -> Outcome:
     try:
         model = find_model(SAMPLE_GGUF)
         runtime, layers = model.runtime(device), range(model.shape.num_layers)
+        if device == "auto" and runtime.device == "cpu":  # Its driver misreports its memory.
+            runtime = model.runtime(gpus[0].name)
         found = run_spans(runtime, [layers[:2], layers[2:-2], layers[-2:]])
         error = relative_error(found, run_spans(model.runtime("cpu"), [layers]))
         _run_growing_batches(runtime, layers)

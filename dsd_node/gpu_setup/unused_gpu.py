@@ -2,13 +2,13 @@
 
 import logging
 import os
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp import library
 from dsd_core.backends.llama_cpp.gpu_build import RELEASE_TAGS, SETUP, read_record
-from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.process import WorkerProcess, gpus_of, preferred_library
 from dsd_core.errors import DsdError
 from dsd_node.gpu_setup.errors import cause_of
 from dsd_node.gpu_setup.hardware import gpu_vendors
@@ -35,10 +35,13 @@ def warn_about_gpu(wanted: str, device: str, *, is_gguf: bool) -> None:
 
 
 def unused_gpu() -> str | None:
-    """Return the cause and the remedy, given that llama.cpp has found no GPU. None if there is no GPU, or none is wanted."""
+    """Return why llama.cpp finds no GPU, and the remedy. None if it finds one, there is none, or none is wanted."""
     record, vendors, named = read_record(), gpu_vendors(), os.environ.get(library.VARIABLE)
     if record.choice == "cpu" or not (vendors or record.library):
         return None
+    with suppress(DsdError):
+        if gpus_of(preferred_library(library.candidates())):
+            return None  # The planner has passed it over, and said why.
     unused = f"the {vendors[0]} GPU is unused" if vendors else "no GPU is used"
     if record.library and not named:
         cause = load_error(record.library) or NO_DEVICE

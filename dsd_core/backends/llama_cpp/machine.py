@@ -106,7 +106,8 @@ class Machine:
             Gpu(gpu.name, budget, self._speed(gpu), self.dedicated.get(gpu.name, 0) if gpu.shares_host_memory else None)
             for gpu, budget in zip(devices, budgets, strict=True)
         )
-        return Hardware(host, gpus, host_speed, spill, cpu_moe, counts_transients=not pages_out(devices))
+        spreads = self.wanted != "auto"
+        return Hardware(host, gpus, host_speed, spill, cpu_moe, spreads, counts_transients=not pages_out(devices))
 
     def _speed(self, gpu: Device) -> float:
         measured = [speed for name, speed in self.speeds.items() if name != "cpu"]

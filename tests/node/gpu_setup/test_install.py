@@ -40,6 +40,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.setattr(unused_gpu, "gpu_vendors", lambda: machine.vendors)
     monkeypatch.setattr(hardware, "cuda_driver", lambda: hardware.CudaDriver((12, 8), ((8, 9),)))
     monkeypatch.setattr(install, "gpus_of", lambda path: [])
+    monkeypatch.setattr(unused_gpu, "gpus_of", lambda path: [])
     monkeypatch.setattr(self_test, "run_in_child", lambda path: machine.outcomes.get(path.read_text(), Outcome(True, "ok")))
     return machine
 
@@ -188,6 +189,11 @@ def test_an_upgrade_replaces_an_older_release_and_spares_it_while_it_is_in_use(s
     assert (old.library.exists(), read_record().tag, unused_gpu.outdated_build()) == (True, TAG, None)
     setup("--yes")
     assert (old.library.exists(), read_record().library.exists()) == (False, True)
+
+
+def test_a_gpu_that_works_but_was_passed_over_is_not_blamed_on_its_driver(machine, monkeypatch):
+    monkeypatch.setattr(unused_gpu, "gpus_of", lambda path: ["vulkan"])
+    assert unused_gpu.unused_gpu() is None
 
 
 def no_space(descriptor):

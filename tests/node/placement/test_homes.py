@@ -3,17 +3,22 @@
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from dsd_core.backends import memory_planning
+from dsd_core.backends.llama_cpp import device_speeds
 from dsd_core.backends.llama_cpp.devices import CPU, GPU, INTEGRATED, Device
 from dsd_core.backends.llama_cpp.machine import Machine
 from dsd_core.backends.llama_cpp.offload import Offload
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
+from dsd_core.errors import OutOfCapacity
 from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.pipelines.layout import Layout
 from dsd_core.pipelines.memory_plan import TARGET_CONTEXT
+from dsd_node.limits.kv_budget import KvBudget
 from dsd_node.placement import serving_plan
 from dsd_node.placement.serving_plan import ServingPlan, plan_runtime
 from dsd_node.sizing import Sizing
@@ -165,6 +170,68 @@ def test_device_and_memory_flags_bound_what_is_used(wanted: str, memory: int | N
     assert (layout and layout.device) == device
     if layout and memory:
         assert sum(gpu.nbytes for gpu in layout.gpus) <= memory * GIB
+
+
+def test_named_gpus_share_a_model_that_the_faster_one_would_hold(tmp_path: Path) -> None:
+    path, machine = qwen3_8b(tmp_path), pc(60, CARD_24, ("cuda:1", 11.2, 300))
+    automatic, named = (plan_of(path, replace(machine, wanted=wanted)).planner.layout(range(36)) for wanted in ("auto", "all"))
+    assert [gpu.layers for gpu in automatic.gpus] == [36]
+    assert [gpu.layers for gpu in named.gpus] == [25, 11]
+
+
+@pytest.mark.parametrize(("gpu_seconds", "device"), [(0.5, "vulkan"), (0.99, "cpu"), (None, "cpu")])
+def test_an_integrated_gpu_is_used_only_if_it_measures_faster(
+    gpu_seconds: float | None, device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def timer(runtime: GgufRuntime, memory: int) -> tuple[range, float] | None:
+        seconds = 1.0 if runtime.device == "cpu" else gpu_seconds
+        return seconds and (range(2, 4), seconds)
+
+    monkeypatch.setattr(device_speeds, "_measured", {})
+    monkeypatch.setattr(serving_plan, "time_blank_layers", timer)
+    machine, model = replace(pc(26, ("vulkan", 16, 0), kind=INTEGRATED), speeds={}), find(str(qwen3_8b(tmp_path)))
+    plan = plan_runtime(model, GgufRuntime(machine.cpu, model.shape, model.weights, model.cutter, machine=machine), Sizing())
+    assert (plan.runtime.device, plan.planner.layout(range(36)).device) == (device, device)
+
+
+def test_the_kv_budget_keeps_the_planned_context_if_the_memory_is_there(tmp_path: Path) -> None:
+    plan = plan_of(qwen3_8b(tmp_path), pc(28, CARD_12))
+    layout, token_bytes = plan.planner.layout(range(36)), 36 * 4096
+
+    def budget(free: int) -> int:
+        span = SimpleNamespace(layout=layout, kv_bytes=lambda tokens: tokens * token_bytes, free_bytes=lambda: free)
+        return plan.kv_budget(span, int(0.8 * free), None)
+
+    planned = layout.tokens * token_bytes
+    assert KvBudget(budget(planned + GIB // 2), 0.25).max_reservation(stranger=False) >= TARGET_CONTEXT * token_bytes
+    assert budget(planned // 2) == planned // 2
+
+
+def test_a_load_that_runs_out_of_memory_is_retried_with_ever_smaller_layouts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    tried: list[Layout] = []
+
+    def load(runtime: GgufRuntime, layers: range, progress: None) -> Layout:
+        tried.append(layout := runtime.options.layout)
+        if layout.host_experts < 35:
+            raise OutOfCapacity("llama.cpp cannot load it (cudaMalloc failed: out of memory); close other programs")
+        return layout
+
+    monkeypatch.setattr(GgufRuntime, "_load", load)
+    monkeypatch.setattr(Machine, "probe", lambda wanted: GAMING_PC)
+    loaded = plan_of(qwen3_30b_a3b(tmp_path), GAMING_PC).runtime.load(range(48))
+    experts = [layout.host_experts for layout in tried]
+    assert experts == sorted(set(experts))
+    assert len(caplog.messages) == len(tried) - 1 > 1
+    assert f"out of memory); trying a smaller plan: {loaded.describe()}, passes of" in caplog.messages[-1]
+
+
+def test_a_span_is_laid_out_for_the_memory_that_a_game_has_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GgufRuntime, "_load", lambda runtime, layers, progress: runtime.options.layout)
+    monkeypatch.setattr(Machine, "probe", lambda wanted: pc(60, ("cuda", 4, 300)))
+    plan = plan_of(qwen3_8b(tmp_path), GAMING_PC)
+    assert (plan.planner.layout(range(36)).spills, plan.runtime.load(range(36)).spills) == (False, True)
 
 
 def test_cpu_moe_keeps_all_experts_on_the_host_although_they_would_fit(tmp_path: Path) -> None:

@@ -1,0 +1,62 @@
+"""Properties of the memory planner on random models and machines."""
+
+import random
+from dataclasses import replace
+
+from dsd_core.pipelines.hardware import Gpu, Hardware
+from dsd_core.pipelines.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.model_parts import Ends, LayerParts, ModelParts
+
+MB = 1 << 20
+
+
+def random_case(seed):
+    draw = random.Random(seed)
+    experts = draw.choice([0, 400 * MB])
+    layers = tuple(
+        LayerParts(draw.randint(20, 200) * MB, experts * (draw.random() < 0.9), *draw.choice([(4096, 0), (0, 2048)]))
+        for _ in range(draw.randint(1, 24))
+    )
+    ends = Ends(300 * MB, 300 * MB), Ends(300 * MB)
+    parts = ModelParts(layers, *ends, 350 * MB, 300 * MB, 1 / 16, 5000, MB, 200_000, 300 * MB, 16_384, 1024)
+    speeds = sorted((draw.choice([1e11, 3e11]) for _ in range(draw.randint(0, 3))), reverse=True)
+    gpus = tuple(Gpu(f"gpu{n}", draw.randint(0, 5000) * MB, speed) for n, speed in enumerate(speeds))
+    hardware = Hardware(draw.randint(500, 12_000) * MB, gpus, spill_budget=draw.choice([None, None, 0, 1000 * MB]))
+    start = draw.randrange(len(layers))
+    span = draw.choice([range(len(layers)), range(start, draw.randint(start + 1, len(layers)))])
+    return parts, hardware, Workload(4096, 4, draw.choice([1, 4]), 131_072, draw.choice([0, 500 * MB])), span
+
+
+def test_every_layout_has_each_layer_once_and_keeps_within_every_budget():
+    spilled = 0
+    for seed in range(100):
+        parts, hardware, workload, span = random_case(seed)
+        planner = MemoryPlanner(parts, hardware, workload)
+        attempts = list(planner.attempts(span))
+        assert bool(attempts) == planner.fits(span), seed
+        for layout in attempts:
+            budgets = {gpu.name: gpu.budget for gpu in hardware.without(layout.reserved_bytes).gpus}
+            assert layout.cpu_layers + sum(gpu.layers for gpu in layout.gpus) == len(span), seed
+            assert all(gpu.nbytes <= budgets[gpu.name] for gpu in layout.gpus), seed
+            assert layout.host_bytes <= hardware.host_budget, seed
+            assert layout.tokens >= 4096 * workload.min_sessions, seed
+            assert not (layout.spills and hardware.spill_budget == 0), seed
+            spilled += layout.spills
+    assert spilled > 20
+
+
+def test_a_gpu_never_shrinks_what_a_machine_can_serve():
+    for seed in range(200):
+        parts, hardware, workload, span = random_case(seed)
+        with_gpus = replace(hardware, spill_budget=None)
+        if MemoryPlanner(parts, replace(hardware, gpus=()), workload).fits(span):
+            assert MemoryPlanner(parts, with_gpus, workload).fits(span), seed
+
+
+def test_a_span_that_fits_the_gpus_never_spills_for_a_longer_context_or_larger_passes():
+    for seed in range(60):
+        parts, hardware, workload, span = random_case(seed)
+        workload = replace(workload, drafter_bytes=0)
+        alone = MemoryPlanner(parts, replace(hardware, spill_budget=0), workload).layout(span)
+        if alone and alone.pass_rows >= 512:
+            assert not MemoryPlanner(parts, hardware, workload).layout(span).spills, seed

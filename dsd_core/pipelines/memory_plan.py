@@ -123,8 +123,11 @@ class MemoryPlanner:
         return min(self.workload.max_context, int(layout.tokens * REQUEST_SHARE))
 
     def large_pass_bytes(self, layout: Layout) -> int:
-        """Return by how much the activations of the layout's largest pass exceed those of a usual one."""
-        return max(0, layout.pass_rows - PASS_ROWS) * self._packer.parts.row_bytes
+        """Return by how much the buffers of the layout's largest pass exceed the activations of a usual one."""
+        if layout.pass_rows <= PASS_ROWS:
+            return 0
+        mask = self._packer.mask_bytes(Demand(layout.tokens, self._least.sessions, layout.pass_rows))
+        return (layout.pass_rows - PASS_ROWS) * self._packer.parts.row_bytes + mask
 
     def _has_memory_for(self, span: range) -> bool:
         return self._packer.fastest(span, self.hardware, replace(self._least, pass_rows=SMALL_PASS_ROWS[-1])) is not None

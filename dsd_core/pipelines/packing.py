@@ -9,7 +9,7 @@ from dataclasses import astuple, dataclass
 from itertools import accumulate
 
 from dsd_core.pipelines.hardware import Hardware
-from dsd_core.pipelines.layout import GpuShare, Layout
+from dsd_core.pipelines.layout import PASS_ROWS, GpuShare, Layout
 from dsd_core.pipelines.model_parts import LayerParts, ModelParts
 
 INITIAL_CACHE_TOKENS = 4096
@@ -86,7 +86,7 @@ class Packer:
         parts, (start, experts_stop) = self.parts, _stops(span, step)
         uploads = start > span.start or self._sum(span.start, experts_stop).experts > 0
         head = parts.gpu_head if span.stop == len(parts.layers) else parts.idle_gpu_head * (uploads and span.start == 0)
-        buffers = parts.common_bytes + demand.pass_rows * parts.row_bytes + self._mask_bytes(demand)
+        buffers = parts.common_bytes + demand.pass_rows * parts.row_bytes + self.mask_bytes(demand)
         upload = parts.upload_bytes * uploads  # llama.cpp uploads to the first GPU in use
 
         def nbytes(stop: int) -> int:
@@ -116,13 +116,13 @@ class Packer:
         """Return the host memory that a span needs besides weights, activations and KV cache."""
         parts = self.parts
         saved = parts.saved_input_bytes(demand.tokens, demand.sessions)
-        if not hardware.counts_transients:
-            return saved
+        if not hardware.counts_transients:  # A budget for weights and KV cache still pays for a pass beyond the usual.
+            return saved + self.mask_bytes(demand) * (demand.pass_rows > PASS_ROWS)
         copy = self._cache(self._sum(span.start, span.stop), demand) * (demand.tokens > INITIAL_CACHE_TOKENS)
         queued = QUEUED_PASSES * demand.pass_rows * parts.input_bytes * (len(span) < len(parts.layers))
-        return saved + copy + queued + self._mask_bytes(demand) * (parts.row_bytes > 0)
+        return saved + copy + queued + self.mask_bytes(demand) * (parts.row_bytes > 0)
 
-    def _mask_bytes(self, demand: Demand) -> int:
+    def mask_bytes(self, demand: Demand) -> int:
         in_windows = min(demand.tokens, demand.sessions * self.parts.window_tokens + demand.pass_rows)
         return MASK_BYTES * demand.pass_rows * (demand.tokens + in_windows * (self.parts.window_tokens > 0))
 

@@ -54,6 +54,12 @@ def untimed(monkeypatch):
     monkeypatch.setattr(serving_plan, "time_blank_layers", lambda runtime, memory: None)
 
 
+@pytest.fixture
+def in_float32(monkeypatch):
+    """Vulkan's float16 sums alone would move the dense model's logits by up to 0.08."""
+    monkeypatch.setenv("GGML_VK_DISABLE_F16", "1")
+
+
 @cache
 def cpu_logits(name):
     model = find_model(name)
@@ -82,7 +88,7 @@ def layouts_with_the_cpus_logits(name, device, memory, border=None):
     return runtime.layouts
 
 
-def test_a_dense_model_with_some_layers_on_the_cpu(untimed):
+def test_a_dense_model_with_some_layers_on_the_cpu(untimed, in_float32):
     [layout] = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 190 * MIB)
     assert layout.device == "vulkan"
     assert 0 < layout.cpu_layers < 29
@@ -94,7 +100,7 @@ def test_a_mixture_with_some_experts_on_the_host(untimed):
     assert 0 < layout.host_experts < 24
 
 
-def test_both_stages_of_a_pipeline_spill(untimed):
+def test_both_stages_of_a_pipeline_spill(untimed, in_float32):
     layouts = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 160 * MIB, border=15)
     assert all(0 < layout.cpu_layers < 15 for layout in layouts)
 

@@ -20,6 +20,9 @@ from dsd_core.pipelines.tiers import layer_units, span_tables
 
 ABOUT_EQUAL = 1.05
 """Splits within this factor of the fastest count as equally fast."""
+EVEN_SLOWDOWN = 1.15
+"""The same for the even split of equal machines. If they spill, a lopsided split may decode a little faster, but the even one
+prefills up to twice as fast."""
 TARGET_SLOWDOWN = 4 / 3
 """How much slower a split may be that reaches TARGET_CONTEXT. More would amount to spilling onto a slower machine."""
 MIN_SPEEDUP, MIN_GAIN_SECONDS = 1.08, 0.001
@@ -87,12 +90,21 @@ class SplitChoice:
                 ideal, longer = split, longer[longer > split.context]
             else:
                 longer = longer[longer < tried]
+        ideal = self._evened([each for each in members if each.peer in ideal.spans], ideal, best, target, in_order=in_order)
         if ideal.context >= target:
             return ideal
         profiles = {each.peer: each.profile for each in members}
         slowdown = max(layer_units(profiles[peer], span, self._num_layers) / len(span) for peer, span in best.spans.items())
         split = self._search.fastest(members, Bounds(target, slowdown=1.01 * slowdown), in_order=in_order)
         return split if split and split.seconds <= TARGET_SLOWDOWN * best.seconds else ideal
+
+    def _evened(self, stages: Sequence[Member], split: Split, best: Split, target: float, *, in_order: bool) -> Split:
+        """Return the even split of `stages` if they are equally fast and it is nearly as good as `split`, and else `split`."""
+        if len(stages) == 1 or len({(stage.speed, stage.gpu) for stage in stages}) > 1:
+            return split
+        context = max(split.context / AGREEMENT_SLACK, min(split.context, target))
+        even = self._search.fastest(stages, Bounds(context, layers=-(-self._num_layers // len(stages))), in_order=in_order)
+        return even if even and even.seconds <= EVEN_SLOWDOWN * best.seconds else split
 
     def _with_best_cuts(self, members: Sequence[Member], split: Split, target: float) -> Split:
         """Keep the order of the stages of `split`. If one has yet to get its layers, cut between them as if none had any."""

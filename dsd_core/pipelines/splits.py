@@ -52,6 +52,7 @@ class Bounds:
     stage_seconds: float = math.inf
     slowdown: float = math.inf
     """The most by which spilling into slower memory may multiply a stage's time."""
+    layers: float = math.inf
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +113,7 @@ class SplitSearch:
         units, contexts = span_tables(member.profile, self._num_layers)
         compute = units * speed.layer_seconds + (self._stops == self._num_layers) * speed.head_seconds
         fits &= (contexts >= bounds.context) & (compute <= bounds.stage_seconds)
-        fits &= units / self._lengths.clip(1) <= bounds.slowdown
+        fits &= (units / self._lengths.clip(1) <= bounds.slowdown) & (self._lengths <= bounds.layers)
 
         kept = np.maximum(0, np.minimum(self._stops, held.stop) - np.maximum(self._starts, held.start))
         change = prices.reload + (self._lengths - kept) * prices.new_layer

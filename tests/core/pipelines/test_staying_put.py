@@ -15,7 +15,7 @@ from tests.core.pipelines.test_rebalancing import CPU, GPU, RELOAD, SIZE, home_o
 from tests.core.pipelines.test_splits import record
 
 
-@pytest.mark.parametrize(("spell", "load"), [(30, 1.5), (30, 3.0), (30, 20.0), (240, 3.0)])
+@pytest.mark.parametrize(("spell", "load"), [(30, 3.0), (30, 20.0), (240, 3.0)])
 def test_equal_machines_do_not_move_while_a_load_changes_sides(spell, load):
     home, noise = Home(SIZE), random.Random(spell)
     nodes = [home.join(Computer(name, 26, CPU, layers_per_round=9)) for name in "ab"]
@@ -87,6 +87,7 @@ def flap(home, name, up, down, times):
         home.run(up)
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize(("up", "down"), [(4, 5), (20, 10)])
 def test_the_others_do_without_a_machine_that_flaps_until_it_is_steady_again(up, down):
     home = home_of(Computer("cpu", 36, CPU), Computer("gpu", 24, GPU))

@@ -9,8 +9,8 @@ from dsd_core.pipelines.memory_plan import TARGET_CONTEXT
 from dsd_core.pipelines.split_choice import SplitChoice
 from dsd_core.pipelines.tiers import span_tables
 from tests.core.gguf.real_sizes import qwen3_30b_a3b
-from tests.node.placement.home_models import llama_70b
-from tests.node.placement.test_homes import CARD_24, pc, plan_of
+from tests.node.placement.home_models import gpt_oss_120b, llama_70b
+from tests.node.placement.test_homes import CARD_24, GAMING_PC, pc, plan_of
 
 
 def member(name, plan, layer_seconds, gpu=""):
@@ -19,12 +19,16 @@ def member(name, plan, layer_seconds, gpu=""):
     return Member(name, range(0), speed, offer.reach, False, profile=offer.profile, gpu=gpu, is_provisional=True)
 
 
-def test_two_equal_machines_split_a_mixture_evenly_and_reach_the_target_context(tmp_path):
-    plan = plan_of(qwen3_30b_a3b(tmp_path), pc(13))
-    one = member("a", plan, 0.003)
-    split = SplitChoice(48).choose(without_speed_noise([one, replace(one, peer="b", speed=Speed(0.005))]))
-    assert [len(span) for span in split.spans.values()] == [24, 24]
+@pytest.mark.parametrize(("model", "machine"), [(qwen3_30b_a3b, pc(13)), (gpt_oss_120b, GAMING_PC)], ids=["CPUs", "gaming PCs"])
+def test_two_equal_machines_split_a_mixture_evenly_reach_the_target_context_and_stay(model, machine, tmp_path):
+    plan = plan_of(model(tmp_path), machine)
+    count, one = len(plan.all_layers), member("a", plan, 0.003)
+    members = without_speed_noise([one, replace(one, peer="b", speed=Speed(0.005))])
+    split = SplitChoice(count).choose(members)
+    assert [len(span) for span in split.spans.values()] == [count // 2] * 2
     assert min(plan.estimate(span).context for span in split.spans.values()) >= TARGET_CONTEXT
+    serving = [replace(each, span=split.spans[each.peer], is_serving=True) for each in members]
+    assert SplitChoice(count).choose(serving).spans == split.spans
 
 
 def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_laptop_does_not(tmp_path):

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from itertools import chain
 from statistics import fmean, geometric_mean
 
 from rich.console import Console
@@ -36,6 +37,8 @@ from dsd_client.target_model import TargetModel
 from dsd_core.backends.find import find_model
 
 SPECULATION = {"blocking": "blocking", "default": "streaming", "off": "off"}
+MIN_PREFILL_ROWS = 32
+"""Larger passes are taken for prefill, which no TPOT includes."""
 PLAIN_TOKENS = 8
 """Without speculation the TPOT depends on no prompt, so one short completion measures it."""
 
@@ -62,16 +65,16 @@ class Answer:
 
 async def main(arguments: Sequence[str]) -> None:
     parser = settings.step_parser("acceptance", __doc__)
-    add_options(parser, pair="small", datasets=DATASETS, prompts=2, tokens=64)
+    add_options(parser, pair="small", datasets=DATASETS, prompts=2, tokens=48)
     settings.add_rpc_option(parser)
     add = parser.add_argument
-    add("--rpc-drafts", type=list_of(RpcDrafts.parse), default="6,10", metavar="K[@P],...", help=RpcDrafts.__doc__)
+    add("--rpc-drafts", type=list_of(RpcDrafts.parse), default="8", metavar="K[@P],...", help=RpcDrafts.__doc__)
     add("--profile", choices=PROFILES, default="dense", help="(%(default)s)")
     add("--machines", type=positive, default=3, metavar="N", help="(%(default)s)")
     add("--delay", type=not_negative, default=50.0, metavar="MS", help="one way (%(default)s)")
     add("--modes", type=names_from(SPECULATION), default=list(SPECULATION), metavar=",".join(SPECULATION))
-    add("--slowdown", type=positive, default=8, metavar="N", help="the factor on all times (%(default)s)")
-    add("--parallel", type=positive, default=3, metavar="N", help="modes that run at once (%(default)s)")
+    add("--slowdown", type=positive, default=12, metavar="N", help="the factor on all times (%(default)s)")
+    add("--parallel", type=positive, default=4, metavar="N", help="modes that run at once (%(default)s)")
     given = parser.parse_args(arguments)
     pair = pair_files(given)
     target = TargetModel.load(pair.target)
@@ -80,11 +83,13 @@ async def main(arguments: Sequence[str]) -> None:
     for name in given.modes:
         modes += [Mode(name)] if name == "off" else [Mode(name), Mode(name, is_adaptive=True)]
     answers: dict[Mode, list[Answer]] = {mode: [] for mode in modes}
-    waiting = iter(modes)
+    # Streaming keeps a core busy with drafts, so its modes take turns.
+    jobs = [[mode for mode in modes if mode.name == "default"], *([mode] for mode in modes if mode.name != "default")]
+    waiting = filter(None, jobs)
 
     async def serve(machines: Home) -> None:
         await machines.set_delay(given.slowdown * given.delay / 1000)
-        for mode in waiting:
+        for mode in chain.from_iterable(waiting):
             if mode.drafts:
                 answers[mode] = await _ask_rpc(machines, pair, target, mode, prompts, given)
             else:
@@ -95,7 +100,7 @@ async def main(arguments: Sequence[str]) -> None:
         async with AsyncExitStack() as stack:
             homes = [
                 await stack.enter_async_context(home(pair.target, given.machines, has_links=True, rpc_programs=given.rpc))
-                for _ in range(min(given.parallel, len(modes)))
+                for _ in range(min(given.parallel, sum(map(bool, jobs))))
             ]
             log.take()
             async with asyncio.TaskGroup() as tasks:
@@ -103,7 +108,8 @@ async def main(arguments: Sequence[str]) -> None:
                     tasks.create_task(serve(machines))
         require_emulation(pieces := log.take())
     title = f"{pair_names(given)}: {settings.Setting(given.profile, given.machines, given.delay)}, times x {given.slowdown}"
-    of_stages, of_drafters = ([piece for piece in pieces if piece.is_stage == is_stage] for is_stage in (True, False))
+    decoding = [piece for piece in pieces if piece.rows < MIN_PREFILL_ROWS]
+    of_stages, of_drafters = ([piece for piece in decoding if piece.is_stage == is_stage] for is_stage in (True, False))
     caption = f"CPU overrun: {overrun(of_stages):.2f} of the stages' time, {overrun(of_drafters):.2f} of the drafters'"
     Console(width=WIDTH).print(_speed_table(title, answers), _adaptive_table(answers), caption)
 

@@ -16,10 +16,10 @@ from dsd_core.errors import PromptTooLong, UsageError
 
 COMPLETION_DIVISOR = 8
 """Truncation reserves at most the context length divided by this number for the completion."""
-STEP_SHARE = 0.55
+STEP_SHARE = 0.6
 """The distance between cuts, as a share of the turns that fill the context. Each cut prefills the rest again, so in the long
 run a token is prefilled 1 / STEP_SHARE times."""
-MAX_DROPPED_SHARE = 0.6
+MAX_DROPPED_SHARE = 0.65
 """The largest share of the turns that would still fit which is dropped to reach a cut."""
 MESSAGE_CHARACTERS, IMAGE_CHARACTERS = 16, 2048
 """The characters of text that take about as many tokens as a message's tags, and as an image."""

@@ -126,7 +126,8 @@ def _not_downloaded(name: str, manifest: Manifest | None) -> ModelNotFound:
         return ModelNotFound(f"LM Studio has no model {own!r} on this machine; {advice}")
     pull = "download it with `ollama pull`"
     if manifest is not None and "model" not in manifest.layers:
-        return ModelNotFound(f"Ollama's {own!r} has no GGUF weights here, like a cloud or MLX model; choose another tag")
+        causes = "it is a cloud or MLX model, or its manifest is damaged"
+        return ModelNotFound(f"Ollama's {own!r} has no GGUF weights here: {causes}; pull it again, or choose another tag")
     if manifest is not None:
         return ModelNotFound(f"Ollama's {own!r} is incomplete on this machine; {pull}")
     advice = suggest_local_name(name, ollama_models(), f"{pull}, or set OLLAMA_MODELS")

@@ -19,6 +19,7 @@ from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.protocol.errors import failure, failure_of
 from dsd_client.gateway.protocol.events import ChunkEvent, Finished, ResponseWriter
 from dsd_client.gateway.protocol.inference import InferenceRequest
+from dsd_client.images.prompt import release_files
 from dsd_client.peers.swarm_wait import SwarmWait
 from dsd_core.errors import DsdError, PeerLost
 
@@ -149,6 +150,8 @@ class Gateway:
                     yield answers
             finally:
                 del self._open[answers]
+                for prompt in question.prompts:
+                    release_files(prompt)
 
     def _interrupt_unstarted(self, retired: ServedModel) -> None:
         """End the wait of requests for a model that the swarm has left. The nodes finish those that they have accepted."""

@@ -36,12 +36,13 @@ class ImageLayout:
         return ((index, chunk) for index, chunk in enumerate(self.chunks) if isinstance(chunk, Image))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class PromptImage:
     """An image file and its layout."""
 
     layout: ImageLayout
     url: str = field(compare=False, repr=False)
+    """The file, until `release_files` is called."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +75,12 @@ class ImagePrompt(list[int]):
 def tiles_of(prompt: Sequence[int]) -> tuple[Tile, ...]:
     """Return a prompt's tiles. One session serves only prompts whose tiles are equal."""
     return prompt.tiles if isinstance(prompt, ImagePrompt) else ()
+
+
+def release_files(prompt: Sequence[int]) -> None:
+    """Free the image files of a prompt that has been answered. Its session would hold them until a garbage collection."""
+    for tile in tiles_of(prompt):
+        tile.image.url = ""
 
 
 def without_images(prompt: Sequence[int]) -> Sequence[int]:

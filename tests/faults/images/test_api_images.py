@@ -2,9 +2,11 @@
 
 import asyncio
 import base64
+import gc
 import io
 import json
 import subprocess
+import tracemalloc
 
 import httpx
 import numpy as np
@@ -156,6 +158,23 @@ async def test_a_history_of_twenty_photos_shows_the_newest(http, api):
         return [turn for photo in photos for turn in (*question(api, photo), {"role": "assistant", "content": "OK."})][:-1]
 
     assert await answer(http, api, history(5_000_000)) == await answer(http, api, history(0))
+
+
+@pytest.mark.parametrize(("text", "status"), [("What?", 200), ("7" * 5000, 400)], ids=["answered", "too long"])
+async def test_a_requests_images_are_freed_without_a_garbage_collection(http, text, status):
+    history = [*question(CHAT, ONE + bytes(5_000_000)), {"role": "user", "content": text}]
+    content = json.dumps({"messages": history, "max_tokens": 1}).encode()
+    gc.disable()
+    tracemalloc.start()
+    try:
+        for _ in range(4):
+            assert (await http.post(CHAT, content=content, headers={"Content-Type": "application/json"})).status_code == status
+        await http.get("/health")
+        held = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+    assert held < 2 * len(content)
 
 
 async def test_the_page_gets_the_progress_of_encoding(http):

@@ -13,7 +13,7 @@ from dsd_core.cli.command import TERMINATED, cancelled_by_sigterm
 GROUPS = {
     "overhead": ("thin", "relay", "uplink", "home_start", "installed_size", "windows"),
     "speculation": ("simulated", "ablation"),
-    "placement": ("homes", "settling"),
+    "placement": ("homes", "settling", "staying"),
     "papers": ("law", "table1", "communication"),
     "acceptance": ("margins", "activations"),
     "drafts": ("drafters", "heads", "record", "fit_ranking"),

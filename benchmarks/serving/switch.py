@@ -75,12 +75,12 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     with tempfile.TemporaryDirectory() as directory:
         home = Path(directory, "founder")
         async with two_machines(Path(directory), given.models[0], given.memory) as (first, second):
-            await _use(home, given.models[1])
+            await use(home, given.models[1])
             async with in_background(users.keep_asking(first)), in_background(users.keep_asking(second)):
                 await users.answer_after(0.0)
                 for number in range(given.repeats):
                     began_at = time.perf_counter()
-                    await _use(home, given.models[number % 2])
+                    await use(home, given.models[number % 2])
                     done_at = time.perf_counter()
                     switches.append(done_at - began_at)
                     answers.append(await users.answer_after(done_at) - began_at)
@@ -116,7 +116,7 @@ def up(home: Path, *arguments: str) -> AbstractAsyncContextManager[asyncio.Strea
     return on_half_the_cores(*_dsd("up", home), *arguments, *ports, "--no-browser")
 
 
-async def _use(home: Path, model: str) -> None:
+async def use(home: Path, model: str) -> None:
     process = await asyncio.create_subprocess_exec(*_dsd("use", home), model, stdout=subprocess.DEVNULL)
     if await asyncio.wait_for(process.wait(), STEP_SECONDS):
         raise SystemExit(f"`dsd use {model}` has failed")

@@ -2,7 +2,8 @@
 
 import pytest
 
-from benchmarks.placement import homes, settling
+from benchmarks.placement import homes, settling, staying
+from tests.faults.home.machines import MEMORY_GIB, MODEL
 
 pytestmark = pytest.mark.faults("benchmarks")
 
@@ -21,3 +22,8 @@ async def test_settling_benchmark_reaches_the_expected_split_without_failed_requ
     [[_, layers, _, _, requests, failed, _]] = rows_of(capsys.readouterr().out)
     assert layers in ("0:12 12:36", "24:36 0:24")
     assert (int(requests) > 0, failed) == (True, "0")
+
+
+async def test_staying_benchmark_counts_no_move_of_equal_machines(capsys):
+    await staying.main(["--models", "dsd-embedded-drafter:F16", MODEL, "--memory", MEMORY_GIB, "--seconds=70", "--busy=1"])
+    assert rows_of(capsys.readouterr().out) == [["0:4 4:8", "0:4 4:8", "0"]]

@@ -34,6 +34,7 @@ from dsd_core.tasks import cancel_all
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.serving_plan import plan_serving
+from dsd_node.sizing import SESSIONS, Sizing
 
 LAYERS = 36
 CPU, GPU = 0.008, 0.0004
@@ -44,6 +45,8 @@ HOMES = {
 }
 """The seconds per layer of each machine and the layers that it fits, in the order of joining."""
 PROMPT, NEW_TOKENS, USERS = [40, 41, 42, 43], 8, 2
+SIZING = Sizing(min_sessions=SESSIONS)
+"""Every span then has the whole context, so that speed alone decides the split."""
 LIMIT_SECONDS = 180.0
 LOOPBACK = Address("127.0.0.1", 0)
 
@@ -104,7 +107,7 @@ async def run_home(machines: Sequence[tuple[float, int]], quiet_seconds: float) 
         cleanup.enter_context(redirect_stdout(ready))
         cleanup.push_async_callback(cancel_all, nodes)
         model = await asyncio.to_thread(write_model, folder / "model.gguf")
-        size = (await asyncio.to_thread(plan_serving, model, "cpu", "auto", None, ())).size
+        size = (await asyncio.to_thread(plan_serving, model, "cpu", "auto", None, (), sizing=SIZING)).size
 
         async def wait() -> None:
             await asyncio.wait(nodes, timeout=0.1)
@@ -116,7 +119,9 @@ async def run_home(machines: Sequence[tuple[float, int]], quiet_seconds: float) 
         for count, (layer_seconds, layers) in enumerate(machines, start=1):
             memory = max(size.span_bytes(range(start, start + layers)) for start in (0, LAYERS - layers))
             seeds = [message["join"] for message in ready.latest.values()]
-            config = NodeConfig(model, None, LOOPBACK, device=device(layer_seconds), json=True, memory=memory, join=seeds[:1])
+            config = NodeConfig(
+                model, None, LOOPBACK, device=device(layer_seconds), json=True, memory=memory, join=seeds[:1], sizing=SIZING
+            )
             started_at = time.monotonic()
             nodes.append(asyncio.create_task(serve(config)))
             while len(ready.latest) < count:

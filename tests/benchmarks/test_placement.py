@@ -18,7 +18,7 @@ async def test_homes_benchmark_reports_a_summary_of_all_homes(capsys):
 
 
 async def test_settling_benchmark_reaches_the_expected_split_without_failed_requests(capsys):
-    await settling.main(["--homes", "cpu30+gpu24", "--quiet-seconds", "55"])
+    await settling.main(["--homes", "cpu30+gpu24", "--quiet-seconds", "8"])
     [[_, layers, _, _, requests, failed, _]] = rows_of(capsys.readouterr().out)
     assert layers in ("0:12 12:36", "24:36 0:24")
     assert (int(requests) > 0, failed) == (True, "0")

@@ -1,6 +1,7 @@
 """The disk space that DSD takes, by model, and the removal of a model's layers. Only DSD's own folders are touched."""
 
 import os
+import re
 import shutil
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from dsd_core.hub.suggestions import suggest_name
 
 MAX_NAME_BYTES = 4096
 LOCK_SUFFIXES = (".lock", ".served")
+_SNAPSHOT = re.compile(r".*[/\\]models--([^/\\]+?)--([^/\\]+)[/\\]snapshots[/\\][0-9a-f]{40}(:\w+)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +131,8 @@ def _short_names(name: str) -> tuple[str, ...]:
 def _name_in(folder: Path) -> str:
     with suppress(OSError), (folder / span_files.NAME_FILE).open("rb") as file:
         if name := file.read(MAX_NAME_BYTES).decode(errors="replace").strip():
-            return name
+            cached = _SNAPSHOT.fullmatch(name)  # A drafter in the Hugging Face cache is opened by its path.
+            return f"{cached[1]}/{cached[2]}{cached[3] or ''}" if cached else name
     return f"projector-{folder.name[-8:]}" if folder.name.startswith("projector-") else folder.name[:12]
 
 

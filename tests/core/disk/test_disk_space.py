@@ -67,6 +67,11 @@ def test_layers_that_a_node_stores_are_listed_under_the_models_name(tmp_path, mo
     assert listed["size_bytes"] > 100_000
 
 
+def test_a_checkpoint_in_the_hub_cache_is_listed_by_its_repository():
+    store("a-b", f"/cache/hub/models--org--tiny-1B/snapshots/{'c' * 40}:Q8_0")
+    assert [model.name for model in stored_models()] == ["org/tiny-1B:Q8_0"]
+
+
 def test_layers_in_use_are_kept_whole():
     idle, served = store("a-b", f"{QWEN}:Q4_K_M"), store("a-mtp-b", f"{QWEN}:Q4_K_M")
     lease = Lease.take(served / "0-4.served", alone=False)

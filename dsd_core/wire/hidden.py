@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
+import numpy as np
+
 from dsd_core.errors import ProtocolError
 from dsd_core.wire.v1 import stage_pb2
 
@@ -35,7 +37,8 @@ class HiddenStates:
     dtype: DType
     rows: int
     width: int
-    data: bytes
+    data: bytes | memoryview
+    """A view of bytes spares a large pass a copy of many megabytes."""
 
     def only(self, rows: Sequence[int]) -> "HiddenStates":
         """Return the given subset of rows. If all rows are selected, the tensor is returned unchanged."""
@@ -43,7 +46,7 @@ class HiddenStates:
             return self
         nbytes = self.width * self.dtype.itemsize
         if isinstance(rows, range) and rows.step == 1:
-            return replace(self, rows=len(rows), data=self.data[rows.start * nbytes : rows.stop * nbytes])
+            return replace(self, rows=len(rows), data=memoryview(self.data)[rows.start * nbytes : rows.stop * nbytes])
         return replace(self, rows=len(rows), data=b"".join(self.data[row * nbytes : (row + 1) * nbytes] for row in rows))
 
 
@@ -51,7 +54,8 @@ def concatenated(parts: Sequence[HiddenStates | None]) -> HiddenStates | None:
     """Return the rows of all parts, which have one type and width, or None if there are none."""
     if not (present := [part for part in parts if part is not None]):
         return None
-    return replace(present[0], rows=sum(part.rows for part in present), data=b"".join(part.data for part in present))
+    joined = np.concatenate([np.frombuffer(part.data, np.uint8) for part in present])  # numpy asks for huge pages
+    return replace(present[0], rows=sum(part.rows for part in present), data=joined.data)
 
 
 def dtype_to_wire(dtype: DType) -> stage_pb2.DataType.ValueType:
@@ -67,7 +71,7 @@ def dtype_from_wire(number: int) -> DType:
 
 
 def hidden_to_wire(hidden: HiddenStates) -> stage_pb2.Tensor:
-    return stage_pb2.Tensor(dtype=_TO_WIRE[hidden.dtype], shape=(hidden.rows, hidden.width), data=hidden.data)
+    return stage_pb2.Tensor(dtype=_TO_WIRE[hidden.dtype], shape=(hidden.rows, hidden.width), data=bytes(hidden.data))
 
 
 def hidden_from_wire(tensor: stage_pb2.Tensor, *, rows: int, width: int, dtype: DType) -> HiddenStates:

@@ -19,6 +19,9 @@ IMAGE_PLACEHOLDER = 0
 Inputs = NDArray[Any]
 """A span's input: [rows] int32 token ids, or [rows, hidden_size] float32 hidden states."""
 
+MAX_COPIED_BYTES = 1 << 20
+"""Larger outputs are returned as views of the worker's reply."""
+
 MAX_HIDDEN_MAGNITUDE = 1e30
 """The bound on the magnitude of hidden states.
 
@@ -98,7 +101,8 @@ class SessionFrame:
             asked = list(self.arrival.asked)
             return Output(None, output if asked == sorted(asked) else output[np.argsort(np.argsort(asked))])
         rows, width = output.shape
-        return Output(HiddenStates(DType.FLOAT32, rows, width, output.tobytes()), None)
+        data = output.tobytes() if output.nbytes <= MAX_COPIED_BYTES else output.data.cast("B")
+        return Output(HiddenStates(DType.FLOAT32, rows, width, data), None)
 
 
 @dataclass(slots=True)

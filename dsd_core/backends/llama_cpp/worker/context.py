@@ -79,13 +79,6 @@ MIN_LOGIT_ROWS = 64
 NO_FREE_CELLS, NO_MEMORY = 1, -2
 """The results of llama_decode for rows that do not fit the KV cache, and for buffers that cannot be allocated."""
 
-OUTPUT_BYTES = 64 << 20
-"""The logits buffer budget in bytes, raised to a sixteenth of the weights if that is larger.
-
-llama.cpp allocates logits for every output row, even in a span that only returns hidden states.
-"""
-
-
 SWAP_BLOCK_TOKENS = 1024
 """Tokens per block of a swapped-out prefix, so that a short prefix can be restored without the rest."""
 
@@ -101,12 +94,6 @@ def swap_block_tokens(window: int) -> int:
 def halved_rows(rows: int) -> int:
     """Return the rows to try after a pass of `rows` rows has not fitted in memory."""
     return max(1, rows // (2 * TILE_ROWS)) * TILE_ROWS
-
-
-def max_rows_with_logits(weight_bytes: int, vocab_size: int) -> int:
-    """Return the maximum rows per pass of a span whose every row takes space in the logits buffer."""
-    nbytes = max(OUTPUT_BYTES, weight_bytes // 16)
-    return min(MAX_PASS_ROWS, TILE_ROWS * max(1, nbytes // (4 * vocab_size * TILE_ROWS)))
 
 
 def answers(library: Library) -> dict[str, RequestHandler]:

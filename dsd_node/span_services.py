@@ -24,6 +24,7 @@ from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.late_services import LateServices
 from dsd_node.rpc.stage import StageService, kv_budget_bytes
 from dsd_node.stage.calibration import calibrate
+from dsd_node.stage.disk.cache import DiskPrefixCache
 from dsd_node.stage.scheduler import Scheduler
 
 
@@ -58,6 +59,7 @@ class SpanServices:
         self._grant_kv_cache(plan, span)
         transport = self.transport.for_stage() if isinstance(self.transport, Secure) else self.transport
         platform = await asyncio.to_thread(describe_platform, plan.runtime)
+        disk = await self._open_disk_cache(plan, scheduler)
         service = StageService(
             source=plan.source,
             scheduler=scheduler,
@@ -67,6 +69,7 @@ class SpanServices:
             keep_seconds=self.config.keep_seconds,
             activations=self.activations,
             platform=platform,
+            disk=disk,
         )
         cleanup.push_async_callback(service.close)
         health = HealthService(scheduler, self.is_reachable)
@@ -80,6 +83,11 @@ class SpanServices:
         health_pb2_grpc.add_HealthServicer_to_server(health.servicer, self.late)
         gc.freeze()  # these objects are long-lived, so scanning them would only add GC pauses
         return Loaded(plan, scheduler, service, health)
+
+    async def _open_disk_cache(self, plan: ServingPlan, scheduler: Scheduler) -> DiskPrefixCache | None:
+        config = self.config
+        nbytes = config.prefix_cache_disk_bytes if config.keep_seconds and config.role is Role.TARGET else 0
+        return await DiskPrefixCache.open(scheduler, plan.source, config.data_dir, nbytes)
 
     def _grant_kv_cache(self, plan: ServingPlan, span: Span) -> None:
         """Budget the memory that the weights leave. Raises OutOfCapacity if no request could use it."""

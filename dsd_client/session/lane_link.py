@@ -350,6 +350,7 @@ def _request(
         reports_prefill=downstream is None,
         caller_tag=keeping.tag(stages[index].peer) if keeping else b"",
         keep=keeping is not None,
+        keep_on_disk=keeping is not None,
         beginning=prefix_to_wire(keeping.text, is_expected=keeping.is_expected) if keeping and keeping.text else None,
     )
 

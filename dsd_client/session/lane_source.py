@@ -118,13 +118,16 @@ class LaneSource:
         stages = await self._choose(())
         if self._kept is not None and (known := self._kept.known(text)):
             stages = self._swarm.cache_aware_pipeline(stages, known, self._usual)
-            if length := known.get(names_of(stages), 0):
+            length = known.get(names_of(stages), 0)
+            if length and _may_have_more_on_disk(stages, len(text) - length):
+                return await self.open_first(self._patience, text, stages)
+            if length:
                 return self._begin(stages, text, text[:length], is_expected=True).expect_frames()
         if self._kept is not None and _is_worth_asking(stages, len(text)):
             return await self.open_first(self._patience, text)
         return self._begin(stages, text).expect_frames()
 
-    async def open_first(self, patience: float, text: Sequence[TokenId] = ()) -> LaneLink:
+    async def open_first(self, patience: float, text: Sequence[TokenId] = (), first: tuple[Stage, ...] = ()) -> LaneLink:
         """Open the first lane like `open`, retrying for up to `patience` seconds.
 
         A full node is retried after its `retry_after` hint. Broken connections are retried after a short pause, by which time a
@@ -132,7 +135,7 @@ class LaneSource:
         """
         now = asyncio.get_running_loop().time
         until, broke_at = now() + patience, math.inf
-        retry_stages: tuple[Stage, ...] = ()
+        retry_stages = first
         while True:
             try:
                 return await self.open(first=retry_stages, text=text)
@@ -279,6 +282,11 @@ def _is_worth_asking(stages: Sequence[Stage], tokens: int) -> bool:
     return tokens >= CACHE_LOOKUP_MIN_TOKENS or seconds > max(
         CACHE_LOOKUP_MIN_SECONDS, CACHE_LOOKUP_MIN_ROUND_TRIPS * round_trip
     )
+
+
+def _may_have_more_on_disk(stages: Sequence[Stage], unknown_tokens: int) -> bool:
+    """Return whether to ask about the rest of a prompt. A known system prompt must not hide an old conversation on disk."""
+    return all(stage.description.has_disk_cache for stage in stages) and _is_worth_asking(stages, unknown_tokens)
 
 
 def _taken(link: LaneLink) -> NoPeers:

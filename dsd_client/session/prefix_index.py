@@ -25,7 +25,7 @@ SECRET_FILE = "context_secret"
 SECRET_BYTES = 32
 """Bytes of the secret that callers' tags are derived from."""
 PREFIX_TTL_SECONDS = 1800.0
-"""The lifetime of a prefix index entry, in seconds. No stage caches a prefix for longer."""
+"""The lifetime of a prefix index entry, in seconds. No stage holds a prefix in memory for longer."""
 MAX_INDEXED_PREFIXES = 256
 """The maximum number of indexed prefixes across all callers.
 

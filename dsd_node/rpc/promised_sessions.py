@@ -1,16 +1,18 @@
-"""Sessions whose OpenSession call is answered before they have their KV cache, because a long job occupies the span.
+"""Sessions whose OpenSession call is answered before they have their KV cache, because of a long pass or a large file.
 
 Clients of every release give that call ten seconds, but wait a minute for the first progress of their prompt.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, replace
 from typing import Any
 
 from dsd_core.errors import DsdError, PeerLost, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.tasks import cancel_all
 from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage.kv_allocator import KvClaim, KvRequest
 from dsd_node.stage.session_options import SessionOptions
 
 MAX_OPENING_WAIT_SECONDS = 3.0
@@ -19,6 +21,23 @@ MAX_PROMISE_SECONDS = 300.0
 """How long a promised session may take to open."""
 
 Opener = Callable[[], Coroutine[Any, Any, stage_pb2.OpenSessionResponse]]
+
+
+@dataclass(slots=True)
+class Opening:
+    """The KV cache that an opening session wants, and its claim once it has one."""
+
+    wanted: KvRequest
+    claim: KvClaim | None = None
+
+    def promise(self, cached_tokens: int) -> int:
+        """Return the cached tokens to report to the caller, of those that seem available. Opening then fails without them."""
+        if self.claim is not None:
+            self.claim.wanted = replace(self.wanted, is_expected=True)
+            return self.claim.cached_tokens
+        if not self.wanted.is_expected:
+            self.wanted = replace(self.wanted, prefix=self.wanted.prefix.truncated(cached_tokens), is_expected=True)
+        return len(self.wanted.prefix)
 
 
 class PromisedSessions:

@@ -4,7 +4,6 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
@@ -33,8 +32,9 @@ from dsd_node.metrics import Metrics
 from dsd_node.rpc.description import describe_span
 from dsd_node.rpc.early_streams import EarlyStreams
 from dsd_node.rpc.open_request import MAX_IDLE_SECONDS, next_stage_of, session_options
-from dsd_node.rpc.promised_sessions import MAX_OPENING_WAIT_SECONDS, PromisedSessions
+from dsd_node.rpc.promised_sessions import MAX_OPENING_WAIT_SECONDS, Opening, PromisedSessions
 from dsd_node.stage.bandwidth import BandwidthMeter
+from dsd_node.stage.disk.cache import DiskPrefixCache, is_worth_loading
 from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.kv_allocator import KvAllocator, KvClaim, KvRequest
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
@@ -71,6 +71,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         keep_seconds: float = 0.0,
         activations: Callable[[], Activations | None] = lambda: None,
         platform: stage_pb2.Platform | None = None,
+        disk: DiskPrefixCache | None = None,
     ) -> None:
         """Create the service. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
         self.links = BandwidthMeter(transport)
@@ -83,7 +84,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._channels = SharedChannels(transport)
         self._grammars = Grammars(source.tokenizer, scheduler.span.vocab_size)
         self._sessions: dict[bytes, ServedSession] = {}
-        self._kv_allocator = KvAllocator(scheduler, quotas, keep_seconds)
+        self._kv_allocator = KvAllocator(scheduler, quotas, keep_seconds, disk)
         self._closing: dict[bytes, tuple[ServedSession, asyncio.Task[int]]] = {}
         """The sessions that are closing, each with a task that returns the number of tokens cached."""
         self._early_streams = EarlyStreams()
@@ -111,6 +112,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             downstream_peers=peers,
             downstream_bandwidths=bandwidths,
             shares_prefixes=self._kv_allocator.kept.seconds > 0,
+            has_disk_cache=self._kv_allocator.disk is not None,
             platform=self._platform,
         )
         description.MergeFrom(service)
@@ -120,24 +122,29 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         owner = self._transport.caller(context)
         session_id = session_id_from_wire(request.session_id)
         options = session_options(request, owner, self._scheduler.span, self._source.shape.num_layers, self.links.bandwidths)
-        wanted, next_stage = self._kv_request(options, request), next_stage_of(request)
-        if self._scheduler.prefill_seconds < MAX_OPENING_WAIT_SECONDS:
-            return await self._open(session_id, options, wanted, next_stage)
-        # The caller's deadline may pass before the running pass ends, so it is promised what is cached now.
-        if not wanted.is_expected:
-            wanted = replace(wanted, prefix=wanted.prefix.truncated(self._match(wanted)[1]), is_expected=True)
-        opened = await self._promised.open(session_id, options, partial(self._open, session_id, options, wanted, next_stage))
-        return opened or stage_pb2.OpenSessionResponse(kept=len(wanted.prefix))
+        opening = Opening(self._kv_request(options, request))
+        opener = partial(self._open, session_id, options, opening, next_stage_of(request))
+        if self._scheduler.prefill_seconds < MAX_OPENING_WAIT_SECONDS and not self._on_disk(opening.wanted):
+            return await opener()
+        if opened := await self._promised.open(session_id, options, opener):
+            return opened
+        cached_tokens = self._on_disk(opening.wanted) or self._match(opening.wanted)[1]
+        return stage_pb2.OpenSessionResponse(kept=opening.promise(cached_tokens))
 
     async def _open(
-        self, session_id: bytes, options: SessionOptions, wanted: KvRequest, next_stage: tuple[Paths, PeerId] | None
+        self, session_id: bytes, options: SessionOptions, opening: Opening, next_stage: tuple[Paths, PeerId] | None
     ) -> stage_pb2.OpenSessionResponse:
+        wanted = opening.wanted
         await self._await_cached_prefix(wanted)
-        self._check_admissible(session_id, wanted.max_tokens or wanted.initial_tokens)
+        tokens = wanted.max_tokens or wanted.initial_tokens
+        self._check_admissible(session_id, tokens)
+        if self._on_disk(wanted):
+            await self._kv_allocator.load_from_disk(wanted, lambda: self._match(wanted)[1])
+            self._check_admissible(session_id, tokens)
         self._opening += 1
         self.admitted += 1
         try:
-            claim, kv_cache, downstream, matcher = await self._reserve(session_id, wanted, next_stage, options.rule)
+            claim, kv_cache, downstream, matcher = await self._reserve(session_id, opening, next_stage, options.rule)
         finally:
             self._opening -= 1
         self._sessions[session_id] = ServedSession(
@@ -266,9 +273,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         await self._promised.close()
         self._disable_prefix_caching()
         for session_id in list(self._sessions):
-            await self._close(session_id, session_ended())
+            await self._end(session_id, session_ended())
         await asyncio.gather(*(task for _, task in self._closing.values()))
-        await self._kv_allocator.drop_all()
+        await self._kv_allocator.close()
         await self._channels.close()
 
     def _keep_alive(self) -> None:
@@ -281,7 +288,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         has_name = owner != PLAINTEXT_PEER_ID or request.caller_tag
         keeps = request.keep and has_name and not self._draining and self._kv_allocator.kept.seconds > 0
         # A KV cache that was computed from compressed activations must not serve a session with another format.
-        caller = Caller(owner, bytes([request.activations]) + caller_tag_from_wire(request.caller_tag)) if keeps else None
+        tag = bytes([request.activations]) + caller_tag_from_wire(request.caller_tag) if keeps else b""
+        caller = Caller(owner, tag, request.keep_on_disk and self._kv_allocator.disk is not None) if keeps else None
         return KvRequest(
             owner,
             request.capacity,
@@ -307,17 +315,23 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         closing = [prompt for session in sessions if (prompt := session.prompt())]
         return self._kv_allocator.kept.match(wanted.caller, wanted.prefix, [*self._open_prompts(wanted), *closing])
 
+    def _on_disk(self, wanted: KvRequest) -> int:
+        """Return the tokens of the prompt that the disk has, or 0 unless they are worth loading."""
+        disk = self._kv_allocator.disk
+        length = disk.match(wanted.caller, wanted.prefix) if disk and wanted.caller and wanted.prefix else 0
+        return length if length and is_worth_loading(length, self._match(wanted)[1], wanted.prefix) else 0
+
     def _open_prompts(self, wanted: KvRequest) -> list[CachedPrefix]:
         """Return the prefilled prompts of the same caller's open sessions."""
         sessions = self._sessions.values() if wanted.prefix else ()
         return [prompt for session in sessions if session.caller == wanted.caller and (prompt := session.prompt())]
 
     async def _reserve(
-        self, session_id: bytes, wanted: KvRequest, next_stage: tuple[Paths, PeerId] | None, rule: ChoiceRule | None
+        self, session_id: bytes, opening: Opening, next_stage: tuple[Paths, PeerId] | None, rule: ChoiceRule | None
     ) -> tuple[KvClaim, SessionKvCache, Downstream | None, Matcher | None]:
         """Acquire a new session's resources. The quota comes first, so a refused peer causes no compute and no connection."""
-        await self._preempt(self._kv_allocator.to_preempt_for(session_id, wanted, self._idle_sessions()))
-        claim = self._kv_allocator.claim(session_id, wanted, self._open_prompts(wanted))
+        await self._preempt(self._kv_allocator.to_preempt_for(session_id, opening.wanted, self._idle_sessions()))
+        claim = opening.claim = self._kv_allocator.claim(session_id, opening.wanted, self._open_prompts(opening.wanted))
         with ExitStack() as undo:
             undo.callback(self._kv_allocator.cancel, claim)
             downstream = None
@@ -353,9 +367,10 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             await self._end(session_id, PeerLost("the idle session was preempted to free KV cache; open it again"))
 
     def _disable_prefix_caching(self) -> None:
-        """Prevent the open sessions from entering the prefix cache when they close."""
+        """Prevent the open sessions from entering the prefix cache when they close, unless they go on to the disk."""
         for session in self._sessions.values():
-            session.caller = None
+            if session.caller is not None and not session.caller.allows_disk:
+                session.caller = None
 
     def _check_admissible(self, session_id: bytes, capacity: int) -> None:
         if self._draining:

@@ -3,12 +3,14 @@
     claim --> allocated --> grown --> cached or freed
       \\--> cancelled
 
-The prefix cache uses only memory that sessions leave free, so `Quotas` does not account for it.
+The prefix cache uses only memory that sessions leave free, so `Quotas` does not account for it. What it evicts goes to
+the disk, if the node has a prefix cache there.
 """
 
 import asyncio
 import logging
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
@@ -19,6 +21,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import SessionKvCache
 from dsd_node.limits.quotas import Quotas
+from dsd_node.stage.disk.cache import DiskPrefixCache
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller, PrefixCache
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session import ServedSession
@@ -28,6 +31,8 @@ log = logging.getLogger(__name__)
 GROWTH_TOKENS = 256
 """The headroom in tokens that is added whenever a KV cache grows. With less, a session would grow and possibly wait more often;
 with more, it would hold capacity that others could use."""
+MAX_UNWRITTEN_SHARE = 0.5
+"""The share of the KV cache budget beyond which evicted prefixes do not wait in host memory for the disk, but are dropped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,13 +80,24 @@ class KvClaim:
 class KvAllocator:
     """Allocates, grows and frees the KV caches of a node's sessions, and owns its prefix cache."""
 
-    def __init__(self, scheduler: Scheduler, quotas: Quotas, keep_seconds: float) -> None:
+    def __init__(self, scheduler: Scheduler, quotas: Quotas, keep_seconds: float, disk: DiskPrefixCache | None = None) -> None:
         """Create the allocator. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
         self._scheduler = scheduler
         self._quotas = quotas
         self.kept = PrefixCache(keep_seconds)
+        self.disk = disk
+        self._replaced: list[CachedPrefix] = []
+        """Prefixes that a loaded one has displaced, and that are still to be freed."""
         self._renumberings: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
         """The number of times that each KV cache's tree tokens were renumbered. Renumbering invalidates a planned copy."""
+
+    async def load_from_disk(self, wanted: KvRequest, in_memory: Callable[[], int]) -> None:
+        """Bring the disk's best match into the prefix cache, unless `in_memory` returns about as many tokens."""
+        assert self.disk is not None, "there is a prefix cache on disk"
+        assert wanted.caller is not None, "the session uses the prefix cache"
+        needed = self._scheduler.span.kv_bytes(self.disk.match(wanted.caller, wanted.prefix))
+        await self._free(self.kept.evict(self.kept.nbytes + needed - self._quotas.free_bytes, wanted.owner))
+        await self.disk.load(wanted.caller, wanted.prefix, in_memory, lambda new: self._replaced.extend(self.kept.insert(new)))
 
     def claim(self, session_id: bytes, wanted: KvRequest, open_prompts: Sequence[CachedPrefix] = ()) -> KvClaim:
         """Look up the prefix cache and reserve KV capacity for a new session.
@@ -173,11 +189,23 @@ class KvAllocator:
 
     async def drop_expired(self, now: float) -> None:
         """Evict expired prefixes, and any that exceed the free capacity, such as one that was spared to be copied."""
-        await self._free(self.kept.pop_expired(now))
+        replaced, self._replaced = self._replaced, []
+        await self._free([*replaced, *self.kept.pop_expired(now)])
         await self._evict_to_fit()
+        if self.disk is not None:
+            self.disk.expire(now)
 
     async def drop_all(self) -> None:
-        await self._free(self.kept.clear())
+        """Empty the prefix cache in memory. The disk gets all that it may have, since nothing else needs the memory now."""
+        replaced, self._replaced = self._replaced, []
+        await self._free([*replaced, *self.kept.clear()], unwritten_share=math.inf)
+
+    async def close(self) -> None:
+        """Empty the prefix cache in memory, and wait until it is on the disk."""
+        await self.drop_all()
+        if self.disk is not None:
+            await self.disk.close()
+            await self._release(*self._replaced, *self.kept.clear())  # what a late load has brought
 
     async def _cache_prefix(self, session: ServedSession) -> int:
         caller, kv_cache = session.caller, session.kv_cache
@@ -198,7 +226,11 @@ class KvAllocator:
             return 0
         if kv_cache.closed or session.caller is None:  # the backend could not retain it, or the node is draining
             return 0
-        await self._free(self.kept.insert(CachedPrefix(caller, HashedTokens(tokens), kv_cache, session.last_frame_at)))
+        text = HashedTokens(tokens)
+        dropped = self.kept.insert(CachedPrefix(caller, text, kv_cache, session.last_frame_at))
+        extended = [old for old in dropped if old.caller == caller and text.starts_with(old.text)]
+        await self._release(*extended)
+        await self._free([old for old in dropped if old not in extended])
         return len(line)
 
     def _initial_tokens(self, wanted: KvRequest, read: int, context: CachedPrefix | None = None) -> int:
@@ -219,7 +251,14 @@ class KvAllocator:
     async def _evict_to_fit(self, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> None:
         await self._free(self.kept.evict(self.kept.nbytes - self._quotas.free_bytes, peer, spared))
 
-    async def _free(self, contexts: Sequence[CachedPrefix]) -> None:
+    async def _free(self, contexts: Sequence[CachedPrefix], unwritten_share: float = MAX_UNWRITTEN_SHARE) -> None:
+        """Free evicted prefixes, by way of the disk if there is one."""
+        if self.disk is None:
+            await self._release(*contexts)
+        else:
+            await self.disk.save(contexts, unwritten_share * max(1, self._quotas.total_bytes))
+
+    async def _release(self, *contexts: CachedPrefix) -> None:
         if contexts:  # one job for all: the entries are untracked now, so a cancellation in between would leak them
             await self._scheduler.release(*(context.kv_cache for context in contexts))
 

@@ -24,6 +24,8 @@ class Caller:
 
     peer: PeerId
     tag: bytes
+    allows_disk: bool = False
+    """Whether its prefixes may be written to a disk. Clients that do not say so were promised 30 minutes."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

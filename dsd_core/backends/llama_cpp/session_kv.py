@@ -1,6 +1,6 @@
 """One session's share of llama.cpp's KV cache, and the saved inputs of its most recent tokens."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -27,6 +27,8 @@ class LlamaSessionCache:
         """Whether the session has ended and left a cached prefix: a single path of tokens with no spare capacity."""
         self.stored: int | None = None
         """The id under which the worker stores this prefix while it is swapped out of the KV cache, else None."""
+        self.block_sizes: Sequence[int] = ()
+        """The bytes of each block that the worker stores."""
         self._release = release
         self._inputs: NDArray[Any] | None = None
         self._image_inputs = ImageInputs()

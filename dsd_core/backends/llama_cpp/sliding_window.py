@@ -13,17 +13,21 @@ number of branches follows the windows needed. Sequence 0 is the worker's scratc
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from heapq import heappop
-from typing import Any
 from weakref import WeakKeyDictionary
 
+from dsd_core.backends.llama_cpp.archive import Archived
 from dsd_core.backends.llama_cpp.branches import BranchToken, SessionTree, sequence_through, tail_of
+from dsd_core.backends.llama_cpp.requests import Free, Slide, SwapIn, SwapOut
 from dsd_core.backends.llama_cpp.sequences import SequenceAllocator
 from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
 from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, LlamaSpan
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel
+from dsd_core.model.block_files import Bytes
 from dsd_core.model.interface import SessionKvCache, TreeRows
+from dsd_core.model.prefix_archive import SavedPrefix
 
 MAX_ROLLBACK_TOKENS = 4096
 """The fewest tokens kept besides the window: for drafts in flight, and for a next turn that edits or drops this one's end."""
@@ -105,6 +109,19 @@ class WindowedSpan(LlamaSpan):
         self._floors[copied] = self._floors.get(kv_cache, 0)
         return copied
 
+    def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache:
+        kv_cache = super().adopt(saved, number, parent_blocks)
+        self._floors[kv_cache] = saved.fields["floor"]
+        return kv_cache
+
+    def _blocks_of(self, kv_cache: LlamaSessionCache) -> Archived | None:
+        """Tell blocks apart by how many of their tokens the sliding layers lack."""
+        archived, floor = super()._blocks_of(kv_cache), self._floors.get(kv_cache, 0)
+        assert archived is not None, "attention layers can always be saved"
+        saved = archived.saved
+        blocks = tuple(replace(each, kind=f"kv from {min(max(floor, each.start), each.stop)}") for each in saved.blocks)
+        return Archived(replace(saved, blocks=blocks, min_length=floor + self._window if floor else 1, fields={"floor": floor}))
+
     def _load(self) -> None:
         super()._load()
         if self._window != self._file.window:
@@ -136,7 +153,8 @@ class WindowedSpan(LlamaSpan):
             raise OutOfCapacity(f"over {MAX_ROLLBACK_TOKENS} tokens follow the token tree's first fork; use fewer branches")
         self._run(self._sequences.settle(), {})
         lengths = [(sequence, last.position + 1) for sequence, last in (tree.tips | tree.parked).items()]
-        self._ask("slide", source=sequence_through(trunk), start=floor, stop=stop, lengths=[*lengths, (tree.guard, stop)])
+        assert tree.guard is not None, "sliding-window sessions have a guard"
+        self.send(Slide(source=sequence_through(trunk), start=floor, stop=stop, lengths=[*lengths, (tree.guard, stop)]))
         self._floors[kv_cache] = stop
 
     def _can_continue(self, kv_cache: SessionKvCache, length: int) -> bool:
@@ -170,18 +188,18 @@ class WindowedSpan(LlamaSpan):
     def _windows(self, cells: int) -> int:
         """Return the size of the sliding layers in windows, or 0 to give them all `cells` cells."""
         windows = -(-self._needed_window_cells // self._window)
-        return windows if windows <= MAX_WINDOWS and windows * self._window + self._context_rows < cells else 0
+        return windows if windows <= MAX_WINDOWS and windows * self._window + self._pass_limit.rows < cells else 0
 
     def _cache_bytes(self, cells: int, sequences: int) -> int:
         windows = self._windows(cells)
-        saved = cells - windows * self._window - self._context_rows if windows else 0
+        saved = cells - windows * self._window - self._pass_limit.rows if windows else 0
         return super()._cache_bytes(cells, sequences) - saved * self._file.window_position_bytes
 
     def _empty_cache(self, cells: int) -> None:
         self._sequences = WindowAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=self._window)
         self._resize(cells, INITIAL_SEQUENCES, empty=True)
 
-    def _resize(self, cells: int, sequences: int, *, empty: bool = False, **fields: Any) -> None:
+    def _resize(self, cells: int, sequences: int, *, empty: bool = False, windows: int | None = None) -> None:
         """Reallocate the KV cache, and move each session's latest branch into it. Other branches are evicted."""
         needed = max(self._needed_window_cells, self._window_needs(0, 0))
         self._needed_window_cells = -(-needed // self._max_tokens) * self._max_tokens  # so that resizes stay rare
@@ -190,7 +208,7 @@ class WindowedSpan(LlamaSpan):
         windows, usable = self._windows(cells), self._sequences.usable
         saved = {} if empty else self._save_sessions()
         try:
-            super()._resize(cells, sequences, empty=True, windows=windows, **fields)
+            super()._resize(cells, sequences, empty=True, windows=windows)
             self._window_cells, usable = windows * self._window or cells, windows or sequences
         finally:  # if the allocation fails, the worker has an empty cache of the old size
             self._needed_window_cells = 0
@@ -205,14 +223,16 @@ class WindowedSpan(LlamaSpan):
         saved = {next(self._numbers): kv_cache.branches for kv_cache in self._kv_caches if kv_cache.branches.tips}
         for number, tree in saved.items():
             [(sequence, last)] = tree.tips.items()
-            self._ask("swap out", number=number, sequence=sequence, length=last.position + 1)
+            self.send(SwapOut(number=number, sequence=sequence, length=last.position + 1, block_tokens=self._window))
         return saved
 
     def _restore_sessions(self, saved: dict[int, SessionTree]) -> None:
         for number, tree in saved.items():
             [(sequence, last)] = tree.tips.items()
-            self._ask("swap in", number=number, sequences=[sequence, tree.guard], length=last.position + 1)
-            self._ask("free", number=number)
+            assert tree.guard is not None, "sliding-window sessions have a guard"
+            sequences = [sequence, tree.guard]
+            self.send(SwapIn(number=number, sequences=sequences, length=last.position + 1, block_tokens=self._window))
+            self.send(Free(number=number))
 
 
 def _trunk_end(tree: SessionTree) -> BranchToken:

@@ -8,7 +8,6 @@ reservations. A finished session's cached prefix stays resident until another se
 worker's host memory.
 """
 
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import count
@@ -16,6 +15,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp.archive import Archived, LlamaArchive
 from dsd_core.backends.llama_cpp.batch_frames import BatchFrames, PassTooLarge, with_retries
 from dsd_core.backends.llama_cpp.branches import SessionTree
 from dsd_core.backends.llama_cpp.devices import choose_all, devices_in
@@ -25,23 +25,25 @@ from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
 from dsd_core.backends.llama_cpp.image_passes import MAX_NON_CAUSAL_ROWS, image_support, plan_passes
 from dsd_core.backends.llama_cpp.messages import Message
 from dsd_core.backends.llama_cpp.offload import Offload
+from dsd_core.backends.llama_cpp.pass_limit import PassLimit
 from dsd_core.backends.llama_cpp.process import WORKER_TIMEOUT_SECONDS, WorkerProcess
+from dsd_core.backends.llama_cpp.requests import CheckInvariance, Free, Load, Request, Resize, SwapIn, SwapOut, UseThreads
 from dsd_core.backends.llama_cpp.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.sequences import Pass, Planner, SequenceAllocator
 from dsd_core.backends.llama_cpp.session_frame import SessionFrame, hidden_of, tokens_of
 from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
-from dsd_core.backends.llama_cpp.worker.context import TILE_ROWS, halved_rows, swap_block_tokens
+from dsd_core.backends.llama_cpp.worker.context import swap_block_tokens
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel, UsageError
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.hub.file_stamp import file_stamp, require_unchanged
+from dsd_core.model.block_files import Bytes
 from dsd_core.model.cpu_cores import default_threads, fixed_threads
 from dsd_core.model.host_memory import available_bytes
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
+from dsd_core.model.prefix_archive import BLOCK_TOKENS, Block, SavedPrefix, block_ranges
 from dsd_core.wire.hidden import DType
-
-log = logging.getLogger(__name__)
 
 INITIAL_CELLS = 4096
 """The initial KV cache size in tokens, restored when the last session closes."""
@@ -98,17 +100,17 @@ class LlamaSpan:
         self._deterministic = deterministic
         self._options = options
         self.layout = options.layout
-        self._wanted_rows, self._min_rows = options.pass_rows, min(TILE_ROWS, options.pass_rows)
-        """The rows of the largest pass that each new context should take, and that it must take."""
+        self._pass_limit = PassLimit(options.pass_rows)
         self._threads = fixed_threads() or default_threads()
         self._kv_caches: list[LlamaSessionCache] = []
         """The sessions and cached prefixes that are resident in the KV cache."""
         self._stored: list[LlamaSessionCache] = []
         """The cached prefixes that are swapped out to the worker's host memory."""
         self._numbers = count()
-        self.draft_head = LlamaHead(file.head, file.hidden_size, self._ask) if file.head else None
+        self.draft_head = LlamaHead(file.head, self._ask) if file.head else None
         self._taps = BatchTaps(file)
         self._start()
+        self._block_tokens = swap_block_tokens(self._window)
 
     @property
     def max_pass_rows(self) -> int:
@@ -162,7 +164,7 @@ class LlamaSpan:
         self._stored.remove(own)
         self._kv_caches.append(own)
         own.resume(branches, self.kv_bytes(tokens))
-        self._ask("free", number=stored)
+        self.send(Free(number=stored))
 
     def copy(self, kv_cache: SessionKvCache, line: Sequence[int], tokens: int) -> SessionKvCache:
         """Open a session of `tokens` tokens that starts with the prefix `line`. Resident KV cells are shared, not copied."""
@@ -187,7 +189,7 @@ class LlamaSpan:
 
     def use_few_cores(self) -> None:
         self._threads = max(1, min(self._threads, self.weight_bytes // MIN_BYTES_PER_THREAD))
-        self._ask("threads", threads=self._threads)
+        self.send(UseThreads(threads=self._threads))
 
     def close(self) -> None:
         self._invalidate_all()
@@ -205,7 +207,7 @@ class LlamaSpan:
                 self._initial_cells //= 2
             self._empty_cache(self._initial_cells)
             if self._deterministic:
-                self._ask("check", starts=self.starts)
+                self.send(CheckInvariance(starts=self.starts))
             if self.draft_head:
                 self.draft_head.check()
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
@@ -221,24 +223,11 @@ class LlamaSpan:
         file = self._file
         devices = choose_all(devices_in(self._worker.ask("devices", wanted=self._device)), self._device)
         self._offload = Offload(file, devices, self._options)
-        loaded = self._worker.ask(
-            "load",
-            patience=WORKER_TIMEOUT_SECONDS + file.weight_bytes / MIN_DISK_BYTES_PER_SECOND,
-            path=str(file.path),
-            entry=file.entry,
-            exit=file.exit,
-            ends=self.ends,
-            width=file.hidden_size,
-            recurrent=file.family.is_recurrent,
-            shares_cells=file.family.shares_cells,
-            max_blas_features=file.max_blas_features,
-            kv_cache_type=self._options.kv_cache_type,
-            threads=self._threads,
-            deterministic=self._deterministic,
-            head=str(file.head.path or file.path) if file.head else None,
-            **self._offload.request(),
-        )
+        request = Load.of_file(file, self._options.kv_cache_type, threads=self._threads, deterministic=self._deterministic)
+        patience = WORKER_TIMEOUT_SECONDS + file.weight_bytes / MIN_DISK_BYTES_PER_SECOND
+        loaded = self._worker.ask(request.KIND, patience=patience, **request.to_fields(), **self._offload.request())
         self._window: int = loaded.fields["window"]
+        self._has_indexer: bool = loaded.fields["has_indexer"]
         self._offload.update(loaded.fields["free"])
 
     def _compute_together(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | DsdError]]:
@@ -263,7 +252,7 @@ class LlamaSpan:
 
     def _on_failed_pass(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame], error: DsdError) -> None:
         """Make later passes smaller. Raises PassTooLarge if the worker lives, so that the batch is computed again."""
-        can_shrink = self._shrink_passes(len(planned.rows))
+        can_shrink = self._pass_limit.shrink(len(planned.rows))
         if isinstance(error, PeerLost):
             return
         for frame in frames.values():  # The worker has not read their sampling histories.
@@ -271,14 +260,6 @@ class LlamaSpan:
         # The planner takes the rows that the pass should have recomputed to be cached.
         damaged = {row.branches for row in planned.rows if row.index is None}
         raise PassTooLarge(str(error), can_shrink, [frames[tree].kv_cache for tree in damaged]) from None
-
-    def _shrink_passes(self, failed_rows: int) -> bool:
-        """Give every later context half the rows of a pass that has failed. Return False if it was among the smallest."""
-        if failed_rows <= self._min_rows:
-            return False
-        self._wanted_rows = halved_rows(failed_rows)
-        log.warning("a pass of %d rows failed, so passes now have at most %d", failed_rows, self._context_rows)
-        return True
 
     def _begin(self, rows: TreeRows, *, samples: bool) -> SessionFrame | DsdError:
         """Free pruned tokens and validate the new rows. Return the frame to compute, or the error."""
@@ -302,16 +283,15 @@ class LlamaSpan:
     def _admit(self, kv_cache: LlamaSessionCache, rows: TreeRows) -> None:
         kv_cache.branches.check(rows.ids.tolist(), rows.parents.tolist())
         if rows.images and not rows.images.is_causal and len(rows.ids) > self._max_rows:  # it needs a single pass
-            min_rows, self._min_rows = self._min_rows, MAX_NON_CAUSAL_ROWS
-            try:
+            with self._pass_limit.requiring(MAX_NON_CAUSAL_ROWS):
                 self._resize(self._cells, self._sequences.count)
-            except OutOfCapacity:
-                self._min_rows = min_rows
-                raise
 
     def _run(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame]) -> None:
         """Run one forward pass and distribute its output to the sessions' frames."""
         run_pass(self._ask, self._file, planned, frames, self._taps, self._sampling)
+
+    def send(self, request: Request) -> Message:
+        return self._ask(request.KIND, **request.to_fields())
 
     def _ask(self, kind: str, *arrays: NDArray[Any], **fields: Any) -> Message:
         try:
@@ -346,7 +326,7 @@ class LlamaSpan:
         free = available_bytes()
         if free is not None and kv_cache.nbytes > free:
             return kv_cache.close()
-        number = next(self._numbers)
+        number = self.new_number()
         nbytes = self._save_prefix(kv_cache, number)
         self._kv_caches.remove(kv_cache)
         self._stored.append(kv_cache)
@@ -356,24 +336,51 @@ class LlamaSpan:
     def _save_prefix(self, kv_cache: LlamaSessionCache, number: int) -> int:
         """Save a cached prefix in the worker under the id `number`, and return the host bytes that it takes."""
         self._run(self._sequences.settle(), {})
-        return int(self._ask("swap out", number=number, sequence=kv_cache.last, length=kv_cache.capacity).fields["nbytes"])
+        request = SwapOut(number=number, sequence=kv_cache.last, length=kv_cache.capacity, block_tokens=self._block_tokens)
+        kv_cache.block_sizes = self.send(request).fields["sizes"]
+        return sum(kv_cache.block_sizes)
 
     def _swap_in(self, kv_cache: LlamaSessionCache, kept: int, tokens: int) -> SessionTree:
         """Restore the first `kept` tokens of a swapped-out prefix for a session, keeping the copy. Raises OutOfCapacity."""
-        part = swap_block_tokens(self._window)
+        assert kv_cache.stored is not None, "the prefix is swapped out"
+        part = self._block_tokens
         self._ensure_capacity(max(tokens, min(kv_cache.capacity, -(-kept // part) * part)))  # only whole blocks can be restored
         branches = self._sequences.open_prefix(tokens, kept)
         if kept:
             self._run(self._sequences.settle(), {})
-            sequences = [branches.tokens[kept].sequence, *([] if branches.guard is None else [branches.guard])]
-            self._ask("swap in", number=kv_cache.stored, sequences=sequences, length=kept)
+            sequences = [*branches.tips, *([] if branches.guard is None else [branches.guard])]
+            self.send(SwapIn(number=kv_cache.stored, sequences=sequences, length=kept, block_tokens=part))
         return branches
 
-    # -- KV cache size -------------------------------------------------------------------------------------------------
+    def open_archive(self) -> LlamaArchive:
+        """Prepare for a prefix cache on disk, whose blocks are smaller. No prefix may have been swapped out yet."""
+        self._block_tokens = swap_block_tokens(self._window, BLOCK_TOKENS)
+        layout = (type(self).__name__, self._worker.build, self._options.kv_cache_type, self._deterministic, self._block_tokens)
+        return LlamaArchive(self, f"{layout} {self._device} {self._file.entry}", lambda: self._worker)
 
-    @property
-    def _context_rows(self) -> int:
-        return max(self._wanted_rows, self._min_rows)
+    def new_number(self) -> int:
+        """Return an unused id for a prefix in the worker's host memory."""
+        return next(self._numbers)
+
+    def archived(self, kv_cache: LlamaSessionCache) -> Archived | None:
+        """Swap a cached prefix out, and describe its blocks. Return None if it cannot be saved."""
+        if kv_cache.stored is None:
+            self._swap_out(kv_cache)
+        return None if kv_cache.closed else self._blocks_of(kv_cache)
+
+    def _blocks_of(self, kv_cache: LlamaSessionCache) -> Archived | None:
+        ranges = zip(block_ranges(kv_cache.capacity, self._block_tokens), kv_cache.block_sizes, strict=True)
+        return Archived(SavedPrefix(kv_cache.capacity, tuple(Block("kv", *ends, nbytes) for ends, nbytes in ranges)))
+
+    def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache:
+        """Return a swapped-out prefix for the blocks that the worker has read under the id `number`."""
+        kv_cache = self._cache_class(SessionTree(saved.length), sum(block.nbytes for block in saved.blocks), self._release)
+        kv_cache.is_kept, kv_cache.stored = True, number
+        kv_cache.block_sizes = [block.nbytes for block in saved.blocks[: len(saved.blocks) - len(parent_blocks)]]
+        self._stored.append(kv_cache)
+        return kv_cache
+
+    # -- KV cache size -------------------------------------------------------------------------------------------------
 
     @property
     def _reserved(self) -> int:
@@ -434,7 +441,7 @@ class LlamaSpan:
         if kv_cache.stored is not None:
             self._stored.remove(kv_cache)
             with suppress(DsdError):  # a dead worker has freed it too
-                self._ask("free", number=kv_cache.stored)
+                self.send(Free(number=kv_cache.stored))
             return
         self._kv_caches.remove(kv_cache)
         self._sequences.close(kv_cache.branches)
@@ -460,9 +467,9 @@ class LlamaSpan:
         self._run(Pass(self._sequences.take_due(), []), {})
         self._resize(self._cells, self._sequences.count)
 
-    def _resize(self, cells: int, sequences: int, *, empty: bool = False, **fields: Any) -> None:
-        fields |= {"rows": self._context_rows, "min_rows": self._min_rows}
-        reply = self._ask("resize", cells=cells, sequences=sequences, empty=empty, **fields)
+    def _resize(self, cells: int, sequences: int, *, empty: bool = False, windows: int | None = None) -> None:
+        rows, min_rows = self._pass_limit.rows, self._pass_limit.min_rows
+        reply = self.send(Resize(cells=cells, sequences=sequences, empty=empty, windows=windows, rows=rows, min_rows=min_rows))
         self._cells, self._allocated_bytes = cells, self._cache_bytes(cells, sequences)
         self._max_rows: int = reply.fields["rows"]
         self._max_logit_rows: int = reply.fields["asked"]

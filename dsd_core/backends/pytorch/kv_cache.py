@@ -91,6 +91,17 @@ class KvStore:
                     first += len(run)
         self.tree.begin(len(line))
 
+    def read_tokens(self, rows: Sequence[int]) -> torch.Tensor:
+        """Return a copy in host memory of these tree tokens: [layers, 2 (keys, values), heads, rows, head_dim]."""
+        slots = torch.tensor(self.tree.slots_of(rows), device=self._device)
+        return torch.stack([torch.cat([half.index_select(2, slots) for half in layer]) for layer in self._layers]).cpu()
+
+    def write_slots(self, start: int, values: torch.Tensor) -> None:
+        """Fill consecutive slots with values in the shape that `read_tokens` returns."""
+        for layer, halves in zip(self._layers, values, strict=True):
+            for half, new in zip(layer, halves, strict=True):
+                half.narrow(2, start, new.shape[1]).copy_(new)
+
     def _move(self, slots: int) -> None:
         """Reallocate each layer with `slots` slots, stopping at the first layer that already has that size."""
         for number, block in enumerate(_allocate(self._layout, slots, self._device)):

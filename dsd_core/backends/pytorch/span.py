@@ -15,6 +15,7 @@ import torch
 from numpy.typing import NDArray
 
 from dsd_core.backends.pytorch import tensors
+from dsd_core.backends.pytorch.archive import TorchArchive
 from dsd_core.backends.pytorch.attention import TreeMask
 from dsd_core.backends.pytorch.checkpoint import Checkpoint, Progress
 from dsd_core.backends.pytorch.decoder import Decoder, load_decoder
@@ -161,6 +162,9 @@ class Span:
         store = self.reserve(tokens)
         store.copy_from(_store(kv_cache), line)
         return store
+
+    def open_archive(self) -> TorchArchive:
+        return TorchArchive(self._kv_layout, self.reserve)
 
     def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | Exception]]:
         """Compute the sessions of a batch sequentially, yielding each result as soon as it is ready."""

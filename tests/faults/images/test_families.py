@@ -148,7 +148,7 @@ def test_passes_may_run_as_micro_batches(models, family, in_workers):
 def test_passes_grow_for_a_non_causal_image_and_other_sessions_go_on(models):
     model = models("gemma3")
     with model.chain(model.halves[1].start) as chain:
-        chain[0]._shrink_passes(failed_rows=128)
+        chain[0]._pass_limit.shrink(failed_rows=128)
         chain[0]._clean()
         text, tall = Session(chain, model.prompts["text"]), Session(chain, model.prompts["tall"])
         text.prefill(0, 30)

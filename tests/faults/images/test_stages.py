@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import pytest_asyncio
 
+from dsd_core.backends.llama_cpp.recurrent import states as recurrent_states
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.images import FIRST_IMAGE_TOKEN, Image, chunk_ranges, image_tokens
@@ -15,12 +16,14 @@ from dsd_core.wire.activations import Activations, activations_to_wire
 from dsd_core.wire.codec import prefix_to_wire
 from dsd_core.wire.hidden import hidden_to_wire
 from dsd_core.wire.images import image_rows_of, image_support_from_wire, images_to_wire
+from dsd_node.stage.disk import cache as disk_cache
 from dsd_node.stage.scheduler import Scheduler
 from tests.conftest import InProcessSwarm, eventually
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 from tests.faults.images.tiny_vision import CAPACITY, ROUNDING, tiny_models
 from tests.faults.images.whole_model import LENGTH, Prompt
 from tests.node.conftest import open_raw, refusal
+from tests.node.stage.disk.restarts import Machines
 from tests.node.stage.test_sessions import describe
 
 TOP = ChoiceRule(SamplingParams(seed=0), top_count=8)
@@ -96,6 +99,23 @@ async def test_the_prefix_cache_tells_two_images_apart(stages):
             assert error_of(await prefill(session, prompt, length), model.expected[name][-1]) < ROUNDING
     unseen = [*other.tokens[:5], *image_tokens(b"a third picture", other.images[0])]
     assert await refusal(nodes[-1], capacity=CAPACITY, keep=True, beginning=prefix_to_wire(unseen, is_expected=True))
+
+
+@pytest.mark.parametrize("family", ["qwen3vl", "qwen35"])
+async def test_a_prefix_with_images_continues_from_the_disk(models, family, tmp_path, monkeypatch):
+    """The second session starts inside the text, so a recurrent span replays the first image from its saved rows."""
+    monkeypatch.setattr(disk_cache, "MIN_TOKENS", 1)
+    monkeypatch.setattr(recurrent_states, "BLOCK", 4)
+    monkeypatch.setattr(recurrent_states, "PROMPT_TAIL", LENGTH - 4)
+    model = models(family)
+    prompt, machines = model.prompts["main"], Machines(model, model.halves, tmp_path)
+    for length in (0, 40):
+        beginning = prefix_to_wire(prompt.tokens[:length], is_expected=True)
+        async with (
+            machines.running(),
+            opened(machines.swarm.nodes, prompt, keep=True, keep_on_disk=True, beginning=beginning) as session,
+        ):
+            assert error_of(await prefill(session, prompt, length), model.expected["main"][-1]) < ROUNDING
 
 
 async def test_penalties_ignore_image_rows(stages):

@@ -38,7 +38,7 @@ class _Session:
 class LlamaHead:
     """A head run by llama.cpp. Implements `DraftHead`."""
 
-    def __init__(self, file: HeadFile, hidden_size: int, ask: Callable[..., Message]) -> None:
+    def __init__(self, file: HeadFile, ask: Callable[..., Message]) -> None:
         """`ask` sends a request to the worker that has loaded the head."""
         self.layers = tuple(sorted(set(file.layers)))
         self.info = HeadInfo(file.kind, file.inner_layers)

@@ -65,6 +65,10 @@ class StatePlanner(Planner):
             heappush(self._pool.free, sequence)
         self.count = count
 
+    def unused(self, count: int) -> list[int]:
+        """Return `count` sequences that no session has. They are empty after the pass of `settle`."""
+        return self._pool.free[:count]
+
     def take_due(self) -> list[Operation]:
         due, self._pool.due = self._pool.due, []
         return due

@@ -3,22 +3,28 @@
 llama.cpp allocates a state for every sequence of a context, used or not, so the number of sequences follows the sessions.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp.archive import Archived, LlamaArchive
 from dsd_core.backends.llama_cpp.branches import SessionTree
 from dsd_core.backends.llama_cpp.image_inputs import ImageInputs
+from dsd_core.backends.llama_cpp.recurrent.archive import archived_tree, restored_tree
 from dsd_core.backends.llama_cpp.recurrent.planner import StatePlanner, state_tree
 from dsd_core.backends.llama_cpp.recurrent.states import StateTree
+from dsd_core.backends.llama_cpp.requests import Free, RestoreStates, SaveStates
 from dsd_core.backends.llama_cpp.session_frame import SessionFrame
 from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache, require_open
 from dsd_core.backends.llama_cpp.span import CELL_STEP, MAX_SEQUENCES, LlamaSpan
 from dsd_core.decoding.images import PlacedImages
 from dsd_core.errors import OutOfCapacity, PeerLost
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
+from dsd_core.model.block_files import Bytes
 from dsd_core.model.interface import SessionKvCache, TreeRows
+from dsd_core.model.prefix_archive import BLOCK_TOKENS, SavedPrefix
 from dsd_core.model.replay import ReplayingCache, ReplayingSpan
 
 MAX_EMBEDDING_BYTES = 1 << 30
@@ -65,6 +71,8 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
     _initial_sequences = STATES_PER_SESSION
     _cache_class = RecurrentCache
     _sequences: StatePlanner
+    _state_block_tokens = 0
+    """The tokens per block of a saved anchor's keys and values, or 0 if it is saved in one piece."""
     _context_sequences: int
     """The number of sequences of the worker's context. The planner learns of more only after a resize."""
 
@@ -84,7 +92,7 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
             try:
                 self._run(planned, {tree: empty_frame})
             except OutOfCapacity:
-                self._shrink_passes(len(planned.rows))
+                self._pass_limit.shrink(len(planned.rows))
                 own.close()
                 self._clean()
                 raise PeerLost("there was no memory to rebuild the session's state; open it again") from None
@@ -108,9 +116,23 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
 
     # -- prefix cache --------------------------------------------------------------------------------------------------
 
+    def open_archive(self) -> LlamaArchive:
+        # llama.cpp aborts if a part of an indexer's cache is copied.
+        if self._file.family.shares_cells and not (self._window or self._has_indexer):
+            self._state_block_tokens = BLOCK_TOKENS
+        return super().open_archive()
+
+    def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache:
+        kv_cache = super().adopt(saved, number, parent_blocks)
+        kv_cache.branches = restored_tree(saved, parent_blocks, None if self.starts else self.hidden_size)
+        return kv_cache
+
+    def _blocks_of(self, kv_cache: LlamaSessionCache) -> Archived | None:
+        return archived_tree(state_tree(kv_cache.branches), kv_cache.block_sizes, self._state_block_tokens)
+
     def _save_prefix(self, kv_cache: LlamaSessionCache, number: int) -> int:
-        inputs = self._input_bytes(kv_cache.capacity) + kv_cache.image_inputs.nbytes
-        return self._save(state_tree(kv_cache.branches), number) + inputs
+        kv_cache.block_sizes = self._save(state_tree(kv_cache.branches), number)
+        return sum(kv_cache.block_sizes) + self._input_bytes(kv_cache.capacity) + kv_cache.image_inputs.nbytes
 
     def _swap_in(self, kv_cache: LlamaSessionCache, kept: int, tokens: int) -> SessionTree:
         assert kv_cache.stored is not None, "the prefix is swapped out"
@@ -124,15 +146,18 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
         self._sequences.cut(tree, kept)
         return tree
 
-    def _save(self, tree: StateTree, number: int) -> int:
-        """Save a session's anchor and checkpoints to host memory, and return their bytes. All other states are dropped."""
+    def _save(self, tree: StateTree, number: int) -> Sequence[int]:
+        """Save a session's anchor and checkpoints to host memory, and return the blocks' bytes. Other states are dropped."""
         tree.drop_drafts(tree.drafts)
         if not self._file.family.can_restore:
             tree.drop_states()
         tree.saved_sequences = self._context_sequences
         self._run(self._sequences.settle(), {})
-        reply = self._ask("save states", number=number, sequences=[state.sequence for state in tree.states if state.length])
-        return int(reply.fields["nbytes"])
+        states = [(state.sequence, state.length) for state in tree.states if state.length]
+        unused = self._sequences.unused(2)  # Without its drafts, the session leaves that many of its own.
+        request = SaveStates(number=number, states=states, block_tokens=self._state_block_tokens, unused=unused)
+        sizes: Sequence[int] = self.send(request).fields["sizes"]
+        return sizes
 
     def _restore(self, tree: StateTree, number: int) -> None:
         """Fill the empty sequences of a tree that has the same states as the saved one, or none."""
@@ -140,7 +165,8 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
             tree.drop_states()  # llama.cpp loads separate caches only into a context with equally many
         self._run(self._sequences.settle(), {})
         if tree.anchor.length:
-            self._ask("restore states", number=number, states=[(state.sequence, state.length) for state in tree.states])
+            states, unused = [(state.sequence, state.length) for state in tree.states], self._sequences.unused(1)
+            self.send(RestoreStates(number=number, states=states, block_tokens=self._state_block_tokens, unused=unused))
 
     # -- KV cache size -------------------------------------------------------------------------------------------------
 
@@ -168,15 +194,15 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
         self._resize(cells, STATES_PER_SESSION, empty=True)
         self._sequences = StatePlanner(STATES_PER_SESSION, batches_sessions=self._file.family.shares_cells)
 
-    def _resize(self, cells: int, sequences: int, *, empty: bool = False, **fields: Any) -> None:
+    def _resize(self, cells: int, sequences: int, *, empty: bool = False, windows: int | None = None) -> None:
         """Move the sessions one by one, since not every kind of cache loads into a context of another size."""
         trees = {} if empty else {next(self._numbers): state_tree(kv_cache.branches) for kv_cache in self._kv_caches}
         for number, tree in trees.items():
             self._save(tree, number)
         try:
-            super()._resize(cells, sequences, empty=True, **fields)
+            super()._resize(cells, sequences, empty=True)
             self._context_sequences = sequences
         finally:  # if the allocation fails, the worker has an empty cache of the old size
             for number, tree in trees.items():
                 self._restore(tree, number)
-                self._ask("free", number=number)
+                self.send(Free(number=number))

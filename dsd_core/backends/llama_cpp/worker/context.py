@@ -1,30 +1,16 @@
 """The worker side of a span: its weights, and one KV cache shared by all its sessions.
 
-Requests and replies, in their usual order:
+Its requests are those of `../requests.py`, and these:
 
-    load        path, device, threads, entry, exit, ends, deterministic; head: the file with the draft head, if any
-                kv_cache_type, width, recurrent, shares_cells, max_blas_features, and the fields of `Offload.request`
-                -> window: the sliding window in tokens, or 0; free: the free bytes of each GPU
-    resize      cells, sequences: reallocates the KV cache, preserving its contents unless `empty`
-                windows: if sliding layers evict tokens, their size in windows, or 0 for all cells (`sliding_window.py`)
-                rows, min_rows: the rows of the largest pass, which are halved down to `min_rows` if its buffers do not fit
-                -> rows, asked: maximum rows, and rows with logits, per pass; free
     compute     the plan of `batch.py`, and tokens int32 [rows] or hidden states float32 [rows, width]
                 -> hidden states float32 [rows, width], or logits float32 [marked rows, vocabulary]
                 with taps, a list of graph tensor names: also these tensors, each float32 [rows, width]
                 with images, the fields and further arrays of `image_passes.py`
                 OutOfCapacity if the pass's buffers do not fit: its operations are applied, and a `resize` must follow
-    check       starts: tests batch invariance on an empty cache: one pass and several passes must give identical bits
-    slide       source, start, stop, lengths: evicts these positions from the sliding layers
-    threads     threads: the new maximum
-    swap out    number, sequence, length: saves the first `length` tokens to host memory under the id `number`
-                -> nbytes: the size of the saved prefix
-    swap in     number, sequences, length: restores the first `length` saved tokens into each of these empty sequences
-    save states, restore states: the same for recurrent layers (`recurrent_cache.py`)
-    free        number: frees a saved prefix
     head ...    see head_context.py
 """
 
+import ctypes as C
 import time
 from collections.abc import Callable, Hashable, Mapping
 from contextlib import nullcontext
@@ -40,6 +26,8 @@ from dsd_core.backends.llama_cpp.devices import CPU, choose_all, devices_of
 from dsd_core.backends.llama_cpp.library import Library
 from dsd_core.backends.llama_cpp.linked_stream import load_model
 from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.pass_limit import halved_rows
+from dsd_core.backends.llama_cpp.requests import TILE_ROWS, CheckInvariance, Load, Resize, Slide, UseThreads
 from dsd_core.backends.llama_cpp.worker.batch import REMOVE, PassPlan, memory_at, pack_plan
 from dsd_core.backends.llama_cpp.worker.batch_invariance import AppendOnlyCache, use_reference_kernels
 from dsd_core.backends.llama_cpp.worker.blas import restrict_blas
@@ -50,11 +38,13 @@ from dsd_core.backends.llama_cpp.worker.head_context import HeadContext, require
 from dsd_core.backends.llama_cpp.worker.idle_head import IdleHead
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
 from dsd_core.backends.llama_cpp.worker.pass_tensors import PassTensors
-from dsd_core.backends.llama_cpp.worker.recurrent_cache import SeparateCaches, restore_states, save_states
+from dsd_core.backends.llama_cpp.worker.recurrent_cache import SeparateCaches
+from dsd_core.backends.llama_cpp.worker.saved_prefixes import SavedPrefixes
 from dsd_core.backends.llama_cpp.worker.tensor_placement import TensorPlacement
 from dsd_core.errors import OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.model.cpu_cores import fixed_threads, usable_cores
 from dsd_core.model.thread_tuner import PassThreads, pass_shape
+from dsd_core.pipelines.layout import PASS_ROWS
 
 Array = NDArray[Any]
 Result = TypeVar("Result")
@@ -67,11 +57,8 @@ Mapped weights would count as free memory, which would then be given to sessions
 
 GGML_TYPES = {"f16": 1, "q8_0": 8}
 
-MAX_PASS_ROWS = 512
+MAX_PASS_ROWS = PASS_ROWS
 """The rows of the largest pass, unless the memory plan says otherwise."""
-
-TILE_ROWS = 64
-"""Rows of a flash attention tile on a CPU. Shorter passes attend at a fraction of the speed."""
 
 MIN_LOGIT_ROWS = 64
 """The rows with logits that a pass may have even if the context has fewer sequences."""
@@ -83,33 +70,24 @@ SWAP_BLOCK_TOKENS = 1024
 """Tokens per block of a swapped-out prefix, so that a short prefix can be restored without the rest."""
 
 
-def swap_block_tokens(window: int) -> int:
-    """Return the tokens per swap block for a sliding window of `window` tokens (0: no window).
+def swap_block_tokens(window: int, wanted: int = SWAP_BLOCK_TOKENS) -> int:
+    """Return the tokens per swap block, `wanted` if possible, for a sliding window of `window` tokens (0: no window).
 
     llama.cpp does not save cells outside the last token's window, but a truncated prefix needs them again.
     """
-    return window or SWAP_BLOCK_TOKENS
-
-
-def halved_rows(rows: int) -> int:
-    """Return the rows to try after a pass of `rows` rows has not fitted in memory."""
-    return max(1, rows // (2 * TILE_ROWS)) * TILE_ROWS
+    return window if window % wanted else wanted
 
 
 def answers(library: Library) -> dict[str, RequestHandler]:
     span = _Span(library)
     return {
-        "load": span.load,
-        "resize": span.resize,
+        Load.KIND: span.load,
+        Resize.KIND: span.resize,
         "compute": span.compute,
-        "check": span.check_invariance,
-        "slide": span.slide,
-        "threads": span.use_threads,
-        "swap out": span.swap_out,
-        "swap in": span.swap_in,
-        "save states": span.save_states,
-        "restore states": span.restore_states,
-        "free": span.free,
+        CheckInvariance.KIND: span.check_invariance,
+        Slide.KIND: span.slide,
+        UseThreads.KIND: span.use_threads,
+        **SavedPrefixes(span.cache_and_spare).answers(),
         "head support": span.check_head_support,
         **dict.fromkeys(("head decode", "head copy", "head release"), span.run_head),
     }
@@ -125,56 +103,54 @@ class _Span:
         self._context: int | None = None
         self._cache: KvCache
         self._size: tuple[int, int, int | None] = (0, 0, None)
-        self._stored: dict[int, list[State]] = {}
         self._runner = GraphRunner(library.calls)
         self._rows = 0
         """The rows of the context's largest pass."""
         self._idle_head: IdleHead | None = None
         self._head: HeadContext | None = None
 
-    def load(self, request: Message) -> Message:
-        fields = request.fields
-        self._entry, self._exit = fields["entry"].encode(), fields["exit"].encode()
-        self._ends: bool = fields["ends"]
-        self._threads: int = fields["threads"]
+    def load(self, message: Message) -> Message:
+        request, fields = Load.of(message), message.fields
+        self._entry, self._exit = request.entry.encode(), request.exit.encode()
+        self._ends = request.ends
+        self._threads: int = request.threads
         self._device: str = fields["device"]
-        restrict_blas(self._library, fields.get("max_blas_features", 0))
+        restrict_blas(self._library, request.max_blas_features)
         devices = choose_all(devices_of(self._library, self._device), self._device)
         self._gpus = [self._calls.ggml_backend_dev_get(device.index) for device in devices if device.kind != CPU]
         self._placement = TensorPlacement(self._calls, devices, fields)
-        self._kv_cache_type: str = fields["kv_cache_type"]
+        self._kv_cache_type = request.kv_cache_type
         self._cpu_moe: bool = fields["cpu_moe"]
-        self._deterministic: bool = fields.get("deterministic", False)
+        self._deterministic = request.deterministic
         uses_cpu = devices[0].kind == CPU or self._cpu_moe
         self._turns = CpuTurns(queue_directory() if uses_cpu else None, usable_cores())
         self._adapts_threads = uses_cpu and fixed_threads() is None
         self._pass_threads = PassThreads(self._threads, adapts=self._adapts_threads)
-        self._has_mtp = fields.get("head") == fields["path"]
-        self._model = self._load_model(Path(fields["path"]), self._placement)
-        if fields.get("head"):
+        self._has_mtp = request.head == request.path
+        self._model = self._load_model(Path(request.path), self._placement)
+        if request.head:
             self._head_placement = TensorPlacement(self._calls, devices[-1:], {})
-            model = self._model if self._has_mtp else self._load_model(Path(fields["head"]), self._head_placement)
+            model = self._model if self._has_mtp else self._load_model(Path(request.head), self._head_placement)
             self._head = HeadContext(self._library, model, is_mtp=self._has_mtp)
-        self._is_recurrent: bool = fields.get("recurrent", False)
-        self._shares_cells: bool = fields.get("shares_cells", True)
+        self._is_recurrent = request.recurrent
+        self._shares_cells = request.shares_cells
         has_state = self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model)
         if has_state and not self._is_recurrent:
             raise UnsupportedModel("this architecture keeps a recurrent state whose rollback is untested; choose another")
-        self._width: int = fields.get("width") or self._calls.llama_model_n_embd(self._model)
+        self._width: int = request.width or self._calls.llama_model_n_embd(self._model)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(self._model))
         self._window: int = self._calls.llama_model_n_swa(self._model)
-        return Message("loaded", {"window": self._window, "free": self._free_bytes()})
+        return Message("loaded", {"window": self._window, "has_indexer": self._has_indexer(), "free": self._free_bytes()})
 
-    def resize(self, request: Message) -> Message:
+    def resize(self, message: Message) -> Message:
         """Reallocate the KV cache, freeing the old one first so that both need not fit in memory."""
-        fields = request.fields
-        cells, sequences = fields["cells"], fields["sequences"]
+        request = Resize.of(message)
+        cells, sequences = request.cells, request.sequences
         had_one = self._context is not None
-        state = self._cache.save() if had_one and not fields["empty"] else None
+        state = self._cache.save() if had_one and not request.empty else None
         self._drop()
-        rows, min_rows = fields.get("rows", MAX_PASS_ROWS), fields.get("min_rows", TILE_ROWS)
         with collect_errors() as errors:
-            is_open = self._open_largest(cells, sequences, fields.get("windows"), rows, min_rows)
+            is_open = self._open_largest(cells, sequences, request.windows, request.rows, request.min_rows)
         if not is_open:
             if not had_one:
                 raise load_failure(f"create a context of {cells} tokens", errors)
@@ -185,7 +161,7 @@ class _Span:
             raise OutOfCapacity(f"{what}; close sessions or serve fewer layers")
         if self._head and not self._head.is_open and not had_one:  # later, the span only stops drafting
             raise load_failure("create the draft head's context", errors)
-        self._size = cells, sequences, fields.get("windows")
+        self._size = cells, sequences, request.windows
         self._put_state(state)
         return Message("sized", {"rows": self._rows, "asked": max(sequences, MIN_LOGIT_ROWS), "free": self._free_bytes()})
 
@@ -219,10 +195,11 @@ class _Span:
         shape = "head", pass_shape(len(request.arrays[0]), request.fields["drafts"])
         return self._forward_pass(shape, partial(self._head.decode, request))
 
-    def check_invariance(self, request: Message) -> Message:
+    def check_invariance(self, message: Message) -> Message:
         """Test batch invariance on this machine, since kernels differ by CPU and build. Raises UsageError if it fails."""
         tokens = np.arange(9, dtype=np.int32)
-        rows = tokens if request.fields["starts"] else np.random.default_rng(0).standard_normal((9, self._width), np.float32)
+        starts = CheckInvariance.of(message).starts
+        rows = tokens if starts else np.random.default_rng(0).standard_normal((9, self._width), np.float32)
 
         def output_of(start: int, stop: int) -> bytes:
             part = rows[start:stop]
@@ -237,47 +214,17 @@ class _Span:
             raise UsageError("llama.cpp is not batch-invariant for this model on this processor; leave --deterministic out")
         return Message("done")
 
-    def slide(self, request: Message) -> Message:
-        fields = request.fields
-        self._cache.slide(fields["source"], range(fields["start"], fields["stop"]), fields["lengths"], self._spare)
+    def slide(self, message: Message) -> Message:
+        request = Slide.of(message)
+        self._cache.slide(request.source, range(request.start, request.stop), request.lengths, self._spare)
         return Message("done")
 
-    def use_threads(self, request: Message) -> Message:
-        self._pass_threads = PassThreads(request.fields["threads"], adapts=self._adapts_threads)
+    def use_threads(self, message: Message) -> Message:
+        self._pass_threads = PassThreads(UseThreads.of(message).threads, adapts=self._adapts_threads)
         return Message("done")
 
-    def swap_out(self, request: Message) -> Message:
-        fields, step = request.fields, swap_block_tokens(self._window)
-        parts = []
-        for start in range(0, fields["length"], step):
-            self._cache.copy(fields["sequence"], self._spare, start, start + step)
-            parts.append(self._cache.save_sequence(self._spare))
-            self._cache.remove(self._spare, 0)
-        self._stored[fields["number"]] = parts
-        return Message("done", {"nbytes": sum(part.nbytes for part in parts)})
-
-    def swap_in(self, request: Message) -> Message:
-        fields, step = request.fields, swap_block_tokens(self._window)
-        length = fields["length"]
-        for part in self._stored[fields["number"]][: -(-length // step)]:
-            if not self._cache.write(min(step, length), partial(self._cache.restore_sequence, self._spare, part)):
-                raise MemoryError("the KV cache has no free cells for a swapped-out prefix")
-            for sequence in fields["sequences"]:
-                self._cache.copy(self._spare, sequence, 0, length)
-            self._cache.remove(self._spare, 0)
-        return Message("done")
-
-    def save_states(self, request: Message) -> Message:
-        parts = self._stored[request.fields["number"]] = save_states(self._cache, request.fields["sequences"])
-        return Message("done", {"nbytes": sum(part.nbytes for part in parts)})
-
-    def restore_states(self, request: Message) -> Message:
-        restore_states(self._cache, self._stored[request.fields["number"]], request.fields["states"])
-        return Message("done")
-
-    def free(self, request: Message) -> Message:
-        del self._stored[request.fields["number"]]
-        return Message("done")
+    def cache_and_spare(self) -> tuple[KvCache, int]:
+        return self._cache, self._spare
 
     @property
     def _spare(self) -> int:
@@ -305,6 +252,13 @@ class _Span:
     def _free_bytes(self) -> list[int]:
         devices = choose_all(devices_of(self._library, self._device), self._device)
         return [device.free_bytes for device in devices if device.kind != CPU]
+
+    def _has_indexer(self) -> bool:
+        """Return whether the model has a sparse-attention indexer, by its metadata."""
+        self._calls.declare({"llama_model_meta_val_str": (C.c_int32, C.c_void_p, C.c_char_p, C.c_void_p, C.c_size_t)})
+        read, text = self._calls.llama_model_meta_val_str, C.create_string_buffer(256)
+        read(self._model, b"general.architecture", text, len(text))
+        return bool(read(self._model, text.value + b".attention.indexer.key_length", text, len(text)) >= 0)
 
     def _load_model(self, path: Path, placement: TensorPlacement) -> int:
         params = self._calls.llama_model_default_params()

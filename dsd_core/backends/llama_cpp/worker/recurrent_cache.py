@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 
+from dsd_core.backends.llama_cpp.requests import RestoreStates, SaveStates
 from dsd_core.backends.llama_cpp.worker.kv_cache import PARTIAL_ONLY, KvCache, State
 
 
@@ -15,17 +16,40 @@ class SeparateCaches(KvCache):
             raise MemoryError("a sequence could not be copied")
 
 
-def save_states(cache: KvCache, sequences: Sequence[int]) -> list[State]:
-    """Serialise the first sequence whole, and only the recurrent state of the others, which must be prefixes of it."""
-    return [cache.save_sequence(sequence, PARTIAL_ONLY if place else 0) for place, sequence in enumerate(sequences)]
+def save_states(cache: KvCache, request: SaveStates) -> list[State]:
+    """Serialise the anchor, and only the recurrent state of the other sequences, which must be prefixes of it.
+
+    In blocks, the anchor is its keys and values block by block, followed by its recurrent state.
+    """
+    if not request.states:
+        return []
+    (anchor, length), *checkpoints = request.states
+    saved = []
+    if request.block_tokens:
+        scratch, empty = request.unused
+        for start in range(0, length, request.block_tokens):
+            cache.copy(anchor, scratch, start, start + request.block_tokens)
+            cache.copy(empty, scratch, 0, -1)  # A copy adds cells, but replaces the recurrent state.
+            saved.append(cache.save_sequence(scratch))
+            cache.remove(scratch, 0)
+    saved.append(cache.save_sequence(anchor, PARTIAL_ONLY if request.block_tokens else 0))
+    return saved + [cache.save_sequence(sequence, PARTIAL_ONLY) for sequence, _ in checkpoints]
 
 
-def restore_states(cache: KvCache, saved: Sequence[State], targets: Sequence[tuple[int, int]]) -> None:
-    """Load the result of `save_states` into empty sequences. `targets` has the id and the length of each."""
-    (anchor, cells), *checkpoints = targets
-    if not cache.write(cells, partial(cache.restore_sequence, anchor, saved[0])):
+def restore_states(cache: KvCache, saved: Sequence[State], request: RestoreStates) -> None:
+    """Load the result of `save_states` into empty sequences."""
+    (anchor, cells), *checkpoints = request.states
+    blocks = -(-cells // request.block_tokens) if request.block_tokens else 0
+    for block in saved[:blocks]:
+        scratch = request.unused[0]
+        if not cache.write(request.block_tokens, partial(cache.restore_sequence, scratch, block)):
+            raise MemoryError("the KV cache has no free cells for a saved session")
+        cache.copy(scratch, anchor, 0, -1)
+        cache.remove(scratch, 0)
+    restore_anchor = partial(cache.restore_sequence, anchor, saved[blocks], PARTIAL_ONLY if blocks else 0)
+    if not cache.write(0 if blocks else cells, restore_anchor):
         raise MemoryError("the KV cache has no free cells for a saved session")
-    for state, (sequence, length) in zip(saved[1:], checkpoints, strict=True):
+    for state, (sequence, length) in zip(saved[blocks + 1 :], checkpoints, strict=True):
         cache.copy(anchor, sequence, 0, -1)
         if not cache.restore_sequence(sequence, state, PARTIAL_ONLY):
             raise MemoryError("a checkpoint could not be restored")

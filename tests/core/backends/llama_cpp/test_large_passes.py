@@ -86,6 +86,7 @@ def test_a_pass_that_does_not_fit_is_retried_smaller_and_all_sessions_go_on(llam
         np.testing.assert_allclose(prefill(chain, other, 100, 500), expected, atol=0.1)
 
 
+@pytest.mark.faults("gguf")
 def test_a_worker_that_a_pass_has_killed_restarts_with_smaller_passes(llama, with_little_memory):
     with_little_memory("os._exit(1)")
     with closing(Chain(llama, options=LARGE)) as chain:
@@ -94,6 +95,7 @@ def test_a_worker_that_a_pass_has_killed_restarts_with_smaller_passes(llama, wit
         assert np.isfinite(prefill(chain, chain.open(500), 0, 300)).all()
 
 
+@pytest.mark.faults("gguf")
 def test_a_frame_is_refused_if_even_the_smallest_pass_does_not_fit(llama, with_little_memory):
     with_little_memory("-2", limit=10)
     with closing(Chain(llama)) as chain:
@@ -102,6 +104,7 @@ def test_a_frame_is_refused_if_even_the_smallest_pass_does_not_fit(llama, with_l
         assert np.isfinite(prefill(chain, chain.open(), 0, 10)).all()
 
 
+@pytest.mark.faults("gguf")
 def test_a_context_whose_buffers_do_not_fit_gets_smaller_passes(llama, tmp_path, monkeypatch):
     code = """
         from dsd_core.backends.llama_cpp.worker.context import _Span

@@ -33,7 +33,7 @@ def test_a_quantised_kv_cache_is_smaller_in_llama_cpp_too(model: TinyHybrid) -> 
     def saved_bytes(span: RecurrentSpan, tokens: int) -> int:
         with closing(span.reserve(tokens)) as memory:
             prefill(span, [1] * tokens, memory=memory)
-            return span._ask("save states", number=-1, sequences=[memory.branches.anchor.sequence]).fields["nbytes"]
+            return sum(span._save(memory.branches, number=-1))
 
     with closing(model.runtime(options=MemoryOptions("q8_0")).load(model.layers)) as quantised:
         small, large = (saved_bytes(span, 300) - saved_bytes(span, 100) for span in (quantised, model.whole))

@@ -1,0 +1,127 @@
+"""Measure the prefix cache on disk, on two nodes with one thread each and --deterministic.
+
+    python -m benchmarks disk_prefixes [--model NAME] [--only restart|stream|loop] [--tokens N]
+
+restart   TTFT of a cached prompt after both nodes and the client have restarted, relative to its cold prefill
+stream    TPOT of a stream during which another prompt is evicted and written, relative to one during which it is not cached
+loop      the bytes written over a tool loop whose prefix is evicted after every step, relative to its final KV cache
+"""
+
+import argparse
+import asyncio
+import tempfile
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from statistics import median
+
+import numpy as np
+
+from benchmarks.option_types import positive
+from dsd_client import Client
+from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_core.backends.find import find_model
+from dsd_node.stage.disk.entry import decode
+from dsd_node.stage.disk.store import DIRECTORY, ENTRY
+
+NODES = 2
+EVICTION_SECONDS = 1
+"""The lifetime of a prefix in memory, where a measurement needs evictions."""
+REWRITTEN_TOKENS = 4
+"""The end of each prompt of the tool loop that the next one changes, as a chat template does."""
+
+
+async def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("--model", default="HuggingFaceTB/SmolLM2-360M-Instruct:Q8_0", help="a GGUF model (%(default)s)")
+    add("--only", choices=list(MEASUREMENTS), help="one measurement")
+    add("--tokens", type=positive, default=8000, metavar="N", help="of the prompt, and of the loop at its end (%(default)s)")
+    add("--steps", type=positive, default=20, metavar="N", help="of the tool loop (%(default)s)")
+    add("--repeats", type=positive, default=3, metavar="N", help="streams of each kind (%(default)s)")
+    add("--stream-tokens", type=positive, default=64, metavar="N", help="of a stream, to outlast the write (%(default)s)")
+    given = parser.parse_args(arguments)
+    for name, measure in MEASUREMENTS.items():
+        if given.only in (None, name):
+            with tempfile.TemporaryDirectory(prefix="dsd-") as folder:
+                print(await measure(given, Path(folder)))
+
+
+@asynccontextmanager
+async def _nodes(model: str, folder: Path, lifetime_seconds: int) -> AsyncIterator[LocalSwarm]:
+    common = ["--deterministic", "--peer-share", "1", "--prefix-cache-disk", "20"]
+    common += ["--prefix-cache-minutes", str(lifetime_seconds / 60)]
+    options = [["--data-dir", str(folder / f"node-{number}"), *common] for number in range(NODES)]
+    async with LocalSwarm(model, spans(find_model(model).shape.num_layers, NODES), threads=1, options=options) as swarm:
+        yield swarm
+
+
+def _client(swarm: LocalSwarm, model: str, folder: Path, *, keep: bool = True) -> Client:
+    return Client(swarm.joins, model, "none", data_dir=folder / "client", keep=keep)
+
+
+def _text(tokens: int, seed: int = 0) -> list[int]:
+    """Return token ids that every model has, and that are no control tokens."""
+    return [int(token) for token in np.random.default_rng(seed).integers(260, 320, tokens)]
+
+
+def _files(folder: Path, suffix: str = "") -> dict[tuple[Path, int], int]:
+    """Return the size of each cache file, by its path and the time of its writing."""
+    statuses = {path: path.stat() for path in folder.glob(f"node-*/{DIRECTORY}/[!.]*{suffix}")}
+    return {(path, status.st_mtime_ns): status.st_size for path, status in statuses.items()}
+
+
+async def _written(folder: Path, before: dict[tuple[Path, int], int]) -> None:
+    """Wait until every node has a new entry."""
+    async with asyncio.timeout(120):
+        while len({path.parent for path, _ in _files(folder, ENTRY).keys() - before.keys()}) < NODES:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+
+
+async def _restart(given: argparse.Namespace, folder: Path) -> str:
+    results = []
+    for _ in range(2):
+        async with _nodes(given.model, folder, 1800) as swarm, _client(swarm, given.model, folder) as client:
+            results.append(await client.generate(_text(given.tokens), max_new_tokens=16))
+    cold, warm = (result.stats.seconds_to_first_token for result in results)
+    text = "the same text" if results[0].token_ids == results[1].token_ids else "ANOTHER text"
+    cached = f"{results[1].stats.cached_tokens} of {given.tokens} tokens cached"
+    return f"restart: TTFT {warm:.2f} s against {cold:.2f} s cold, ratio {warm / cold:.3f}; {cached}; {text}"
+
+
+async def _stream(given: argparse.Namespace, folder: Path) -> str:
+    tpots: dict[bool, list[float]] = {True: [], False: []}
+    async with _nodes(given.model, folder, EVICTION_SECONDS) as swarm, _client(swarm, given.model, folder, keep=False) as user:
+        for seed in range(2 * given.repeats):
+            is_written, before = bool(seed % 2), _files(folder, ENTRY)
+            async with _client(swarm, given.model, folder, keep=is_written) as other:
+                await other.generate(_text(given.tokens // 4, seed), max_new_tokens=1)
+            stats = (await user.generate(_text(8), max_new_tokens=given.stream_tokens)).stats
+            tpots[is_written].append((stats.seconds - stats.seconds_to_first_token) / (stats.new_tokens - 1))
+            if is_written:
+                await _written(folder, before)
+    beside, alone = median(tpots[True]), median(tpots[False])
+    return f"stream: TPOT {1e3 * beside:.1f} ms while writing against {1e3 * alone:.1f} ms, ratio {beside / alone:.3f}"
+
+
+async def _loop(given: argparse.Namespace, folder: Path) -> str:
+    written: dict[tuple[Path, int], int] = {}
+    prompt: list[int] = []
+    async with _nodes(given.model, folder, EVICTION_SECONDS) as swarm, _client(swarm, given.model, folder) as client:
+        for step in range(given.steps):
+            prompt = prompt[:-REWRITTEN_TOKENS] + _text(given.tokens // given.steps + REWRITTEN_TOKENS, step)
+            before = _files(folder, ENTRY)
+            await client.generate(prompt, max_new_tokens=4)
+            await _written(folder, before)
+            written |= _files(folder)
+    entries = [entry for path, _ in _files(folder, ENTRY) if (entry := decode(path.read_bytes()))]
+    longest = max(len(entry.text) for entry in entries)
+    final = sum(file.nbytes for entry in entries if len(entry.text) == longest for file in entry.files)
+    total = sum(written.values())
+    return f"loop: {total / 1e6:.1f} MB written for a final KV cache of {final / 1e6:.1f} MB, ratio {total / final:.2f}"
+
+
+MEASUREMENTS = {"restart": _restart, "stream": _stream, "loop": _loop}
+
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -1,0 +1,105 @@
+"""The file that describes one prefix on disk, format `dsd-prefix-1`.
+
+    b"dsd-prefix-1\\n" | SHA-256 of the rest, 32 bytes | one line of JSON | the tokens, little-endian uint32
+
+The JSON names the span and the caller by their hashes, and each block by its file's name, size and SHA-256. So a block is
+loaded only if the entry is intact, belongs to this span and this caller, and vouches for its every byte.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import astuple, dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.decoding.prefix_hashes import HashedTokens
+from dsd_core.model.prefix_archive import Block, SavedPrefix
+
+MAGIC = b"dsd-prefix-1\n"
+DIGEST_BYTES = 32
+NAME = re.compile(r"[0-9a-f]{32}")
+"""The form of a block's name, which therefore cannot lead out of the directory."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredBlock:
+    """The file of one block."""
+
+    name: str
+    nbytes: int
+    sha256: str
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    """A prefix on disk. `files` has the file of each of `saved.blocks`."""
+
+    span: str
+    """A hash of the weights, the layers, the cache type and the build."""
+    caller: str
+    """A hash of the caller's identity and tag."""
+    text: HashedTokens
+    saved: SavedPrefix
+    files: tuple[StoredBlock, ...]
+    used_at: float = 0.0
+    """The Unix time of its last use, which is its file's modification time."""
+
+    @property
+    def name(self) -> str:
+        return _name(self.span, self.caller, _token_bytes(self.text.tokens))
+
+
+def block_names(span: str, caller: str, tokens: NDArray[np.int64], blocks: Sequence[Block]) -> Iterator[str]:
+    """Yield the name of each block. Prefixes of one span and caller share a block if their tokens agree up to its end."""
+    digests, running, hashed = {}, hashlib.sha256(), 0
+    for stop in sorted({block.stop for block in blocks}):
+        running.update(_token_bytes(tokens[hashed:stop]))
+        digests[stop], hashed = running.digest(), stop
+    for block in blocks:
+        yield _name(span, caller, f"{block.kind} {block.start} ".encode() + digests[block.stop])
+
+
+def encode(entry: Entry) -> bytes:
+    saved = entry.saved
+    described = {
+        "span": entry.span,
+        "caller": entry.caller,
+        "min_length": saved.min_length,
+        "is_divisible": saved.is_divisible,
+        "fields": saved.fields,
+        "blocks": [[*astuple(block)[:3], *astuple(file)] for block, file in zip(saved.blocks, entry.files, strict=True)],
+    }
+    body = json.dumps(described, default=np.generic.item).encode() + b"\n" + _token_bytes(entry.text.tokens)
+    return MAGIC + hashlib.sha256(body).digest() + body
+
+
+def decode(content: bytes) -> Entry | None:
+    """Return the entry, or None if the content is damaged or of another format."""
+    digest, body = content[len(MAGIC) :][:DIGEST_BYTES], content[len(MAGIC) + DIGEST_BYTES :]
+    if not content.startswith(MAGIC) or hashlib.sha256(body).digest() != digest:
+        return None
+    line, _, packed = body.partition(b"\n")
+    try:
+        described, tokens = json.loads(line), np.frombuffer(packed, "<u4").astype(np.int64)
+        rows = described["blocks"]
+        blocks = tuple(Block(str(kind), int(start), int(stop), int(nbytes)) for kind, start, stop, _, nbytes, _ in rows)
+        files = tuple(StoredBlock(str(name), int(nbytes), str(sha256)) for *_, name, nbytes, sha256 in rows)
+        saved = SavedPrefix(
+            len(tokens), blocks, int(described["min_length"]), bool(described["is_divisible"]), dict(described["fields"])
+        )
+        entry = Entry(str(described["span"]), str(described["caller"]), HashedTokens(tokens), saved, files)
+    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        return None
+    is_sound = all(0 <= block.start < block.stop <= len(tokens) and block.nbytes >= 0 for block in blocks)
+    return entry if blocks and is_sound and all(NAME.fullmatch(file.name) for file in files) else None
+
+
+def _token_bytes(tokens: NDArray[np.int64]) -> bytes:
+    return tokens.astype("<u4").tobytes()
+
+
+def _name(span: str, caller: str, content: bytes) -> str:
+    return hashlib.sha256(f"{span} {caller} ".encode() + content).hexdigest()[:32]

@@ -1,0 +1,254 @@
+"""The directory of the prefix cache on disk: its index, its budget and its evictions. All methods but `match` block.
+
+    DATA_DIR/prefix-cache/NAME.prefix    an entry (`entry.py`), written after all its blocks
+    DATA_DIR/prefix-cache/NAME.block     a block, which any number of one caller's entries share
+
+The budget covers the entries of all models and layers that the node has served, so a switch back finds them. A kill leaves at
+most files that no entry names, and the next start deletes those.
+"""
+
+import logging
+import os
+import shutil
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from dsd_core import atomic_file
+from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_core.model.block_files import BlockFile, write_error
+from dsd_core.model.prefix_archive import SavedPrefix
+from dsd_core.network import private_file
+from dsd_node.stage.disk.entry import Entry, StoredBlock, block_names, decode, encode
+
+log = logging.getLogger(__name__)
+
+DIRECTORY = "prefix-cache"
+ENTRY, BLOCK = ".prefix", ".block"
+MAX_AGE_SECONDS = 7 * 24 * 3600.0
+"""How long an entry stays after its last use."""
+MAX_ENTRIES = 1024
+"""The index holds every entry's tokens in memory."""
+MAX_ENTRY_BYTES = 64 << 20
+"""The largest entry file that is read: several times that of a million tokens."""
+SPARE_DISK_BYTES, SPARE_DISK_SHARE = 2 << 30, 0.05
+"""The cache leaves this much of the disk free, or this share of a small one."""
+FILE_SYSTEM_BLOCK = 4096
+ENTRY_BYTES_PER_BLOCK = 200
+"""An upper bound on the JSON of one block in an entry."""
+
+
+@dataclass(frozen=True, slots=True)
+class PendingWrite:
+    """An entry for which there is room. Its `files` lack the digests of the blocks that are still to be written."""
+
+    entry: Entry
+    paths: Mapping[int, str]
+    """The path of each of those blocks, by its index."""
+
+
+class PrefixStore:
+    """The entries of one data directory, as the span with the hash `span` uses them. One write may be pending at a time."""
+
+    def __init__(self, data_dir: Path, budget_bytes: int, span: str) -> None:
+        """Create the directory, index it, and delete what is damaged, expired or over budget. Raises OSError."""
+        self._directory = data_dir / DIRECTORY
+        self._budget_bytes = budget_bytes
+        self._span = span
+        self._lock = threading.Lock()
+        self._entries: list[Entry] = []
+        """Replaced, never changed, so that `match` needs no lock."""
+        self._blocks: dict[str, StoredBlock] = {}
+        self._users = Counter[str]()
+        """How many entries, including a pending one, name each block."""
+        private_file.make_directory(self._directory)
+        if sys.platform != "win32":
+            self._directory.chmod(0o700)
+        self._scan()
+        self.expire()
+        with self._lock:
+            self._make_room(0, ())
+
+    @property
+    def nbytes(self) -> int:
+        """The disk space of all entries and blocks."""
+        return sum(_on_disk(block.nbytes) for block in self._blocks.values()) + sum(map(_entry_bytes, self._entries))
+
+    def match(self, caller: str, prefix: PrefixHashes) -> tuple[Entry | None, int]:
+        """Return the caller's entry from which a session can take the most of `prefix`, and that number of tokens."""
+        found = [(entry.text.match_length(prefix), entry) for entry in self._owned_by(caller)]
+        usable = [(length, entry) for length, entry in found if length >= max(1, entry.saved.min_length)]
+        length, entry = max(usable, key=lambda each: each[0], default=(0, None))
+        return entry, length
+
+    def files_of(self, entry: Entry, length: int) -> tuple[SavedPrefix, list[BlockFile]]:
+        """Return the part of an entry that holds its first `length` tokens, with its files, and mark the entry as used."""
+        self._touch(entry)
+        saved = entry.saved.covering(length)
+        files = dict(zip(entry.saved.blocks, entry.files, strict=True))
+        needed = (files[block] for block in saved.blocks)
+        return saved, [BlockFile(str(self._path(file.name, BLOCK)), file.nbytes, file.sha256) for file in needed]
+
+    def begin(self, caller: str, text: HashedTokens, saved: SavedPrefix) -> PendingWrite | None:
+        """Make room for a prefix, or for as much of it as fits. Return None if nothing is to be written.
+
+        `commit` or `abort` must follow.
+        """
+        with self._lock:
+            if (fitting := self._within_budget(saved)) is None:
+                return None
+            text = HashedTokens(text.tokens[: fitting.length])
+            for older in self._owned_by(caller):
+                if older.text.starts_with(text) and _serves_as(older.saved, fitting):
+                    self._touch(older)
+                    return None
+            names = list(block_names(self._span, caller, text.tokens, fitting.blocks))
+            new = {name: index for index, name in enumerate(names) if name not in self._blocks}
+            unwritten = (StoredBlock(name, block.nbytes, "") for name, block in zip(names, fitting.blocks, strict=True))
+            entry = Entry(self._span, caller, text, fitting, tuple(self._blocks.get(file.name, file) for file in unwritten))
+            self._users.update(set(names))
+            needed = _entry_bytes(entry) + sum(_on_disk(fitting.blocks[index].nbytes) for index in new.values())
+            if not self._make_room(needed, self._superseded_by(entry)):
+                self._release_blocks(entry)
+                return None
+            return PendingWrite(entry, {index: str(self._path(name, BLOCK)) for name, index in new.items()})
+
+    def commit(self, pending: PendingWrite, digests: Mapping[int, str]) -> None:
+        """Add an entry whose new blocks have these SHA-256, in place of those that it extends. Raises a DsdError."""
+        written = {pending.entry.files[index].name: digest for index, digest in digests.items()}
+        files = tuple(replace(file, sha256=written.get(file.name, file.sha256)) for file in pending.entry.files)
+        entry = replace(pending.entry, files=files, used_at=time.time())
+        path = self._path(entry.name, ENTRY)
+        with self._lock:
+            for older in self._superseded_by(entry):  # first, since one may have the same name
+                self._remove(older)
+            try:
+                with atomic_file.writing(path, is_private=True) as file:
+                    file.write(encode(entry))
+            except OSError as error:
+                raise write_error(path, error) from None
+            self._blocks.update((file.name, file) for file in files)
+            self._entries = [*self._entries, entry]
+
+    def abort(self, pending: PendingWrite) -> None:
+        with self._lock:
+            self._release_blocks(pending.entry)
+
+    def discard(self, entry: Entry) -> None:
+        """Delete an entry that has failed to load, and the others that share its blocks, any of which may be damaged."""
+        names = {file.name for file in entry.files}
+        with self._lock:
+            for other in self._entries:
+                if not names.isdisjoint(file.name for file in other.files):
+                    self._remove(other)
+
+    def expire(self) -> None:
+        with self._lock:
+            for entry in self._entries:
+                if abs(time.time() - entry.used_at) > MAX_AGE_SECONDS:
+                    self._remove(entry)
+
+    def _scan(self) -> None:
+        for path in self._directory.glob(f"*{ENTRY}"):
+            with suppress(OSError):
+                status = path.stat()
+                entry = decode(path.read_bytes()) if path.is_file() and status.st_size <= MAX_ENTRY_BYTES else None
+                if entry is not None and entry.name == path.stem and all(map(self._is_present, entry.files)):
+                    entry.used_at = status.st_mtime
+                    self._entries.append(entry)
+                    self._blocks.update((file.name, file) for file in entry.files)
+                    self._users.update({file.name for file in entry.files})
+        known = {entry.name + ENTRY for entry in self._entries} | {name + BLOCK for name in self._blocks}
+        for path in self._directory.iterdir():
+            if path.name not in known and _is_ours(path):
+                _unlink(path)
+
+    def _is_present(self, file: StoredBlock) -> bool:
+        return self._path(file.name, BLOCK).stat().st_size == file.nbytes
+
+    def _owned_by(self, caller: str) -> list[Entry]:
+        return [entry for entry in self._entries if (entry.span, entry.caller) == (self._span, caller)]
+
+    def _superseded_by(self, entry: Entry) -> list[Entry]:
+        """Return the caller's entries whose text `entry` continues. A conversation does not return to them."""
+        return [older for older in self._owned_by(entry.caller) if entry.text.starts_with(older.text)]
+
+    def _within_budget(self, saved: SavedPrefix) -> SavedPrefix | None:
+        """Return the longest usable part of a prefix that the whole budget can hold."""
+        nbytes = _on_disk(4 * saved.length + ENTRY_BYTES_PER_BLOCK * (2 + len(saved.blocks)))
+        for block in saved.blocks:
+            nbytes += _on_disk(block.nbytes)
+            if nbytes > self._budget_bytes:
+                return saved.covering(block.start) if saved.is_divisible and block.start >= max(1, saved.min_length) else None
+        return saved
+
+    def _make_room(self, nbytes: int, first: Collection[Entry]) -> bool:
+        """Evict entries until `nbytes` more fit: those of `first`, then the oldest of the caller that holds the most."""
+        disk = shutil.disk_usage(self._directory)
+        limit = min(self._budget_bytes, self.nbytes + disk.free - min(SPARE_DISK_BYTES, int(SPARE_DISK_SHARE * disk.total)))
+        if nbytes > max(0, limit):
+            return False
+        while self._entries and (self.nbytes + nbytes > limit or len(self._entries) + bool(nbytes) > MAX_ENTRIES):
+            held = Counter[str]()
+            for entry in self._entries:
+                held[entry.caller] += sum(file.nbytes // self._users[file.name] for file in entry.files)
+            self._remove(max(self._entries, key=lambda entry: (entry in first, held[entry.caller], -entry.used_at)))
+        return self.nbytes + nbytes <= limit
+
+    def _remove(self, entry: Entry) -> None:
+        self._entries = [other for other in self._entries if other is not entry]
+        _unlink(self._path(entry.name, ENTRY))
+        self._release_blocks(entry)
+
+    def _release_blocks(self, entry: Entry) -> None:
+        for name in {file.name for file in entry.files}:
+            self._users[name] -= 1
+            if not self._users[name]:
+                del self._users[name]
+                self._blocks.pop(name, None)
+                _unlink(self._path(name, BLOCK))
+
+    def _touch(self, entry: Entry) -> None:
+        entry.used_at = time.time()
+        with suppress(OSError):
+            os.utime(self._path(entry.name, ENTRY))
+
+    def _path(self, name: str, suffix: str) -> Path:
+        return self._directory / (name + suffix)
+
+
+def delete_all(data_dir: Path) -> None:
+    """Delete the prefixes that an earlier run has left in a data directory."""
+    with suppress(OSError):
+        for path in filter(_is_ours, (data_dir / DIRECTORY).iterdir()):
+            _unlink(path)
+
+
+def _serves_as(longer: SavedPrefix, shorter: SavedPrefix) -> bool:
+    """Return whether a saved prefix makes it needless to save the beginning of its text. A recurrent state exists only once."""
+    return longer.min_length <= shorter.min_length if longer.is_divisible else longer.length == shorter.length
+
+
+def _is_ours(path: Path) -> bool:
+    """Return whether the cache has written this file. The directory may be a link to one that holds others."""
+    return path.suffix in (ENTRY, BLOCK) or path.name.startswith(atomic_file.DRAFT_PREFIX)
+
+
+def _on_disk(nbytes: int) -> int:
+    return -(-nbytes // FILE_SYSTEM_BLOCK) * FILE_SYSTEM_BLOCK
+
+
+def _entry_bytes(entry: Entry) -> int:
+    return _on_disk(4 * len(entry.text) + ENTRY_BYTES_PER_BLOCK * (2 + len(entry.files)))
+
+
+def _unlink(path: Path) -> None:
+    try:
+        path.unlink(missing_ok=True)
+    except OSError as error:
+        log.warning("cannot delete %s: %s", path, error.strerror)

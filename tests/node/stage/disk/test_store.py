@@ -1,0 +1,129 @@
+"""The directory of the prefix cache on disk: its format, budget and lifetime."""
+
+import os
+import random
+import shutil
+import sys
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_core.errors import InvalidWeights
+from dsd_core.model.block_files import Background, read_blocks, write_blocks
+from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
+from dsd_node.stage.disk import entry as entries
+from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore
+
+pytestmark = pytest.mark.quick
+
+TOKEN_BYTES = 128
+BLOCK_BYTES = 128 * TOKEN_BYTES
+FROZEN = Path(__file__).with_name("format_1")
+
+
+def text(length, first=1):
+    return [first, *range(2, length + 1)]
+
+
+def save(store, tokens, caller="a", *, commits=True):
+    """Save a prefix whose every byte is its block's number, and return the number of blocks written."""
+    blocks = tuple(Block("kv", start, stop, TOKEN_BYTES * (stop - start)) for start, stop in block_ranges(len(tokens)))
+    pending = store.begin(caller, HashedTokens(np.array(tokens)), SavedPrefix(len(tokens), blocks))
+    if pending is None:
+        return 0
+    data = [(path, np.full(blocks[index].nbytes, index, np.uint8)) for index, path in pending.paths.items()]
+    writing = Background(lambda: write_blocks(data))
+    while (digests := writing.poll()) is None:
+        time.sleep(0.001)
+    if commits:
+        store.commit(pending, dict(zip(pending.paths, digests, strict=True)))
+    return len(data)
+
+
+def found(store, tokens, caller="a"):
+    return store.match(caller, PrefixHashes.of(tokens))[1]
+
+
+def used_bytes(data_dir):
+    return sum(path.stat().st_size for path in (data_dir / DIRECTORY).iterdir())
+
+
+def test_a_growing_conversation_writes_only_its_new_blocks_and_leaves_one_entry(tmp_path):
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    assert [save(store, text(length)) for length in (300, 300, 200, 400, 640)] == [3, 0, 0, 2, 2]
+    assert sorted(path.suffix for path in (tmp_path / DIRECTORY).iterdir()) == [".block"] * 5 + [".prefix"]
+
+
+def test_entries_are_found_only_by_their_span_and_caller(tmp_path):
+    save(PrefixStore(tmp_path, 1 << 30, "span"), text(300))
+    assert found(PrefixStore(tmp_path, 1 << 30, "other span"), text(300)) == 0
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    assert (found(store, text(300)), found(store, text(300), "b")) == (300, 0)
+    assert save(store, text(300), "b") == 3
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="it has ACLs instead of modes")
+def test_only_the_nodes_user_can_read_the_files(tmp_path):
+    (tmp_path / DIRECTORY).mkdir(mode=0o755)
+    save(PrefixStore(tmp_path, 1 << 30, "span"), text(300))
+    assert not any(path.stat().st_mode & 0o077 for path in [tmp_path / DIRECTORY, *(tmp_path / DIRECTORY).iterdir()])
+
+
+def test_the_caller_that_holds_the_most_loses_its_oldest_entry(tmp_path):
+    budget = 8 * BLOCK_BYTES
+    store = PrefixStore(tmp_path, budget, "span")
+    save(store, text(256), "b")
+    for first in (1, 2, 3):
+        save(store, text(256, first))
+        assert used_bytes(tmp_path) <= store.nbytes <= budget
+    assert [found(store, text(256), "b"), *(found(store, text(256, first)) for first in (1, 2, 3))] == [256, 0, 256, 256]
+    PrefixStore(tmp_path, 3 * BLOCK_BYTES, "span")
+    assert 0 < used_bytes(tmp_path) <= 3 * BLOCK_BYTES
+
+
+def test_of_a_prefix_beyond_the_budget_the_beginning_is_saved(tmp_path):
+    store = PrefixStore(tmp_path, 4 * BLOCK_BYTES, "span")
+    save(store, text(1000))
+    assert found(store, text(1000)) == 384
+
+
+def test_nothing_is_written_to_a_nearly_full_disk(tmp_path, monkeypatch):
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=1 << 30))
+    assert save(store, text(300)) == used_bytes(tmp_path) == 0
+
+
+def test_a_start_deletes_expired_entries_and_what_a_kill_has_left(tmp_path):
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    save(store, text(300))
+    [entry] = (tmp_path / DIRECTORY).glob("*.prefix")
+    os.utime(entry, (0, time.time() - MAX_AGE_SECONDS - 1))
+    save(store, text(300, 2), commits=False)
+    for name in (".new-0123", "notes.txt"):
+        (tmp_path / DIRECTORY / name).write_text("half")
+    PrefixStore(tmp_path, 1 << 30, "span")
+    assert [path.name for path in (tmp_path / DIRECTORY).iterdir()] == ["notes.txt"]
+
+
+def test_no_change_to_an_entry_goes_unnoticed():
+    [content], chance = [path.read_bytes() for path in FROZEN.glob("*.prefix")], random.Random(0)
+    for _ in range(300):
+        at = chance.randrange(len(content))
+        flipped = content[:at] + bytes([content[at] ^ 1 << chance.randrange(8)]) + content[at + 1 :]
+        assert [entries.decode(changed) for changed in (flipped, content[:at], content + flipped[:at] + b"0")] == [None] * 3
+
+
+def test_a_cache_of_format_1_is_read_and_verified(tmp_path):
+    shutil.copytree(FROZEN, tmp_path / DIRECTORY, copy_function=shutil.copyfile)
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    entry, length = store.match("a", PrefixHashes.of(text(130)))
+    _, files = store.files_of(entry, length)
+    assert (length, [block.tolist() for block in read_blocks(files)]) == (130, [[0] * 128, [1] * 2])
+    assert save(store, text(140)) == 1
+    Path(files[0].path).write_bytes(bytes([1] * 128))
+    with pytest.raises(InvalidWeights, match="damaged"):
+        read_blocks(files[:1])

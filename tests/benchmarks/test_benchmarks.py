@@ -9,7 +9,7 @@ import pytest
 from benchmarks.drafts import drafters
 from benchmarks.overhead import relay
 from benchmarks.papers import communication, law, table1
-from benchmarks.serving import fairness, memory, oversized, streams
+from benchmarks.serving import disk_prefixes, fairness, memory, oversized, streams
 from dsd_core import embedded
 
 pytestmark = pytest.mark.faults("benchmarks")
@@ -106,3 +106,11 @@ async def test_streams_benchmark_reports_each_concurrency_level(capsys: pytest.C
     rows = table_rows(capsys.readouterr().out)
     assert list(rows) == ["1", "4"]
     assert all(figure > 0 for row in rows.values() for figure in row)
+
+
+async def test_disk_prefixes_benchmark_finds_its_prompt_after_a_restart(capsys: pytest.CaptureFixture[str]) -> None:
+    sizes = ["--tokens", "400", "--steps", "2", "--repeats", "1", "--stream-tokens", "8"]
+    await disk_prefixes.main(["--model", f"{embedded.TARGET_NAME}:Q8_0", *sizes])
+    restart, stream, loop = capsys.readouterr().out.splitlines()
+    assert restart.endswith("399 of 400 tokens cached; the same text")
+    assert all(float(line.rpartition("ratio ")[2]) > 0 for line in (stream, loop))

@@ -15,6 +15,8 @@ def missing_names(source):
     """
     for path in sorted(source.glob("dsd_*/**/*.py")):
         name = ".".join(path.relative_to(source).with_suffix("").parts).removesuffix(".__init__")
+        if name.startswith("dsd_core.windows."):  # They import only on Windows.
+            continue
         try:
             module = import_module(name)
         except ModuleNotFoundError:

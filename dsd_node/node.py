@@ -237,9 +237,9 @@ class Node:
         await presence.require_reachable()
         await asyncio.to_thread(self._remember)
         span, summary = loaded.scheduler.span, loaded.plan.summary(loaded.scheduler.span)
-        log.info("memory: %s", summary["layout"])
         token = presence.announce_serving(current, loaded, summary["layout"])
         print_ready(current.config, loaded.plan.source, span, presence.endpoints, self._transport.peer_id, token, summary)
+        log.info("memory: %s", summary["layout"])
 
     async def _serve(self, loaded: Loaded) -> bool:
         """Serve until a move, a long idle spell or a stop, and then drain. Return False if the node should exit."""

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from dsd_client import Client, FinishReason, SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import Refused, UsageError
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.rpc.stage import StageService
+from dsd_node.stage.session_options import SessionOptions
 from tests.client.conftest import Clients
 from tests.client.session.test_auditing import heard
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
@@ -88,13 +88,13 @@ def start_old(new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.
         with monkeypatch.context() as patched:
             patched.setattr(StageService, "Describe", describe_as_then)
             node = await new_swarm.start(target, range(LAYERS))
-        rule = node.service._rule
+        open_session = node.service._open
 
-        def obey_what_was_known(request: Any) -> ChoiceRule | None:
-            known = rule(request)
-            return replace(known, grammar=None, answer_at=0) if known else None
+        def obey_what_was_known(session_id: bytes, options: SessionOptions, *others: Any) -> Any:
+            rule = options.rule and replace(options.rule, grammar=None, answer_at=0)
+            return open_session(session_id, replace(options, rule=rule), *others)
 
-        node.service._rule = obey_what_was_known  # type: ignore[method-assign]
+        node.service._open = obey_what_was_known  # type: ignore[method-assign]
 
     return start
 

@@ -16,7 +16,7 @@ from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.detokenizer import Detokenizer
 from dsd_core.chat import tool_formats as formats
-from dsd_core.chat.tool_formats import QUOTE, TEMPLATES, Braced, Keyed
+from dsd_core.chat.tool_formats import QUOTE, TEMPLATES, Braced, Keyed, Nested
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.errors import UsageError
 from dsd_core.grammar.matcher import Matcher
@@ -72,7 +72,7 @@ class Constrained:
 
 def written_call(form, arguments, chance):
     """Write a call as an unconstrained model might: members in their given order, JSON in one of the usual styles."""
-    if isinstance(form.arguments, Keyed):
+    if isinstance(form.arguments, Keyed | Nested):
         return form.example("go", arguments)
     if isinstance(form.arguments, Braced):
         return form.written("go", braced(arguments))

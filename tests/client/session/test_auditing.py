@@ -264,7 +264,7 @@ async def test_an_audit_is_abandoned_when_its_channel_closes_and_the_next_one_ru
     nodes = await start(new_swarm, target, 2)
     asked = asyncio.Event()
 
-    async def stalls(*_: Any) -> None:
+    async def stalls(*_: Any, **__: Any) -> None:
         asked.set()
         await asyncio.Event().wait()
 

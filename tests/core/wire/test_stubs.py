@@ -64,9 +64,9 @@ def test_importing_the_stubs_creates_no_top_level_modules() -> None:
 @EACH
 def test_schema_and_descriptors_agree(stubs: ModuleType) -> None:
     """Every field is compared by name, number, type and label, which needs no generator."""
-    assert _fields_of_schema(SCHEMAS[stubs].read_text("utf-8")) == {
-        name: _fields_of(message) for name, message in stubs.DESCRIPTOR.message_types_by_name.items()
-    }
+    outer = stubs.DESCRIPTOR.message_types_by_name.values()
+    messages = [*outer, *(nested for message in outer for nested in message.nested_types)]
+    assert _fields_of_schema(SCHEMAS[stubs].read_text("utf-8")) == {message.name: _fields_of(message) for message in messages}
 
 
 def test_a_changed_schema_is_noticed() -> None:
@@ -96,7 +96,9 @@ _FIELD = re.compile(r"^\s*(?:optional )?(repeated )?([\w.]+) (\w+) = (\d+);", re
 
 
 def _fields_of_schema(schema: str) -> dict[str, set[tuple[str, int, str, bool]]]:
-    bodies = re.findall(r"^message (\w+) \{(.*?)\}", schema, re.M | re.S)
+    flat = re.sub(r"^  (message \w+ \{.*?^  \})", "", schema, flags=re.M | re.S)
+    bodies = re.findall(r"^message (\w+) \{(.*?)\}", flat, re.M | re.S)
+    bodies += re.findall(r"^  message (\w+) \{(.*?)\}", schema, re.M | re.S)
     return {
         name: {(field, int(number), kind, bool(repeated)) for repeated, kind, field, number in _FIELD.findall(body)}
         for name, body in bodies

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from dsd_client.gateway.inference import reasoning_variables
+from dsd_client.gateway.protocol.inference import reasoning_variables
 
 from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.chat.output_format import detect_reasoning_format, tag_ids

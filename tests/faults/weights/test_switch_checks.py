@@ -5,7 +5,7 @@ import threading
 
 from dsd_core.backends import shared_models
 from dsd_core.errors import OutOfCapacity, UnsupportedModel
-from dsd_launcher.switching import describe
+from dsd_launcher.transfer import percent
 from dsd_node.switching.requests import Step
 from tests.conftest import eventually
 from tests.core.gguf import real_sizes
@@ -42,7 +42,7 @@ async def test_hashing_shows_its_progress_while_the_founder_serves(started, monk
         monkeypatch.setattr("dsd_node.sharing.offers.make_offer", stalling_halfway)
         try:
             switching = asyncio.create_task(swarm.use(LARGE))
-            await eventually(lambda: swarm.report and describe(swarm.report).startswith("50% of "))
+            await eventually(lambda: (report := swarm.report) and percent(report.loaded_bytes, report.total_bytes) == 50)
             assert "hashing the weights" in swarm.report.detail
             assert await swarm.answer(SMALL)
         finally:

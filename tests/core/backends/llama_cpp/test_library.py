@@ -114,7 +114,7 @@ def test_a_shifted_struct_layout_is_detected() -> None:
 
 
 def device(name: str, kind: int) -> Device:
-    return Device(name, "", kind, 0, 0, 0)
+    return Device(name, "", kind, 1 << 30, 1 << 30, 0)
 
 
 def test_ggml_device_names_map_to_conventional_names() -> None:

@@ -72,12 +72,23 @@ class Constrained:
 
 def written_call(form, arguments, chance):
     """Write a call as an unconstrained model might: members in their given order, JSON in one of the usual styles."""
-    if isinstance(form.arguments, Keyed | Nested):
+    if isinstance(form.arguments, Keyed):
         return form.example("go", arguments)
+    if isinstance(form.arguments, Nested):
+        return form.example("go", with_nulls_spelled(arguments))
     if isinstance(form.arguments, Braced):
         return form.written("go", braced(arguments))
     style = chance.choice([{}, {"separators": (",", ":")}, {"indent": 2}])
     return form.written("go", json.dumps(arguments, ensure_ascii=chance.random() < 0.3, **style))
+
+
+def with_nulls_spelled(value):
+    """MiniMax M3's template leaves null members out and writes null items like "", so only a spelled null is unambiguous."""
+    if isinstance(value, dict):
+        return {name: with_nulls_spelled(member) for name, member in value.items()}
+    if isinstance(value, list):
+        return list(map(with_nulls_spelled, value))
+    return "null" if value is None else value
 
 
 def braced(value):

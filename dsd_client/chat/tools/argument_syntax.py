@@ -156,7 +156,10 @@ class NestedSyntax(_BareKeys):
 
     def of_kind(self, case: Case, kind: str) -> str | None:
         content = None if kind == "string" else super().of_kind(case, kind)
-        return None if content is None else f"{content} {self._namespace}"
+        if content is None:
+            return None
+        # The template writes a null item as an empty element.
+        return f"({content})? {self._namespace}" if kind == "null" else f"{content} {self._namespace}"
 
     def _sign(self, sign: str) -> str:
         return ""

@@ -88,3 +88,12 @@ def test_a_call_that_is_cut_off_leaves_no_markup_in_the_content(form):
         content, calls = read(form, "Well." + call[:end], random.Random(end), TOOLS)
         assert content == "Well."
         assert all(name == "edit" and json.dumps(arguments).startswith(text) and NAMESPACE not in text for name, text in calls)
+
+
+@KINDS_OF_TAGS
+def test_an_empty_item_is_null_where_the_schema_wants_null(tags):
+    pair = {"type": "array", "prefixItems": [{"type": "null"}, {"type": "integer"}], "items": False}
+    tools, arguments = {"edit": {"type": "object", "properties": {"pair": pair}}}, {"pair": [None, 1]}
+    call = MINIMAX_M3.example("edit", arguments)
+    assert admits("bpe", tags, grammar_of(tags, tools), call)
+    assert read(MINIMAX_M3, call, random.Random(0), tools) == ("", [("edit", json.dumps(arguments))])

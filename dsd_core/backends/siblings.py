@@ -11,6 +11,7 @@ from pathlib import PurePath
 from dsd_core import embedded
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.token_table import PADDING
 from dsd_core.errors import DsdError
 from dsd_core.gguf.format import decode
 from dsd_core.model.interface import Model
@@ -106,11 +107,11 @@ def _sibling_of(target: Model, vocabulary: Mapping[str, int]) -> Sibling | None:
 
 
 def vocabulary_of(model: Model) -> Mapping[str, int]:
-    """Return the id of each token. A GGUF model's are read from its header, which needs no worker. Raises DsdError."""
+    """Return the id of each token but padding. A GGUF model's come from its header, without a worker. Raises DsdError."""
     if isinstance(model, GgufModel) and (place := model.weights.header.places.get("tokenizer.ggml.tokens")):
         tokens = decode(model.weights.file.beginning(place.stop)[place.start : place.stop])
         if isinstance(tokens, list):
-            return {token: number for number, token in enumerate(tokens)}
+            return {token: number for number, token in enumerate(tokens) if not PADDING.fullmatch(str(token))}
     return model.tokenizer().get_vocab()  # The toy models have their tokenizer beside the file.
 
 

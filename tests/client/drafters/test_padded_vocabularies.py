@@ -35,6 +35,7 @@ async def test_the_output_is_exact_and_the_model_keeps_drafting(target, padded, 
         swarm_of(served) as swarm,
         Client([*swarm.addresses, *peers], str(served), "swarm" if peers else str(drafting)) as client,
     ):
+        source = client._drafter
         for sampling in (SamplingParams(), SAMPLED):
             result = await client.generate(PROMPT, max_new_tokens=16, sampling=sampling, speculation="blocking", lookahead=2)
             served.sampled(PROMPT, 16, sampling).assert_same(result.token_ids)
@@ -42,4 +43,4 @@ async def test_the_output_is_exact_and_the_model_keeps_drafting(target, padded, 
             assert not result.stats.drafter.startswith("ngram")
             assert result.stats.accepted > 0
     if backend == "llama.cpp":
-        assert client._drafter.beside._span.process.ended, "a closed client leaves no drafter process"
+        assert source.beside._span.process.ended, "a closed client leaves no drafter process"

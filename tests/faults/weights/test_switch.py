@@ -49,10 +49,10 @@ async def test_all_nodes_switch_and_switching_back_downloads_nothing(started, mo
 
 async def test_the_old_model_serves_during_the_download_and_a_running_request_finishes(started, monkeypatch):
     may_download, download = threading.Event(), GgufRuntime.download
-    monkeypatch.setattr(GgufRuntime, "download", lambda *given: may_download.wait(60) and download(*given))
     monkeypatch.setattr("dsd_node.node.DRAIN_SECONDS", 0.0)
     monkeypatch.setattr("dsd_node.node.MOVE_DRAIN_SECONDS", 0.0)
     async with started(LARGE) as swarm, Client([swarm.token], LARGE, "none") as client:
+        monkeypatch.setattr(GgufRuntime, "download", lambda *given: may_download.wait(60) and download(*given))
         try:
             switching = asyncio.create_task(swarm.use(SMALL))
             await eventually(lambda: swarm.report and swarm.report.step == Step.DOWNLOADING)
@@ -101,8 +101,8 @@ async def test_a_later_request_for_the_present_model_cancels_a_switch(started, m
         finally:
             has_stopped.set()
 
-    monkeypatch.setattr(GgufRuntime, "download", download_for_ever)
     async with started(others=()) as swarm:
+        monkeypatch.setattr(GgufRuntime, "download", download_for_ever)
         submit(swarm.directory / "desktop", "dsd-embedded-drafter:Q8_0")
         await eventually(lambda: swarm.report.loaded_bytes > 0, seconds=60)
         assert (await swarm.use(SMALL)).step == Step.DONE

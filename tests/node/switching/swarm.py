@@ -85,6 +85,8 @@ class Swarm:
 @pytest.fixture
 def started(capsys, tmp_path, monkeypatch):
     monkeypatch.setattr(span_files, "root", lambda: tmp_path / "spans")
+    # A node's collection after an unload would scan this whole test process, for long enough that its peers seem dead.
+    monkeypatch.setattr("gc.unfreeze", lambda: None)
 
     @asynccontextmanager
     async def start(model=SMALL, others=("laptop",)):

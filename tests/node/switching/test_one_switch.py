@@ -8,8 +8,6 @@ __all__ = ["started"]
 
 async def test_two_nodes_switch_to_a_model_that_needs_both(started, monkeypatch):
     monkeypatch.setattr("dsd_node.placement.moves.STALE_ROUTE_SECONDS", 0.0)
-    # A node's collection after an unload would scan this whole test process, for long enough that its peer seems dead.
-    monkeypatch.setattr("gc.unfreeze", lambda: None)
     async with started(SMALL) as swarm:
         report = await swarm.use(LARGE)
         assert (report.step, report.detail) == (Step.DONE, f"the swarm serves {LARGE}")

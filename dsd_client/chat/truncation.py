@@ -50,9 +50,9 @@ def truncate(history: ChatHistory, max_tokens: int, context: int | None = None) 
     if fitting == len(starts) - 1:
         return starting_at(starts[-1])
     offsets = list(accumulate(map(_size, history.messages), initial=0))
-    room = max_tokens if context is None else context - context // COMPLETION_DIVISOR
-    overflow = _first_overflow(history, room)
-    step = room if overflow is None else int(STEP_SHARE * offsets[overflow])
+    prompt_budget = max_tokens if context is None else context - context // COMPLETION_DIVISOR
+    overflow = _first_overflow(history, prompt_budget)
+    step = prompt_budget if overflow is None else int(STEP_SHARE * offsets[overflow])
     cut = stable_cut([offsets[start] for start in starts], offsets[-1], fitting, step=step, max_share=MAX_DROPPED_SHARE)
     return starting_at(starts[cut])
 

@@ -283,10 +283,10 @@ class Scheduler:
         """Take chunks in order of priority until the pass's budget is spent, and cut the last one to fit."""
         is_held = now < self._held_until(now)
         chunks = [(prompt, chunk) for prompt, chunk in self._prompts.in_order(now) if prompt.is_short or not is_held]
-        room = max(MIN_BUDGET_ROWS, max_pass_rows(self.span) - decode_rows)
+        free_rows = max(MIN_BUDGET_ROWS, max_pass_rows(self.span) - decode_rows)
         taken: dict[Backlog, int] = {}
         for prompt, chunk in chunks:
-            budget = min(room, prefill_budget(self.prefill_costs, self._load(chunk.tree, prompt))) - sum(taken.values())
+            budget = min(free_rows, prefill_budget(self.prefill_costs, self._load(chunk.tree, prompt))) - sum(taken.values())
             if budget < MIN_BUDGET_ROWS:
                 break
             if not chunk.tree.is_indivisible(chunk.frame):

@@ -83,14 +83,14 @@ class FimTokens:
         header = repository + encode("project\n") if repository and separator else []
         current = separator + encode("file\n") if separator else []
         chunks: list[list[int]] = []
-        room = max_tokens - len(bos) - len(header) - len(current) - len(gap)
+        free_tokens = max_tokens - len(bos) - len(header) - len(current) - len(gap)
         for name, text in reversed(files):
             try:
                 refuse_oversized(name + text, max_tokens, encode)
             except PromptTooLong:
                 break
             chunk = separator + encode(f"{name}\n{text}") if separator else encode(f"{text}\n\n")
-            if (room := room - len(chunk)) < 0:
+            if (free_tokens := free_tokens - len(chunk)) < 0:
                 break
             chunks.append(chunk)
         # Dropping only the files that do not fit would change the prompt's beginning whenever the cursor's text grows.

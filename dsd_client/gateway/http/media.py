@@ -53,8 +53,8 @@ class MediaExtractor:
         while True:
             if self._current is not None:
                 end = data.find(b'"', position)
-                room = max(0, MAX_MEDIUM_BYTES + 1 - len(self._current))
-                self._current += data[position : min(position + room, len(data) if end < 0 else end)]
+                free_bytes = max(0, MAX_MEDIUM_BYTES + 1 - len(self._current))
+                self._current += data[position : min(position + free_bytes, len(data) if end < 0 else end)]
                 if end < 0:  # If the body ends here, the text is invalid JSON as well.
                     self._unread = b""
                     return

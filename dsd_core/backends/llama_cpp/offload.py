@@ -90,8 +90,8 @@ class Offload:
         limits = self._gpu_limits(allocated)
         if (host := self._host_free()) is not None:
             share, dedicated = self._cache_in_host()
-            room = host + share * allocated
-            limits.append(max(allocated, int(min(room, (room + dedicated) / (1 + share)))))
+            usable = host + share * allocated
+            limits.append(max(allocated, int(min(usable, (usable + dedicated) / (1 + share)))))
         return min(limits, default=None)
 
     def fits(self, nbytes: int, allocated: int, copied: int) -> bool:
@@ -107,8 +107,8 @@ class Offload:
         limits = []
         for gpu, layers in self._layers.items():
             if (share := self._cache_share(layers)) and gpu.has_plausible_memory:
-                room = self._free[gpu] + share * allocated
-                limits.append(int((room - min(MASK_SHARE * room, MAX_MASK_BYTES)) / share))
+                usable = self._free[gpu] + share * allocated
+                limits.append(int((usable - min(MASK_SHARE * usable, MAX_MASK_BYTES)) / share))
         return limits
 
     def _cache_in_host(self) -> tuple[float, int]:

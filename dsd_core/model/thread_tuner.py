@@ -12,6 +12,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from statistics import fmean
+from typing import NamedTuple
 
 import psutil
 
@@ -45,13 +46,23 @@ UNSUGGESTED_PAUSE_SECONDS = (20.0, 300.0)
 """The limits for other counts, which win only if the load is invisible or harmless, or memory bandwidth is the bottleneck."""
 EXACT_ROW_BITS = 3
 """Passes are comparable if their row counts agree in this many leading bits, so they differ by under a quarter."""
+MIN_PREFILL_ROWS = 64
+"""Passes of this many rows are bound by compute, not by memory bandwidth. Only a visible load is a reason to try fewer threads
+on them: one such pass may be a whole prompt, whose TTFT would double."""
+
+
+class PassShape(NamedTuple):
+    """The rounded row counts of a pass."""
+
+    rows: int
+    logit_rows: int
 
 
 @lru_cache(maxsize=1024)
-def pass_shape(rows: int, logit_rows: int) -> Hashable:
+def pass_shape(rows: int, logit_rows: int) -> PassShape:
     """Return a key that is equal for passes of about equal cost."""
     shifts = (max(0, count.bit_length() - EXACT_ROW_BITS) for count in (rows, logit_rows))
-    return tuple(count >> shift << shift for count, shift in zip((rows, logit_rows), shifts, strict=True))
+    return PassShape(*(count >> shift << shift for count, shift in zip((rows, logit_rows), shifts, strict=True)))
 
 
 @dataclass(slots=True)
@@ -97,7 +108,9 @@ class ThreadTuner:
     def begin(self, shape: Hashable, now: float) -> int:
         """Return the thread count for a pass that starts now."""
         phase = self._phase
-        if now - (phase.started if isinstance(phase, _Trial) else self._last_pass) > MAX_GAP_SECONDS:
+        # What ran during the pause before a prompt may have ended, and a needless trial on its passes costs seconds.
+        max_gap = WINDOW_SECONDS if isinstance(phase, _Window) and _is_prefill(shape) else MAX_GAP_SECONDS
+        if now - (phase.started if isinstance(phase, _Trial) else self._last_pass) > max_gap:
             phase = self._phase = _Window(now, self._spare_core_seconds())
         if isinstance(phase, _Window):
             return self.threads
@@ -146,10 +159,13 @@ class ThreadTuner:
             spare_cores -= self.threads - spare_cores
         suggested = max(1, min(self._max_threads, int(spare_cores + NEGLIGIBLE_CORES)))
         first_trial = self._created + (0 if suggested != self.threads else UNSUGGESTED_PAUSE_SECONDS[0])
+        decode_baseline = {shape: mean for shape, mean in baseline.items() if not _is_prefill(shape)}
         for threads in (suggested, self.threads // 2, self._max_threads, self.threads - 1):
             is_suggested = threads == suggested
-            if threads not in (0, self.threads) and now >= self._next_trials.get((threads, is_suggested), first_trial):
-                self._phase = _Trial(threads, is_suggested, baseline, now)
+            compared = baseline if is_suggested or threads > self.threads else decode_baseline
+            is_due = now >= self._next_trials.get((threads, is_suggested), first_trial)
+            if threads not in (0, self.threads) and is_due and compared:
+                self._phase = _Trial(threads, is_suggested, compared, now)
                 return
 
     def _end_trial(self, trial: _Trial, now: float) -> None:
@@ -186,6 +202,10 @@ class PassThreads:
         if self._tuner:
             now = time.perf_counter()
             self._tuner.finish(shape, now - started, now)
+
+
+def _is_prefill(shape: Hashable) -> bool:
+    return isinstance(shape, PassShape) and shape.rows >= MIN_PREFILL_ROWS
 
 
 def _is_enough(elapsed: float, passes: int, pass_seconds: float) -> bool:

@@ -111,6 +111,19 @@ def test_a_trial_of_more_threads_takes_only_passes_that_it_can_compare():
     assert tuner.begin(decode, machine.now + 60) == 1, "after a pause, its baseline is out of date"
 
 
+@pytest.mark.parametrize("busy_seconds", [0, 8])
+def test_prompts_keep_all_threads_if_nothing_else_runs_beside_them(busy_seconds):
+    machine, prefill, counts = Machine(8), pass_shape(512, 1), set()
+    for _ in range(100):
+        machine.busy = 8
+        machine.pause(busy_seconds)
+        machine.busy = 0
+        counts.add(threads := machine.tuner.begin(prefill, machine.now))
+        machine.pause(8, threads)
+        machine.tuner.finish(prefill, 8, machine.now)
+    assert counts == {8}
+
+
 def test_similar_row_counts_share_a_shape():
     assert pass_shape(448, 0) == pass_shape(511, 0) != pass_shape(512, 0)
     assert len({pass_shape(rows, rows) for rows in range(1, 9)}) == 8

@@ -3,7 +3,7 @@
     python -m benchmarks fairness [--against CHECKOUT] [--tokens N] [--repeats N]
 
 Two nodes with one thread each serve SmolLM2-135M through the gateway, without speculation. The short request is timed alone,
-and several times while the long prompts are prefilled. The long prompts are timed in that run, and one of them alone.
+and again and again while the long prompts are prefilled. The long prompts are timed in that run, and one of them alone.
 """
 
 import argparse
@@ -57,8 +57,8 @@ async def _measure(ask: Requester, long_prompt: str, pause: float) -> dict[str, 
     beside: list[Timing] = []
     async with asyncio.TaskGroup() as tasks:
         prefills = [tasks.create_task(ask(f"{number}. {long_prompt}", 1)) for number in range(LONG_PROMPTS)]
-        while len(beside) < SHORT_REQUESTS and not all(prefill.done() for prefill in prefills):
-            await asyncio.sleep(pause)
+        # Passes slow down as a prompt grows, so the short requests must sample all of it.
+        while (await asyncio.wait(prefills, timeout=pause))[1] or not beside:
             beside.append(await ask(SHORT_PROMPT, SHORT_TOKENS))
     ttfts = [prefill.result().first_seconds for prefill in prefills]
     return {

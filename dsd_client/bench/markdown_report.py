@@ -4,10 +4,11 @@ from collections.abc import Iterable, Sequence
 
 from dsd_client.bench.comparison import OFF, Comparison
 from dsd_client.bench.report import times
-from dsd_client.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, StageFacts, SwarmFacts, public_drafter_name
-from dsd_client.bench.timed_run import Ending, TimedRun
+from dsd_client.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, SwarmFacts, public_drafter_name
+from dsd_client.bench.timed_run import Ending, Prefill, TimedRun
 from dsd_client.peers.transfer import AMPLE_BANDWIDTH
 from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.costs import CostCurve
 from dsd_core.sizes import format_bytes
 
 UNKNOWN = "unknown"
@@ -40,6 +41,7 @@ def render(facts: SwarmFacts, run: TimedRun) -> str:
         "## Speed",
         _cuts(run),
         *(_speed(run, comparison) if comparison.figures else ["No completion was measured."]),
+        _prefill(run.prefill),
         "## Hardware",
         _table(("machine", "system", "CPU", "max threads", "device", "GPU", "memory"), map(_hardware_row, machines)),
         "The client's memory is its RAM, and its device is the draft model's. A stage's memory is its budget for weights "
@@ -51,7 +53,8 @@ def render(facts: SwarmFacts, run: TimedRun) -> str:
         _table(("link", "RTT (ms)", "bandwidth (Mbit/s)"), map(_link_row, facts.links)),
         "## Stage self-tests",
         "Milliseconds per forward pass, by its number of tokens. A node times these at its start, and corrects them in use.",
-        _table(("stage", "layers", *(_count(n, "token") for n in SELF_TEST_ROWS)), map(_self_test_row, facts.stages)),
+        _table(("stage", "layers", *(_count(n, "token") for n in SELF_TEST_ROWS)), _self_test_rows(facts)),
+        _plain(facts),
     ]
     return "\n\n".join(filter(None, blocks)) + "\n"
 
@@ -102,6 +105,7 @@ def _speed(run: TimedRun, comparison: Comparison) -> list[str]:
             times(comparison.speedup(name, OFF.name)),
             f"{figure.acceptance:.0%}" if figure.accepted_per_token or figure.rejections_per_token else "-",
             "yes" if figure.same_text else "no",
+            UNKNOWN if (reuse := run.graph_reuse(name)) is None else f"{reuse:.0%}",
         )
         for name, figure in comparison.figures.items()
     ]
@@ -114,14 +118,25 @@ def _speed(run: TimedRun, comparison: Comparison) -> list[str]:
         )
         for topic, turn in run.paired.items()
     ]
+    header = "mode", "TTFT (ms)", "TPOT (ms)", "tokens/s", "speedup", "drafts accepted", "same text", "graphs reused"
     return [
-        _table(("mode", "TTFT (ms)", "TPOT (ms)", "tokens/s", "speedup", "drafts accepted", "same text"), totals),
+        _table(header, totals),
         "TTFT is the median time to the first token, and TPOT the mean time per later token. Speedup is against off. "
-        "Same text compares the output with the first mode's; rounding, which depends on the batch size, can change it.",
+        "Same text compares the output with the first mode's; rounding, which depends on the batch size, can change it. "
+        "Graphs reused is the share of the last stage's passes for which llama.cpp built no new graph.",
         _plot(comparison),
         "TPOT in ms by prompt, each run once:",
         _table(("prompt", "prompt tokens", "new tokens", *comparison.figures), by_prompt),
     ]
+
+
+def _prefill(prefill: Prefill | None) -> str:
+    if prefill is None:
+        return "No long prompt was measured."
+    if not prefill.is_finished:
+        return f"A prefill of {prefill.tokens} tokens did not finish in {prefill.seconds:.0f} s."
+    speed = prefill.tokens / prefill.seconds
+    return f"A prefill of {prefill.tokens} tokens took {prefill.seconds:.2f} s: {speed:.0f} tokens/s."
 
 
 def _plot(comparison: Comparison) -> str:
@@ -177,11 +192,28 @@ def _link_row(link: LinkFacts) -> Sequence[str]:
     )
 
 
-def _self_test_row(stage: StageFacts) -> Sequence[str]:
-    measured = dict(stage.costs.points) if stage.costs else {}
+def _self_test_rows(facts: SwarmFacts) -> list[Sequence[str]]:
+    rows = [_cost_row(stage.machine.label, stage.layers, stage.costs) for stage in facts.stages]
+    if facts.plain:
+        last = facts.stages[-1]
+        rows.append(_cost_row(f"plain llama.cpp on {last.machine.label}", last.layers, facts.plain.costs))
+    return rows
+
+
+def _cost_row(label: str, layers: range, costs: CostCurve | None) -> Sequence[str]:
+    measured = dict(costs.points) if costs else {}
     missing = "skipped" if measured else UNKNOWN  # A slow node does not time large passes.
     passes = (f"{1e3 * measured[rows]:.1f}" if rows in measured else missing for rows in SELF_TEST_ROWS)
-    return stage.machine.label, f"{stage.layers.start}:{stage.layers.stop}", *passes
+    return label, f"{layers.start}:{layers.stop}", *passes
+
+
+def _plain(facts: SwarmFacts) -> str:
+    if facts.plain is None:
+        return "Plain llama.cpp was not timed: the last stage is busy, slow, short of memory, older, or on another backend."
+    return (
+        "Plain llama.cpp is the same library on the same weights, in a default context without DSD's code. "
+        f"With a new graph, its pass of 1 token takes {1e3 * facts.plain.new_graph_seconds:.1f} ms."
+    )
 
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

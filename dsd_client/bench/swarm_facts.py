@@ -6,11 +6,12 @@ These classes are the report's allow-list. They have no field for an address, a 
 import asyncio
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import psutil
 
+from dsd_client.bench.stage_profile import plain_times
 from dsd_client.client import Client
 from dsd_client.drafters.local import DraftModelSource
 from dsd_client.drafters.recall import RecallSource
@@ -29,6 +30,7 @@ from dsd_core.model.platform_info import describe_platform
 from dsd_core.network.cpu_tag import cpu_tag
 from dsd_core.pipelines.ways import advertised_round_trips
 from dsd_core.wire.bandwidth import bandwidths_from_wire
+from dsd_core.wire.profile import PlainTimes
 from dsd_core.wire.v1 import stage_pb2
 
 PROBES = 3
@@ -89,16 +91,18 @@ class SwarmFacts:
     client: MachineFacts
     stages: Sequence[StageFacts]
     links: Sequence[LinkFacts]
+    plain: PlainTimes | None = None
+    """llama.cpp alone on the last stage's layers."""
 
 
-async def gather_facts(client: Client) -> tuple[SwarmFacts, tuple[str, ...]]:
-    """Describe the pipeline that a new session would use, and return its `Chunk.route` too. Raises DsdError without one."""
+async def gather_facts(client: Client) -> tuple[SwarmFacts, Sequence[Stage]]:
+    """Describe the pipeline that a new session would use, and return its stages too. Raises DsdError without one."""
     opener = client._opener  # The SDK offers neither its stages nor its drafter.
     pipeline = await opener.swarm.pipeline(client.target.shape, patience=opener.timeout)
     stages = await opener.swarm.remeasure(pipeline, PROBES)
     drafter = opener.drafter.beside if isinstance(opener.drafter, RecallSource) else opener.drafter
     own = await asyncio.to_thread(_client_facts, drafter.runtime if isinstance(drafter, DraftModelSource) else None)
-    return facts_of(client.target, own, stages), tuple(str(stage.address) for stage in stages)
+    return replace(facts_of(client.target, own, stages), plain=await plain_times(stages[-1])), stages
 
 
 def _client_facts(drafting: Runtime | None) -> MachineFacts:

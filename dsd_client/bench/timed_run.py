@@ -1,18 +1,20 @@
 """Times the speculation modes against a deadline. They take turns on each prompt, so a run that is cut short stays paired."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+from itertools import cycle, islice
 
-from dsd_client.bench.comparison import STREAMING, Answer, Comparison, Mode
+from dsd_client.bench.comparison import OFF, STREAMING, Answer, Comparison, Mode
 from dsd_client.chat.messages import Message
 from dsd_client.chat.request import ToolChoice, prepare_chat
 from dsd_client.client import Client, ConversationOptions
 from dsd_client.results import Result
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError
+from dsd_core.wire.profile import GraphCounts
 
 PROMPTS = {
     "explain": "Explain why the days are longer in summer than in winter, for a curious twelve-year-old.",
@@ -32,6 +34,9 @@ WARM_UP_TOKENS, WARM_UP_SECONDS = 16, 20.0
 """The limits of the untimed request that opens the connections and pages the drafter in."""
 MAX_DECODE_SECONDS = 20.0
 """The longest that one completion may decode, so that a slow swarm still gets to several prompts."""
+PREFILL_TOKENS = 2000
+PREFILL = "prefill"
+"""The name of the long prompt among the modes that failed."""
 
 
 class Ending(Enum):
@@ -52,6 +57,8 @@ class Timing:
     result: Result
     is_cut: bool = False
     """Whether it ran out of time."""
+    graphs: GraphCounts = field(default_factory=GraphCounts)
+    """The last stage's passes meanwhile."""
 
     @property
     def tokens(self) -> int:
@@ -62,6 +69,16 @@ class Timing:
         started, first = self.commits[0]
         ended, count = next(commit for commit in self.commits if commit[1] >= tokens)
         return Answer(ended - started, count - first, tuple(self.result.token_ids[:count]), self.result.stats)
+
+
+@dataclass(frozen=True, slots=True)
+class Prefill:
+    """The TTFT of a long prompt."""
+
+    tokens: int
+    seconds: float
+    is_finished: bool
+    """If not, `seconds` is how long the run has waited."""
 
 
 @dataclass(slots=True)
@@ -81,6 +98,9 @@ class TimedRun:
     route: tuple[str, ...] = ()
     """The `Chunk.route` of the pipeline that the report describes."""
     has_changed_route: bool = False
+    count_graphs: Callable[[], Awaitable[GraphCounts]] | None = None
+    """Reads the last stage's counts."""
+    prefill: Prefill | None = None
 
     @property
     def paired(self) -> dict[str, dict[str, Timing]]:
@@ -100,6 +120,13 @@ class TimedRun:
             modes = [mode for mode in self.modes if mode.name in answers]
             comparison.fill(modes, topics, {name: [answered] for name, answered in answers.items()})
         return comparison
+
+    def graph_reuse(self, mode: str) -> float | None:
+        """Return the share of a mode's passes that reused their graph at the last stage, or None if it does not say."""
+        counts = [turn[mode].graphs for turn in self.paired.values()]
+        passes = sum(each.passes for each in counts)
+        # llama.cpp computes a recurrent model's branches one by one, and counts each.
+        return min(1.0, sum(each.reused for each in counts) / passes) if passes else None
 
     async def warm_up(self, client: Client) -> None:
         """Make an untimed request. If it fails, so will the timed ones, which report that."""
@@ -125,6 +152,7 @@ class TimedRun:
             turn = self.turns[topic] = {}
             for index, mode in enumerate(modes):
                 say(f"prompt {number} of {len(self.topics)}, {mode.name}; {max(0, deadline - clock()):.0f} s left at most")
+                before = await self._graph_counts()
                 try:
                     timing = await self._time(client, prompt, mode, tokens, deadline, waiting=len(modes) - index - 1)
                 except DsdError as error:
@@ -136,10 +164,27 @@ class TimedRun:
                 if timing is None:
                     self.ending = Ending.TIME_LIMIT
                     return
-                turn[mode.name] = timing
+                turn[mode.name] = replace(timing, graphs=_between(before, await self._graph_counts()))
                 tokens = min(tokens, timing.tokens)  # Further tokens would have nothing to be compared with.
             modes, turn_seconds = [mode for mode in modes if mode.name in turn], clock() - started
         self.ending = Ending.COMPLETE
+
+    async def measure_prefill(self, client: Client, deadline: float) -> None:
+        """Time a prompt of `PREFILL_TOKENS`, or as many as the context holds, until `deadline` at the latest."""
+        clock = asyncio.get_running_loop().time
+        try:
+            text = await _chat_prompt(client, " ".join(PROMPTS.values()))
+            prompt = list(islice(cycle(text), min(PREFILL_TOKENS, await client.context_length() - 1)))
+            started = clock()
+            timing = await self._time(client, prompt, OFF, 1, deadline, waiting=0)
+        except DsdError as error:
+            self.failures[PREFILL] = error
+            return
+        seconds = timing.result.stats.seconds_to_first_token if timing else clock() - started
+        self.prefill = Prefill(len(prompt), seconds, is_finished=timing is not None)
+
+    async def _graph_counts(self) -> GraphCounts:
+        return await self.count_graphs() if self.count_graphs else GraphCounts()
 
     async def _time(
         self, client: Client, prompt: Sequence[int], mode: Mode, tokens: int, deadline: float, waiting: int
@@ -163,6 +208,13 @@ class TimedRun:
         if not count:
             return None
         return Timing(commits, answers.result, is_cut=limit.expired() and count < tokens)
+
+
+def _between(before: GraphCounts, after: GraphCounts) -> GraphCounts:
+    """Return the difference of two readings, or no passes if one is missing or the backend has restarted in between."""
+    if not 0 < before.passes <= after.passes or after.reused < before.reused:
+        return GraphCounts()
+    return GraphCounts(after.passes - before.passes, after.reused - before.reused)
 
 
 def decode_seconds(seconds_left: float, first_token_seconds: float, waiting: int) -> float:

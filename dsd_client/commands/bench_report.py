@@ -5,6 +5,7 @@ import sys
 import time
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -13,14 +14,17 @@ from rich.console import Console
 from dsd_client.bench.comparison import HEAD_MODES, MODES
 from dsd_client.bench.markdown_report import render
 from dsd_client.bench.report import require_writable_directory, unwritable
+from dsd_client.bench.stage_profile import graph_counts
 from dsd_client.bench.swarm_facts import gather_facts
-from dsd_client.bench.timed_run import PROMPTS, TimedRun
+from dsd_client.bench.timed_run import PROMPTS, Ending, TimedRun
 from dsd_client.client import Client
 from dsd_client.commands.options import GenerationOptions
 from dsd_core.errors import TimedOut
 
 BUDGET_SECONDS = 240.0
 """The time for loading, connecting and measuring. The rest of five minutes is left for closing stalled sessions."""
+PREFILL_SHARE = 0.25
+"""The share of the measuring time that is left for the long prompt. It goes last, since its pass outlasts a timeout."""
 NEW_TOKENS = 128
 """The default length of a completion: enough for speculation to settle, and short enough for all prompts at 10 tokens/s."""
 SEED = 1
@@ -43,13 +47,19 @@ async def bench_report(options: GenerationOptions, directory: Path, max_prompts:
                 sampling = replace(client.target.sampling, **{"seed": SEED, **options.sampling, "logit_bias": ()})
                 run = TimedRun(list(PROMPTS)[:max_prompts], MODES, options.limit or NEW_TOKENS, sampling)
                 await run.warm_up(client)
-                facts, run.route = await gather_facts(client)
+                facts, stages = await gather_facts(client)
         except TimeoutError:
             raise TimedOut(f"the swarm and the drafter were not ready in {BUDGET_SECONDS:.0f} s; try again later") from None
+        run.route = tuple(str(stage.address) for stage in stages)
+        run.count_graphs = partial(graph_counts, stages[-1])
         if facts.model.draft_head:
             run.modes = (*MODES, *HEAD_MODES)
         try:
-            await run.measure(client, deadline, status.update)
+            seconds_left = deadline - asyncio.get_running_loop().time()
+            await run.measure(client, deadline - PREFILL_SHARE * seconds_left, status.update)
+            if run.ending is not Ending.FAILURE:
+                status.update("a long prompt")
+                await run.measure_prefill(client, deadline)
         finally:
             status.stop()
             _publish(render(facts, run), directory)

@@ -1,4 +1,6 @@
-"""The wire form of a stage's cost curve. A curve is only a hint, so a malformed one is ignored rather than refused."""
+"""The wire form of a stage's cost curves. A curve is only a hint, so a malformed one is ignored rather than refused."""
+
+from collections.abc import Sequence
 
 from dsd_core.decoding.costs import MAX_POINTS, CostCurve
 from dsd_core.wire.v1 import stage_pb2
@@ -12,7 +14,11 @@ def costs_to_wire(curve: CostCurve | None) -> tuple[list[int], list[int]]:
 
 def costs_from_wire(description: stage_pb2.DescribeResponse) -> CostCurve | None:
     """Return the advertised curve, or None if there is no valid one."""
-    rows, micros = description.pass_rows, description.pass_micros
+    return curve_from_columns(description.pass_rows, description.pass_micros)
+
+
+def curve_from_columns(rows: Sequence[int], micros: Sequence[int]) -> CostCurve | None:
+    """Return the curve of these two columns, or None if they are not valid."""
     if len(rows) != len(micros) or len(rows) > MAX_POINTS:
         return None
     try:

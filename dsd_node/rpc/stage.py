@@ -24,6 +24,7 @@ from dsd_core.wire import VERSIONS
 from dsd_core.wire.activations import Activations, activations_to_wire
 from dsd_core.wire.bandwidth import bandwidths_to_wire
 from dsd_core.wire.codec import caller_tag_from_wire, prefix_from_wire, session_id_from_wire
+from dsd_core.wire.profile import profile_to_wire
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_core.wire.versions import versions_from_wire
 from dsd_node.limits.quotas import MAX_SESSIONS, Quotas
@@ -38,6 +39,7 @@ from dsd_node.stage.disk.cache import DiskPrefixCache, is_worth_loading
 from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.kv_allocator import KvAllocator, KvClaim, KvRequest
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
+from dsd_node.stage.profiler import Profiler
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session import ServedSession, session_ended
 from dsd_node.stage.session_options import SessionOptions
@@ -78,6 +80,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._activations, self._platform = activations, platform
         self._source = source
         self._scheduler = scheduler
+        self._profiler = Profiler(scheduler)
         self._transport = transport
         self._quotas = quotas
         self._metrics = metrics or Metrics()
@@ -224,6 +227,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         if options is None or options.upstream != self._transport.caller(context):
             return stage_pb2.CheckProgressResponse()
         return stage_pb2.CheckProgressResponse(advancing=session.is_advancing if session else not self._scheduler.has_stalled)
+
+    async def Profile(self, request: stage_pb2.ProfileRequest, context: Context) -> stage_pb2.ProfileResponse:
+        is_idle = not (self._sessions or self._opening or self._draining)
+        plain = await self._profiler.plain_times(is_idle=is_idle) if request.times_plain_passes else None
+        return profile_to_wire(await self._profiler.graph_counts(), plain)
 
     async def close_idle(self, *, every: float = 1.0) -> None:
         """Periodically close timed-out sessions, expire cached prefixes, and preempt idle sessions that block others."""

@@ -65,7 +65,10 @@ async def test_the_report_describes_a_private_swarm_and_names_nothing_private(tm
     assert "- Drafter: `a local model`" in report
     assert "incomplete" not in report
     for mode in ("off", "blocking", "linear", "streaming"):
-        assert re.search(rf"^\| {mode} \(.*\) \| \d+ \| ", report, re.MULTILINE)
+        assert re.search(rf"^\| {mode} \(.*\) \| \d+ \| .* \| \d+% \|$", report, re.MULTILINE)
+    assert int(re.search(r"^\| off .* (\d+)% \|$", report, re.MULTILINE)[1]) >= 50, "one row follows another"
+    assert re.search(r"^\| plain llama.cpp on stage 2 \| 2:5 \|( [\d.]+ \|){5}$", report, re.MULTILINE)
+    assert re.search(r"^A prefill of \d{3,} tokens took [\d.]+ s", report, re.MULTILINE)
     for machine in ("client", "stage 1", "stage 2"):
         assert re.search(rf"^\| {machine} \| `{version('dsd')}` \| `llama.cpp .*\d{{5}}.*` \|$", report, re.MULTILINE)
     for stage, layers in (("stage 1", "0:2"), ("stage 2", "2:5")):

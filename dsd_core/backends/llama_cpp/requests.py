@@ -98,6 +98,21 @@ class CheckInvariance(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
+class CountGraphs(Request):
+    """The reply has `passes`, the forward passes so far, and `reused`, those that reused a graph."""
+
+    KIND = "count graphs"
+
+
+@dataclass(frozen=True, kw_only=True)
+class TimePlainPasses(Request):
+    """Time llama.cpp alone on a span with an LM head. The reply has `points`, pairs of rows and seconds, and `new_graph`."""
+
+    KIND = "time plain passes"
+    starts: bool
+
+
+@dataclass(frozen=True, kw_only=True)
 class Slide(Request):
     """Evict positions [start, stop) of `source` from the sliding layers."""
 

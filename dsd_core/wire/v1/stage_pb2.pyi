@@ -772,6 +772,55 @@ class CheckProgressResponse(google.protobuf.message.Message):
 global___CheckProgressResponse = CheckProgressResponse
 
 @typing.final
+class ProfileRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TIMES_PLAIN_PASSES_FIELD_NUMBER: builtins.int
+    times_plain_passes: builtins.bool
+    """Asks the last stage to time llama.cpp alone. It does so only while no session is open, and repeats that result for a while."""
+    def __init__(
+        self,
+        *,
+        times_plain_passes: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["times_plain_passes", b"times_plain_passes"]) -> None: ...
+
+global___ProfileRequest = ProfileRequest
+
+@typing.final
+class ProfileResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PASSES_FIELD_NUMBER: builtins.int
+    REUSED_GRAPHS_FIELD_NUMBER: builtins.int
+    PLAIN_ROWS_FIELD_NUMBER: builtins.int
+    PLAIN_MICROS_FIELD_NUMBER: builtins.int
+    NEW_GRAPH_MICROS_FIELD_NUMBER: builtins.int
+    passes: builtins.int
+    """The forward passes since the backend started, and those of them that reused the graph of the pass before."""
+    reused_graphs: builtins.int
+    new_graph_micros: builtins.int
+    """The same for one row, if the graph has to be built first."""
+    @property
+    def plain_rows(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """llama.cpp alone on the stage's layers, in a default context: columns like `DescribeResponse.pass_rows` and `pass_micros`."""
+
+    @property
+    def plain_micros(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        passes: builtins.int = ...,
+        reused_graphs: builtins.int = ...,
+        plain_rows: collections.abc.Iterable[builtins.int] | None = ...,
+        plain_micros: collections.abc.Iterable[builtins.int] | None = ...,
+        new_graph_micros: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["new_graph_micros", b"new_graph_micros", "passes", b"passes", "plain_micros", b"plain_micros", "plain_rows", b"plain_rows", "reused_graphs", b"reused_graphs"]) -> None: ...
+
+global___ProfileResponse = ProfileResponse
+
+@typing.final
 class Frame(google.protobuf.message.Message):
     """New tokens of the session's tree. The first four fields are columns of equal length, one row per token."""
 

@@ -70,6 +70,11 @@ class StageServiceStub(object):
                 request_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressRequest.SerializeToString,
                 response_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressResponse.FromString,
                 _registered_method=True)
+        self.Profile = channel.unary_unary(
+                '/dsd.v1.StageService/Profile',
+                request_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileRequest.SerializeToString,
+                response_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileResponse.FromString,
+                _registered_method=True)
 
 
 class StageServiceServicer(object):
@@ -127,6 +132,13 @@ class StageServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Profile(self, request, context):
+        """Measurements of the stage's backend, for benchmark reports. They are empty unless it is llama.cpp.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StageServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -164,6 +176,11 @@ def add_StageServiceServicer_to_server(servicer, server):
                     servicer.CheckProgress,
                     request_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressRequest.FromString,
                     response_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressResponse.SerializeToString,
+            ),
+            'Profile': grpc.unary_unary_rpc_method_handler(
+                    servicer.Profile,
+                    request_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileRequest.FromString,
+                    response_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -356,6 +373,33 @@ class StageService(object):
             '/dsd.v1.StageService/CheckProgress',
             dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressRequest.SerializeToString,
             dsd__core_dot_wire_dot_v1_dot_stage__pb2.CheckProgressResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Profile(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/dsd.v1.StageService/Profile',
+            dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileRequest.SerializeToString,
+            dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -72,6 +72,12 @@ class StageServiceStub:
     ]
     """Whether a session is advancing. Its upstream stage asks while a write is blocked, to tell a slow stage from a frozen one."""
 
+    Profile: grpc.UnaryUnaryMultiCallable[
+        dsd_core.wire.v1.stage_pb2.ProfileRequest,
+        dsd_core.wire.v1.stage_pb2.ProfileResponse,
+    ]
+    """Measurements of the stage's backend, for benchmark reports. They are empty unless it is llama.cpp."""
+
 class StageServiceAsyncStub:
     """One contiguous span of a model's layers."""
 
@@ -120,6 +126,12 @@ class StageServiceAsyncStub:
         dsd_core.wire.v1.stage_pb2.CheckProgressResponse,
     ]
     """Whether a session is advancing. Its upstream stage asks while a write is blocked, to tell a slow stage from a frozen one."""
+
+    Profile: grpc.aio.UnaryUnaryMultiCallable[
+        dsd_core.wire.v1.stage_pb2.ProfileRequest,
+        dsd_core.wire.v1.stage_pb2.ProfileResponse,
+    ]
+    """Measurements of the stage's backend, for benchmark reports. They are empty unless it is llama.cpp."""
 
 class StageServiceServicer(metaclass=abc.ABCMeta):
     """One contiguous span of a model's layers."""
@@ -183,5 +195,13 @@ class StageServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[dsd_core.wire.v1.stage_pb2.CheckProgressResponse, collections.abc.Awaitable[dsd_core.wire.v1.stage_pb2.CheckProgressResponse]]:
         """Whether a session is advancing. Its upstream stage asks while a write is blocked, to tell a slow stage from a frozen one."""
+
+    @abc.abstractmethod
+    def Profile(
+        self,
+        request: dsd_core.wire.v1.stage_pb2.ProfileRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[dsd_core.wire.v1.stage_pb2.ProfileResponse, collections.abc.Awaitable[dsd_core.wire.v1.stage_pb2.ProfileResponse]]:
+        """Measurements of the stage's backend, for benchmark reports. They are empty unless it is llama.cpp."""
 
 def add_StageServiceServicer_to_server(servicer: StageServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -5,6 +5,7 @@ import os
 import selectors
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -23,6 +24,7 @@ from dsd_client.results import Stats
 from dsd_core import data_dirs
 from dsd_core.address import Address
 from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import PeerLost, UsageError
 from dsd_core.home_files import Setup
 from dsd_core.home_files import State as LauncherState
@@ -32,6 +34,7 @@ from dsd_core.network.identity import Identity
 from dsd_core.network.join_code import JoinCode
 from dsd_core.network.join_token import JoinToken
 from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.wire.profile import GraphCounts, PlainTimes
 from dsd_core.wire.v1 import stage_pb2
 from dsd_launcher.home import Home
 from dsd_node.directory_lock import DirectoryLock
@@ -87,12 +90,16 @@ def measure(monkeypatch):
     async def prompt(client, text):
         return [1, 2, 3]
 
-    def measure(script, tokens=33, **options):
-        selector, run = JumpingSelector(), TimedRun(list(PROMPTS), MODES, tokens, SamplingParams(), route=ROUTE)
+    def measure(script, tokens=33, count_graphs=None, *, is_prefill=False, **options):
+        selector, client = JumpingSelector(), ScriptedClient(script, **options)
+        run = TimedRun(list(PROMPTS), MODES, tokens, SamplingParams(), route=ROUTE, count_graphs=count_graphs)
         loop = asyncio.SelectorEventLoop(selector)
         loop.time = lambda: selector.now
         with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=lambda: loop) as runner:
-            runner.run(run.measure(ScriptedClient(script, **options), BUDGET_SECONDS, lambda _: None))
+            if is_prefill:
+                runner.run(run.measure_prefill(client, BUDGET_SECONDS))
+            else:
+                runner.run(run.measure(client, BUDGET_SECONDS, lambda _: None))
         return run, selector.now
 
     monkeypatch.setattr(timed_run, "_chat_prompt", prompt)
@@ -170,6 +177,43 @@ def test_a_run_that_ends_early_keeps_its_complete_turns(measure, error, note):
     run, _ = measure(failing(error, lambda mode, number: (mode, number) == ("linear", 3)))
     assert {topic: list(turn) for topic, turn in run.paired.items()} == {"explain": ALL_MODES, "code": ALL_MODES}
     assert f"{note}. Prompts left out: arithmetic, edit, story, JSON." in render(facts(), run)
+
+
+@pytest.mark.parametrize(
+    ("ttft", "line"),
+    [(8, "A prefill of 2000 tokens took 8.00 s: 250 tokens/s."), (3600, "A prefill of 2000 tokens did not finish in 240 s.")],
+)
+def test_the_long_prompt_is_timed_within_the_budget(measure, ttft, line):
+    run, seconds = measure(lambda *_: (ttft, 1), is_prefill=True)
+    assert seconds <= BUDGET_SECONDS
+    assert line in render(facts(), run)
+
+
+def test_a_long_prompt_that_fails_is_reported_without_its_message(measure):
+    run, _ = measure(failing(PeerLost(f"the stage at {ROUTE[0]} left"), lambda *_: True), is_prefill=True)
+    report = render(facts(), run)
+    assert "prefill failed with PeerLost." in report
+    assert "192.0.2.7" not in report
+
+
+@pytest.mark.parametrize(("step", "shown"), [((40, 10), "25%"), ((0, 0), "unknown"), ((-1, -1), "unknown"), ((1, 9), "100%")])
+def test_graph_reuse_is_the_difference_of_the_counts_around_a_completion(measure, step, shown):
+    readings = count()
+
+    async def count_graphs():
+        number = next(readings)
+        return GraphCounts(1000 + number * step[0], 1000 + number * step[1])
+
+    run, _ = measure(lambda *_: (0.5, 0.1), count_graphs=count_graphs)
+    assert f"| off (no speculation) | 500 | 100.0 | 10.0 | 1.00 | - | yes | {shown} |" in render(facts(), run)
+
+
+def test_plain_llama_cpp_stands_below_the_last_stage():
+    run, plain = TimedRun([], MODES, 8, SamplingParams()), PlainTimes(CostCurve(((1, 0.002), (4, 0.003))), 0.0025)
+    report = render(replace(facts(), plain=plain), run)
+    assert "| plain llama.cpp on stage 1 | 0:4 | 2.0 | 3.0 | skipped |" in report
+    assert "its pass of 1 token takes 2.5 ms" in report
+    assert "Plain llama.cpp was not timed" in render(facts(), run)
 
 
 def test_a_change_of_pipeline_is_reported(measure):

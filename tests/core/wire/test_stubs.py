@@ -19,7 +19,10 @@ SCHEMAS = {
     drafter_pb2: ROOT / "proto/dsd/v1/drafter.proto",
 }
 METHODS = {
-    stage_pb2: {"Describe", "OpenSession", "CloseSession", "StreamFrames", "StreamVerdicts", "StreamPrunes", "CheckProgress"},
+    stage_pb2: {
+        *("Describe", "OpenSession", "CloseSession", "StreamFrames", "StreamVerdicts", "StreamPrunes", "CheckProgress"),
+        "Profile",
+    },
     peer_pb2: {"Exchange", "Probe", "ListPeers", "DialBack"},
     drafter_pb2: {"DescribeDrafter", "StreamDrafts"},
 }

@@ -27,7 +27,16 @@ from dsd_core.backends.llama_cpp.library import Library
 from dsd_core.backends.llama_cpp.linked_stream import load_model
 from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.pass_limit import halved_rows
-from dsd_core.backends.llama_cpp.requests import TILE_ROWS, CheckInvariance, Load, Resize, Slide, UseThreads
+from dsd_core.backends.llama_cpp.requests import (
+    TILE_ROWS,
+    CheckInvariance,
+    CountGraphs,
+    Load,
+    Resize,
+    Slide,
+    TimePlainPasses,
+    UseThreads,
+)
 from dsd_core.backends.llama_cpp.worker.batch import REMOVE, PassPlan, memory_at, pack_plan
 from dsd_core.backends.llama_cpp.worker.batch_invariance import AppendOnlyCache, use_reference_kernels
 from dsd_core.backends.llama_cpp.worker.blas import restrict_blas
@@ -38,6 +47,7 @@ from dsd_core.backends.llama_cpp.worker.head_context import HeadContext, require
 from dsd_core.backends.llama_cpp.worker.idle_head import IdleHead
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
 from dsd_core.backends.llama_cpp.worker.pass_tensors import PassTensors
+from dsd_core.backends.llama_cpp.worker.plain_passes import reused_graphs, time_plain_passes
 from dsd_core.backends.llama_cpp.worker.recurrent_cache import SeparateCaches
 from dsd_core.backends.llama_cpp.worker.saved_prefixes import SavedPrefixes
 from dsd_core.backends.llama_cpp.worker.tensor_placement import TensorPlacement
@@ -85,6 +95,8 @@ def answers(library: Library) -> dict[str, RequestHandler]:
         Resize.KIND: span.resize,
         "compute": span.compute,
         CheckInvariance.KIND: span.check_invariance,
+        CountGraphs.KIND: span.count_graphs,
+        TimePlainPasses.KIND: span.time_plain_passes,
         Slide.KIND: span.slide,
         UseThreads.KIND: span.use_threads,
         **SavedPrefixes(span.cache_and_spare).answers(),
@@ -106,6 +118,8 @@ class _Span:
         self._runner = GraphRunner(library.calls)
         self._rows = 0
         """The rows of the context's largest pass."""
+        self._passes = self._reused_graphs = 0
+        """The forward passes so far, and the graphs that earlier contexts have reused."""
         self._idle_head: IdleHead | None = None
         self._head: HeadContext | None = None
 
@@ -175,6 +189,7 @@ class _Span:
                 self._cache.copy(*arguments)
         if not plan.rows:
             return Message("computed", {}, [np.empty((0, self._width), np.float32)])
+        self._passes += 1
         taps = request.fields.get("taps", ())
         tensors = self._tensors(rows)
         self._add_images(tensors, request.fields, images)
@@ -213,6 +228,24 @@ class _Span:
         if len(outputs) > 1:
             raise UsageError("llama.cpp is not batch-invariant for this model on this processor; leave --deterministic out")
         return Message("done")
+
+    def count_graphs(self, _: Message) -> Message:
+        reused = self._reused_graphs + reused_graphs(self._calls, self._context)
+        return Message("counted", {"passes": self._passes, "reused": reused})
+
+    def time_plain_passes(self, message: Message) -> Message:
+        starts, random = TimePlainPasses.of(message).starts, np.random.default_rng(0)
+
+        def inputs(rows: int) -> Array | None:
+            if starts:
+                return random.integers(self._vocabulary, size=rows, dtype=np.int32)
+            # Only DSD's hook can pass hidden states to a span with an entry, so its rows are equal, and share their experts.
+            return None if self._entry else random.standard_normal((rows, self._width), np.float32)
+
+        with self._turns.turn(self._threads, self._pass_threads.max_threads):
+            points, new_graph = time_plain_passes(self._calls, self._model, self._threads, inputs)
+            self._library.release_threads()
+        return Message("timed", {"points": points, "new_graph": new_graph})
 
     def slide(self, message: Message) -> Message:
         request = Slide.of(message)
@@ -333,6 +366,7 @@ class _Span:
         if self._head:
             self._head.close()
         if self._context is not None:
+            self._reused_graphs += reused_graphs(self._calls, self._context)
             self._calls.llama_free(self._context)
             self._context = None
 

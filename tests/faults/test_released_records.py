@@ -17,6 +17,7 @@ from dsd_core.wire.records import MAX_ADDRESSES, MAX_RELAYS
 from dsd_core.wire.v1 import peer_pb2
 from tests.core.membership.conftest import HOLDING, signed_by
 from tests.releases import environment
+from tests.stored_formats.test_version_1 import OVERRIDES_LIST
 
 pytestmark = pytest.mark.faults("releases")
 
@@ -97,3 +98,11 @@ def test_a_release_rejects_records_beyond_its_limits(released):
     assert decoded_by(released, addresses=("relay/peer",)) == "rejected"
     assert decoded_by(released, holding=replace(HOLDING, span=range(0))) == "rejected"
     assert decoded_by(released, protocol_versions=tuple(range(1, 10))) == "rejected"
+
+
+@pytest.mark.parametrize("released", ["0d49802"], indirect=True)
+def test_a_release_that_shares_weights_finds_the_model_in_a_hash_list_with_overrides(released):
+    program = "import sys; from dsd_core.sharing.hash_list import *; print(decode_list(sys.stdin.buffer.read())[0].role)"
+    command, listed = [sys.executable, "-s", "-c", program], OVERRIDES_LIST.read_bytes()
+    done = subprocess.run(command, cwd=released, env=environment(released), input=listed, capture_output=True, check=True)
+    assert done.stdout.split() == [b"model"]

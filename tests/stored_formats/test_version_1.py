@@ -1,15 +1,26 @@
-"""Files with `"version": 1`, as commits 88bbe17 and 144948d write them. They are never written anew."""
+"""Files in their first format, as commits 88bbe17, 144948d and 00980a7 write them. They are never written anew."""
 
+import hashlib
 from pathlib import Path
 
 import pytest
 
+from dsd_core.gguf.format import encode
+from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.weights import Weights
 from dsd_core.home_files import Setup
 from dsd_core.network import private_file
+from dsd_core.sharing.hash_list import decode_list
+from dsd_core.sharing.offer import OwnFiles, hash_and_offer
+from dsd_core.sharing.overrides import overrides_to_offer
+from dsd_core.sharing.peer_files import MODEL
 from dsd_launcher.home import Home
 from dsd_node import control
+from tests.stored_formats.test_0d49802 import FROZEN, TENSOR_BYTES
 
 pytestmark = pytest.mark.quick
+
+OVERRIDES_LIST = Path(__file__).with_name("version_1") / "hash-list-with-overrides.bin"
 
 
 @pytest.fixture
@@ -25,5 +36,19 @@ def test_a_saved_setup_is_resumed(directory):
 
 
 def test_a_request_for_other_settings_is_understood(directory):
-    _, request = control.pending(directory)
+    report, request = control.pending(directory)
     assert request == control.Reload(8_000_000_000, {"context_length": 32768}, 600.0)
+    assert (report.step, report.detail) == (control.Step.LOADING, "the node reloads")
+
+
+def offer_with_overrides(folder):
+    path = folder / "model.gguf"
+    path.write_bytes((FROZEN / "weights-header.bin").read_bytes() + bytes(TENSOR_BYTES))
+    overrides = overrides_to_offer({"tokenizer.chat_template": encode("{{ messages }}")})
+    return hash_and_offer([OwnFiles(MODEL, Weights.of([LocalFile.open(path)])), overrides], {}, lambda nbytes: None)
+
+
+def test_the_same_weights_and_overrides_still_have_the_same_root(tmp_path):
+    hash_list = OVERRIDES_LIST.read_bytes()
+    assert offer_with_overrides(tmp_path).root == hashlib.sha256(hash_list).hexdigest()
+    assert [file.role for file in decode_list(hash_list)] == ["model", "overrides"]

@@ -28,8 +28,8 @@ SMALL_PASS_ROWS = (256, 128, 64)
 """The pass sizes for a span that does not fit with PASS_ROWS."""
 LARGE_PASS_ROWS = (4096, 2048, 1024)
 """The pass sizes for a span whose passes may have a high fixed cost. The stage measures how many rows pay."""
-MAX_SLOWDOWN = 1.1
-"""The factor by which a longer context may slow the decoding of a span."""
+MAX_SLOWDOWN = 4 / 3
+"""The factor by which a longer context may slow the decoding of a span. An agent's request that does not fit is refused."""
 MAX_PASS_SLOWDOWN = 1.2
 """The same for larger passes, if each pass uploads weights. They make a prefill several times faster."""
 MAX_DRAFTER_SLOWDOWN = 1.3

@@ -74,7 +74,7 @@ HOMES = {
     "Llama 70B, 24 GB card and 32 GB": Home(llama_70b, pc(28, CARD_24), "cuda", "layers"),
     "Llama 70B, 64 GB and no GPU": Home(llama_70b, pc(60), "cpu", context=16_384),
     "Llama 70B, Strix Halo": Home(llama_70b, STRIX_HALO, "vulkan", context=TARGET_CONTEXT),
-    "Qwen3-30B-A3B, 12 GB card and 64 GB": Home(qwen3_30b_a3b, GAMING_PC, "cuda", "experts", 8192),
+    "Qwen3-30B-A3B, 12 GB card and 64 GB": Home(qwen3_30b_a3b, GAMING_PC, "cuda", "experts", TARGET_CONTEXT),
     "Qwen3-30B-A3B, 8 GB card and 16 GB": Home(qwen3_30b_a3b, pc(14, CARD_8), "cuda", "experts"),
     "Qwen3-30B-A3B, a full card": Home(qwen3_30b_a3b, pc(60, ("cuda", 0.3, 300)), "cpu", "layers", TARGET_CONTEXT),
     "Gemma 3 27B, a fast and a slow card": Home(gemma3_27b, pc(28, ("cuda", 7.5, 200), ("cuda:1", 15, 600)), "cuda:1,cuda"),
@@ -214,7 +214,7 @@ def test_a_load_that_runs_out_of_memory_is_retried_with_ever_smaller_layouts(
 
     def load(runtime: GgufRuntime, layers: range, progress: None) -> Layout:
         tried.append(layout := runtime.options.layout)
-        if layout.host_experts < 35:
+        if layout.host_experts < 48:
             raise OutOfCapacity("llama.cpp cannot load it (cudaMalloc failed: out of memory); close other programs")
         return layout
 

@@ -5,8 +5,10 @@ from pathlib import Path
 import pytest
 
 from dsd_client.session.prefix_index import PrefixIndex
+from dsd_client.terminal.keyboard import _file_history
 from dsd_core.decoding.drafting.cache_file import from_bytes
 from dsd_core.network import private_file
+from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_node.placement.revision_pin import read_pin
 from tests.core.decoding.drafting.test_cache_file import remembered
 from tests.stored_formats.test_0d49802 import NAME, PEER
@@ -18,8 +20,10 @@ FROZEN = Path(__file__).with_name("earlier")
 
 @pytest.fixture
 def directory(tmp_path):
-    for path in FROZEN.iterdir():
-        private_file.replace(tmp_path / "data" / path.name, path.read_bytes())
+    for path in FROZEN.rglob("*"):
+        if path.is_file():
+            private_file.replace(tmp_path / "data" / path.relative_to(FROZEN), path.read_bytes())
+    (tmp_path / "data").chmod(0o700)
     return tmp_path / "data"
 
 
@@ -34,3 +38,8 @@ def test_the_pinned_revision_is_read(directory):
 
 def test_a_draft_cache_file_opens():
     assert list(from_bytes((FROZEN / "draft.memory").read_bytes(), "ours", 500, "it")) == list(remembered(500)[0])
+
+
+def test_bans_strikes_and_the_input_history_are_kept(directory):
+    assert (BannedPeers(directory).reason(PEER), StruckPeers(directory).count(PEER)) == ("wrong verdicts", 2)
+    assert list(_file_history(directory).load_history_strings()) == ["Why is the sea\nsalty?"]

@@ -55,7 +55,12 @@ FAMILIES = (
     ReasoningFamily("Seed-OSS", SamplingParams(1.1, 0.95), ("seed_oss",)),
     ReasoningFamily("Hy3", SamplingParams(0.9), ("hy_v3",)),
 )
-"""The first family that matches applies. The values are temperature, top-p and top-k; docs/MODELS.md has their sources."""
+"""The first family that matches applies. The values are temperature, top-p and top-k, from the makers' model cards.
+
+The cards are those of Qwen3-8B, Qwen3.6 and 3.8 27B, DeepSeek R1, V3.2 and V4-Flash, MiniMax M2.7 and Nemotron 3 Super, and
+NVIDIA's of Kimi K2.6 and Mistral Medium 3.5. Other sources: generation_config.json of Qwen3.5-27B, Unsloth's defaults for Muse
+Glimmer, the README of openai/gpt-oss, and Z.ai's API defaults from GLM 4.6 on.
+"""
 OTHER_REASONING = SamplingParams(0.6, 0.95)
 """For other reasoning models, since greedy reasoning tends to loop: the lowest published temperature and the usual top-p."""
 

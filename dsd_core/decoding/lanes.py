@@ -6,6 +6,8 @@
 
 Lanes are ranked. The first `serving` warm lanes serve, and the others stand by. When one is lost, the next in rank serves at
 once, so the code that opens a lane need not know its role.
+
+A standby lane gets its tokens in chunks, and its verdict for the last one of each is a heartbeat.
 """
 
 from collections.abc import Iterable, Sequence

@@ -2,6 +2,8 @@
 
 llguidance's own compiler fixes the order of properties and lets numbers go on for ever. So structure and numbers are compiled
 here, and it compiles only strings with a `pattern` or `format`, and numbers with a `multipleOf`.
+
+With a fixed order, a model that cannot write the argument that it wants next goes on with the last one: 50 becomes 5000000.
 """
 
 import json

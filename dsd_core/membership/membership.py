@@ -10,6 +10,8 @@ reshuffled on every pass, so that each is probed within a bounded time (SWIM, se
 
 A peer refutes a suspicion with a newer record (SWIM, section 4.2: the sequence number is the incarnation). Every member runs
 its own suspicion timer, so no message ever declares a peer dead.
+
+A record expires by the receiver's clock, so skew does not matter, and is never accepted again.
 """
 
 import math

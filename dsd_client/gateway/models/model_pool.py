@@ -1,4 +1,7 @@
-"""Keeps a bounded number of models loaded. Each costs the gateway a tokenizer, a drafter and perhaps an image encoder."""
+"""Keeps a bounded number of models loaded. Each costs the gateway a tokenizer, a drafter and perhaps an image encoder.
+
+A model's client stays open while it has requests.
+"""
 
 import asyncio
 import logging

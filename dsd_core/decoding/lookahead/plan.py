@@ -2,6 +2,9 @@
 
 Pipelined speculation takes about  p max(t_d, tau) + (1 - p) L  per token, and blocking speculation with k drafts
 (k t_d + L(k + 1)) (1 - p) / (1 - p^(k + 1)).  Plain decoding is k = 0.
+
+The bottleneck tau is the slowest stage on separate machines, and all stages together on shared cores, where unlikely drafts
+therefore get no frame of their own. If n other sessions wait at a stage, drafts cost n + 1 times as much.
 """
 
 import math

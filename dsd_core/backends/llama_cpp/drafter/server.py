@@ -9,6 +9,9 @@ neither a pipe nor the client's GIL.
     drafter propose  the same, and tails, steps, candidates, least: as for `Drafter.propose`
                      -> proposals: for each tail, its branches of [token, confidence, kind, siblings]
     drafter close    session
+
+A request has as many levels as fit before the next frame or verdict, since nothing can use or refute them sooner. llama.cpp's
+sampler on the device is not used: it ties the graph to sequence ids, which change with every branch.
 """
 
 from collections.abc import Sequence

@@ -15,7 +15,7 @@ from typing import Any
 from dsd_core.backends.llama_cpp.layouts import Tensor
 from dsd_core.backends.llama_cpp.worker.batch import address_of
 from dsd_core.backends.llama_cpp.worker.graph_runner import POINTER_BYTES, P, replaced
-from dsd_core.model.host_memory import private_block
+from dsd_core.model.host_memory import private_block, release_pages
 
 GET_TENSOR_ASYNC, GRAPH_OPTIMIZE = 4, 16
 """Pointer indices in the struct ggml_backend."""
@@ -86,6 +86,7 @@ class IdleHead:
         """Let the new context's output buffer cover the whole block. llama.cpp has cleared it, and will never replace it."""
         if self._buffer is None:
             return
+        release_pages(self._address, len(self._block))  # Clearing it has made a row of logits per sequence resident.
         words = (C.c_size_t * BUFFER_WORDS).from_address(self._buffer)
         for index in range(1, BUFFER_WORDS):
             if (words[index - 1], words[index]) == (self._address, self._buffer_bytes):

@@ -10,6 +10,8 @@ from tokenizers import Tokenizer
 from dsd_client import Client, SamplingParams
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.backends.llama_cpp.source import find
+from dsd_core.gguf import span_files
+from dsd_core.gguf.span_files import root as nodes_root
 from tests.faults.gguf.test_makers_model import PARTS, TEXTS
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
@@ -19,6 +21,12 @@ CITY = {"type": "object", "properties": {"city": {"type": "string"}}, "required"
 FUNCTION = {"name": "get_weather", "description": "Tells a city's weather.", "parameters": CITY}
 WEATHER = {"type": "function", "function": FUNCTION}
 GREEDY = {"sampling": SamplingParams(), "max_new_tokens": 60}
+
+
+@pytest.fixture(autouse=True)
+def spans_where_nodes_find_them(monkeypatch):
+    """A session fixture of this folder moves the span files, but only for this process."""
+    monkeypatch.setattr(span_files, "root", nodes_root)
 
 
 @asynccontextmanager

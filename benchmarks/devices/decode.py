@@ -146,10 +146,12 @@ def _work_table(results: Mapping[Setting, Measured]) -> Table:
             verified, drafted = passes(pieces), passes(pieces, of_stages=False)
             if not verified:  # All tokens came with the first.
                 continue
+            # Only `streaming` reports its draft step, and only once it has measured the pipeline.
+            draft_steps = [each.policy["draft_seconds"] for each in stats if "draft_seconds" in each.policy]
             table.add_row(
                 f"{setting}, {mode}",
                 f"{fmean(each.acceptance for each in stats):.2f}",
-                f"{1000 * fmean(each.policy['draft_seconds'] for each in stats):.1f}",
+                f"{1000 * fmean(draft_steps):.1f}" if draft_steps else "-",
                 f"{sum(each.drafted for each in stats) / tokens:.1f}",
                 f"{len(drafted) / tokens:.1f}",
                 f"{sum(piece.rows for piece in verified) / setting.machines / tokens:.1f}",

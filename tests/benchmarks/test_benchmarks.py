@@ -108,7 +108,9 @@ async def test_streams_benchmark_reports_each_concurrency_level(capsys: pytest.C
     assert all(figure > 0 for row in rows.values() for figure in row)
 
 
-async def test_disk_prefixes_benchmark_finds_its_prompt_after_a_restart(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_disk_prefixes_benchmark_finds_its_prompt_after_a_restart(capsys, monkeypatch) -> None:
+    # The toy model prefills its whole context so fast that a new client would not ask the nodes first.
+    monkeypatch.setattr("dsd_client.session.lane_source.CACHE_LOOKUP_MIN_TOKENS", 256)
     sizes = ["--tokens", "400", "--steps", "2", "--repeats", "1", "--stream-tokens", "8"]
     await disk_prefixes.main(["--model", f"{embedded.TARGET_NAME}:Q8_0", *sizes])
     restart, stream, loop = capsys.readouterr().out.splitlines()

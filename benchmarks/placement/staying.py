@@ -32,8 +32,8 @@ QUESTION = {"messages": [{"role": "user", "content": "Tell a story."}], "max_tok
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--models", nargs=2, default=MODELS[::-1], metavar=("A", "B"), help="the two models")
-    parser.add_argument("--memory", default="0.7", help="GiB of each machine")
+    parser.add_argument("--models", nargs=2, default=MODELS, metavar=("A", "B"), help="the two models")
+    parser.add_argument("--memory", default="0.7", help="GiB of each machine: by default, B needs both")
     parser.add_argument("--seconds", type=float, default=600.0, help="how long to watch after the switch")
     parser.add_argument("--spell-seconds", type=float, default=30.0)
     parser.add_argument("--busy", type=int, default=3, help="busy processes per core of a side")

@@ -32,7 +32,8 @@ ONE, OTHER = saved(picture(), "PNG"), saved(picture(left=BLUE, right=RED), "PNG"
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def swarm(tmp_path_factory):
     model, _ = write_pair("llama", tmp_path_factory.mktemp("seeing"))
-    async with LocalSwarm(model, ["0:2", "2:5"], threads=1, options=[["--keep", "30"]] * 2) as nodes:
+    # Tests compare a cold answer with a cached one. The random model has near ties, which rounding would decide.
+    async with LocalSwarm(model, ["0:2", "2:5"], threads=1, options=[["--keep", "30", "--deterministic"]] * 2) as nodes:
         yield nodes.joins, str(model)
 
 

@@ -4,24 +4,17 @@ import asyncio
 import json
 
 import httpx
-import pytest
 
 from benchmarks.images.pictures import picture
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.find import find_model
-from dsd_core.errors import ModelNotFound
 from tests.end_to_end.conftest import commands
 from tests.faults.images.test_api_images import APIS, answer, part
-from tests.faults.images.test_smolvlm import LAYERS, MODEL, TWO_TILES
+from tests.faults.images.test_smolvlm import LAYERS, MODEL, TWO_TILES, smolvlm
 
-__all__ = ["commands"]
+__all__ = ["commands", "smolvlm"]
 
 
-async def test_every_api_reads_the_text_in_a_picture(commands):
-    try:
-        find_model(MODEL)
-    except ModelNotFound as error:
-        pytest.skip(str(error))
+async def test_every_api_reads_the_text_in_a_picture(smolvlm, commands):
     async with LocalSwarm(MODEL, spans(LAYERS, 2), threads=1, options=[("--keep", "10")] * 2) as swarm:
         options = f"--join={swarm.joins[0]}", f"--join={swarm.joins[1]}", f"--image-max-tokens={TWO_TILES}"
         gateway = commands.start("dsd-client", "serve", *options, "--port=0", "--json")

@@ -10,6 +10,7 @@ from dsd_client import Client, SamplingParams, image_part
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.find import find_model
 from dsd_core.errors import ModelNotFound
+from dsd_core.hub.remote import download_checkpoint
 
 MODEL, LAYERS = "HuggingFaceTB/SmolVLM-256M-Instruct", 30
 TWO_TILES = 128
@@ -23,11 +24,17 @@ with SyncClient(sys.argv[2:], image_max_tokens={TWO_TILES}) as client:
 """
 
 
-async def test_both_sdks_get_a_description_of_a_picture_from_two_nodes(tmp_path):
+@pytest.fixture(scope="session")
+def smolvlm():
+    """Download the model, since the processes that tests start are offline."""
     try:
         find_model(MODEL)
+        download_checkpoint(MODEL)
     except ModelNotFound as error:
         pytest.skip(str(error))
+
+
+async def test_both_sdks_get_a_description_of_a_picture_from_two_nodes(smolvlm, tmp_path):
     async with LocalSwarm(MODEL, spans(LAYERS, 2), threads=1, options=[("--keep", "10")] * 2) as swarm:
         async with Client(swarm.joins, image_max_tokens=TWO_TILES) as client:
             messages = [{"role": "user", "content": [image_part(picture(0)), {"type": "text", "text": "Read the text."}]}]

@@ -45,7 +45,9 @@ def test_a_windows_pc_joins_by_the_code_pauses_and_installs_the_task(lan, wine, 
     second.wait_for("^ready: ")
     assert "3 + 4 = 7" in windows_pc.dsd("chat", stdin=QUESTION).stdout
 
-    assert windows_pc.dsd("pause").stdout.startswith("paused: ")
+    warning, paused = windows_pc.dsd("pause").stdout.splitlines()
+    assert warning.startswith("warning: the other machines cannot hold the model")
+    assert paused.startswith("paused: ")
     served = second.output.count("serving: ")
     assert windows_pc.dsd("resume").returncode == 0
     second.wait_for("^serving: ", times=served + 1)

@@ -28,18 +28,22 @@ def require_usable_kv_cache(span: Span, budget: int, max_positions: int, config:
     )
 
 
-def warn_of_short_context(span: Span, budget: int, max_positions: int, config: NodeConfig) -> None:
-    """Log a warning if a KV cache of `budget` bytes limits requests to less than the model's context length."""
+def warn_of_short_context(span: Span, budget: int, max_positions: int, config: NodeConfig, *, is_private: bool = False) -> None:
+    """Log a warning if a KV cache of `budget` bytes limits requests to less than the model's context length.
+
+    Only in a public swarm does a client's first request get less than its later ones.
+    """
     new, known = (min(max_positions, _context_length(span, budget, config, stranger=stranger)) for stranger in (True, False))
-    if new == max_positions:
+    if (known if is_private else new) == max_positions:
         return
     memory = "free some memory"
     if _is_capped(span, budget, config):
         memory = f"raise --memory ({_memory_gib(span, max_positions, config)} for all)"
     layers = "serve fewer --layers" if config.layers else "raise --context-length to take fewer layers"
+    first = "" if is_private else f" (a client's first: {new})"
     log.warning(
-        "the KV cache holds %d tokens, so a request may use %d of the model's %d (a client's first: %d); for more, %s, or %s",
-        tokens_within(span, budget), known, max_positions, new, memory, layers,
+        "the KV cache holds %d tokens, so a request may use %d of the model's %d%s; for more, %s, or %s",
+        tokens_within(span, budget), known, max_positions, first, memory, layers,
     )  # fmt: skip
 
 

@@ -95,5 +95,5 @@ class SpanServices:
         budget = plan.kv_budget(span, kv_budget_bytes(span, plan.source), config.memory)
         require_usable_kv_cache(span, budget, max_positions, config)
         if config.role is Role.TARGET:
-            warn_of_short_context(span, budget, max_positions, config)
+            warn_of_short_context(span, budget, max_positions, config, is_private=self.quotas.is_private)
         self.quotas.grant(budget)

@@ -115,7 +115,7 @@ class Quotas:
         self._calls = Pool("calls", limits.calls, limits.peer_share)
         self._sessions: dict[bytes, Claim] = {}
         self._known: OrderedDict[PeerId, None] = OrderedDict()
-        self._is_private = limits.is_private
+        self.is_private = limits.is_private
 
     def grant(self, kv_bytes: int) -> None:
         """Set the KV cache budget in bytes, which is known only after the weights have been loaded."""
@@ -212,4 +212,4 @@ class Quotas:
             self._known.popitem(last=False)
 
     def _is_stranger(self, peer: PeerId) -> bool:
-        return not self._is_private and peer not in self._known
+        return not self.is_private and peer not in self._known

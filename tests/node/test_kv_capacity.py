@@ -41,6 +41,15 @@ def test_a_short_context_is_reported_in_tokens_with_a_remedy(caplog, layers, adv
     assert advice in message
 
 
+def test_a_private_swarm_is_not_warned_of_a_limit_for_first_requests(caplog):
+    span, budget, _, config = given(7)
+    warn_of_short_context(span, budget, 14336, config, is_private=True)
+    assert not caplog.messages
+    for is_private in (True, False):
+        warn_of_short_context(span, budget, 14337, config, is_private=is_private)
+    assert ["a client's first" in message for message in caplog.messages] == [False, True]
+
+
 def test_a_lack_of_free_memory_is_not_blamed_on_the_memory_option():
     span, _, max_positions, config = given(64)
     with pytest.raises(OutOfCapacity, match="free some memory"):

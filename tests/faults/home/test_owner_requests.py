@@ -37,7 +37,7 @@ def cmdline_of(process):
 
 async def test_new_settings_apply_by_a_reload_for_which_requests_wait(started, monkeypatch):
     granted = []
-    monkeypatch.setattr("dsd_node.span_services.warn_of_short_context", lambda *given: granted.append(given[1]))
+    monkeypatch.setattr("dsd_node.span_services.warn_of_short_context", lambda *given, **_: granted.append(given[1]))
     async with started(others=()) as swarm:
         before = await swarm.answer(SMALL)
         asking = asyncio.create_task(ask(swarm, Reload(2 * MEMORY, {"context_length": 512})))

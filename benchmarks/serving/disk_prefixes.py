@@ -1,6 +1,6 @@
-"""Measure the prefix cache on disk, on two nodes with one thread each and --deterministic.
+"""Measure the prefix cache on disk, on two nodes with one thread each.
 
-    python -m benchmarks disk_prefixes [--model NAME] [--only restart|stream|loop] [--tokens N]
+    python -m benchmarks disk_prefixes [--model NAME] [--only restart|stream|loop] [--tokens N] [--deterministic]
 
 restart   TTFT of a cached prompt after both nodes and the client have restarted, relative to its cold prefill
 stream    TPOT of a stream during which another prompt is evicted and written, relative to one during which it is not cached
@@ -40,6 +40,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     add("--steps", type=positive, default=20, metavar="N", help="of the tool loop (%(default)s)")
     add("--repeats", type=positive, default=3, metavar="N", help="streams of each kind (%(default)s)")
     add("--stream-tokens", type=positive, default=64, metavar="N", help="of a stream, to outlast the write (%(default)s)")
+    add("--deterministic", action="store_true", help="the nodes' flag, with which a long prefill takes several times as long")
     given = parser.parse_args(arguments)
     for name, measure in MEASUREMENTS.items():
         if given.only in (None, name):
@@ -48,8 +49,9 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 @asynccontextmanager
-async def _nodes(model: str, folder: Path, lifetime_seconds: int) -> AsyncIterator[LocalSwarm]:
-    common = ["--deterministic", "--peer-share", "1", "--prefix-cache-disk", "20"]
+async def _nodes(given: argparse.Namespace, folder: Path, lifetime_seconds: int) -> AsyncIterator[LocalSwarm]:
+    model = given.model
+    common = ["--peer-share", "1", "--prefix-cache-disk", "20", *["--deterministic"] * given.deterministic]
     common += ["--prefix-cache-minutes", str(lifetime_seconds / 60)]
     options = [["--data-dir", str(folder / f"node-{number}"), *common] for number in range(NODES)]
     async with LocalSwarm(model, spans(find_model(model).shape.num_layers, NODES), threads=1, options=options) as swarm:
@@ -81,7 +83,7 @@ async def _written(folder: Path, before: dict[tuple[Path, int], int]) -> None:
 async def _restart(given: argparse.Namespace, folder: Path) -> str:
     results = []
     for _ in range(2):
-        async with _nodes(given.model, folder, 1800) as swarm, _client(swarm, given.model, folder) as client:
+        async with _nodes(given, folder, 1800) as swarm, _client(swarm, given.model, folder) as client:
             results.append(await client.generate(_text(given.tokens), max_new_tokens=16))
     cold, warm = (result.stats.seconds_to_first_token for result in results)
     text = "the same text" if results[0].token_ids == results[1].token_ids else "ANOTHER text"
@@ -91,7 +93,7 @@ async def _restart(given: argparse.Namespace, folder: Path) -> str:
 
 async def _stream(given: argparse.Namespace, folder: Path) -> str:
     tpots: dict[bool, list[float]] = {True: [], False: []}
-    async with _nodes(given.model, folder, EVICTION_SECONDS) as swarm, _client(swarm, given.model, folder, keep=False) as user:
+    async with _nodes(given, folder, EVICTION_SECONDS) as swarm, _client(swarm, given.model, folder, keep=False) as user:
         for seed in range(2 * given.repeats):
             is_written, before = bool(seed % 2), _files(folder, ENTRY)
             async with _client(swarm, given.model, folder, keep=is_written) as other:
@@ -107,7 +109,7 @@ async def _stream(given: argparse.Namespace, folder: Path) -> str:
 async def _loop(given: argparse.Namespace, folder: Path) -> str:
     written: dict[tuple[Path, int], int] = {}
     prompt: list[int] = []
-    async with _nodes(given.model, folder, EVICTION_SECONDS) as swarm, _client(swarm, given.model, folder) as client:
+    async with _nodes(given, folder, EVICTION_SECONDS) as swarm, _client(swarm, given.model, folder) as client:
         for step in range(given.steps):
             prompt = prompt[:-REWRITTEN_TOKENS] + _text(given.tokens // given.steps + REWRITTEN_TOKENS, step)
             before = _files(folder, ENTRY)

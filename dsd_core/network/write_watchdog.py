@@ -1,4 +1,7 @@
-"""The deadline for writes to a stage. A slow stage with a full inbox reads nothing either, so the stage is asked first."""
+"""The deadline for writes to a stage. A slow stage with a full inbox reads nothing either, so the stage is asked first.
+
+A timeout per write would do the same job, but take a tenth of the event loop's time.
+"""
 
 import asyncio
 from contextlib import suppress

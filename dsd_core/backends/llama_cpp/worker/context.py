@@ -327,6 +327,7 @@ class _Span:
         params.swa_full = self._shares_cells
         if windows:
             params.swa_full, params.n_seq_max, params.n_outputs_max = False, windows, max(windows, params.n_outputs_max)
+        # Flash attention stays on. A CPU is up to 1.8 times as fast without it, but rounds one-row passes differently.
         params.type_k = params.type_v = GGML_TYPES[self._kv_cache_type]
         params.op_offload = self._cpu_moe  # otherwise it would only upload an unused LM head
         # With embeddings, newer releases allocate no logits, but run a recurrent model's sequences one by one.

@@ -28,8 +28,10 @@ SMALL_PASS_ROWS = (256, 128, 64)
 """The pass sizes for a span that does not fit with PASS_ROWS."""
 LARGE_PASS_ROWS = (4096, 2048, 1024)
 """The pass sizes for a span whose passes may have a high fixed cost. The stage measures how many rows pay."""
-MAX_SLOWDOWN = 4 / 3
-"""The factor by which a longer context may slow the decoding of a span. An agent's request that does not fit is refused."""
+MAX_SLOWDOWN = 1.1
+"""The factor by which a longer context may slow the decoding of a span."""
+MAX_EXPERTS_SLOWDOWN = 4 / 3
+"""The same if only experts spill. That is the usual way to run a large mixture, so it must hold an agent's request."""
 MAX_PASS_SLOWDOWN = 1.2
 """The same for larger passes, if each pass uploads weights. They make a prefill several times faster."""
 MAX_DRAFTER_SLOWDOWN = 1.3
@@ -142,7 +144,8 @@ class MemoryPlanner:
         demand = replace(self._least, pass_rows=layout.pass_rows)
         contexts = (min(self.workload.max_context, TARGET_CONTEXT >> halvings) for halvings in range(4))
         longer = (tokens for context in contexts if (tokens := _cache_for(context)) > demand.tokens)
-        layout = self._upgrade(layout, hardware, (replace(demand, tokens=tokens) for tokens in longer), MAX_SLOWDOWN)
+        slowdown = MAX_EXPERTS_SLOWDOWN if layout.spills and not layout.cpu_layers else MAX_SLOWDOWN
+        layout = self._upgrade(layout, hardware, (replace(demand, tokens=tokens) for tokens in longer), slowdown)
         return self._with_all_memory(self._with_large_passes(layout, hardware), hardware)
 
     def _with_large_passes(self, layout: Layout, hardware: Hardware) -> Layout:

@@ -95,7 +95,7 @@ def test_a_dense_model_with_some_layers_on_the_cpu(untimed, in_float32):
 
 
 def test_a_mixture_with_some_experts_on_the_host(untimed):
-    [layout] = layouts_with_the_cpus_logits(MIXTURE, "vulkan,cpu", 800 * MIB)
+    [layout] = layouts_with_the_cpus_logits(MIXTURE, "vulkan,cpu", 1200 * MIB)
     assert layout.cpu_layers == 0
     assert 0 < layout.host_experts < 24
 

@@ -27,24 +27,13 @@ from dsd_core.backends.llama_cpp.messages import Message
 from dsd_core.backends.llama_cpp.offload import Offload
 from dsd_core.backends.llama_cpp.pass_limit import PassLimit
 from dsd_core.backends.llama_cpp.process import WORKER_TIMEOUT_SECONDS, WorkerProcess
-from dsd_core.backends.llama_cpp.requests import (
-    CheckInvariance,
-    CountGraphs,
-    Free,
-    Load,
-    Request,
-    Resize,
-    SwapIn,
-    SwapOut,
-    TimePlainPasses,
-    UseThreads,
-)
+from dsd_core.backends.llama_cpp.profiling import ask_graph_counts, ask_plain_times
+from dsd_core.backends.llama_cpp.requests import CheckInvariance, Free, Load, Request, Resize, SwapIn, SwapOut, UseThreads
 from dsd_core.backends.llama_cpp.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.sequences import Pass, Planner, SequenceAllocator
 from dsd_core.backends.llama_cpp.session_frame import SessionFrame, hidden_of, tokens_of
 from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
 from dsd_core.backends.llama_cpp.worker.context import swap_block_tokens
-from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel, UsageError
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
@@ -205,16 +194,12 @@ class LlamaSpan:
         self.send(UseThreads(threads=self._threads))
 
     def graph_counts(self) -> GraphCounts:
-        return GraphCounts(**self.send(CountGraphs()).fields)
+        return ask_graph_counts(self.send)
 
     def time_plain_passes(self) -> PlainTimes | None:
         if not self.ends:  # Only DSD's hook keeps llama.cpp from computing an LM head that this span does not have.
             return None
-        try:
-            timed = self.send(TimePlainPasses(starts=self.starts)).fields
-        except OutOfCapacity:
-            return None
-        return PlainTimes(CostCurve(tuple(map(tuple, timed["points"]))), timed["new_graph"])
+        return ask_plain_times(self.send, starts=self.starts)
 
     def close(self) -> None:
         self._invalidate_all()

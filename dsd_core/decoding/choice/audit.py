@@ -67,7 +67,7 @@ by up to 1.5. The rest is headroom for other machines and larger models.
 ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "int8": 2.0}
 """The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`).
 
-Each is about twice the largest change in the gap between two likely tokens of SmolLM2-1.7B on four stages.
+Each exceeds the largest change in the gap between two likely tokens of SmolLM2-1.7B on four stages, though for bf16 barely.
 """
 
 

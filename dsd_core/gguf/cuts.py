@@ -112,7 +112,7 @@ class Cutter:
     @cached_property
     def state_bytes(self) -> list[int]:
         """Bytes of one sequence's recurrent state for each layer, shape [stored_layers]."""
-        return [int(nbytes) for nbytes in state_bytes(self.model, self._recurrent)]
+        return state_bytes(self.model, self._recurrent)
 
     @cached_property
     def position_bytes(self) -> list[int]:

@@ -11,6 +11,8 @@ from dsd_core.gguf.format import Header, Value, damaged, decode
 
 UNPREFIXED = ("xielu.",)
 """Prefixes of activation function keys, which GGUF stores without the architecture prefix."""
+MAX_NUMBER = 2**32 - 1
+"""The largest integer hyperparameter. llama.cpp reads them as uint32, and larger ones would overflow the size estimates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,8 @@ class Hyperparameters:
         value = self.values.get(name, default)
         if type(value) is not int or value < 0:
             raise damaged(self.file, f"its {self.key(name)} is {'missing' if value is None else 'not a natural number'}")
+        if value > MAX_NUMBER:
+            raise damaged(self.file, f"its {self.key(name)} is too large")
         return value
 
     def fraction(self, name: str, default: float) -> float:

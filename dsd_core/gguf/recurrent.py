@@ -32,7 +32,7 @@ def attention_layers(model: Hyperparameters, tensors: Iterable[str]) -> NDArray[
     return _layers_with(_ATTENTION_TENSOR, model, tensors) & (model.by_layer("attention.head_count_kv", 1) > 0)
 
 
-def state_bytes(model: Hyperparameters, recurrent: NDArray[np.bool_]) -> NDArray[np.int64]:
+def state_bytes(model: Hyperparameters, recurrent: NDArray[np.bool_]) -> list[int]:
     """Return the bytes of one sequence's state in each layer, [stored_layers]. llama.cpp stores it in float32."""
     history = model.number("ssm.conv_kernel", 4) - 1
     if taps := model.number("shortconv.l_cache", 0):
@@ -42,7 +42,7 @@ def state_bytes(model: Hyperparameters, recurrent: NDArray[np.bool_]) -> NDArray
     else:
         inner, state, groups = (model.number(f"ssm.{key}", 0) for key in ("inner_size", "state_size", "group_count"))
         elements = inner * state + history * (inner + 2 * groups * state)
-    return np.where(recurrent, 4 * elements, 0)
+    return [4 * elements if is_recurrent else 0 for is_recurrent in recurrent]  # A peer's header can overflow an int64.
 
 
 def _layers_with(pattern: re.Pattern[str], model: Hyperparameters, tensors: Iterable[str]) -> NDArray[np.bool_]:

@@ -35,7 +35,9 @@ SETTINGS = (
     "attention.head_count", "attention.head_count_kv", "attention.key_length", "attention.value_length", "vocab_size",
     "attention.sliding_window", "attention.sliding_window_pattern", "attention.kv_lora_rank", "attention.shared_kv_layers",
     "full_attention_interval", "leading_dense_block_count", "ssm.conv_kernel", "ssm.inner_size", "ssm.state_size",
-    "ssm.group_count", "embedding_length_per_layer_input", "rope.freq_base",
+    "ssm.group_count", "embedding_length_per_layer_input", "rope.freq_base", "attention.indexer.key_length", "kda.head_dim",
+    "shortconv.l_cache", "hyper_connection.count", "interleave_moe_layer_step", "hash_layer_count", "n_deepstack_layers",
+    "attention.key_length_swa", "attention.value_length_swa", "attention.key_length_mla", "attention.q_lora_rank",
 )  # fmt: skip
 GENERAL = ("general.type", "general.file_type", "split.no", "split.count", "tokenizer.ggml.model")
 VALUES = [
@@ -134,6 +136,26 @@ def test_a_hostile_header_is_opened_or_refused_in_one_line(is_well_formed, tmp_p
     assert opened
     assert refusals
     assert [text for text in refusals if not text.isprintable() or len(text) > 600] == []
+
+
+def open_hybrid(sizes):
+    metadata = {key: encode(value) for key, value in small_model.METADATA.items()}
+    metadata |= {f"llama.{key}": struct.pack("<IQ", 10, size) for key, size in sizes.items()}
+    layout = lay_out(metadata, {**small_model.tensors(), "blk.0.ssm_a": TensorShape(0, (64,))})
+    return open_header(layout.header, layout.nbytes)
+
+
+@pytest.mark.parametrize("key", ["ssm.inner_size", "attention.indexer.key_length", "attention.key_length"])
+@pytest.mark.parametrize("size", [2**32, 2**64 - 1])
+def test_a_hyperparameter_beyond_32_bits_is_refused(key, size):
+    with pytest.raises(InvalidWeights, match=f"{key} is too large"):
+        open_hybrid({key: size})
+
+
+def test_a_recurrent_state_beyond_64_bits_does_not_overflow():
+    first, *others = open_hybrid({"ssm.inner_size": 2**32 - 1, "ssm.state_size": 2**32 - 1}).cutter.state_bytes
+    assert first > 2**64
+    assert not any(others)
 
 
 def test_a_header_with_too_many_entries_is_refused_unread():

@@ -8,6 +8,8 @@ from google.protobuf.message import Message
 
 _NUMBERS = (0, 1, 2, 7, 2**31 - 1, 2**31, 2**32 - 1)
 _FLOATS = (0.0, -1.0, 1e-300, 1e300, float("inf"), float("-inf"), float("nan"))
+_GROWN_BYTES = 64 << 20
+"""The size past which a column only doubles. Repeated growth would otherwise exhaust the memory of the test itself."""
 
 
 def mutate(message: Message, chance: random.Random) -> bytes:
@@ -42,19 +44,19 @@ def _mutate_field(message: Message, chance: random.Random) -> None:
     field = chance.choice(message.DESCRIPTOR.fields)
     value = getattr(message, field.name)
     if field.is_repeated:
-        _mutate_column(value, field, chance)
+        _mutate_column(value, field, chance, max(1, _GROWN_BYTES // max(1, message.ByteSize())))
     elif field.message_type is not None:
         _mutate_field(value, chance) if chance.random() < 0.8 else message.ClearField(field.name)
     else:
         setattr(message, field.name, _scalar(field, value, chance))
 
 
-def _mutate_column(column: Any, field: FieldDescriptor, chance: random.Random) -> None:
+def _mutate_column(column: Any, field: FieldDescriptor, chance: random.Random, most_copies: int) -> None:
     match chance.randrange(4):
         case 0:
             del column[chance.randrange(len(column) + 1) :]
         case 1 if column:
-            column.extend(list(column) * chance.randint(1, 600))
+            column.extend(list(column) * min(chance.randint(1, 600), most_copies))
         case 2 if column:
             column.extend([column[chance.randrange(len(column))]])
         case 3 if column and field.message_type is None:

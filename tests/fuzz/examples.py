@@ -45,12 +45,13 @@ def _value(chance, depth):
     record = {"type": "object", "additionalProperties": schema}
     tagged = [{"type": "object", "properties": {"kind": {"const": tag, "default": tag}, "v": schema}} for tag in "ab"]
     halves = [{"type": "object", "properties": {name: schema}, "required": [name]} for name in "ab"]
+    nullable = None if value == "null" else value  # Formats with unquoted strings write the two alike.
     return chance.choice(
         [
             *[_object(chance, depth - 1)] * 5,
             ({"type": "array", "items": schema, "minItems": 1, "maxItems": 3}, [value] * chance.randint(1, 3)),
             ({"type": "array", "prefixItems": [{"type": "null"}, schema], "items": False}, [None, value]),
-            ({"anyOf": [{"anyOf": [{"not": {}}, schema]}, {"type": "null"}]}, value),
+            ({"anyOf": [{"anyOf": [{"not": {}}, schema]}, {"type": "null"}]}, nullable),
             ({**record, "propertyNames": {"type": "string", "maxLength": 8}}, {"New York": value}),
             ({**record, "propertyNames": {"enum": ["a", "b"]}}, {"b": value, "a": value}),
             ({"type": "object", "patternProperties": {"^x": schema}, "additionalProperties": False}, {"x1": value}),

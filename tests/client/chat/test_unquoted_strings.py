@@ -18,7 +18,7 @@ from dsd_core.errors import UsageError
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.schema import schema_grammar
 from dsd_core.grammar.text_formats import TEXT_FORMATS
-from tests.client.chat.test_calls import TOKENIZER, VOCABULARY, with_tokens
+from tests.client.chat.test_calls import TOKENIZER, VOCABULARY, read, with_tokens
 
 END = TokenId(0)
 LONGEST = 200
@@ -161,6 +161,16 @@ def test_min_length_is_enforced_with_a_large_max_length(form: CallFormat) -> Non
     call = matcher_of(form, {"type": "object", "properties": {"a": limits}, "required": ["a"]})
     for text, expected in (("", False), ("x", True), ("lazy dog\n" * 99, True), ("", False), ("x", True)):
         assert takes(call, form.example("go", {"a": text})) == expected, text
+
+
+@pytest.mark.parametrize(
+    ("types", "text", "expected"),
+    [("string", "null", "null"), (["string", "null"], "null", None), (["string", "integer"], "7", 7)],
+)
+def test_an_ambiguous_value_is_a_string_only_if_no_other_type_fits(types: Any, text: str, expected: Any) -> None:
+    tools = {"go": {"type": "object", "properties": {"a": {"type": types}}}}
+    _, [(_, arguments)] = read(FUNCTIONS, FUNCTIONS.example("go", {"a": text}), random.Random(0), tools)
+    assert json.loads(arguments) == {"a": expected}
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,8 @@ from dsd_core.membership.ids import PeerId
 from dsd_node.limits.kv_budget import RESERVE, UNKNOWN_PEERS_SHARE, KvBudget
 from tests import scale
 
+pytestmark = pytest.mark.scaled("core")
+
 BLOCK = 64
 """Positions that a session grows by, and the unit of memory here is what a position takes."""
 FIRST = 320

@@ -16,6 +16,9 @@ from tests.scale import count
 
 ROUNDING = 0.05
 """The error of logits that an f16 KV cache explains. Their spread is about 1, and a wrong state is off by more."""
+SENSITIVE = ("glm-dsa", "deepseek32", "gemma4-e2b")
+"""Families whose logits move by more than `ROUNDING` on the longer texts of many rounds when only the batch size of a plain
+prefill changes. Their long runs are compared bit for bit instead."""
 
 
 @pytest.mark.parametrize("family", SLOW)
@@ -29,20 +32,20 @@ def test_spans_give_the_whole_models_logits_bit_for_bit(chains: Chains, family: 
 def test_random_trees_give_the_logits_of_a_new_prefill(family: str, tmp_path: Path) -> None:
     with tiny_hybrid(family, tmp_path) as model, model.chain() as chain:
         assert prefill(model.whole, range(20)).std() > 0.3, "flat logits would hide a wrong state"
-        errors = logit_errors(chain, model.whole, rounds=count(14, 14, 60))
+        errors = logit_errors(chain, model.whole, rounds=14 if family in SENSITIVE else count(14, 14, 60))
     # Rounding can flip the choice of an expert or of sparse attention's tokens. A wrong state spoils a whole session.
     has_choices = "expert_count" in SLOW[family].settings
     assert np.quantile(errors, 0.9 if has_choices else 1.0) < ROUNDING
 
 
-@pytest.mark.parametrize("family", ["qwen35", "nemotron_h", "mamba2", "deepseek4"])
+@pytest.mark.parametrize("family", ["qwen35", "nemotron_h", "mamba2", "deepseek4", *SENSITIVE])
 def test_deterministic_hybrid_spans_equal_the_whole_model_bit_for_bit(family: str, tmp_path: Path) -> None:
     with (
         tiny_hybrid(family, tmp_path) as model,
         model.chain(is_deterministic=True) as chain,
         closing(model.runtime(is_deterministic=True).load(model.layers)) as whole,
     ):
-        assert logit_errors(chain, whole, rounds=11).max() == 0
+        assert logit_errors(chain, whole, rounds=count(11, 11, 60)).max() == 0
 
 
 @pytest.mark.parametrize("family", ["qwen4exp", "glm5-next"])

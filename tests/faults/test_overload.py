@@ -43,6 +43,8 @@ WARM_SECONDS = 3.0
 PEAK_SECONDS = 5.0
 ROUNDS = 3
 OVERLOAD_SECONDS = count(5, 10, 100)
+TIMEOUT_SECONDS = max(60, OVERLOAD_SECONDS + 30)
+"""The clients' timeout outlasts a round: a node keeps no queue, so a refused request can lose every retry of that round."""
 SOURCE = resolve(str(embedded.TARGET))
 GOODPUT, REFUSAL_SECONDS, MEMORY_GROWTH = 0.9, 0.1, 1.05
 KNOCK_EVERY_SECONDS = 0.3
@@ -82,7 +84,7 @@ class Load:
         for task in asking:
             task.cancel()
         await asyncio.wait(asking)
-        assert all(task.cancelled() for task in asking), "an asker was told something else than to wait"
+        assert [task.exception() for task in asking if not task.cancelled()] == []
         return rate
 
     async def _ask(self, number: int) -> None:
@@ -161,7 +163,9 @@ async def test_overload_is_refused_and_not_queued(quiet: None) -> None:
         AsyncExitStack() as stack,
     ):
         [node] = swarm.nodes
-        clients = [await stack.enter_async_context(Client(swarm.joins, drafter="none", timeout=60)) for _ in range(PEERS)]
+        clients = [Client(swarm.joins, drafter="none", timeout=TIMEOUT_SECONDS) for _ in range(PEERS)]
+        for client in clients:
+            await stack.enter_async_context(client)
         reference = list((await clients[0].generate(PROMPT, max_new_tokens=TOKENS, speculation="off")).token_ids)
         load, knocks, resident = Load(node, clients, reference), Knocks(), list[int]()
         await load.run(PEERS, 1.0)  # nobody is a stranger after that

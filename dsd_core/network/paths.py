@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import cycle, islice
 
 import grpc
 import grpc.aio
@@ -22,6 +23,11 @@ class RelayAddress(Address):
     """The address of a peer's relay, where the ClientHello must name the peer. It never equals a plain Address."""
 
 
+@dataclass(frozen=True, slots=True)
+class PunchedAddress(Address):
+    """A loopback port of this process. Each connection to it continues through a hole of its own in the peer's NAT."""
+
+
 Paths = tuple[Address, ...]
 """A peer's own addresses, followed by a RelayAddress for each of its relays."""
 
@@ -32,6 +38,14 @@ def paths_of(addresses: Iterable[Address], relays: Iterable[Address] = ()) -> Pa
 
 def advertised_paths(record: PeerRecord) -> Paths:
     return paths_of(record.addresses, record.relays)
+
+
+def parallel_paths(chosen: Address, paths: Paths, count: int) -> Paths:
+    """Return the addresses for `count` parallel connections, beginning with `chosen`. Relayed ones use all relays in turn."""
+    if not isinstance(chosen, RelayAddress):
+        return (chosen,) * count
+    relays = dict.fromkeys([chosen, *(path for path in paths if isinstance(path, RelayAddress))])
+    return tuple(islice(cycle(relays), count))
 
 
 async def race(

@@ -4,7 +4,7 @@ import subprocess
 import sys
 from collections.abc import Mapping
 
-from dsd_core.backends.llama_cpp.gpu_build import RELEASE_TAGS
+from dsd_core.backends.llama_cpp.native.gpu_build import RELEASE_TAGS
 from dsd_node.gpu_setup.errors import BuildUnusable
 from dsd_node.gpu_setup.hardware import CudaDriver
 from dsd_node.gpu_setup.release import Asset, Target, choose_archives, parse_assets

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.model.interface import Output, Runtime, TreeRows, compute_alone
-from dsd_core.pipelines.placement import ModelSize
+from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.wire.hidden import DType, HiddenStates
 
 MAX_WHOLE_BYTES = 2 << 30

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
 
-from dsd_core.backends.llama_cpp.dry_run import require_loadable_head
+from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable_head
 from dsd_core.backends.shared_models import with_any_head
 from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, OutOfCapacity, UnsupportedModel
 from dsd_node.placement.serving_plan import SESSION_POSITIONS, ServingPlan

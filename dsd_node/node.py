@@ -12,8 +12,8 @@ import grpc.aio
 
 from dsd_core import embedded
 from dsd_core.backends.capabilities import gguf_architecture
-from dsd_core.backends.llama_cpp.dry_run import require_loadable
-from dsd_core.backends.llama_cpp.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
+from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
+from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.cli.stop_signals import stop_signal
 from dsd_core.disk.sweeping import sweep_daily
 from dsd_core.errors import DsdError, InvalidSpan

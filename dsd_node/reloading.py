@@ -10,7 +10,7 @@ from functools import partial
 from dsd_core.errors import DsdError, OutOfCapacity, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
-from dsd_core.pipelines.switching import can_hold
+from dsd_core.pipelines.switch.switching import can_hold
 from dsd_node import control
 from dsd_node.control import Leave, Reload, Report, Step
 from dsd_node.node_config import NodeConfig

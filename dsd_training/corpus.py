@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from dsd_core.embedded.word_problems import LIMIT, Split, draw, drill, prompt
+from dsd_core.embedded.word_problems import LIMIT, DataSplit, draw, drill, prompt
 
 _CALCULATOR: Final = re.compile(r"<<.*?>>")
 _STANDARD_LIBRARY: Final = Path(sysconfig.get_path("stdlib"))
@@ -57,7 +57,7 @@ def made_up(rng: Random, difficulty: Difficulty) -> Document:
     if rng.random() < difficulty.drills:
         return Document("", drill(rng, difficulty.most), emphasises_numbers=True)
     num_steps = rng.randint(difficulty.fewest_steps, difficulty.most_steps)
-    problem = draw(rng, Split.TRAIN, num_steps, difficulty.most)
+    problem = draw(rng, DataSplit.TRAIN, num_steps, difficulty.most)
     return Document(problem.prompt, " " + problem.solution, prompt_weight=0.1, emphasises_numbers=True)
 
 

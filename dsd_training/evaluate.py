@@ -10,7 +10,7 @@ from tokenizers import Tokenizer
 from transformers import Qwen3ForCausalLM
 
 from dsd_core.embedded import DRAFTER, TARGET
-from dsd_core.embedded.word_problems import Problem, Split, draw, prompt
+from dsd_core.embedded.word_problems import DataSplit, Problem, draw, prompt
 from dsd_training.figures import (
     Pair,
     acceptance,
@@ -33,7 +33,7 @@ class Evaluation:
         self.target: Qwen3ForCausalLM = load_model(options.target)
         self.drafter: Qwen3ForCausalLM = load_model(options.drafter)
         rng = Random(options.seed)
-        self.problems: list[Problem] = [draw(rng, Split.HELD_OUT) for _ in range(options.num_problems)]
+        self.problems: list[Problem] = [draw(rng, DataSplit.HELD_OUT) for _ in range(options.num_problems)]
 
     def run(self) -> None:
         self.sizes()

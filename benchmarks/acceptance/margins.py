@@ -31,7 +31,7 @@ from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
-from dsd_core.embedded.word_problems import Split, draw
+from dsd_core.embedded.word_problems import DataSplit, draw
 from dsd_core.model.interface import Model, Output, Span, TreeRows
 from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
 from dsd_core.wire.codec import MAX_TOP_COUNT_V1
@@ -179,7 +179,7 @@ def _texts(model: Model, text: str | None, length: int) -> Iterator[NDArray[np.i
 def _problems() -> Iterator[str]:
     rng = Random(1)
     while True:
-        problem = draw(rng, Split.HELD_OUT)
+        problem = draw(rng, DataSplit.HELD_OUT)
         yield f"{problem.prompt} {problem.solution}"
 
 

@@ -15,8 +15,8 @@ from typing import Any
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.layouts import Batch
-from dsd_core.backends.llama_cpp.library import OnLog, find, open_library
+from dsd_core.backends.llama_cpp.native.layouts import Batch
+from dsd_core.backends.llama_cpp.native.library import OnLog, find, open_library
 
 POSITIONS = 4096
 _silence = OnLog(lambda level, text, data: None)

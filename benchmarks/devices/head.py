@@ -58,7 +58,7 @@ async def _measure(machines: Home, log: PassLog, given: argparse.Namespace) -> t
     """Return the requests without speculation and those with the head. A first prompt warms the client up."""
     plain, drafted = [], []
     async with Client(machines.swarm.joins, TARGET, "none", keep=False) as client:
-        for problem in islice(word_problems.problems(Random(0), word_problems.Split.HELD_OUT), 1 + given.repeats):
+        for problem in islice(word_problems.problems(Random(0), word_problems.DataSplit.HELD_OUT), 1 + given.repeats):
             prompt = word_problems.prompt(problem.question)
             plain.append(await timed_request(client, log, prompt, PLAIN_TOKENS, speculation="off"))
             drafted.append(await timed_request(client, log, prompt, given.tokens, head_drafts="only"))

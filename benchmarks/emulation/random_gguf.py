@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.library import Library, OnLog, find, open_library
+from dsd_core.backends.llama_cpp.native.library import Library, OnLog, find, open_library
 from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
 
 CHAT_TEMPLATE = (

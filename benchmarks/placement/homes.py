@@ -19,8 +19,8 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.placement.simulation import Computer, Home, best_seconds
-from dsd_core.pipelines.members import Speed
-from dsd_core.pipelines.placement import ModelSize
+from dsd_core.pipelines.partition.members import Speed
+from dsd_core.pipelines.partition.placement import ModelSize
 
 LAYER_BYTES = 1000
 TARGET_RATIO = 1.15

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise, permutations
 
-from dsd_core.pipelines.members import Member, Speed
-from dsd_core.pipelines.own_speed import PROVISIONAL_ROUNDS, OwnSpeed
-from dsd_core.pipelines.placement import ModelSize
-from dsd_core.pipelines.rebalancing import Rebalancer
-from dsd_core.pipelines.splits import STAGE_SECONDS
-from dsd_core.pipelines.tiers import SpanEstimate, profile_of
+from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
+from dsd_core.pipelines.partition.members import SpanHolder, Speed
+from dsd_core.pipelines.partition.own_speed import PROVISIONAL_ROUNDS, OwnSpeed
+from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.partition.rebalancing import Rebalancer
+from dsd_core.pipelines.partition.splits import STAGE_SECONDS
 
 CLAIM_ROUNDS, MAX_CLAIMS = 3, 8
 LOAD_ROUNDS = 3
@@ -59,9 +59,9 @@ class Computer:
 class SimulatedNode:
     computer: Computer
     rebalancer: Rebalancer
-    record: Member
+    record: SpanHolder
     elders: frozenset[str]
-    published: list[Member] = field(default_factory=list)
+    published: list[SpanHolder] = field(default_factory=list)
     """The node's record at the end of each round."""
     claims_left: int = MAX_CLAIMS
     busy_until: float = 0.0
@@ -97,7 +97,7 @@ class Home:
         speed = computer.speed.scaled(computer.estimate_error)
         reach = b"" if computer.is_fixed_to else reach_of(self.size, computer.memory)
         rebalancer = Rebalancer(computer.name, self.size, computer.memory)
-        record = Member(computer.name, range(0), speed, reach, is_serving=False)
+        record = SpanHolder(computer.name, range(0), speed, reach, is_serving=False)
         if reach and not computer.is_earlier_release:
             profile = profile_of(partial(computer.estimate, self.size), reach)
             record = replace(record, profile=profile, gpu=computer.gpu, is_provisional=True, layer_bytes=self._layer_bytes)
@@ -184,7 +184,7 @@ class Home:
             node.record = replace(node.record, next_span=wanted, is_ready=False)
             node.busy_until = self.now + _download_rounds(node, wanted or range(0))
 
-    def _view(self, node: SimulatedNode) -> list[Member]:
+    def _view(self, node: SimulatedNode) -> list[SpanHolder]:
         others = (other.published for other in self.nodes.values() if other is not node and other.published)
         seen = [records[-self._delays.randint(1, MAX_GOSSIP_ROUNDS) :][0] for records in others]
         return sorted([node.record, *seen], key=lambda member: member.peer)

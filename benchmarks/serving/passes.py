@@ -23,10 +23,10 @@ from rich.console import Console
 from rich.table import Table
 
 from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.branches import SessionTree
-from dsd_core.backends.llama_cpp.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
+from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
+from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
+from dsd_core.backends.llama_cpp.kv_cache.sequences import SequenceAllocator
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.sequences import SequenceAllocator
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.backends.llama_cpp.worker import cpu_turns
 from dsd_core.model.interface import TreeRows, compute_alone

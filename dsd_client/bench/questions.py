@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dsd_core.embedded.word_problems import Split, draw, final_number, is_correct
+from dsd_core.embedded.word_problems import DataSplit, draw, final_number, is_correct
 from dsd_core.errors import UsageError
 from dsd_core.written_text import detect_encoding
 
@@ -39,7 +39,7 @@ class EvalSet:
 def synthetic_problems(count: int, seed: int = 1) -> EvalSet:
     """Generate `count` word problems that are held out from the embedded target model's training data."""
     rng = Random(seed)
-    problems = [draw(rng, Split.HELD_OUT) for _ in range(count)]
+    problems = [draw(rng, DataSplit.HELD_OUT) for _ in range(count)]
     judges = {problem.prompt: partial(is_correct, problem) for problem in problems}
     return EvalSet("made-up word problems", [problem.prompt for problem in problems], judges)
 

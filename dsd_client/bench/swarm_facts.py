@@ -28,7 +28,7 @@ from dsd_core.membership.record import MachineInfo, Reachability
 from dsd_core.model.interface import Runtime
 from dsd_core.model.platform_info import describe_platform
 from dsd_core.network.cpu_tag import cpu_tag
-from dsd_core.pipelines.ways import advertised_round_trips
+from dsd_core.pipelines.routes.ways import advertised_round_trips
 from dsd_core.wire.bandwidth import bandwidths_from_wire
 from dsd_core.wire.profile import PlainTimes
 from dsd_core.wire.v1 import stage_pb2

@@ -19,8 +19,8 @@ from dsd_core.membership.links import Link, link_in_use
 from dsd_core.membership.names import distinct_names
 from dsd_core.membership.record import MachineInfo, PeerRecord, State
 from dsd_core.model.shape import ModelShape
-from dsd_core.pipelines.shortfall import missing_memory
-from dsd_core.pipelines.ways import advertised_round_trips
+from dsd_core.pipelines.partition.shortfall import missing_memory
+from dsd_core.pipelines.routes.ways import advertised_round_trips
 from dsd_core.waiting import describe_problem
 from dsd_core.wire.activations import Activations, activations_from_wire
 from dsd_core.wire.bandwidth import bandwidths_from_wire

@@ -14,8 +14,8 @@ from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.images import ImageSupport
 from dsd_core.errors import DsdError, NoPeers, NotCovered, OutOfCapacity, Refused
 from dsd_core.grammar import RELEASE
-from dsd_core.pipelines.routing import Links, Offer, fastest_pipeline
-from dsd_core.pipelines.ways import advertised_round_trips
+from dsd_core.pipelines.routes.routing import Links, Offer, fastest_pipeline
+from dsd_core.pipelines.routes.ways import advertised_round_trips
 from dsd_core.wire.codec import protocol_of
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.images import IMAGE_PROTOCOL, image_support_from_wire

@@ -28,8 +28,8 @@ from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import wait_for_disconnect
 from dsd_core.network.paths import advertised_paths
 from dsd_core.network.shared_channels import SharedChannel
-from dsd_core.pipelines.routing import traversal_seconds
-from dsd_core.pipelines.ways import may_be_moving
+from dsd_core.pipelines.routes.routing import traversal_seconds
+from dsd_core.pipelines.routes.ways import may_be_moving
 from dsd_core.tasks import cancel_all
 
 log = logging.getLogger(__name__)

@@ -21,8 +21,8 @@ from dsd_core.network.cpu_tag import TAG_BYTES
 from dsd_core.network.shared_channels import SharedChannel
 from dsd_core.network.status import errors_of, unreachable
 from dsd_core.network.stubs import stage_stub
-from dsd_core.pipelines.routing import Offer
-from dsd_core.pipelines.ways import has_kv_capacity, stage_seconds
+from dsd_core.pipelines.routes.routing import Offer
+from dsd_core.pipelines.routes.ways import has_kv_capacity, stage_seconds
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.costs import costs_from_wire
 from dsd_core.wire.hidden import DType, dtype_from_wire

@@ -19,7 +19,7 @@ from dsd_core.decoding.ids import LaneId, TokenId
 from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, Refused
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.status import unreachable
-from dsd_core.pipelines.routing import is_worth_migrating
+from dsd_core.pipelines.routes.routing import is_worth_migrating
 from dsd_core.wire.hidden import DType
 
 AVOID_SECONDS = 30.0

@@ -24,7 +24,7 @@ from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN, KeyTokens
 from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import UsageError
-from dsd_core.pipelines.routing import Links
+from dsd_core.pipelines.routes.routing import Links
 
 LOCAL_HOP_SECONDS = 0.002
 """The time of a local hop including processing, in seconds. Latency up to this does not justify inexact output."""

@@ -7,7 +7,7 @@ from functools import lru_cache
 from dsd_client.peers.stage import Stage
 from dsd_core.decoding.frames import Frame
 from dsd_core.decoding.ids import TreeTokenId
-from dsd_core.pipelines.members import members_of
+from dsd_core.pipelines.partition.members import members_of
 
 log = logging.getLogger(__name__)
 

@@ -5,12 +5,12 @@ llama.cpp can spread a span over GPUs and the host, and its runtime has a planne
 
 from dataclasses import replace
 
-from dsd_core.backends.llama_cpp.device_speeds import Timer, with_speeds
+from dsd_core.backends.llama_cpp.planning.device_speeds import Timer, with_speeds
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.model.interface import Runtime
-from dsd_core.pipelines.hardware import Hardware
-from dsd_core.pipelines.memory_plan import MemoryPlanner, Workload
-from dsd_core.pipelines.model_parts import ModelParts
+from dsd_core.pipelines.memory.hardware import Hardware
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.model_parts import ModelParts
 
 
 def filling_machine(runtime: Runtime, workload: Workload, timer: Timer) -> tuple[Runtime, int | None]:

@@ -11,7 +11,7 @@ from pathlib import PurePath
 from dsd_core import embedded
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.model import GgufModel
-from dsd_core.backends.llama_cpp.token_table import PADDING
+from dsd_core.backends.llama_cpp.tokenizer.token_table import PADDING
 from dsd_core.errors import DsdError
 from dsd_core.gguf.format import decode
 from dsd_core.model.interface import Model

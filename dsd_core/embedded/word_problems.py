@@ -21,7 +21,7 @@ _HELD_OUT_EVERY: Final = 8
 _FINAL: Final = re.compile(r"#### (-?\d+)(?!\d)")
 
 
-class Split(Enum):
+class DataSplit(Enum):
     """The data split of a word problem, determined by hashing."""
 
     TRAIN = "train"
@@ -137,13 +137,13 @@ def prompt(question: str) -> str:
     return f"Question: {question}\nAnswer:"
 
 
-def problems(rng: Random, split: Split, num_steps: int | None = None) -> Iterator[Problem]:
+def problems(rng: Random, split: DataSplit, num_steps: int | None = None) -> Iterator[Problem]:
     """Yield random problems from `split` indefinitely, with `num_steps` steps (default: two to four)."""
     while True:
         yield draw(rng, split, num_steps)
 
 
-def draw(rng: Random, split: Split, num_steps: int | None = None, most: int = LIMIT) -> Problem:
+def draw(rng: Random, split: DataSplit, num_steps: int | None = None, most: int = LIMIT) -> Problem:
     """Generate a problem from `split` with `num_steps` steps (default: two to four) and no quantity above `most`."""
     while True:
         steps = rng.randint(2, 4) if num_steps is None else num_steps
@@ -157,10 +157,10 @@ def draw(rng: Random, split: Split, num_steps: int | None = None, most: int = LI
                 return plot.problem(combination)
 
 
-def side(key: tuple[object, ...]) -> Split:
+def side(key: tuple[object, ...]) -> DataSplit:
     """Return the split of a combination or a tuple of numbers, using a hash that is stable across processes."""
     bucket = zlib.crc32(repr(key).encode()) % _HELD_OUT_EVERY
-    return Split.HELD_OUT if bucket == 0 else Split.TRAIN
+    return DataSplit.HELD_OUT if bucket == 0 else DataSplit.TRAIN
 
 
 def final_number(text: str) -> int | None:

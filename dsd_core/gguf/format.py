@@ -387,7 +387,7 @@ def _string(value: str) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class FileLayout:
     """The layout of a GGUF file to be written: its encoded header, tensor offsets and total size."""
 
     header: bytes
@@ -396,7 +396,7 @@ class Layout:
     """Size of the whole file in bytes."""
 
 
-def lay_out(metadata: Mapping[str, bytes], tensors: Mapping[str, TensorShape]) -> Layout:
+def lay_out(metadata: Mapping[str, bytes], tensors: Mapping[str, TensorShape]) -> FileLayout:
     """Encode a GGUF header and assign the tensor offsets. `metadata` must not set `general.alignment`."""
     offsets, end = {}, 0
     for name, tensor in tensors.items():
@@ -405,7 +405,7 @@ def lay_out(metadata: Mapping[str, bytes], tensors: Mapping[str, TensorShape]) -
     header = b"".join(_header_parts(metadata, tensors, offsets))
     header += bytes(-len(header) % ALIGNMENT)
     placed = {name: StoredTensor(one.type, one.shape, len(header) + offsets[name]) for name, one in tensors.items()}
-    return Layout(header, placed, len(header) + end)
+    return FileLayout(header, placed, len(header) + end)
 
 
 def _header_parts(

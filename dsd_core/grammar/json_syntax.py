@@ -12,7 +12,7 @@ from typing import Any
 
 from dsd_core.errors import UsageError
 from dsd_core.grammar.cases import Case, Resolver, Schema
-from dsd_core.grammar.members import MAX_EARLY_UNDECLARED, Member, Members
+from dsd_core.grammar.members import MAX_EARLY_UNDECLARED, Members, ObjectMember
 from dsd_core.grammar.normalize import normalize
 from dsd_core.grammar.numbers import fractions_of, integer_terminal, number_terminal
 from dsd_core.grammar.rules import Rules
@@ -137,7 +137,7 @@ class JsonSyntax:
         declared = []
         for name in case.names:
             if member := self._member(self._key(name), case.member(name)):
-                declared.append(Member(member, name in case.required))
+                declared.append(ObjectMember(member, name in case.required))
             elif name in case.required:
                 return None
         invites_others = case.all_of("additionalProperties") or case.patterns

@@ -18,7 +18,7 @@ Without a limit, a model that forgot a required member would invent others for e
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class ObjectMember:
     rule: str
     """The grammar rule for the member's key and value."""
     is_required: bool
@@ -28,7 +28,7 @@ class Member:
 class Members:
     """The members that a JSON object may contain, and the bounds on their number."""
 
-    declared: Sequence[Member]
+    declared: Sequence[ObjectMember]
     undeclared: str
     """The rule of any other member; empty if the object is closed."""
     separator: str
@@ -48,11 +48,11 @@ class Members:
         if is_counted or (any_order and self.declared and available > 1 and required < STATE_BITS - 2):
             body = self._tracked(rules, required, is_counted=is_counted, any_order=any_order)
         else:
-            rest = [Member(f"{self.undeclared} ({self.separator} {self.undeclared})*", False)] if self.undeclared else []
+            rest = [ObjectMember(f"{self.undeclared} ({self.separator} {self.undeclared})*", False)] if self.undeclared else []
             body = self._in_order(rules, [*self.declared, *rest])
         return body if required or self.least else f"({body})?"
 
-    def _in_order(self, rules: Rules, members: Sequence[Member]) -> str:
+    def _in_order(self, rules: Rules, members: Sequence[ObjectMember]) -> str:
         """Return a rule for at least one of `members`. Halving keeps the grammar linear in size and shallow."""
         if len(members) == 1:
             return rules.rule(members[0].rule)

@@ -1,4 +1,4 @@
-"""The part of a peer record that says what a span would cost on a machine. See `dsd_core/pipelines/tiers.py`."""
+"""The part of a peer record that says what a span would cost on a machine. See `dsd_core/pipelines/memory/tiers.py`."""
 
 from dataclasses import dataclass
 

@@ -22,7 +22,7 @@ from dsd_core.decoding.stage_tree import Placement
 from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_core.model.sampler import SampleRequest
 from dsd_core.model.shape import ModelShape
-from dsd_core.pipelines.placement import ModelSize
+from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.wire.hidden import DType, HiddenStates
 
 Progress = Callable[[int, int], None]

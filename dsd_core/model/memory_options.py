@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from dsd_core.errors import UsageError
-from dsd_core.pipelines.layout import PASS_ROWS, Layout
+from dsd_core.pipelines.memory.layout import PASS_ROWS, MemoryLayout
 
 KV_CACHE_BITS = {"f16": 16.0, "q8_0": 8.5}
 """Bits per element of each KV cache type."""
@@ -22,7 +22,7 @@ class MemoryOptions:
     """The device bytes for weights and KV cache beyond which nothing is allocated ahead of need."""
     pass_rows: int = PASS_ROWS
     """The most rows of one forward pass, for which the memory plan has compute buffers."""
-    layout: Layout | None = None
+    layout: MemoryLayout | None = None
     """Where the planner has put the parts of the span that is being loaded; None spreads all of it over the devices."""
 
     def __post_init__(self) -> None:

@@ -41,12 +41,12 @@ MEMBERS: Final[dict[str, dict[str, str]]] = {
     "dsd_client.session.auditing:Claim": {"chain": "pipeline"},
     "dsd_client.session.lane_source:LaneSource": {"has_sooner": "has_faster_pipeline"},
     "dsd_client.sync_client:SyncClient": {"answer_room": "default_max_tokens"},
-    "dsd_core.backends.llama_cpp.sequences:SequenceAllocator": {
+    "dsd_core.backends.llama_cpp.kv_cache.sequences:SequenceAllocator": {
         "open_line": "open_prefix",
         "copy_line": "copy_prefix",
         "richest": "by_sequence_count",
     },
-    "dsd_core.backends.llama_cpp.session_kv:LlamaSessionCache": {
+    "dsd_core.backends.llama_cpp.kv_cache.session_kv:LlamaSessionCache": {
         "put_away": "swap_out",
         "remember": "save_inputs",
         "recall": "saved_input",
@@ -84,7 +84,7 @@ MEMBERS: Final[dict[str, dict[str, str]]] = {
     "dsd_core.model.interface:Span": {"room": "free_bytes"},
     "dsd_core.network.seeds:Seeds": {"beside": "merged_with"},
     "dsd_core.network.transport:Secure": {"kept_in": "from_data_dir"},
-    "dsd_core.pipelines.flow:Flow": {"holes": "missing_layers"},
+    "dsd_core.pipelines.partition.flow:Flow": {"holes": "missing_layers"},
     "dsd_node.limits.kv_budget:KvBudget": {"largest_promise": "max_reservation", "to_close": "to_preempt"},
     "dsd_node.limits.quotas:Pool": {"give_back": "release"},
     "dsd_node.limits.quotas:Quotas": {

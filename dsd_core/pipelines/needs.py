@@ -7,8 +7,8 @@ from statistics import median
 
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import Holding, PeerRecord, Role, State, is_same_model
-from dsd_core.pipelines.flow import HeldSpan
-from dsd_core.pipelines.placement import LayerClaim, uncovered_layers
+from dsd_core.pipelines.partition.flow import HeldSpan
+from dsd_core.pipelines.partition.placement import LayerClaim, uncovered_layers
 
 DEFAULT_LAYER_SECONDS = 0.001
 """The assumed seconds per frame and layer until a peer has measured them. Only its ratio to other costs matters."""

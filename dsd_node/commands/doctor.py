@@ -19,9 +19,9 @@ from dsd_core import embedded
 from dsd_core.address import Address
 from dsd_core.backends.capabilities import gguf_architecture
 from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp import library
-from dsd_core.backends.llama_cpp.gpu_build import SETUP
-from dsd_core.backends.llama_cpp.process import gpus_of, preferred_library
+from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
+from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.native.gpu_build import SETUP
 from dsd_core.errors import AddressInUse, DsdError, Fault, InvalidSpan
 from dsd_core.hub.repository import one_line
 from dsd_core.install_command import install_command

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 
 from dsd_core.backends.capabilities import gguf_architecture, with_draft_head
 from dsd_core.backends.find import left_out
-from dsd_core.backends.llama_cpp.dry_run import require_loadable
+from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.projector.source import image_support
 from dsd_core.chat.generation_settings import sampling_defaults
 from dsd_core.chat.support import FormatSupport, chat_support, tool_support

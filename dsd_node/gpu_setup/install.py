@@ -13,10 +13,10 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
 
-from dsd_core.backends.llama_cpp import gpu_build, library
-from dsd_core.backends.llama_cpp.backend_libraries import loader_message
-from dsd_core.backends.llama_cpp.gpu_build import RELEASE_TAGS, SETUP, Record
-from dsd_core.backends.llama_cpp.process import gpus_of
+from dsd_core.backends.llama_cpp.ipc.process import gpus_of
+from dsd_core.backends.llama_cpp.native import gpu_build, library
+from dsd_core.backends.llama_cpp.native.backend_libraries import loader_message
+from dsd_core.backends.llama_cpp.native.gpu_build import RELEASE_TAGS, SETUP, Record
 from dsd_core.errors import DsdError, StorageFull, UsageError
 from dsd_core.file_lock import lock_file
 from dsd_node.gpu_setup import archives, hardware, self_test

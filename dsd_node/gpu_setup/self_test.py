@@ -16,8 +16,8 @@ import numpy as np
 import dsd_node
 from dsd_core import embedded
 from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp import library
-from dsd_core.backends.llama_cpp.process import gpus_of, preferred_library
+from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
+from dsd_core.backends.llama_cpp.native import library
 from dsd_core.errors import DsdError, PeerLost
 from dsd_core.model.interface import Runtime, TreeRows, compute_alone
 from dsd_node.cut_check import TOLERANCE, relative_error, run_spans

@@ -6,9 +6,9 @@ from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp import library
-from dsd_core.backends.llama_cpp.gpu_build import RELEASE_TAGS, SETUP, read_record
-from dsd_core.backends.llama_cpp.process import WorkerProcess, gpus_of, preferred_library
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess, gpus_of, preferred_library
+from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.native.gpu_build import RELEASE_TAGS, SETUP, read_record
 from dsd_core.errors import DsdError
 from dsd_node.gpu_setup.errors import cause_of
 from dsd_node.gpu_setup.hardware import gpu_vendors

@@ -14,9 +14,9 @@ All reservations together cost other sessions no more than the largest one. Fair
 never block the oldest session either, so they can delay a session but cannot keep it from finishing:
 
     per-peer share    counts allocated bytes. A peer above its share may still grow and open sessions, within a budget reduced
-                      by `RESERVE`. A fixed-size session must fit in the share, since most of its allocation is never used.
+                      to `REQUEST_SHARE`. A fixed-size session must fit in the share, since it uses little of its allocation.
     unknown peers     must be safe among themselves within three quarters of the budget, which leaves the rest to known peers.
-    one reservation   leaves `RESERVE` free. Otherwise a session that holds one byte could lock out all others.
+    one reservation   is at most `REQUEST_SHARE`. Otherwise a session that holds one byte could lock out all others.
 
 Clients should open a session with a few hundred tokens and let it grow, even for a long prompt: an admitted session has a place
 in the order, whereas smaller sessions can starve a large initial allocation. With less than a short completion needs, too many
@@ -33,13 +33,11 @@ from dataclasses import dataclass
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.ids import PeerId
+from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 
 UNKNOWN_PEERS_SHARE = 0.75
 """The fraction of a resource that all unknown peers may hold together. Identities are free to create, so the rest is reserved
 for known peers."""
-RESERVE = 1 / 8
-"""The fraction of the KV budget left for others when a peer exceeds its share or makes a large reservation. Without it, a
-session that holds one byte could lock out all others."""
 
 
 def share_of(total: int, peer_share: float, *, stranger: bool) -> int:
@@ -92,7 +90,7 @@ class KvBudget:
 
     def max_reservation(self, *, stranger: bool) -> int:
         """Return the maximum bytes that one session may reserve."""
-        return max(share_of(self.total, self._peer_share, stranger=stranger), int(self._capacity(stranger) * (1 - RESERVE)))
+        return max(share_of(self.total, self._peer_share, stranger=stranger), int(self._capacity(stranger) * REQUEST_SHARE))
 
     def ask(self, owner: PeerId, first: int, most: int | None = None, *, stranger: bool) -> KvAllocation:
         """Build the allocation request of a session that starts with `first` bytes and may grow to `most`.
@@ -167,7 +165,7 @@ class KvBudget:
         if by_share and not asking.grows:
             return Full(f"you hold {own} bytes of KV cache here, and may hold {share}", by_share)
 
-        part = 1 - RESERVE if by_share else 1.0
+        part = REQUEST_SHARE if by_share else 1.0
         if self._needed(others, session_id, asking) > self.total * part:
             given = self.total - self.free
             return Full(f"the node has allocated {given} of {self.total} bytes of KV cache, and reserved the rest", by_share)

@@ -41,7 +41,7 @@ from dsd_core.network.signed_record import require_signature, sign
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.round_trips import RoundTrips
+from dsd_core.pipelines.routes.round_trips import RoundTrips
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.gossip import request_to_wire, response_from_wire

@@ -9,7 +9,7 @@ from dsd_core.hub.names import is_commit
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, PlacementInfo, Reachability, Role, State
 from dsd_core.model.interface import Model, Runtime, tokens_within
-from dsd_core.pipelines.ways import TYPICAL_FRAME_TOKENS
+from dsd_core.pipelines.routes.ways import TYPICAL_FRAME_TOKENS
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
 from dsd_node.limits.quotas import Quotas

@@ -11,7 +11,7 @@ from typing import Any
 
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role
-from dsd_core.pipelines.switching import form_pipeline
+from dsd_core.pipelines.switch.switching import form_pipeline
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.placement.serving_plan import ServingPlan

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Protocol
 
 from dsd_core.errors import DsdError
-from dsd_core.pipelines.rebalancing import Decision
-from dsd_core.pipelines.splits import MAX_SMALL_SWARM
-from dsd_core.pipelines.switching import followers_to_move
+from dsd_core.pipelines.partition.rebalancing import Decision
+from dsd_core.pipelines.partition.splits import MAX_SMALL_SWARM
+from dsd_core.pipelines.switch.switching import followers_to_move
 from dsd_core.tasks import first_of
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.placement.current_model import Cause, CurrentModel, Move

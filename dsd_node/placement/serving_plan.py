@@ -16,13 +16,13 @@ from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, i
 from dsd_core.model.host_memory import usable_bytes
 from dsd_core.model.interface import Model, Runtime, Span
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.pipelines.layout import Layout
-from dsd_core.pipelines.members import Member, Speed, median_speed, members_of
-from dsd_core.pipelines.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.layout import MemoryLayout
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.pipelines.needs import SwarmModel, held_models, ordered_model
-from dsd_core.pipelines.placement import ModelSize
-from dsd_core.pipelines.rebalancing import Rebalancer
-from dsd_core.pipelines.tiers import SpanEstimate, profile_of
+from dsd_core.pipelines.partition.members import SpanHolder, Speed, median_speed, members_of
+from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.partition.rebalancing import Rebalancer
 from dsd_core.wire.orders import MAX_REACH_LAYERS
 from dsd_node.membership.machine_report import describe_gpus
 from dsd_node.placement.blank_timing import time_blank_layers
@@ -76,7 +76,7 @@ class ServingPlan:
             return None
         return SpanEstimate(layout.layer_units, self.planner.context_tokens(layout), layout.spills)
 
-    def layout_of(self, span: Span) -> Layout | None:
+    def layout_of(self, span: Span) -> MemoryLayout | None:
         """Return the layout with which a span was loaded, or None if it exceeds the plan."""
         return getattr(span, "layout", None) or self.planner.layout(span.layers)
 
@@ -115,7 +115,7 @@ class ServingPlan:
     ) -> range:
         """Return the span that `peer` should load, given the swarm's `records`. Raises OutOfCapacity if no layer fits."""
         members = {member.peer: member for member in self.members(records)}
-        claimed = members.pop(peer, None) or Member(peer, range(0), Speed(0.0), is_serving=False)
+        claimed = members.pop(peer, None) or SpanHolder(peer, range(0), Speed(0.0), is_serving=False)
         offer = self.offer()
         members[peer] = replace(
             claimed,
@@ -128,7 +128,7 @@ class ServingPlan:
         ordered = [members[each] for each in sorted(members)]
         return self.rebalancer(peer).first_span(ordered, elders, self.last_layers, on_gpu=self.runtime.device != "cpu")
 
-    def members(self, records: Iterable[PeerRecord]) -> list[Member]:
+    def members(self, records: Iterable[PeerRecord]) -> list[SpanHolder]:
         """Describe the nodes with which this one can form a pipeline."""
         shape = self.source.shape
         targets = (record for record in records if record.role is Role.TARGET and record.state is not State.DRAINING)

@@ -2,13 +2,13 @@
 
 from collections.abc import Sequence
 
-from dsd_core.pipelines.members import Member
-from dsd_core.pipelines.placement import ModelSize
-from dsd_core.pipelines.switching import layers_held
+from dsd_core.pipelines.partition.members import SpanHolder
+from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.switch.switching import layers_held
 from dsd_core.sizes import format_bytes
 
 
-def describe_shortfall(members: Sequence[Member], size: ModelSize) -> str:
+def describe_shortfall(members: Sequence[SpanHolder], size: ModelSize) -> str:
     """Say how many layers `members` hold, and what the others would need on one more machine.
 
     The sum of the machines' memory would mislead: each needs its own buffers, and a layer cannot be divided.

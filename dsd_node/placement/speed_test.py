@@ -2,7 +2,7 @@
 
 import logging
 
-from dsd_core.pipelines.members import Speed
+from dsd_core.pipelines.partition.members import Speed
 from dsd_node.placement.blank_timing import time_blank_layers
 from dsd_node.placement.serving_plan import ServingPlan
 

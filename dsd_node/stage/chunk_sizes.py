@@ -10,7 +10,8 @@ The size of a frame plays no part: a stage merges and splits them.
 import math
 from dataclasses import dataclass
 
-from dsd_node.stage.prefill_costs import TILE_ROWS, PrefillCosts
+from dsd_core.pipelines.memory.layout import TILE_ROWS
+from dsd_node.stage.prefill_costs import PrefillCosts
 
 CHUNK_SECONDS = 0.1
 """The duration that a prefill pass may always have while no session decodes. A new request waits for the pass to end."""
@@ -55,7 +56,7 @@ WHOLE_MODEL = Route()
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class PassDemands:
     """What a prefill pass has to allow for."""
 
     max_rows: int
@@ -69,7 +70,7 @@ class Load:
     route: Route = WHOLE_MODEL
 
 
-def prefill_budget(costs: PrefillCosts, load: Load, min_rows: int = MIN_BUDGET_ROWS) -> int:
+def prefill_budget(costs: PrefillCosts, load: PassDemands, min_rows: int = MIN_BUDGET_ROWS) -> int:
     """Return the prompt rows of one pass. Beside decoding sessions, it has `min_rows` unless the stage is slow."""
     if not costs.mean_row_seconds:
         return load.max_rows
@@ -80,7 +81,7 @@ def prefill_budget(costs: PrefillCosts, load: Load, min_rows: int = MIN_BUDGET_R
     return min(rows, load.max_rows)
 
 
-def turn_rows(costs: PrefillCosts, load: Load) -> int:
+def turn_rows(costs: PrefillCosts, load: PassDemands) -> int:
     """Return the rows of a pass that takes turns with the decoding sessions, or 0 if small passes prefill as fast.
 
     The pass stalls them on every stage in a row, and they then get as long as one stage took. See `turn_seconds`.
@@ -110,7 +111,7 @@ def _small_pass(costs: PrefillCosts, decode_seconds: float, min_rows: int) -> in
     return min(rows, max(MIN_BUDGET_ROWS, int(MAX_SHARED_CHUNK_SECONDS / row_seconds)))
 
 
-def _without_decoding(costs: PrefillCosts, load: Load) -> int:
+def _without_decoding(costs: PrefillCosts, load: PassDemands) -> int:
     fixed_share = FIXED_SHARE_SHARED if load.is_shared else FIXED_SHARE_ALONE
     efficient = int(costs.fixed_seconds / (fixed_share * costs.row_seconds))
     rows = max(1, max(efficient, int(CHUNK_SECONDS / costs.mean_row_seconds)) // TILE_ROWS) * TILE_ROWS
@@ -122,7 +123,7 @@ def _without_decoding(costs: PrefillCosts, load: Load) -> int:
     return min(rows, max(MIN_BUDGET_ROWS, _rows_within(costs, max(limit, MIN_LARGE_PASS * costs.fixed_seconds))))
 
 
-def _pipelined_rows(costs: PrefillCosts, load: Load) -> int:
+def _pipelined_rows(costs: PrefillCosts, load: PassDemands) -> int:
     """Return the size of pass that minimises TTFT.
 
     With the prompt's N rows in k equal passes, the part of TTFT that depends on k is k * fixed cost + N / k * the time of a

@@ -6,8 +6,8 @@ memory for each pass.
 
 from dataclasses import dataclass
 
-TILE_ROWS = 64
-"""Only passes of this many rows or more are fitted. Smaller ones use other kernels: no tiled attention, and no upload."""
+from dsd_core.pipelines.memory.layout import TILE_ROWS
+
 MIN_UPLOAD_ROWS = 32
 """The rows from which llama.cpp uploads weights in host memory to the GPU for a pass."""
 MIN_SIZE_RATIO = 2

@@ -26,7 +26,7 @@ from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, max_pas
 from dsd_core.wire.hidden import HiddenStates
 from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, prepare_item, with_drafts
 from dsd_node.stage.batch_window import BatchWindow
-from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS, MIN_CHUNK_TOKENS, Load, prefill_budget, turn_rows, turn_seconds
+from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS, MIN_CHUNK_TOKENS, PassDemands, prefill_budget, turn_rows, turn_seconds
 from dsd_node.stage.decoding_sessions import DecodingSessions
 from dsd_node.stage.head_drafter import HeadDrafter
 from dsd_node.stage.inbox import MAX_QUEUED_BYTES, SharedBytes
@@ -207,7 +207,9 @@ class Scheduler:
     @property
     def chunk_tokens(self) -> int:
         """The most rows that a session submits at once while others decode."""
-        return prefill_budget(self.prefill_costs, Load(max_pass_rows(self.span), self.costs.typical_seconds), MIN_CHUNK_TOKENS)
+        return prefill_budget(
+            self.prefill_costs, PassDemands(max_pass_rows(self.span), self.costs.typical_seconds), MIN_CHUNK_TOKENS
+        )
 
     def chunk_tokens_for(self, tree: StageTree, prompt: Backlog | None = None) -> int:
         """Return the most rows that this session should submit at once: of its `prompt`, or else of drafts or a replay."""
@@ -295,7 +297,7 @@ class Scheduler:
         self._prompts.take(taken, now)
         return [chunk for prompt, chunk in chunks if prompt in taken]
 
-    def _load(self, tree: StageTree, prompt: Backlog | None) -> Load:
+    def _load(self, tree: StageTree, prompt: Backlog | None) -> PassDemands:
         """Describe what a pass with rows of this session has to allow for."""
         others_decode = self._decoding.any_at(asyncio.get_running_loop().time(), besides=tree)
         max_rows = max_pass_rows(self.span)
@@ -303,8 +305,8 @@ class Scheduler:
             max_rows = min(max_rows, max(MIN_CHUNK_TOKENS, max(MAX_QUEUED_BYTES, self.unsent_bytes.free) // self._row_bytes))
         decode_seconds = self.costs.typical_seconds if others_decode else None
         if prompt is None:
-            return Load(max_rows, decode_seconds)
-        return Load(max_rows, decode_seconds, self._prompts.has_others(prompt), prompt.prompt_rows, prompt.route)
+            return PassDemands(max_rows, decode_seconds)
+        return PassDemands(max_rows, decode_seconds, self._prompts.has_others(prompt), prompt.prompt_rows, prompt.route)
 
     def _held_until(self, now: float) -> float:
         """Return until when it is the decoding sessions' turn. It ends early if they all close."""

@@ -9,8 +9,8 @@ from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
 from dsd_core.network.founder import latest_order
 from dsd_core.pipelines.needs import held_models
-from dsd_core.pipelines.shortfall import missing_memory
-from dsd_core.pipelines.switching import holders
+from dsd_core.pipelines.partition.shortfall import missing_memory
+from dsd_core.pipelines.switch.switching import holders
 from dsd_node.sizing import Sizing
 
 SWARM, CATALOGUED = "swarm", "catalogue"

@@ -9,8 +9,8 @@ from functools import partial
 
 from dsd_core.errors import DsdError
 from dsd_core.membership.orders import OrderedModel, SwitchInfo
-from dsd_core.pipelines.members import Speed
-from dsd_core.pipelines.switch_follower import Actions, Failure, Offer, Situation, SwitchFollower
+from dsd_core.pipelines.partition.members import Speed
+from dsd_core.pipelines.switch.switch_follower import Actions, Failure, Offer, Situation, SwitchFollower
 from dsd_core.tasks import cancel_all
 from dsd_core.waiting import reason_to_wait
 from dsd_node.membership.gossip import Gossiper

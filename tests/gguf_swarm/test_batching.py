@@ -7,8 +7,8 @@ from time import monotonic
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.backends.llama_cpp import offload
-from dsd_core.backends.llama_cpp.sequences import Pass
+from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass
+from dsd_core.backends.llama_cpp.planning import offload
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.record import Role, State

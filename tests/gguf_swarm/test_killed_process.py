@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from dsd_client import Client
-from dsd_core.backends.llama_cpp import process
+from dsd_core.backends.llama_cpp.ipc import process
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_node.rpc.health import HealthService
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, eventually

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dsd_client.chat.saved_chats import SavedChats
-from dsd_core.backends.llama_cpp import gpu_build
+from dsd_core.backends.llama_cpp.native import gpu_build
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
 from dsd_core.membership.orders import OrderedModel

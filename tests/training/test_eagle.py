@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from dsd_core.embedded import TARGET
-from dsd_core.embedded.word_problems import Split, draw
+from dsd_core.embedded.word_problems import DataSplit, draw
 from dsd_training.continuations import continuations
 from dsd_training.eagle.head import EagleHead
 from dsd_training.eagle.traces import TAPS, generate_traces, load_traces, save_traces
@@ -14,7 +14,7 @@ from dsd_training.learner import Learner
 from dsd_training.shapes import load_model
 from dsd_training.vocabulary import END_ID, load_tokenizer
 
-SOLVED = draw(Random(0), Split.TRAIN, 2)
+SOLVED = draw(Random(0), DataSplit.TRAIN, 2)
 TEXTS = [f"{SOLVED.prompt} {SOLVED.solution[:-1]}", "Question: Tom has", "def add(a, b):"]
 PROMPTS = [load_tokenizer(TARGET).encode(text).ids for text in TEXTS]
 

@@ -10,7 +10,7 @@ from dsd_client.peers.missing_machines import describe_departure, describe_outag
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord, State
-from dsd_core.pipelines.leaving import can_do_without
+from dsd_core.pipelines.partition.leaving import can_do_without
 
 POLL_SECONDS = 1.0
 

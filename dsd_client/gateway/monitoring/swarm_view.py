@@ -19,7 +19,7 @@ from dsd_core.errors import NotCovered
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import is_same_model
 from dsd_core.pipelines.needs import held_models
-from dsd_core.pipelines.shortfall import missing_memory
+from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.tasks import first_of
 from dsd_core.waiting import Reason, describe_problem
 

@@ -88,8 +88,8 @@ class GgufModel:
     def tokenizer(self) -> Tokenizer:
         if self.weights.header.value("tokenizer.ggml.model") in (None, "none"):
             raise ModelNotFound(f"{self.name} comes without a tokenizer; choose another conversion of the model")
-        from dsd_core.backends.llama_cpp.template_process import MAX_TEMPLATE_BYTES
-        from dsd_core.backends.llama_cpp.vocabulary import TEMPLATE, load_vocabulary
+        from dsd_core.backends.llama_cpp.tokenizer.template_process import MAX_TEMPLATE_BYTES
+        from dsd_core.backends.llama_cpp.tokenizer.vocabulary import TEMPLATE, load_vocabulary
 
         stored: dict[str, range | bytes] = {**self.weights.header.places, **self.overrides}
         templates = (value for key, value in stored.items() if key.startswith(TEMPLATE))
@@ -99,7 +99,7 @@ class GgufModel:
         return load_vocabulary(self.vocabulary_file(), is_from_peers=self.is_from_peers)
 
     def generation_settings(self) -> Mapping[str, Any]:
-        from dsd_core.backends.llama_cpp.vocabulary import generation_settings
+        from dsd_core.backends.llama_cpp.tokenizer.vocabulary import generation_settings
 
         settings = generation_settings(self.vocabulary_file())
         if END_TOKENS in self.overrides:

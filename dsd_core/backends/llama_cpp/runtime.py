@@ -10,12 +10,12 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp import blank_weights
-from dsd_core.backends.llama_cpp.devices import CPU, Device, choose_all, devices_in
-from dsd_core.backends.llama_cpp.footprint import Footprint, require_quantisable_cache
-from dsd_core.backends.llama_cpp.linked_stream import can_stream
-from dsd_core.backends.llama_cpp.machine import Machine
-from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.native.linked_stream import can_stream
+from dsd_core.backends.llama_cpp.planning import blank_weights
+from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, choose_all, devices_in
+from dsd_core.backends.llama_cpp.planning.footprint import Footprint, require_quantisable_cache
+from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_rollback, check_state_reset
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
@@ -30,11 +30,11 @@ from dsd_core.gguf.weights import Weights
 from dsd_core.model.interface import Progress
 from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_core.model.shape import ModelShape
-from dsd_core.pipelines.hardware import Hardware
-from dsd_core.pipelines.layout import Layout
-from dsd_core.pipelines.memory_plan import MemoryPlanner, Workload
-from dsd_core.pipelines.model_parts import ModelParts
-from dsd_core.pipelines.placement import ModelSize
+from dsd_core.pipelines.memory.hardware import Hardware
+from dsd_core.pipelines.memory.layout import MemoryLayout
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.model_parts import ModelParts
+from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.wire.hidden import DType
 
 log = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ class GgufRuntime:
     """The GPUs that share a span's layers with `chosen`."""
     options: MemoryOptions = DEFAULT_MEMORY_OPTIONS
     build: str = "llama.cpp"
-    machine: Machine | None = field(default=None, repr=False)
+    machine: MachineMemory | None = field(default=None, repr=False)
     workload: Workload | None = None
     """What a node plans its memory for. Without one, a span goes to the selected devices whole."""
     name: str = ""
@@ -83,10 +83,10 @@ class GgufRuntime:
             raise UsageError("this llama.cpp cannot serve hybrids on a GPU; install a newer one, or use --device cpu")
         others = [device.name for device in devices if device not in chosen]
         cutter = cutter.with_quirks(worker.quirks)
-        machine = Machine.of(wanted, devices)
+        machine = MachineMemory.of(wanted, devices)
         return cls(chosen[0], shape, weights, cutter, others, further_gpus=chosen[1:], build=worker.build, machine=machine)
 
-    def planned(self, machine: Machine, workload: Workload) -> "GgufRuntime":
+    def planned(self, machine: MachineMemory, workload: Workload) -> "GgufRuntime":
         """Return a runtime that fills `machine`: the memory planner lays out each span that it loads."""
         chosen = machine.gpus or [machine.cpu]
         others = [device.name for device in machine.devices if device not in chosen]
@@ -153,11 +153,11 @@ class GgufRuntime:
             return None
         return MemoryPlanner(self.parts(), self._hardware(self.machine), self.workload)
 
-    def _hardware(self, machine: Machine) -> Hardware:
+    def _hardware(self, machine: MachineMemory) -> Hardware:
         return machine.hardware(self.options.budget, cpu_moe=self.options.cpu_moe)
 
     def usable_bytes(self) -> int | None:
-        return Machine.of(self.device, [self.chosen, *self.further_gpus]).hardware().fast_bytes
+        return MachineMemory.of(self.device, [self.chosen, *self.further_gpus]).hardware().fast_bytes
 
     def is_at_hand(self, layers: range) -> bool:
         return self.weights.are_local
@@ -179,12 +179,12 @@ class GgufRuntime:
                 cause = str(error).rpartition("; ")[0] or str(error)
                 log.warning("%s; trying a smaller plan: %s, passes of %d rows", cause, layout.describe(), layout.pass_rows)
 
-    def _attempts(self, layers: range) -> Iterator[Layout]:
+    def _attempts(self, layers: range) -> Iterator[MemoryLayout]:
         """Return the layouts to try, for the memory that is free now."""
         assert self.machine is not None
         assert self.workload is not None
         before, workload = self.machine, self.workload
-        now = Machine.probe(before.wanted) if before.gpus else Machine.of(before.wanted, before.devices)
+        now = MachineMemory.probe(before.wanted) if before.gpus else MachineMemory.of(before.wanted, before.devices)
         hardware = self._hardware(replace(now, speeds=before.speeds))
         # What has gone since the plan may be the draft model itself, which must not be counted twice.
         gone = (self._hardware(before).fast_bytes or 0) - (hardware.fast_bytes or 0)
@@ -194,7 +194,7 @@ class GgufRuntime:
             planner = MemoryPlanner(self.parts(), hardware, replace(workload, context_length=MIN_CELLS, min_sessions=1))
         return planner.attempts(layers)
 
-    def _laid_out(self, layout: Layout) -> "GgufRuntime":
+    def _laid_out(self, layout: MemoryLayout) -> "GgufRuntime":
         assert self.machine is not None
         named = {device.name: device for device in self.machine.devices}
         devices = [named[gpu.name] for gpu in layout.gpus] or [self.machine.cpu]

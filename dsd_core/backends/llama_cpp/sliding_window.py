@@ -17,11 +17,11 @@ from dataclasses import replace
 from heapq import heappop
 from weakref import WeakKeyDictionary
 
-from dsd_core.backends.llama_cpp.archive import Archived
-from dsd_core.backends.llama_cpp.branches import BranchToken, SessionTree, sequence_through, tail_of
-from dsd_core.backends.llama_cpp.requests import Free, Slide, SwapIn, SwapOut
-from dsd_core.backends.llama_cpp.sequences import SequenceAllocator
-from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
+from dsd_core.backends.llama_cpp.ipc.requests import Free, Slide, SwapIn, SwapOut
+from dsd_core.backends.llama_cpp.kv_cache.archive import Archived
+from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, SessionTree, sequence_through, tail_of
+from dsd_core.backends.llama_cpp.kv_cache.sequences import SequenceAllocator
+from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
 from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, LlamaSpan
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel

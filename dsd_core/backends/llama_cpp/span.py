@@ -15,24 +15,33 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.archive import Archived, LlamaArchive
-from dsd_core.backends.llama_cpp.batch_frames import BatchFrames, PassTooLarge, with_retries
-from dsd_core.backends.llama_cpp.branches import SessionTree
-from dsd_core.backends.llama_cpp.devices import choose_all, devices_in
-from dsd_core.backends.llama_cpp.forward_pass import run_pass
 from dsd_core.backends.llama_cpp.heads.head import LlamaHead
 from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
-from dsd_core.backends.llama_cpp.image_passes import MAX_NON_CAUSAL_ROWS, image_support, plan_passes
-from dsd_core.backends.llama_cpp.messages import Message
-from dsd_core.backends.llama_cpp.offload import Offload
-from dsd_core.backends.llama_cpp.pass_limit import PassLimit
-from dsd_core.backends.llama_cpp.process import WORKER_TIMEOUT_SECONDS, WorkerProcess
-from dsd_core.backends.llama_cpp.profiling import ask_graph_counts, ask_plain_times
-from dsd_core.backends.llama_cpp.requests import CheckInvariance, Free, Load, Request, Resize, SwapIn, SwapOut, UseThreads
-from dsd_core.backends.llama_cpp.sampling import BatchSampling
-from dsd_core.backends.llama_cpp.sequences import Pass, Planner, SequenceAllocator
-from dsd_core.backends.llama_cpp.session_frame import SessionFrame, hidden_of, tokens_of
-from dsd_core.backends.llama_cpp.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
+from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.ipc.process import WORKER_TIMEOUT_SECONDS, WorkerProcess
+from dsd_core.backends.llama_cpp.ipc.requests import (
+    CheckInvariance,
+    Free,
+    LoadWeights,
+    Request,
+    Resize,
+    SwapIn,
+    SwapOut,
+    UseThreads,
+)
+from dsd_core.backends.llama_cpp.kv_cache.archive import Archived, LlamaArchive
+from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
+from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass, Planner, SequenceAllocator
+from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
+from dsd_core.backends.llama_cpp.passes.batch_frames import BatchFrames, PassTooLarge, with_retries
+from dsd_core.backends.llama_cpp.passes.forward_pass import run_pass
+from dsd_core.backends.llama_cpp.passes.image_passes import MAX_NON_CAUSAL_ROWS, image_support, plan_passes
+from dsd_core.backends.llama_cpp.passes.pass_limit import PassLimit
+from dsd_core.backends.llama_cpp.passes.profiling import ask_graph_counts, ask_plain_times
+from dsd_core.backends.llama_cpp.passes.sampling import BatchSampling
+from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame, hidden_of, tokens_of
+from dsd_core.backends.llama_cpp.planning.devices import choose_all, devices_in
+from dsd_core.backends.llama_cpp.planning.offload import Offload
 from dsd_core.backends.llama_cpp.worker.context import swap_block_tokens
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel, UsageError
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
@@ -233,7 +242,9 @@ class LlamaSpan:
         file = self._file
         devices = choose_all(devices_in(self._worker.ask("devices", wanted=self._device)), self._device)
         self._offload = Offload(file, devices, self._options)
-        request = Load.of_file(file, self._options.kv_cache_type, threads=self._threads, deterministic=self._deterministic)
+        request = LoadWeights.of_file(
+            file, self._options.kv_cache_type, threads=self._threads, deterministic=self._deterministic
+        )
         patience = WORKER_TIMEOUT_SECONDS + file.weight_bytes / MIN_DISK_BYTES_PER_SECOND
         loaded = self._worker.ask(request.KIND, patience=patience, **request.to_fields(), **self._offload.request())
         self._window: int = loaded.fields["window"]

@@ -17,7 +17,7 @@ from dsd_core.backends.pytorch import attention, fast_paths
 from dsd_core.backends.pytorch.checkpoint import Checkpoint, Piece, Progress
 from dsd_core.backends.pytorch.families import Family, family_of, span_config
 from dsd_core.backends.pytorch.fast_paths import SelectedRowsMlp
-from dsd_core.backends.pytorch.linear import PLAIN, Layout, Layouts
+from dsd_core.backends.pytorch.linear import PLAIN, Layouts, WeightLayout
 from dsd_core.backends.pytorch.stored_model import StoredModel
 from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel
 from dsd_core.hub.repository import one_line
@@ -32,7 +32,7 @@ class Decoder:
     """The base model's forward pass, from token ids or hidden states to hidden states."""
     cache_name: str
     """Name of the `forward` argument that takes the KV cache."""
-    head: Layout | None
+    head: WeightLayout | None
     """The LM head, which maps hidden states to logits; None except in the last span."""
     last_mlp: SelectedRowsMlp | None
     """The final layer's MLP, which can skip rows that need no logits; None except in the last span."""
@@ -85,7 +85,7 @@ def _weight_bytes(base: Any, head: torch.Tensor | None) -> int:
     return sum({weight.data_ptr(): weight.nbytes for weight in weights}.values())
 
 
-def _lay_out_head(base: Any, head: torch.Tensor, layouts: Layouts) -> Layout:
+def _lay_out_head(base: Any, head: torch.Tensor, layouts: Layouts) -> WeightLayout:
     embedding = base.get_input_embeddings()
     if isinstance(embedding, nn.Identity) or embedding.weight.data_ptr() != head.data_ptr():
         return layouts.of(head)

@@ -26,7 +26,7 @@ CACHE_BYTES = 4 << 20
 """Bytes touched between timing runs to displace the CPU caches, as other weights do during inference."""
 
 
-class Layout(nn.Module):
+class WeightLayout(nn.Module):
     """A replacement for `nn.Linear` with a row-major weight [outputs, inputs]. Subclasses store the weight differently."""
 
     def __init__(self, weight: torch.Tensor, bias: torch.Tensor | None) -> None:
@@ -38,14 +38,14 @@ class Layout(nn.Module):
         return nn.functional.linear(rows, self.weight, self.bias)
 
 
-class ColumnMajor(Layout):
+class ColumnMajor(WeightLayout):
     """A linear layer whose weight is stored in column-major order."""
 
     def __init__(self, weight: torch.Tensor, bias: torch.Tensor | None) -> None:
         super().__init__(weight.t().contiguous().t(), bias)
 
 
-class Packed(Layout):
+class Packed(WeightLayout):
     """A linear layer that uses oneDNN instead of PyTorch's BLAS, with its weight prepacked in blocks for small batches."""
 
     def __init__(self, weight: torch.Tensor, bias: torch.Tensor | None) -> None:
@@ -57,8 +57,8 @@ class Packed(Layout):
         return product
 
 
-Kinds = tuple[type[Layout], ...]
-PLAIN: Kinds = (Layout, ColumnMajor)
+Kinds = tuple[type[WeightLayout], ...]
+PLAIN: Kinds = (WeightLayout, ColumnMajor)
 """Layouts that hold a weight as an ordinary tensor."""
 
 
@@ -67,7 +67,7 @@ class Layouts:
 
     def __init__(self) -> None:
         self._kinds = (*PLAIN, Packed) if _has_one_dnn() else PLAIN
-        self._chosen: dict[tuple[object, ...], type[Layout]] = {}
+        self._chosen: dict[tuple[object, ...], type[WeightLayout]] = {}
 
     def replace_in(self, base: nn.Module) -> None:
         """Convert a model's linear layers to their fastest layouts, freeing each old weight before the next is copied."""
@@ -76,10 +76,10 @@ class Layouts:
             owner, _, attribute = name.rpartition(".")
             setattr(base.get_submodule(owner), attribute, self.of(linear.weight, linear.bias))
 
-    def of(self, weight: torch.Tensor, bias: torch.Tensor | None = None, kinds: Kinds | None = None) -> Layout:
+    def of(self, weight: torch.Tensor, bias: torch.Tensor | None = None, kinds: Kinds | None = None) -> WeightLayout:
         """Return a linear layer with `weight` in the fastest layout for its shape, chosen from `kinds` if given."""
         if not _is_tuned(weight):
-            return Layout(weight, bias)
+            return WeightLayout(weight, bias)
         kinds = kinds or self._kinds
         shape = (weight.shape, weight.dtype, bias is not None, kinds)
         if shape not in self._chosen:
@@ -92,17 +92,17 @@ def _is_tuned(weight: torch.Tensor) -> bool:
 
 
 @torch.inference_mode()
-def _seconds(kind: type[Layout], weight: torch.Tensor, bias: torch.Tensor | None) -> float:
+def _seconds(kind: type[WeightLayout], weight: torch.Tensor, bias: torch.Tensor | None) -> float:
     try:
         layout = kind(weight, bias)
         return sum(_seconds_for(layout, torch.ones(tokens, weight.shape[1], dtype=weight.dtype)) for tokens in TIMED_FRAME_ROWS)
     except RuntimeError:  # oneDNN needs 16-bit float instructions that some CPUs lack
-        if kind is Layout:
+        if kind is WeightLayout:
             raise
         return math.inf
 
 
-def _seconds_for(layout: Layout, rows: Rows) -> float:
+def _seconds_for(layout: WeightLayout, rows: Rows) -> float:
     """Return the fastest of several timings of one multiplication, in seconds. Background load only adds time."""
     layout(rows)
     others = torch.empty(CACHE_BYTES, dtype=torch.uint8)

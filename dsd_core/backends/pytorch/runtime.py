@@ -17,7 +17,7 @@ from dsd_core.errors import UsageError
 from dsd_core.model.host_memory import usable_bytes
 from dsd_core.model.interface import Progress
 from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.placement import ModelSize
+from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.wire.hidden import DType
 
 

@@ -20,8 +20,8 @@ from dsd_core.membership.record import Capacity, PeerRecord
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
-from dsd_core.pipelines.round_trips import RTT_SAMPLES
-from dsd_core.pipelines.routing import fastest_pipeline
+from dsd_core.pipelines.routes.round_trips import RTT_SAMPLES
+from dsd_core.pipelines.routes.routing import fastest_pipeline
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import CALLER, LAYERS, InProcessSwarm, TinyModel
 from tests.core.membership.conftest import record_of

@@ -15,7 +15,7 @@ from dsd_core.decoding.lookahead.plan import best_blocking
 from dsd_core.decoding.round_clock import MAX_TRANSFER_SECONDS, RoundClock
 from dsd_core.membership.ids import public_bytes_of
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines.routing import fastest_pipeline
+from dsd_core.pipelines.routes.routing import fastest_pipeline
 from dsd_core.wire.activations import Activations, activations_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from tests.client.peers.test_routes import record, stage

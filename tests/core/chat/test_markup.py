@@ -6,7 +6,7 @@ import gguf
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.vocabulary import load_vocabulary
+from dsd_core.backends.llama_cpp.tokenizer.vocabulary import load_vocabulary
 from dsd_core.chat.markup import text_tags
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.grammar.grammars import Grammars

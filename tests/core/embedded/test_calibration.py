@@ -12,7 +12,7 @@ from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.embedded import DRAFTER, TARGET
-from dsd_core.embedded.word_problems import Split, draw
+from dsd_core.embedded.word_problems import DataSplit, draw
 from dsd_core.model.drafter import ModelDrafter
 from dsd_training.vocabulary import load_tokenizer
 
@@ -34,7 +34,7 @@ def test_confidence_is_calibrated(pair: tuple[Span, Span], temperature: float) -
     firsts: list[tuple[float, bool]] = []
     for seed in range(PROMPTS):
         rule = ChoiceRule(SamplingParams(temperature=temperature, seed=seed))
-        text = tokenizer.encode(draw(chance, Split.HELD_OUT).prompt).ids
+        text = tokenizer.encode(draw(chance, DataSplit.HELD_OUT).prompt).ids
         target, drafter = ModelDrafter(pair[0], rule, 400), ModelDrafter(pair[1], rule, 400, sharpness=sharpness)
         for _ in range(TOKENS):
             contexts = Contexts(tuple(text), ((),))

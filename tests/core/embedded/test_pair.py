@@ -10,7 +10,7 @@ import torch
 from safetensors import safe_open
 
 from dsd_core.embedded import DRAFTER, TARGET
-from dsd_core.embedded.word_problems import Split, draw
+from dsd_core.embedded.word_problems import DataSplit, draw
 from dsd_training.figures import acceptance, answers, greedy_pairs, majority_share, seconds_per_token
 from dsd_training.shapes import MAX_POSITIONS, load_model
 from dsd_training.vocabulary import END_ID, VOCAB_SIZE, load_tokenizer
@@ -52,7 +52,7 @@ def test_importing_the_embedded_package_loads_no_torch() -> None:
 @pytest.mark.usefixtures("one_thread")
 def test_the_target_answers_held_out_problems() -> None:
     rng = Random(7)
-    problems = [draw(rng, Split.HELD_OUT) for _ in range(16)]
+    problems = [draw(rng, DataSplit.HELD_OUT) for _ in range(16)]
     right = answers(load_model(TARGET), load_tokenizer(TARGET), problems)
     assert sum(right) / len(right) > max(0.6, 2 * majority_share(problems))
 
@@ -61,7 +61,7 @@ def test_the_target_answers_held_out_problems() -> None:
 def test_the_drafter_is_mostly_accepted_and_smaller() -> None:
     rng, tokenizer = Random(8), load_tokenizer(TARGET)
     target, drafter = load_model(TARGET), load_model(DRAFTER)
-    prompts = [tokenizer.encode(draw(rng, Split.HELD_OUT).prompt).ids for _ in range(6)]
+    prompts = [tokenizer.encode(draw(rng, DataSplit.HELD_OUT).prompt).ids for _ in range(6)]
     pairs = greedy_pairs(target, prompts, num_new=64)
     assert 0.4 < acceptance(drafter, pairs).share < 0.95
     assert all(END_ID not in continuation[:-1] for _, continuation in pairs)

@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
-from dsd_core.embedded.word_problems import LIMIT, Problem, Split, draw, drill, final_number, is_correct, problems, side
+from dsd_core.embedded.word_problems import LIMIT, DataSplit, Problem, draw, drill, final_number, is_correct, problems, side
 
 _EQUATION = re.compile(r"(\d+) ([-+*/]) (\d+) = (\d+)")
 
 
-def _some(split: Split, count: int = 300, seed: int = 0) -> list[Problem]:
+def _some(split: DataSplit, count: int = 300, seed: int = 0) -> list[Problem]:
     return list(islice(problems(Random(seed), split), count))
 
 
@@ -19,23 +19,23 @@ def _value(left: int, operator: str, right: int) -> float:
 
 
 def test_the_same_seed_draws_the_same_problems() -> None:
-    assert _some(Split.TRAIN, seed=5) == _some(Split.TRAIN, seed=5)
-    assert _some(Split.TRAIN, seed=5) != _some(Split.TRAIN, seed=6)
+    assert _some(DataSplit.TRAIN, seed=5) == _some(DataSplit.TRAIN, seed=5)
+    assert _some(DataSplit.TRAIN, seed=5) != _some(DataSplit.TRAIN, seed=6)
 
 
 def test_held_out_problems_share_neither_numbers_nor_combination_with_training() -> None:
-    train, held_out = _some(Split.TRAIN, 2000), _some(Split.HELD_OUT, 300)
+    train, held_out = _some(DataSplit.TRAIN, 2000), _some(DataSplit.HELD_OUT, 300)
     assert not {problem.numbers for problem in train} & {problem.numbers for problem in held_out}
     assert not {problem.combination for problem in train} & {problem.combination for problem in held_out}
 
 
 def test_the_train_test_split_is_the_same_in_every_process() -> None:
-    held_out = [number for number in range(40) if side((number, 7, "Mia")) is Split.HELD_OUT]
+    held_out = [number for number in range(40) if side((number, 7, "Mia")) is DataSplit.HELD_OUT]
     assert held_out == [9, 10, 13, 15, 16, 28]
 
 
-@pytest.mark.parametrize("split", Split)
-def test_every_solution_is_right_and_within_range(split: Split) -> None:
+@pytest.mark.parametrize("split", DataSplit)
+def test_every_solution_is_right_and_within_range(split: DataSplit) -> None:
     for problem in _some(split):
         equations = [(int(a), op, int(b), int(c)) for a, op, b, c in _EQUATION.findall(problem.solution)]
         assert len(equations) == problem.num_steps in (2, 3, 4)
@@ -45,22 +45,22 @@ def test_every_solution_is_right_and_within_range(split: Split) -> None:
 
 
 def test_the_question_gives_the_numbers_in_order() -> None:
-    for problem in _some(Split.TRAIN):
+    for problem in _some(DataSplit.TRAIN):
         assert tuple(map(int, re.findall(r"\d+", problem.question))) == problem.numbers
 
 
 def test_the_prompt_is_the_question_followed_by_an_answer_label() -> None:
-    problem = draw(Random(0), Split.TRAIN)
+    problem = draw(Random(0), DataSplit.TRAIN)
     assert problem.prompt == f"Question: {problem.question}\nAnswer:"
 
 
 def test_no_answer_is_frequent() -> None:
-    answers = Counter(problem.answer for problem in _some(Split.HELD_OUT, 1000))
+    answers = Counter(problem.answer for problem in _some(DataSplit.HELD_OUT, 1000))
     assert answers.most_common(1)[0][1] < 100
 
 
 def test_phrasings_vary() -> None:
-    first_words = Counter(problem.solution.split()[0] for problem in _some(Split.TRAIN))
+    first_words = Counter(problem.solution.split()[0] for problem in _some(DataSplit.TRAIN))
     assert first_words.most_common(1)[0][1] < 100
 
 
@@ -73,12 +73,12 @@ def test_the_final_number_is_the_first_one_marked(text: str, number: int | None)
 
 
 def test_a_wrong_number_is_not_correct() -> None:
-    problem = draw(Random(0), Split.TRAIN)
+    problem = draw(Random(0), DataSplit.TRAIN)
     assert not is_correct(problem, f"#### {problem.answer}0")
 
 
 def test_the_step_count_and_number_range_can_be_limited() -> None:
-    problem = draw(Random(0), Split.TRAIN, num_steps=1, most=20)
+    problem = draw(Random(0), DataSplit.TRAIN, num_steps=1, most=20)
     assert problem.num_steps == 1
     assert max(*problem.numbers, problem.answer) <= 20
 

@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.devices import CPU, Device
-from dsd_core.backends.llama_cpp.dry_run import require_loadable
-from dsd_core.backends.llama_cpp.library import Library, OnLog, open_library
-from dsd_core.backends.llama_cpp.library import find as find_library
-from dsd_core.backends.llama_cpp.messages import Message
+from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.native.library import Library, OnLog, open_library
+from dsd_core.backends.llama_cpp.native.library import find as find_library
+from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
+from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import GgufModel, find
 from dsd_core.backends.llama_cpp.worker import context

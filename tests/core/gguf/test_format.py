@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.devices import CPU, Device
+from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel

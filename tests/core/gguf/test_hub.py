@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import close_session, constants
 
-from dsd_core.backends.llama_cpp.devices import CPU, Device
+from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import GgufModel, find
 from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dsd_core.backends.llama_cpp import linked_stream
-from dsd_core.backends.llama_cpp.devices import CPU, Device
+from dsd_core.backends.llama_cpp.native import linked_stream
+from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.disk.stored_models import remove_model, stored_models

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsd_core.pipelines.flow import Flow, HeldSpan
+from dsd_core.pipelines.partition.flow import Flow, HeldSpan
 
 LAYERS = 4
 

@@ -3,9 +3,9 @@
 import random
 from dataclasses import replace
 
-from dsd_core.pipelines.hardware import Gpu, Hardware
-from dsd_core.pipelines.memory_plan import MemoryPlanner, Workload
-from dsd_core.pipelines.model_parts import Ends, LayerParts, ModelParts
+from dsd_core.pipelines.memory.hardware import Gpu, Hardware
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts
 
 MB = 1 << 20
 

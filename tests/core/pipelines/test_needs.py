@@ -5,9 +5,9 @@ from typing import Any
 
 from dsd_core.membership.record import Capacity, PeerRecord, Role, State
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines.flow import HeldSpan
 from dsd_core.pipelines.needs import DEFAULT_LAYER_SECONDS, claims, layer_seconds, served_models, wanted_model
-from dsd_core.pipelines.placement import LayerClaim
+from dsd_core.pipelines.partition.flow import HeldSpan
+from dsd_core.pipelines.partition.placement import LayerClaim
 from tests.core.membership.conftest import HOLDING, record_of
 
 ONE, OTHER = "11" * 32, "22" * 32

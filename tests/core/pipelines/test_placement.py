@@ -9,11 +9,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsd_core.errors import OutOfCapacity
-from dsd_core.pipelines.flow import HeldSpan
-from dsd_core.pipelines.placement import (
+from dsd_core.pipelines.partition.flow import HeldSpan
+from dsd_core.pipelines.partition.placement import (
     LayerClaim,
-    Machine,
     ModelSize,
+    Resources,
     better_span,
     choose_span,
     fixed_spans,
@@ -26,8 +26,8 @@ def plain(layers: int) -> ModelSize:
     return ModelSize((1,) * layers)
 
 
-def machine(memory: int, peer: str = "me", layer_seconds: float = 1.0) -> Machine:
-    return Machine(peer, memory, layer_seconds)
+def machine(memory: int, peer: str = "me", layer_seconds: float = 1.0) -> Resources:
+    return Resources(peer, memory, layer_seconds)
 
 
 def in_steps(layers: int, step: int) -> ModelSize:
@@ -42,12 +42,12 @@ def held(*spans: tuple[int, int]) -> list[HeldSpan]:
     return [HeldSpan(range(start, stop), 1 / (stop - start)) for start, stop in spans]
 
 
-def fitting(one: Machine, size: ModelSize) -> list[range]:
+def fitting(one: Resources, size: ModelSize) -> list[range]:
     cuts = itertools.combinations(range(len(size.layers) + 1), 2)
     return [range(*ends) for ends in cuts if size.span_bytes(range(*ends)) <= one.memory]
 
 
-def fewest_layers(one: Machine, size: ModelSize) -> int:
+def fewest_layers(one: Resources, size: ModelSize) -> int:
     """How many layers fit wherever the machine may be sent."""
     fits = fitting(one, size)
     return min(max((len(span) for span in fits if layer in span), default=0) for layer in range(len(size.layers)))
@@ -151,24 +151,24 @@ def models(draw: st.DrawFn) -> ModelSize:
 
 
 @st.composite
-def crowds(draw: st.DrawFn) -> tuple[ModelSize, list[Machine]]:
+def crowds(draw: st.DrawFn) -> tuple[ModelSize, list[Resources]]:
     """A model, and just as many machines as it takes to hold it however they come to lie."""
     size = draw(models())
-    machines: list[Machine] = []
+    machines: list[Resources] = []
     while sum(fewest_layers(one, size) for one in machines) < len(size.layers):
         seconds = draw(st.sampled_from([0.001, 0.002, 0.01]))
-        machines.append(Machine(f"peer {draw(st.integers(0, 1 << 30))} {len(machines)}", draw(st.integers(52, 200)), seconds))
+        machines.append(Resources(f"peer {draw(st.integers(0, 1 << 30))} {len(machines)}", draw(st.integers(52, 200)), seconds))
     return size, machines
 
 
-def one_after_another(size: ModelSize, machines: Sequence[Machine]) -> list[HeldSpan]:
+def one_after_another(size: ModelSize, machines: Sequence[Resources]) -> list[HeldSpan]:
     swarm: list[HeldSpan] = []
     for one in machines:
         swarm.append(one.holding(choose_span(one, size, swarm)))
     return swarm
 
 
-def all_at_once(size: ModelSize, machines: Sequence[Machine]) -> list[HeldSpan]:
+def all_at_once(size: ModelSize, machines: Sequence[Resources]) -> list[HeldSpan]:
     """In each round everybody hears what all others claimed in the last, and chooses anew; until nobody changes."""
     claims: dict[str, LayerClaim] = {}
     for _ in range(len(machines) + 1):
@@ -182,13 +182,13 @@ def all_at_once(size: ModelSize, machines: Sequence[Machine]) -> list[HeldSpan]:
 
 
 @given(crowds())
-def test_machines_that_join_one_after_another_cover_the_model(crowd: tuple[ModelSize, list[Machine]]) -> None:
+def test_machines_that_join_one_after_another_cover_the_model(crowd: tuple[ModelSize, list[Resources]]) -> None:
     size, machines = crowd
     assert uncovered_layers(len(size.layers), one_after_another(size, machines)) == 0
 
 
 @given(crowds())
-def test_machines_that_join_all_at_once_cover_the_model(crowd: tuple[ModelSize, list[Machine]]) -> None:
+def test_machines_that_join_all_at_once_cover_the_model(crowd: tuple[ModelSize, list[Resources]]) -> None:
     size, machines = crowd
     assert uncovered_layers(len(size.layers), all_at_once(size, machines)) == 0
 
@@ -211,7 +211,7 @@ def test_a_joiner_treats_serving_earlier_and_lower_id_claims_as_fixed() -> None:
 # -- moves -------------------------------------------------------------------------------------------------------------
 
 
-def moves_until_rest(size: ModelSize, machines: Sequence[Machine], spans: list[range]) -> Iterator[list[HeldSpan]]:
+def moves_until_rest(size: ModelSize, machines: Sequence[Resources], spans: list[range]) -> Iterator[list[HeldSpan]]:
     """The swarm after each move, machines looking about in turn; ends when none of them wants to move."""
     resting = 0
     for turn in itertools.cycle(range(len(machines))):
@@ -242,7 +242,7 @@ def test_a_machine_that_alone_covers_layers_stays() -> None:
 
 @settings(max_examples=60)
 @given(crowds(), st.randoms(use_true_random=False))
-def test_moves_converge_and_each_improves_the_swarm(crowd: tuple[ModelSize, list[Machine]], chance: random.Random) -> None:
+def test_moves_converge_and_each_improves_the_swarm(crowd: tuple[ModelSize, list[Resources]], chance: random.Random) -> None:
     """The initial placement is random, as it is after other machines have left."""
     size, machines = crowd
     spans = [chance.choice(fitting(one, size)) for one in machines]
@@ -255,7 +255,7 @@ def test_moves_converge_and_each_improves_the_swarm(crowd: tuple[ModelSize, list
     assert [*itertools.islice(moves_until_rest(size, machines, spans), 1)] == []
 
 
-def settled(size: ModelSize, machines: Sequence[Machine]) -> float:
+def settled(size: ModelSize, machines: Sequence[Resources]) -> float:
     """What a swarm does whose machines joined one after another and then moved until they came to rest."""
     spans: list[range] = []
     for one in machines:
@@ -266,7 +266,7 @@ def settled(size: ModelSize, machines: Sequence[Machine]) -> float:
     return throughput(len(size.layers), [one.holding(span) for one, span in zip(machines, spans, strict=True)])
 
 
-def best(size: ModelSize, machines: Sequence[Machine]) -> float:
+def best(size: ModelSize, machines: Sequence[Resources]) -> float:
     """What it could do, every placement tried."""
     placements = itertools.product(*(fitting(one, size) for one in machines))
     holding = ([one.holding(span) for one, span in zip(machines, spans, strict=True)] for spans in placements)

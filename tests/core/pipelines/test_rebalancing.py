@@ -7,12 +7,12 @@ import pytest
 
 from benchmarks.placement.homes import TARGET_RATIO, simulate
 from benchmarks.placement.simulation import LOAD_ROUNDS, MAX_GOSSIP_ROUNDS, Computer, Home, reach_of
-from dsd_core.pipelines import rebalancing, reliability
-from dsd_core.pipelines.members import Member, Speed
-from dsd_core.pipelines.placement import ModelSize
-from dsd_core.pipelines.rebalancing import AWAY_ROUNDS, REPAIR_ROUNDS, SLOWDOWN_ROUNDS, Rebalancer
-from dsd_core.pipelines.reliability import FOLLOW_ROUNDS
-from dsd_core.pipelines.splits import MAX_SMALL_SWARM
+from dsd_core.pipelines.partition import rebalancing, reliability
+from dsd_core.pipelines.partition.members import SpanHolder, Speed
+from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.partition.rebalancing import AWAY_ROUNDS, REPAIR_ROUNDS, SLOWDOWN_ROUNDS, Rebalancer
+from dsd_core.pipelines.partition.reliability import FOLLOW_ROUNDS
+from dsd_core.pipelines.partition.splits import MAX_SMALL_SWARM
 
 SIZE = ModelSize((1,) * 36)
 CPU, GPU = Speed(0.008), Speed(0.0004)
@@ -114,14 +114,14 @@ def test_a_large_swarm_repairs_a_gap_with_one_move(monkeypatch):
 
 @pytest.mark.parametrize(("last", "expected"), [(range(24, 36), range(24, 36)), (range(36), None), (range(30, 40), None)])
 def test_a_restarted_node_returns_to_its_layers_if_they_still_fit(last, expected):
-    me = Member("cpu", range(0), CPU, reach_of(SIZE, 30), is_serving=False)
+    me = SpanHolder("cpu", range(0), CPU, reach_of(SIZE, 30), is_serving=False)
     rebalancer = Rebalancer("cpu", SIZE, 30)
     assert rebalancer.first_span([me], last=last) == (expected or rebalancer.first_span([me]))
 
 
 @pytest.mark.parametrize(("on_gpu", "expected"), [(False, range(30)), (True, range(6, 36))])
 def test_a_founder_takes_the_lm_head_only_on_a_gpu(on_gpu, expected):
-    me = Member("founder", range(0), CPU, reach_of(SIZE, 30), is_serving=False)
+    me = SpanHolder("founder", range(0), CPU, reach_of(SIZE, 30), is_serving=False)
     assert Rebalancer("founder", SIZE, 30).first_span([me], on_gpu=on_gpu) == expected
 
 

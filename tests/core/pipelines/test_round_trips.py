@@ -1,6 +1,6 @@
 """Estimates of the round-trip time to each peer."""
 
-from dsd_core.pipelines.round_trips import RTT_SAMPLES, RoundTrips
+from dsd_core.pipelines.routes.round_trips import RTT_SAMPLES, RoundTrips
 
 
 def measured(*seconds: float) -> float:

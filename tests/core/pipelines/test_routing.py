@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsd_core.errors import NotCovered
-from dsd_core.pipelines.routing import (
+from dsd_core.pipelines.routes.routing import (
     DEFAULT_RTT_SECONDS,
     MIN_MIGRATION_GAIN_SECONDS,
     Links,

@@ -10,11 +10,11 @@ from benchmarks.placement.homes import random_home
 from benchmarks.placement.simulation import best_seconds, reach_of, true_seconds
 from dsd_core.membership.record import Capacity, PlacementInfo, State
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines.members import MIN_LAYER_SECONDS, Member, Speed, members_of
-from dsd_core.pipelines.own_speed import SLOWDOWN_SAMPLES, OwnSpeed
-from dsd_core.pipelines.placement import ModelSize
-from dsd_core.pipelines.shortfall import missing_memory
-from dsd_core.pipelines.splits import SplitSearch
+from dsd_core.pipelines.partition.members import MIN_LAYER_SECONDS, SpanHolder, Speed, members_of
+from dsd_core.pipelines.partition.own_speed import SLOWDOWN_SAMPLES, OwnSpeed
+from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.partition.shortfall import missing_memory
+from dsd_core.pipelines.partition.splits import SplitSearch
 from tests.core.membership.conftest import HOLDING, record_of
 
 SIZE = ModelSize((100,) * 12, embedding=200, head=200)
@@ -22,7 +22,7 @@ MODEL = replace(HOLDING, num_layers=12)
 
 
 def member(peer, memory, layer_seconds, size=SIZE, **changes):
-    return Member(peer, range(0), Speed(layer_seconds), reach_of(size, memory), **changes)
+    return SpanHolder(peer, range(0), Speed(layer_seconds), reach_of(size, memory), **changes)
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -32,7 +32,7 @@ def test_the_search_agrees_with_an_exhaustive_one(seed):
     members = []
     for each in computers:
         round_trips = {other.name: each.link_seconds + other.link_seconds for other in computers if other is not each}
-        members.append(Member(each.name, range(0), each.speed, reach_of(size, each.memory), round_trips=round_trips))
+        members.append(SpanHolder(each.name, range(0), each.speed, reach_of(size, each.memory), round_trips=round_trips))
     split = SplitSearch(len(size.layers)).fastest(members)
     assert (split.seconds if split else math.inf) == pytest.approx(best_seconds(size, computers))
     if split:
@@ -54,7 +54,7 @@ def test_a_model_is_cut_only_where_it_allows():
 
 
 def test_a_node_that_claims_to_fit_more_layers_than_exist_gets_the_whole_model():
-    liar = Member("liar", range(0), Speed(0.001), bytes([255] * 12))
+    liar = SpanHolder("liar", range(0), Speed(0.001), bytes([255] * 12))
     assert SplitSearch(12).fastest([liar]).spans == {"liar": range(12)}
 
 

@@ -7,10 +7,10 @@ import pytest
 
 from benchmarks.placement.simulation import Computer, Home
 from dsd_core.membership.record import PlacementInfo, State
-from dsd_core.pipelines.leaving import awaits_hand_over, can_do_without
-from dsd_core.pipelines.members import Speed
-from dsd_core.pipelines.own_speed import OwnSpeed
-from dsd_core.pipelines.reliability import FLAP_WINDOW_ROUNDS
+from dsd_core.pipelines.partition.leaving import awaits_hand_over, can_do_without
+from dsd_core.pipelines.partition.members import Speed
+from dsd_core.pipelines.partition.own_speed import OwnSpeed
+from dsd_core.pipelines.partition.reliability import FLAP_WINDOW_ROUNDS
 from tests.core.pipelines.test_rebalancing import CPU, GPU, RELOAD, SIZE, home_of, lie, moves, widths
 from tests.core.pipelines.test_splits import record
 

@@ -9,10 +9,17 @@ from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, PeerLost, ProcessFailed, TimedOut
 from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
 from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, Role, State
-from dsd_core.pipelines.placement import ModelSize
-from dsd_core.pipelines.switch_follower import OUTAGE_RETRY_ROUNDS, RETRY_ROUNDS, Failure, Offer, Situation, SwitchFollower
-from dsd_core.pipelines.switch_leader import GAP_ROUNDS, LOAD_ROUNDS, Downloads, SwitchLeader, TooLarge, Turn
-from dsd_core.pipelines.switching import ANSWER_ROUNDS
+from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.switch.switch_follower import (
+    OUTAGE_RETRY_ROUNDS,
+    RETRY_ROUNDS,
+    Failure,
+    Offer,
+    Situation,
+    SwitchFollower,
+)
+from dsd_core.pipelines.switch.switch_leader import GAP_ROUNDS, LOAD_ROUNDS, Downloads, SwitchLeader, TooLarge, Turn
+from dsd_core.pipelines.switch.switching import ANSWER_ROUNDS
 from dsd_node.placement.shortfall_message import describe_shortfall
 
 MIB = 1 << 20

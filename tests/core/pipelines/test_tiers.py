@@ -7,11 +7,11 @@ import pytest
 
 from benchmarks.placement.simulation import Computer, reach_of
 from dsd_core.membership.profile import MAX_POINTS
-from dsd_core.pipelines.members import Speed
-from dsd_core.pipelines.memory_plan import TARGET_CONTEXT
-from dsd_core.pipelines.own_speed import OwnSpeed
-from dsd_core.pipelines.placement import Machine, ModelSize, choose_span
-from dsd_core.pipelines.tiers import profile_of, span_tables
+from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
+from dsd_core.pipelines.memory.tiers import profile_of, span_tables
+from dsd_core.pipelines.partition.members import Speed
+from dsd_core.pipelines.partition.own_speed import OwnSpeed
+from dsd_core.pipelines.partition.placement import ModelSize, Resources, choose_span
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from tests.core.pipelines.test_rebalancing import home_of, moves, widths
 
@@ -108,7 +108,7 @@ def test_a_machine_with_a_short_context_shares_its_layers_with_a_newcomer():
 @pytest.mark.parametrize(("without_spilling", "expected"), [(10, 10), (0, 30)])
 def test_a_node_of_a_large_swarm_spills_only_if_no_span_fits_otherwise(without_spilling, expected):
     tests = (lambda span: len(span) <= without_spilling, lambda span: len(span) <= 30)
-    assert len(choose_span(Machine("a", 1, 0.001, fit_tests=tests), SIZE, [])) == expected
+    assert len(choose_span(Resources("a", 1, 0.001, fit_tests=tests), SIZE, [])) == expected
 
 
 def test_a_node_of_an_earlier_release_is_not_asked_for_an_even_split():

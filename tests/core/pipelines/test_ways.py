@@ -3,7 +3,7 @@
 
 from dsd_core.membership.ids import handle_of
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines.ways import advertised_round_trips
+from dsd_core.pipelines.routes.ways import advertised_round_trips
 from tests.core.membership.conftest import record_of
 
 ONE, OTHER, ELSEWHERE = Identity.ephemeral(), Identity.ephemeral(), Identity.ephemeral()

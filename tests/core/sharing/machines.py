@@ -10,7 +10,7 @@ from huggingface_hub import constants
 
 from dsd_core.address import Address
 from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.devices import CPU, Device
+from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import NO_HOLDING, Capacity, PeerRecord, Role, State

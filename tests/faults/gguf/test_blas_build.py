@@ -13,7 +13,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp import library, source
+from dsd_core.backends.llama_cpp import source
+from dsd_core.backends.llama_cpp.native import library
 from dsd_core.gguf import span_files
 from dsd_core.gguf.format import TensorShape, encode, lay_out
 from dsd_core.model.interface import Taps, TreeRows, compute_alone

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp import library
-from dsd_core.backends.llama_cpp.process import gpus_of, preferred_library
+from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
+from dsd_core.backends.llama_cpp.native import library
 from dsd_core.errors import UsageError
 from dsd_core.model.memory_options import MemoryOptions
 from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors

@@ -6,7 +6,7 @@ import numpy as np
 import psutil
 import pytest
 
-from dsd_core.backends.llama_cpp import footprint
+from dsd_core.backends.llama_cpp.planning import footprint
 from dsd_node.cut_check import run_spans
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 

@@ -12,7 +12,7 @@ from tokenizers import Tokenizer
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
 from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.llama_cpp.vocabulary import Vocabulary
+from dsd_core.backends.llama_cpp.tokenizer.vocabulary import Vocabulary
 from dsd_core.model.interface import TreeRows, compute_alone
 from tests.scale import count
 

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from dsd_core.backends.llama_cpp import library
+from dsd_core.backends.llama_cpp.native import library
 from tests.core.gguf.test_families import Chains
 from tests.core.gguf.tiny_models import ALL
 from tests.faults.clients.installation import cached, pip_install

@@ -7,7 +7,8 @@ from functools import cache
 import pytest
 
 from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp import device_speeds, library
+from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.planning import device_speeds
 from dsd_node.cut_check import TOLERANCE, relative_error, run_spans
 from dsd_node.placement import serving_plan
 from tests.faults.gguf.test_real_families import GRANITE

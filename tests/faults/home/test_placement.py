@@ -14,8 +14,8 @@ from dsd_client.session import speed_check
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, StorageFull
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.pipelines.members import Speed
-from dsd_core.pipelines.own_speed import OwnSpeed
+from dsd_core.pipelines.partition.members import Speed
+from dsd_core.pipelines.partition.own_speed import OwnSpeed
 from dsd_node import control
 from dsd_node.commands.start import serve
 from dsd_node.placement.last_layers import FILE

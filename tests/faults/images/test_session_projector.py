@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.projector.source import find_projector, image_support, local_projector
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UsageError
 from dsd_core.gguf import span_files

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.layouts import Batch
-from dsd_core.backends.llama_cpp.library import OnLog, find, open_library
+from dsd_core.backends.llama_cpp.native.layouts import Batch
+from dsd_core.backends.llama_cpp.native.library import OnLog, find, open_library
 from dsd_core.decoding.images import Image, image_tokens
 from tests.core.gguf.tiny_models import ALL, BASE, make
 

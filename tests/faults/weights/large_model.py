@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from dsd_core.pipelines.members import Member, Speed
+from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.sharing import hashing
 from dsd_node.placement.serving_plan import plan_serving
 from tests.core.gguf.real_sizes import mixture_of_300_gb
@@ -41,7 +41,7 @@ def skip_holes():
 def placed_spans(path):
     plan = plan_serving(str(path), "cpu", "auto", MACHINE_BYTES, [])
     peers = [f"{number:064x}" for number in range(MACHINES)]
-    members = [Member(peer, range(0), Speed(0.01), plan.offer().reach, is_serving=False) for peer in peers]
+    members = [SpanHolder(peer, range(0), Speed(0.01), plan.offer().reach, is_serving=False) for peer in peers]
     spans = {plan.rebalancer(peer).first_span(members) for peer in peers}
     return [[span.start, span.stop, plan.size.span_bytes(span)] for span in spans]
 

@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_core.address import Address
-from dsd_core.backends.llama_cpp.devices import GPU, Device
+from dsd_core.backends.llama_cpp.planning.devices import GPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.pytorch.kv_cache import SlotWriter
 from dsd_core.errors import OutOfCapacity, ProtocolError, Refused

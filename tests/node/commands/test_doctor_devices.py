@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp import library
+from dsd_core.backends.llama_cpp.native import library
 from dsd_core.errors import OutOfCapacity, PeerLost
 from dsd_core.gguf.families import FAMILIES
 from dsd_node import cut_check

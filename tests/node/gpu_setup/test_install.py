@@ -14,8 +14,8 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from dsd_core.backends.llama_cpp import gpu_build, library
-from dsd_core.backends.llama_cpp.gpu_build import RELEASE_TAGS, Record, read_record, write_record
+from dsd_core.backends.llama_cpp.native import gpu_build, library
+from dsd_core.backends.llama_cpp.native.gpu_build import RELEASE_TAGS, Record, read_record, write_record
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.gguf.lease import Lease
 from dsd_node.commands import setup as command

@@ -14,7 +14,8 @@ import pytest
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.ids import PeerId
-from dsd_node.limits.kv_budget import RESERVE, UNKNOWN_PEERS_SHARE, KvBudget
+from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
+from dsd_node.limits.kv_budget import UNKNOWN_PEERS_SHARE, KvBudget
 from tests import scale
 
 pytestmark = pytest.mark.scaled("core")
@@ -227,7 +228,7 @@ def a_caller(chance: random.Random) -> Caller:
     begins_at = chance.uniform(0.0, 120.0)
     if chance.random() < 0.15:
         return Caller(owner, chain, length=chance.randint(1, 4000 if is_known else 2000), most=None, begins_at=begins_at)
-    most = chance.randint(1, int(TOTAL * (1 - RESERVE) * (1.0 if is_known else UNKNOWN_PEERS_SHARE)))
+    most = chance.randint(1, int(TOTAL * REQUEST_SHARE * (1.0 if is_known else UNKNOWN_PEERS_SHARE)))
     length = most if chance.random() < 0.3 else chance.randint(1, most)
     return Caller(
         owner,

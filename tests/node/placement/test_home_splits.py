@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.pipelines.members import Member, Speed, without_speed_noise
-from dsd_core.pipelines.memory_plan import TARGET_CONTEXT
-from dsd_core.pipelines.split_choice import SplitChoice
-from dsd_core.pipelines.tiers import span_tables
+from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
+from dsd_core.pipelines.memory.tiers import span_tables
+from dsd_core.pipelines.partition.members import SpanHolder, Speed, without_speed_noise
+from dsd_core.pipelines.partition.split_choice import SplitChoice
 from tests.core.gguf.real_sizes import qwen3_30b_a3b
 from tests.node.placement.home_models import gpt_oss_120b, llama_70b
 from tests.node.placement.test_homes import CARD_24, GAMING_PC, pc, plan_of
@@ -16,7 +16,7 @@ from tests.node.placement.test_homes import CARD_24, GAMING_PC, pc, plan_of
 def member(name, plan, layer_seconds, gpu=""):
     offer = replace(plan, speed=Speed(layer_seconds)).offer()
     speed = Speed(offer.layer_seconds)
-    return Member(name, range(0), speed, offer.reach, False, profile=offer.profile, gpu=gpu, is_provisional=True)
+    return SpanHolder(name, range(0), speed, offer.reach, False, profile=offer.profile, gpu=gpu, is_provisional=True)
 
 
 @pytest.mark.parametrize(("model", "machine"), [(qwen3_30b_a3b, pc(13)), (gpt_oss_120b, GAMING_PC)], ids=["CPUs", "gaming PCs"])
@@ -42,5 +42,5 @@ def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_lapt
     split = SplitChoice(80).choose([one, replace(one, peer="b")])
     assert len(split.spans) == 2
     assert not any(plan.estimate(span).spills for span in split.spans.values())
-    laptop = Member("b", range(0), Speed(0.03), bytes([10] * 80), False, profile=one.profile)
+    laptop = SpanHolder("b", range(0), Speed(0.03), bytes([10] * 80), False, profile=one.profile)
     assert SplitChoice(80).choose([one, laptop]).spans == {"a": range(80)}

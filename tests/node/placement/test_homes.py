@@ -8,16 +8,16 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_core.backends import memory_planning
-from dsd_core.backends.llama_cpp import device_speeds
-from dsd_core.backends.llama_cpp.devices import CPU, GPU, INTEGRATED, Device
-from dsd_core.backends.llama_cpp.machine import Machine
-from dsd_core.backends.llama_cpp.offload import Offload
+from dsd_core.backends.llama_cpp.planning import device_speeds
+from dsd_core.backends.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
+from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
+from dsd_core.backends.llama_cpp.planning.offload import Offload
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.layout import Layout
-from dsd_core.pipelines.memory_plan import TARGET_CONTEXT
+from dsd_core.pipelines.memory.layout import MemoryLayout
+from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
 from dsd_node.limits.kv_budget import KvBudget
 from dsd_node.placement import serving_plan
 from dsd_node.placement.serving_plan import ServingPlan, plan_runtime
@@ -30,15 +30,15 @@ Card = tuple[str, float, float]
 """A `--device` name, the free GiB, and the GB of weights that it reads per second."""
 
 
-def pc(host: float, *cards: Card, cpu: float = 40, kind: int = GPU, dedicated: float = 0) -> Machine:
+def pc(host: float, *cards: Card, cpu: float = 40, kind: int = GPU, dedicated: float = 0) -> MachineMemory:
     """Describe a machine with `host` GiB of available memory."""
     gpus = [Device(name, name, kind, index, int(free * GIB), int(free * GIB)) for index, (name, free, _) in enumerate(cards)]
     speeds = {name: 1e9 * speed for name, _, speed in cards} | {"cpu": 1e9 * cpu}
     devices = (*gpus, Device("cpu", "", CPU, len(gpus), 0, 0))
-    return Machine("auto", devices, int(host * GIB), {gpu.name: int(dedicated * GIB) for gpu in gpus}, speeds)
+    return MachineMemory("auto", devices, int(host * GIB), {gpu.name: int(dedicated * GIB) for gpu in gpus}, speeds)
 
 
-def plan_of(path: Path, machine: Machine, sizing: Sizing | None = None) -> ServingPlan:
+def plan_of(path: Path, machine: MachineMemory, sizing: Sizing | None = None) -> ServingPlan:
     model, sizing = find(str(path)), sizing or Sizing()
     runtime = GgufRuntime(machine.cpu, model.shape, model.weights, model.cutter, machine=machine).with_memory(sizing.options)
     with pytest.MonkeyPatch.context() as patch:
@@ -49,7 +49,7 @@ def plan_of(path: Path, machine: Machine, sizing: Sizing | None = None) -> Servi
 @dataclass(frozen=True)
 class Home:
     model: Callable[[Path], Path]
-    machine: Machine
+    machine: MachineMemory
     device: str
     """The devices that get layers."""
     spill: str = ""
@@ -107,7 +107,7 @@ def llama_cpp_needs(path: Path) -> int:
     return path.stat().st_size + cache + 4 * 512 * model.shape.vocab_size
 
 
-def llama_cpp_has(machine: Machine) -> int:
+def llama_cpp_has(machine: MachineMemory) -> int:
     """Return what `common/fit.cpp` may fill: all GPUs but for 1 GiB each, and then the host. Unified memory counts once."""
     gpus = [device for device in machine.devices if device.kind != CPU]
     on_gpus = sum(max(0, gpu.free_bytes - GIB) for gpu in gpus)
@@ -210,16 +210,16 @@ def test_the_kv_budget_keeps_the_planned_context_if_the_memory_is_there(tmp_path
 def test_a_load_that_runs_out_of_memory_is_retried_with_ever_smaller_layouts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    tried: list[Layout] = []
+    tried: list[MemoryLayout] = []
 
-    def load(runtime: GgufRuntime, layers: range, progress: None) -> Layout:
+    def load(runtime: GgufRuntime, layers: range, progress: None) -> MemoryLayout:
         tried.append(layout := runtime.options.layout)
         if layout.host_experts < 48:
             raise OutOfCapacity("llama.cpp cannot load it (cudaMalloc failed: out of memory); close other programs")
         return layout
 
     monkeypatch.setattr(GgufRuntime, "_load", load)
-    monkeypatch.setattr(Machine, "probe", lambda wanted: GAMING_PC)
+    monkeypatch.setattr(MachineMemory, "probe", lambda wanted: GAMING_PC)
     loaded = plan_of(qwen3_30b_a3b(tmp_path), GAMING_PC).runtime.load(range(48))
     experts = [layout.host_experts for layout in tried]
     assert experts == sorted(set(experts))
@@ -229,7 +229,7 @@ def test_a_load_that_runs_out_of_memory_is_retried_with_ever_smaller_layouts(
 
 def test_a_span_is_laid_out_for_the_memory_that_a_game_has_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GgufRuntime, "_load", lambda runtime, layers, progress: runtime.options.layout)
-    monkeypatch.setattr(Machine, "probe", lambda wanted: pc(60, ("cuda", 4, 300)))
+    monkeypatch.setattr(MachineMemory, "probe", lambda wanted: pc(60, ("cuda", 4, 300)))
     plan = plan_of(qwen3_8b(tmp_path), GAMING_PC)
     assert (plan.planner.layout(range(36)).spills, plan.runtime.load(range(36)).spills) == (False, True)
 

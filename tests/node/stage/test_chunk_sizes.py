@@ -6,13 +6,13 @@ from dataclasses import replace
 import pytest
 
 from dsd_node.stage.calibration import PREFILL_PROBES
-from dsd_node.stage.chunk_sizes import MAX_CHUNK_SECONDS, Load, Route, prefill_budget, turn_rows
+from dsd_node.stage.chunk_sizes import MAX_CHUNK_SECONDS, PassDemands, Route, prefill_budget, turn_rows
 from dsd_node.stage.prefill_costs import MIN_UPLOAD_ROWS, PrefillCosts
 
 pytestmark = pytest.mark.quick
 
 PROMPT = 4000
-ALONE = Load(4096, prompt_rows=PROMPT)
+ALONE = PassDemands(4096, prompt_rows=PROMPT)
 
 
 def dense(rows):

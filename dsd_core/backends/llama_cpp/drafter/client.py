@@ -7,8 +7,8 @@ from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from dsd_core.backends.llama_cpp.messages import Message
-from dsd_core.backends.llama_cpp.sampling import sampler_fields
+from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.passes.sampling import sampler_fields
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
 from dsd_core.decoding.drafting.draft_tree import CHUNK
 from dsd_core.decoding.events import DraftedToken, DraftKind
@@ -19,7 +19,7 @@ from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.sampler import Sampler
 
 if TYPE_CHECKING:
-    from dsd_core.backends.llama_cpp.process import WorkerProcess
+    from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 
 Result = TypeVar("Result")
 

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp.drafter.client import DraftWorker
-from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import PeerLost, UnsupportedModel
 from dsd_core.hub.file_stamp import file_stamp, require_unchanged

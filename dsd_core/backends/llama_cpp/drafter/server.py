@@ -17,7 +17,7 @@ sampler on the device is not used: it ties the graph to sequence ids, which chan
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.worker.sampler import sampler_of
 from dsd_core.decoding.drafting.belief import Sharpness

@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.heads.taps import from_bfloat16
-from dsd_core.backends.llama_cpp.messages import Message
-from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache
+from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
 from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS
 from dsd_core.decoding.frames import HeadInfo
 from dsd_core.decoding.images import is_image_token

@@ -6,8 +6,8 @@ from contextlib import closing
 from pathlib import Path, PurePosixPath
 
 from dsd_core import embedded
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.model import GgufModel
-from dsd_core.backends.llama_cpp.process import WorkerProcess
 from dsd_core.backends.llama_cpp.source import find_files
 from dsd_core.errors import ModelNotFound
 from dsd_core.gguf.choice import DRAFT_HEADS, choose, matching, models_among, names_quantisation, part_names_of, quantisation

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.branches import Row, SessionTree
+from dsd_core.backends.llama_cpp.kv_cache.branches import Row, SessionTree
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.interface import Output, Taps
 from dsd_core.wire.heads import TAP_DTYPE

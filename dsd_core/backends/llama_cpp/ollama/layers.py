@@ -14,7 +14,7 @@ import numpy as np
 from dsd_core.backends.llama_cpp.model import END_TOKENS, GgufModel
 from dsd_core.backends.llama_cpp.ollama.dialects import refuse_dialect, refuse_projector_dialect
 from dsd_core.backends.llama_cpp.ollama.go_template import to_jinja
-from dsd_core.backends.llama_cpp.vocabulary import PRE_TOKENIZER, SAMPLING, TEMPLATE, TOOL_TEMPLATE
+from dsd_core.backends.llama_cpp.tokenizer.vocabulary import PRE_TOKENIZER, SAMPLING, TEMPLATE, TOOL_TEMPLATE
 from dsd_core.errors import DsdError, UnsupportedModel
 from dsd_core.gguf.format import Value, decode, encode, read_header
 from dsd_core.gguf.local_file import LocalFile
@@ -129,7 +129,7 @@ def _checked(template: str) -> str:
 
 
 def _probe(template: str) -> str:
-    from dsd_core.backends.llama_cpp.chat_template import render  # Most models need no Jinja to be opened.
+    from dsd_core.backends.llama_cpp.tokenizer.chat_template import render  # Most models need no Jinja to be opened.
 
     messages = [{"role": role, "content": f"probe-{role}"} for role in ("system", "user")]
     return render(template, messages, add_generation_prompt=True, bos_token="", eos_token="")

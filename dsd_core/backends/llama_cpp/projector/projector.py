@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp import library
-from dsd_core.backends.llama_cpp.messages import Message
+from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess, preferred_library
 from dsd_core.backends.llama_cpp.model import GgufModel, write_vocabulary
-from dsd_core.backends.llama_cpp.process import WorkerProcess, preferred_library
+from dsd_core.backends.llama_cpp.native import library
 from dsd_core.decoding.images import Image
 from dsd_core.errors import DsdError, PeerLost, StorageFull, TimedOut, UnsoundLibrary, UnsupportedModel, UsageError
 from dsd_core.gguf import span_files

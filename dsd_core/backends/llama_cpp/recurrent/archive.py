@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.archive import PARENT_BLOCKS, Archived
-from dsd_core.backends.llama_cpp.image_inputs import ImageInputs
+from dsd_core.backends.llama_cpp.kv_cache.archive import PARENT_BLOCKS, Archived
+from dsd_core.backends.llama_cpp.passes.image_inputs import ImageInputs
 from dsd_core.backends.llama_cpp.recurrent.states import Checkpoint, SequencePool, State, StateTree
 from dsd_core.decoding.images import Embedding, Image
 from dsd_core.gguf.recurrent import STATES_PER_SESSION

@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappush
 
-from dsd_core.backends.llama_cpp.branches import BranchToken, NewTokens, Row, SessionTree
-from dsd_core.backends.llama_cpp.image_inputs import ImageInputs
+from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, NewTokens, Row, SessionTree
+from dsd_core.backends.llama_cpp.kv_cache.sequences import Operation, Pass, Planner
+from dsd_core.backends.llama_cpp.passes.image_inputs import ImageInputs
 from dsd_core.backends.llama_cpp.recurrent.states import SequencePool, State, StateTree
-from dsd_core.backends.llama_cpp.sequences import Operation, Pass, Planner
 
 
 class StatePlanner(Planner):

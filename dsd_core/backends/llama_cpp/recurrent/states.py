@@ -21,9 +21,9 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.branches import BranchToken, NewTokens, SessionTree, common_ancestor, subtree
-from dsd_core.backends.llama_cpp.image_inputs import ImageInputs
-from dsd_core.backends.llama_cpp.sequences import Copy, Operation, Remove
+from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, NewTokens, SessionTree, common_ancestor, subtree
+from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Operation, Remove
+from dsd_core.backends.llama_cpp.passes.image_inputs import ImageInputs
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 

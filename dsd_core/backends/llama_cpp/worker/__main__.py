@@ -1,4 +1,4 @@
-"""The process that holds llama.cpp's library: `python -m dsd_core.backends.llama_cpp.worker LIBRARY`, started by `process.py`.
+"""The process that holds llama.cpp's library: `python -m dsd_core.backends.llama_cpp.worker LIBRARY`, run by `ipc/process.py`.
 
 It reads requests from stdin and replies on stdout, one at a time (`messages.py`). It exits when stdin closes, even during a
 request, so it never outlives its parent. llama.cpp's errors and assertion messages go to stderr.
@@ -26,9 +26,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import BinaryIO
 
-from dsd_core.backends.llama_cpp import devices
-from dsd_core.backends.llama_cpp.library import Library, open_library
-from dsd_core.backends.llama_cpp.messages import Message, RequestHandler, error_fields, read, write
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, error_fields, read, write
+from dsd_core.backends.llama_cpp.native.library import Library, open_library
+from dsd_core.backends.llama_cpp.planning import devices
 from dsd_core.backends.llama_cpp.worker import context, dry_run, error_log, loaded_vocabulary, mtmd
 from dsd_core.backends.llama_cpp.worker.sampler import WorkerSampler
 from dsd_core.errors import DsdError
@@ -78,7 +78,7 @@ class _Handlers:
     def _load_drafter(self, request: Message) -> Message:
         # Other workers need none of these modules.
         from dsd_core.backends.llama_cpp.drafter.server import DraftServer
-        from dsd_core.backends.llama_cpp.process import WorkerProcess
+        from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 
         WorkerProcess.own_handler = lambda: _Handlers(self._library).handle
         self._answers |= DraftServer(request.fields["path"], request.fields["device"]).answers()

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.layouts import Batch
+from dsd_core.backends.llama_cpp.native.layouts import Batch
 
 REMOVE, COPY = 0, 1
 """KV cache operation codes, packed as (REMOVE, sequence, start, 0, 0) and (COPY, source, target, start, stop)."""

@@ -9,8 +9,8 @@ import ctypes as C
 from collections.abc import Callable
 from typing import Any
 
-from dsd_core.backends.llama_cpp.devices import accelerators, has_accelerator
-from dsd_core.backends.llama_cpp.library import Library
+from dsd_core.backends.llama_cpp.native.library import Library
+from dsd_core.backends.llama_cpp.planning.devices import accelerators, has_accelerator
 
 SUPPORTS_OP, BACKEND = 9, 15
 """Pointer indices in the struct ggml_backend_device: of `supports_op`, and of `reg`, which follows the functions."""

@@ -22,21 +22,20 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.devices import CPU, choose_all, devices_of
-from dsd_core.backends.llama_cpp.library import Library
-from dsd_core.backends.llama_cpp.linked_stream import load_model
-from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
-from dsd_core.backends.llama_cpp.pass_limit import halved_rows
-from dsd_core.backends.llama_cpp.requests import (
-    TILE_ROWS,
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.ipc.requests import (
     CheckInvariance,
     CountGraphs,
-    Load,
+    LoadWeights,
     Resize,
     Slide,
     TimePlainPasses,
     UseThreads,
 )
+from dsd_core.backends.llama_cpp.native.library import Library
+from dsd_core.backends.llama_cpp.native.linked_stream import load_model
+from dsd_core.backends.llama_cpp.passes.pass_limit import halved_rows
+from dsd_core.backends.llama_cpp.planning.devices import CPU, choose_all, devices_of
 from dsd_core.backends.llama_cpp.worker.batch import REMOVE, PassPlan, memory_at, pack_plan
 from dsd_core.backends.llama_cpp.worker.batch_invariance import AppendOnlyCache, use_reference_kernels
 from dsd_core.backends.llama_cpp.worker.blas import restrict_blas
@@ -54,7 +53,7 @@ from dsd_core.backends.llama_cpp.worker.tensor_placement import TensorPlacement
 from dsd_core.errors import OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.model.cpu_cores import fixed_threads, usable_cores
 from dsd_core.model.thread_tuner import PassThreads, pass_shape
-from dsd_core.pipelines.layout import PASS_ROWS
+from dsd_core.pipelines.memory.layout import PASS_ROWS, TILE_ROWS
 
 Array = NDArray[Any]
 Result = TypeVar("Result")
@@ -91,7 +90,7 @@ def swap_block_tokens(window: int, wanted: int = SWAP_BLOCK_TOKENS) -> int:
 def answers(library: Library) -> dict[str, RequestHandler]:
     span = _Span(library)
     return {
-        Load.KIND: span.load,
+        LoadWeights.KIND: span.load,
         Resize.KIND: span.resize,
         "compute": span.compute,
         CheckInvariance.KIND: span.check_invariance,
@@ -124,7 +123,7 @@ class _Span:
         self._head: HeadContext | None = None
 
     def load(self, message: Message) -> Message:
-        request, fields = Load.of(message), message.fields
+        request, fields = LoadWeights.of(message), message.fields
         self._entry, self._exit = request.entry.encode(), request.exit.encode()
         self._ends = request.ends
         self._threads: int = request.threads

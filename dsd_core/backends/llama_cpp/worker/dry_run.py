@@ -9,8 +9,8 @@ import ctypes as C
 import os
 from functools import partial
 
-from dsd_core.backends.llama_cpp.library import Library
-from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.native.library import Library
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure
 
 CELLS, ROWS = 256, 8

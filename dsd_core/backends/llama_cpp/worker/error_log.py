@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from dsd_core.backends.llama_cpp.library import OnLog
+from dsd_core.backends.llama_cpp.native.library import OnLog
 from dsd_core.errors import DsdError, InvalidWeights, OutOfCapacity, UnsupportedModel
 
 ERROR, CONTINUED = 4, 5

@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.layouts import Batch, Graph, Tensor
-from dsd_core.backends.llama_cpp.library import INSTALL
+from dsd_core.backends.llama_cpp.native.layouts import Batch, Graph, Tensor
+from dsd_core.backends.llama_cpp.native.library import INSTALL
 from dsd_core.backends.llama_cpp.worker.batch import memory_at
 from dsd_core.errors import UnsupportedModel
 
@@ -37,7 +37,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
 }
 
 
-class Split:
+class GraphSplit:
     """The nodes that one device computes in a row, and how far it has got. Valid only while its handler runs."""
 
     def __init__(self, calls: Any, backend: int, graph: int, compute: Callable[[int, int], int]) -> None:
@@ -110,7 +110,7 @@ class GraphRunner:
         self._hook_address = P.from_buffer(self._hook).value
         self._slots: list[tuple[P, int | None]] = []
         """Each backend's pointer to `graph_compute`, and its original value."""
-        self._handler: Callable[[Split], None] = Split.finish
+        self._handler: Callable[[GraphSplit], None] = GraphSplit.finish
         self._error: Exception | None = None
 
     @contextmanager
@@ -132,9 +132,9 @@ class GraphRunner:
         if not all(self._computes.values()):
             raise _unknown_layout()
 
-    def decode(self, context: int | None, batch: Batch, handler: Callable[[Split], None] | None) -> int:
+    def decode(self, context: int | None, batch: Batch, handler: Callable[[GraphSplit], None] | None) -> int:
         """Run llama_decode, and return its result. `handler` computes every split; its exception is raised here."""
-        self._handler, self._error = handler or Split.finish, None
+        self._handler, self._error = handler or GraphSplit.finish, None
         slots = self._slots if handler else []
         for slot, _ in slots:
             slot.value = self._hook_address
@@ -162,7 +162,7 @@ class GraphRunner:
 
     def _on_split(self, backend: int, graph: int) -> int:
         try:
-            split = Split(self._calls, backend, graph, self._computes[backend])
+            split = GraphSplit(self._calls, backend, graph, self._computes[backend])
             self._handler(split)
         except Exception as error:  # ctypes would only print it
             self._error = error

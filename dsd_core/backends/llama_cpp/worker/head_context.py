@@ -17,9 +17,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.layouts import Batch
-from dsd_core.backends.llama_cpp.library import INSTALL, Library
-from dsd_core.backends.llama_cpp.messages import Message
+from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.native.layouts import Batch
+from dsd_core.backends.llama_cpp.native.library import INSTALL, Library
 from dsd_core.backends.llama_cpp.worker.batch import memory_at
 from dsd_core.backends.llama_cpp.worker.head_cells import SCRATCH, HeadCells
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache

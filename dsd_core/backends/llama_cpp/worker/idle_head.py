@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from dsd_core.backends.llama_cpp.layouts import Tensor
+from dsd_core.backends.llama_cpp.native.layouts import Tensor
 from dsd_core.backends.llama_cpp.worker.batch import address_of
 from dsd_core.backends.llama_cpp.worker.graph_runner import POINTER_BYTES, P, replaced
 from dsd_core.model.host_memory import private_block, release_pages

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.library import Library
-from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.native.library import Library
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, reason_of
 from dsd_core.errors import ModelNotFound
 from dsd_core.large_stack import on_large_stack

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp import devices
-from dsd_core.backends.llama_cpp.library import INSTALL, SUFFIX, Library, OnLog
-from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.native.library import INSTALL, SUFFIX, Library, OnLog
+from dsd_core.backends.llama_cpp.planning import devices
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, on_log, reason_of
 from dsd_core.errors import DsdError, UnsoundLibrary, UnsupportedModel, UsageError
 

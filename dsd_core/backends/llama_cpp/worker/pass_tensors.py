@@ -16,10 +16,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.layouts import Tensor
-from dsd_core.backends.llama_cpp.library import INSTALL
+from dsd_core.backends.llama_cpp.native.layouts import Tensor
+from dsd_core.backends.llama_cpp.native.library import INSTALL
 from dsd_core.backends.llama_cpp.worker.batch import address_of
-from dsd_core.backends.llama_cpp.worker.graph_runner import Split
+from dsd_core.backends.llama_cpp.worker.graph_runner import GraphSplit
 from dsd_core.errors import UnsupportedModel
 
 States = NDArray[np.float32]
@@ -79,7 +79,7 @@ class PassTensors:
         self._steps.setdefault(name, [])
         self._required |= {name, POSITIONS}
 
-    def run(self, split: Split) -> None:
+    def run(self, split: GraphSplit) -> None:
         """Compute a split, with a pause at each of its tensors that is accessed."""
         found = split.find(self._steps)
         if self._rope is not None and all(name != self._marker for _, name, _ in found):
@@ -123,7 +123,7 @@ class PassTensors:
         states[places] = states[places] + values[inside] if is_added else values[inside]
         self._calls.ggml_backend_tensor_set(*transfer)
 
-    def _write_positions(self, split: Split, positions: NDArray[np.int32]) -> None:
+    def _write_positions(self, split: GraphSplit, positions: NDArray[np.int32]) -> None:
         """Overwrite the positions that a split's RoPE nodes read with those of the current micro-batch."""
         rows = self._held.get(self._marker, range(0))
         values = np.ascontiguousarray(positions[rows.start : rows.stop].T)

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 
-from dsd_core.backends.llama_cpp.requests import RestoreStates, SaveStates
+from dsd_core.backends.llama_cpp.ipc.requests import RestoreStates, SaveStates
 from dsd_core.backends.llama_cpp.worker.kv_cache import PARTIAL_ONLY, KvCache, State
 
 

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.messages import Message, RequestHandler, error_fields
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, error_fields
 from dsd_core.decoding.choice.coupling import rare_noise
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule

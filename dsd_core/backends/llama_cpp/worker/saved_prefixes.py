@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from functools import partial
 
-from dsd_core.backends.llama_cpp.messages import Message, RequestHandler
-from dsd_core.backends.llama_cpp.requests import (
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.ipc.requests import (
     Free,
     PollBlocks,
     ReadBlocks,

@@ -10,8 +10,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dsd_core.backends.llama_cpp.devices import CPU, Device
-from dsd_core.backends.llama_cpp.library import OnProgress
+from dsd_core.backends.llama_cpp.native.library import OnProgress
+from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.model.host_memory import private_block, release_pages
 
 EXPERTS = r"\.ffn_(up|down|gate|gate_up)_(ch)?exps"

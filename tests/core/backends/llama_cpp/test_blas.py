@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_core.backends.llama_cpp.devices import ACCELERATOR
-from dsd_core.backends.llama_cpp.layouts import RELEASES
-from dsd_core.backends.llama_cpp.library import Library
+from dsd_core.backends.llama_cpp.native.layouts import RELEASES
+from dsd_core.backends.llama_cpp.native.library import Library
+from dsd_core.backends.llama_cpp.planning.devices import ACCELERATOR
 from dsd_core.backends.llama_cpp.worker.blas import BACKEND, SUPPORTS_OP, SupportsOp, restrict_blas
 
 REGISTRY = 0xB1A5

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.worker import error_log
 from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel
 from tests.core.backends.llama_cpp.heads.tiny_heads import Gguf, eagle3_for

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.backends.llama_cpp.devices import GPU, Device
+from dsd_core.backends.llama_cpp.planning.devices import GPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import InvalidSpan, UsageError
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.placement import Machine, choose_span
+from dsd_core.pipelines.partition.placement import Resources, choose_span
 from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
 from tests.core.gguf import real_sizes
 from tests.core.gguf.small_model import write_model
@@ -89,9 +89,9 @@ def test_experts_in_host_memory_let_a_small_gpu_serve_a_moe_model(tmp_path: Path
     on_card, apart = runtime(path, CARD).size(4096), runtime(path, CARD, cpu_moe=True).size(4096)
     experts = 48 * 3 * 128 * 2048 * 768 * 144 // 256
     assert sum(on_card.layers) - sum(apart.layers) == sum(apart.host.layers) == experts
-    assert len(choose_span(Machine("a", 4 * GIB, 1.0, 32 * GIB), on_card, [])) < 12
-    assert choose_span(Machine("a", 4 * GIB, 1.0, 32 * GIB), apart, []) == whole
-    assert len(choose_span(Machine("a", 4 * GIB, 1.0, 8 * GIB), apart, [])) <= 24
+    assert len(choose_span(Resources("a", 4 * GIB, 1.0, 32 * GIB), on_card, [])) < 12
+    assert choose_span(Resources("a", 4 * GIB, 1.0, 32 * GIB), apart, []) == whole
+    assert len(choose_span(Resources("a", 4 * GIB, 1.0, 8 * GIB), apart, [])) <= 24
     assert runtime(path, cpu_moe=True).size(4096) == runtime(path).size(4096), "a CPU has only host memory"
 
 

@@ -11,9 +11,18 @@ from typing import Any
 
 import pytest
 
-from dsd_core.backends.llama_cpp import library
-from dsd_core.backends.llama_cpp.devices import ACCELERATOR, CPU, GPU, INTEGRATED, Device, _plain_name, choose, devices_of
-from dsd_core.backends.llama_cpp.layouts import RELEASES
+from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.native.layouts import RELEASES
+from dsd_core.backends.llama_cpp.planning.devices import (
+    ACCELERATOR,
+    CPU,
+    GPU,
+    INTEGRATED,
+    Device,
+    _plain_name,
+    choose,
+    devices_of,
+)
 from dsd_core.backends.llama_cpp.worker.context import _Span
 from dsd_core.errors import UsageError
 
@@ -165,7 +174,7 @@ def test_a_missing_device_is_refused_by_name() -> None:
 
 
 def test_neither_torch_nor_transformers_is_imported() -> None:
-    modules = "devices", "library", "messages", "process", "worker"
+    modules = "planning.devices", "native.library", "ipc.messages", "ipc.process", "worker"
     imports = "; ".join(f"import dsd_core.backends.llama_cpp.{module}" for module in modules)
     program = f"{imports}; import sys; print({{'torch', 'transformers'}} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "set()\n"

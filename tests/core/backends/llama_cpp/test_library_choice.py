@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.backends.llama_cpp import library, process
-from dsd_core.backends.llama_cpp.devices import GPU, Device
-from dsd_core.backends.llama_cpp.process import WorkerProcess, preferred_library
+from dsd_core.backends.llama_cpp.ipc import process
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess, preferred_library
+from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.planning.devices import GPU, Device
 from dsd_core.errors import UsageError
 
 

@@ -4,7 +4,7 @@ import ctypes as C
 from pathlib import Path
 from types import SimpleNamespace
 
-from dsd_core.backends.llama_cpp.layouts import RELEASES
+from dsd_core.backends.llama_cpp.native.layouts import RELEASES
 from dsd_core.backends.llama_cpp.worker.loaded_vocabulary import LoadedVocabulary
 
 

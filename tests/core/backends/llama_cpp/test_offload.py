@@ -6,14 +6,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp import offload
-from dsd_core.backends.llama_cpp.devices import CPU, GPU, INTEGRATED, Device, choose_all
-from dsd_core.backends.llama_cpp.offload import Offload, split_layers
+from dsd_core.backends.llama_cpp.planning import offload
+from dsd_core.backends.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device, choose_all
+from dsd_core.backends.llama_cpp.planning.offload import Offload, split_layers
 from dsd_core.errors import OutOfCapacity
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model import host_memory
 from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.layout import GpuShare, Layout
+from dsd_core.pipelines.memory.layout import GpuShare, MemoryLayout
 
 HOST_BYTES = 10_000
 FILE = SpanFile(Path(), range(6), 6, 1, 1, 1, 1, 600, "", "", layer_weight_bytes=(100,) * 6, layer_cache_bytes=(1,) * 6)
@@ -98,7 +98,7 @@ def test_the_host_is_charged_only_beyond_an_integrated_gpus_dedicated_memory(mon
 
 @pytest.mark.parametrize("mtp_layers", [0, 1])
 def test_llama_cpp_leaves_the_first_layers_of_a_layout_on_the_cpu(mtp_layers: int) -> None:
-    layout = Layout(range(6), (GpuShare("cuda", 3, 0), GpuShare("cuda:1", 1, 0)), 2, 6, 512, 0, 0, 6.0, spills=True)
+    layout = MemoryLayout(range(6), (GpuShare("cuda", 3, 0), GpuShare("cuda:1", 1, 0)), 2, 6, 512, 0, 0, 6.0, spills=True)
     file, devices = replace(FILE, stored_layers=6 + mtp_layers), [device("cuda", 1000), device("cuda:1", 1000)]
     request = Offload(file, devices, MemoryOptions(layout=layout)).request()
     shares, count = np.cumsum(request["tensor_split"]), request["gpu_layers"]

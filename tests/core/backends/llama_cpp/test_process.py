@@ -12,9 +12,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp import library, process
-from dsd_core.backends.llama_cpp.messages import Message, read, write
-from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.ipc import process
+from dsd_core.backends.llama_cpp.ipc.messages import Message, read, write
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.native import library
 from dsd_core.errors import PeerLost, UsageError
 
 
@@ -84,7 +85,7 @@ def test_an_unknown_library_is_refused_by_the_worker(monkeypatch: pytest.MonkeyP
 @pytest.mark.skipif(sys.platform == "win32", reason="signals")
 def test_a_worker_exits_when_its_parent_is_killed() -> None:
     program = (
-        "import time; from dsd_core.backends.llama_cpp.process import WorkerProcess; "
+        "import time; from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess; "
         "print(WorkerProcess.start().pid, flush=True); time.sleep(60)"
     )
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as owner:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Pass
 from dsd_core.backends.llama_cpp.self_test import check_rollback
-from dsd_core.backends.llama_cpp.sequences import Copy, Pass
 from dsd_core.errors import InvalidSpan, UnsupportedModel
 from dsd_core.gguf.families import FAMILIES
 from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from dsd_core.backends.llama_cpp.branches import ROOT, NewTokens, SessionTree
-from dsd_core.backends.llama_cpp.sequences import Copy, Pass, Remove, SequenceAllocator
+from dsd_core.backends.llama_cpp.kv_cache.branches import ROOT, NewTokens, SessionTree
+from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Pass, Remove, SequenceAllocator
 from dsd_core.errors import OutOfCapacity, ProtocolError
 
 Node = tuple[int, int]

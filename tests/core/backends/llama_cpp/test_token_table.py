@@ -1,6 +1,6 @@
 """A GGUF file's tokens get the names and decoded text that transformers gives them."""
 
-from dsd_core.backends.llama_cpp.token_table import BYTE, CONTROL, UNUSED, USER_DEFINED, TokenTable
+from dsd_core.backends.llama_cpp.tokenizer.token_table import BYTE, CONTROL, UNUSED, USER_DEFINED, TokenTable
 
 NORMAL = 4
 

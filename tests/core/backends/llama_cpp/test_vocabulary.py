@@ -19,9 +19,9 @@ import pytest
 from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
 
-from dsd_core.backends.llama_cpp.process import WorkerProcess
-from dsd_core.backends.llama_cpp.vocabulary import Vocabulary, generation_settings, load_vocabulary
-from dsd_core.backends.llama_cpp.vocabulary_process import MAX_SHARED_BYTES
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.tokenizer.vocabulary import Vocabulary, generation_settings, load_vocabulary
+from dsd_core.backends.llama_cpp.tokenizer.vocabulary_process import MAX_SHARED_BYTES
 from dsd_core.errors import ModelNotFound, PeerLost, UsageError
 from dsd_core.model.tokenizer import vocabulary_hash
 from tests.conftest import build_tokenizer
@@ -310,6 +310,7 @@ def test_a_long_run_of_one_character_does_not_crash_the_tokenizer(
 
 def test_neither_torch_nor_transformers_is_imported() -> None:
     program = (
-        "import sys, dsd_core.backends.llama_cpp.vocabulary; print({'torch', 'transformers', 'tokenizers'} & set(sys.modules))"
+        "import sys, dsd_core.backends.llama_cpp.tokenizer.vocabulary;"
+        "print({'torch', 'transformers', 'tokenizers'} & set(sys.modules))"
     )
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "set()\n"

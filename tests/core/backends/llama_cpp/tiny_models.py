@@ -12,8 +12,8 @@ import pytest
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp import source
-from dsd_core.backends.llama_cpp.devices import CPU, Device
-from dsd_core.backends.llama_cpp.library import find
+from dsd_core.backends.llama_cpp.native.library import find
+from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import DsdError

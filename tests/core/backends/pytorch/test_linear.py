@@ -7,16 +7,18 @@ import torch
 from torch import nn
 
 from dsd_core.backends.pytorch import linear
-from dsd_core.backends.pytorch.linear import PLAIN, ColumnMajor, Layout, Layouts, Packed
+from dsd_core.backends.pytorch.linear import PLAIN, ColumnMajor, Layouts, Packed, WeightLayout
 
 needs_one_dnn = pytest.mark.skipif(not linear._has_one_dnn(), reason="torch was built without oneDNN")
 
 
-@pytest.mark.parametrize("kind", [Layout, ColumnMajor, pytest.param(Packed, marks=needs_one_dnn)])
+@pytest.mark.parametrize("kind", [WeightLayout, ColumnMajor, pytest.param(Packed, marks=needs_one_dnn)])
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-4), (torch.bfloat16, 0.1), (torch.float16, 0.01)])
 @pytest.mark.parametrize("biased", [False, True])
 @torch.inference_mode()
-def test_every_layout_matches_torch_linear(kind: type[Layout], dtype: torch.dtype, tolerance: float, biased: bool) -> None:
+def test_every_layout_matches_torch_linear(
+    kind: type[WeightLayout], dtype: torch.dtype, tolerance: float, biased: bool
+) -> None:
     layer = nn.Linear(96, 160, bias=biased, dtype=dtype)
     try:
         layout = kind(layer.weight, layer.bias)
@@ -32,9 +34,9 @@ def model(*sizes: tuple[int, int]) -> nn.Sequential:
 
 
 def test_each_shape_is_timed_once_and_gets_the_fastest_layout(monkeypatch: pytest.MonkeyPatch) -> None:
-    measured: Counter[type[Layout]] = Counter()
+    measured: Counter[type[WeightLayout]] = Counter()
 
-    def seconds(kind: type[Layout], *_: object) -> float:
+    def seconds(kind: type[WeightLayout], *_: object) -> float:
         measured[kind] += 1
         return 1.0 if kind is ColumnMajor else 2.0
 
@@ -44,7 +46,7 @@ def test_each_shape_is_timed_once_and_gets_the_fastest_layout(monkeypatch: pytes
     expected = base(hidden)
     Layouts().replace_in(base)
     assert [type(layer) for layer in base] == [ColumnMajor] * 3
-    assert measured[ColumnMajor] == measured[Layout] == 2, "two shapes"
+    assert measured[ColumnMajor] == measured[WeightLayout] == 2, "two shapes"
     torch.testing.assert_close(base(hidden), expected)
 
 

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp import offload
 from dsd_core.backends.llama_cpp import span as llama_span
-from dsd_core.backends.llama_cpp.session_kv import LlamaSessionCache
+from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
+from dsd_core.backends.llama_cpp.planning import offload
 from dsd_core.backends.pytorch import kv_cache
 from dsd_core.backends.pytorch.span import Span as TorchSpan
 from dsd_core.errors import OutOfCapacity

@@ -9,7 +9,7 @@ from contextlib import closing
 import psutil
 import pytest
 
-from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.cli.child_process import start_child, stop_child
 from dsd_core.errors import TimedOut
 from dsd_core.event_loop import new_event_loop
@@ -46,7 +46,7 @@ worker.main()
 """
 OWNER_OF_BUSY_WORKER = f"""
 import subprocess, time
-from dsd_core.backends.llama_cpp.process import WorkerProcess
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 popen = subprocess.Popen
 subprocess.Popen = lambda command, **options: popen([command[0], "-c", {BUSY_WORKER!r}, "library"], **options)
 worker = WorkerProcess("library")

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from benchmarks.emulation.random_gguf import byte_tokenizer
-from dsd_core.backends.llama_cpp import library
+from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.span import LlamaSpan

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.branches import NewTokens, Row
+from dsd_core.backends.llama_cpp.kv_cache.branches import NewTokens, Row
+from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Pass
 from dsd_core.backends.llama_cpp.recurrent.planner import StatePlanner
 from dsd_core.backends.llama_cpp.recurrent.states import Checkpoint, StateTree
-from dsd_core.backends.llama_cpp.sequences import Copy, Pass
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from tests.core.backends.llama_cpp.recurrent.random_trees import RandomClient, Step
 from tests.scale import count

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp import offload
+from dsd_core.backends.llama_cpp.planning import offload
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_state_reset
 from dsd_core.errors import OutOfCapacity, UnsupportedModel

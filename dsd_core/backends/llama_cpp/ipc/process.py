@@ -1,0 +1,213 @@
+"""The parent's handle to a llama.cpp worker process (`worker/`). It sends one request at a time and survives crashes."""
+
+import re
+import signal
+import subprocess
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, ClassVar
+
+from numpy.typing import NDArray
+
+from dsd_core.backends.llama_cpp.ipc import piped_process
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, copy_of, error_of, read, write
+from dsd_core.backends.llama_cpp.ipc.watchdog import Watchdog
+from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, devices_in
+from dsd_core.errors import DsdError, PeerLost, TimedOut
+from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
+
+WORKER_MODULE = "dsd_core.backends.llama_cpp.worker"
+WORKER_TIMEOUT_SECONDS = 600.0
+"""The default timeout of a worker request in seconds, sized for a frame of the largest models on the slowest machines."""
+
+SPIN_VARIABLE, SPIN = "GOMP_SPINCOUNT", "100000"
+"""The default OpenMP spin count: how many iterations an idle thread busy-waits before it sleeps.
+
+With fewer, threads sleep in the middle of a frame that follows a pause; with more, they take CPU time from other programs. A
+client's drafter uses this value, which lies between the two for nodes.
+"""
+
+SPIN_SHARED = "10000"
+"""The OpenMP spin count for nodes on loopback, which share cores with each other's event loops and with the client."""
+
+SPIN_ALONE = "1000000"
+"""The OpenMP spin count for nodes that are not on loopback.
+
+Their threads stay awake between frames, unless another worker also computes (`worker/cpu_turns.py`). After a 40 ms pause, ten
+layers of SmolLM2 took 15.4 ms per token at 10,000, 9.8 ms at 100,000 and 5.6 ms at 1,000,000.
+"""
+
+BUILD_DIRECTORY = re.compile(r"^(/|[A-Za-z]:[/\\])\S*[/\\]")
+"""The directory with which llama.cpp's assertion messages begin."""
+FIRST_NTSTATUS_ERROR = 0xC000_0000
+"""Windows reports a crash as an exit code from here on, which is looked up in hexadecimal."""
+
+
+class WorkerProcess:
+    """A thread-safe handle to a llama.cpp worker process. Requests run one at a time."""
+
+    own_handler: ClassVar[Callable[[], RequestHandler] | None] = None
+    """Set in a worker that hosts a span itself (`drafter/server.py`). `start` then spawns nothing, and calls a new handler."""
+
+    def __init__(self, path: Path) -> None:
+        """Spawn the worker without waiting for it to be ready. Callers should use `start`."""
+        self.quirks = NO_QUIRKS
+        """The quirks of the loaded llama.cpp release."""
+        self.build = ""
+        """The name of the loaded llama.cpp build, for display."""
+        defaults = {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1"}
+        self._process = piped_process.spawn(WORKER_MODULE, str(path), stderr=subprocess.PIPE, defaults=defaults)
+        self._watchdog = Watchdog(self._process.kill)
+        self._lock = threading.Lock()
+        self._stderr_tail: deque[str] = deque(maxlen=8)
+        self._listener = threading.Thread(target=self._read_stderr, name="llama.cpp stderr", daemon=True)
+        self._listener.start()
+
+    @classmethod
+    def start(cls, path: Path | None = None) -> "WorkerProcess":
+        """Start a worker and wait until it is ready. Raises UsageError if llama.cpp is missing or unsupported."""
+        if cls.own_handler is not None:
+            return _OwnProcess(cls.own_handler())
+        process = cls(path or preferred_library(library.candidates()))
+        try:
+            process._take_ready(process._exchange(None, WORKER_TIMEOUT_SECONDS))
+        except BaseException:
+            process.close()
+            raise
+        return process
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    @property
+    def ended(self) -> bool:
+        return self._process.poll() is not None
+
+    def ask(self, kind: str, *arrays: NDArray[Any], patience: float | None = None, **fields: Any) -> Message:
+        """Send a request and return the reply, waiting up to `patience` seconds (default: `WORKER_TIMEOUT_SECONDS`).
+
+        Re-raises the worker's DsdError. Raises PeerLost if the worker exits, and TimedOut if it does not reply.
+        """
+        with self._lock:
+            return self._exchange(Message(kind, fields, arrays), WORKER_TIMEOUT_SECONDS if patience is None else patience)
+
+    def send(self, request: Message) -> None:
+        """Send a request without waiting. The only caller of this worker must `receive` the reply before it sends another."""
+        self._send(request, WORKER_TIMEOUT_SECONDS)
+
+    def receive(self) -> Message:
+        """Return the reply to the request that was sent. It raises like `ask`, and blocks until `reply_fd` is readable."""
+        return self._receive(WORKER_TIMEOUT_SECONDS)
+
+    @property
+    def reply_fd(self) -> int:
+        return self._process.stdout.fileno()  # type: ignore[union-attr]
+
+    def close(self) -> None:
+        """Kill the worker, even during a request. Closing twice is harmless."""
+        piped_process.kill(self._process)
+        self._listener.join(timeout=1)  # A helper process of a GPU driver may have inherited stderr, and keep it open.
+
+    def _exchange(self, request: Message | None, patience: float) -> Message:
+        """Send the request, if any, and return the next reply. After `patience` seconds, kill the worker and raise TimedOut."""
+        self._send(request, patience)
+        return self._receive(patience)
+
+    def _send(self, request: Message | None, patience: float) -> None:
+        self._watchdog.start(patience)
+        if request is not None:
+            with suppress(OSError, ValueError):  # The pipe is broken or closed, which reading the reply reports.
+                write(self._process.stdin, request)  # type: ignore[arg-type]
+
+    def _receive(self, patience: float) -> Message:
+        reply = None
+        try:
+            reply = read(self._process.stdout)  # type: ignore[arg-type]
+        except (OSError, ValueError):
+            pass  # A pipe is broken, or was closed by another thread.
+        finally:
+            self._watchdog.stop()
+        if reply is None:
+            raise self._lost(patience)
+        return _checked(reply)
+
+    def _take_ready(self, ready: Message) -> None:
+        self.quirks, self.build = Quirks(**ready.fields["quirks"]), ready.fields["build"]
+
+    def _lost(self, patience: float) -> DsdError:
+        """Reap the worker. Return TimedOut if it was just killed for that, or else PeerLost with its last words or status."""
+        self._process.kill()
+        code = self._process.wait()
+        self._listener.join(timeout=1)
+        if self._watchdog.has_timed_out:
+            self._watchdog.has_timed_out = False
+            return TimedOut(f"llama.cpp did not answer for {patience:.0f} seconds and was ended; restart with fewer layers")
+        text = self._stderr_tail[-1] if self._stderr_tail else _cause(code)
+        return PeerLost(f"llama.cpp ended ({text}); open the session again")
+
+    def _read_stderr(self) -> None:
+        for line in self._process.stderr:  # type: ignore[union-attr]
+            if line.strip():
+                text = line.decode(errors="replace").strip()
+                self._stderr_tail.append(BUILD_DIRECTORY.sub("", text)[:300])
+        self._watchdog.close()
+        self._process.stderr.close()  # type: ignore[union-attr]
+
+
+class _OwnProcess(WorkerProcess):
+    """A worker's handle to itself. Messages are encoded as for a pipe, so that both ends get the usual types and copies."""
+
+    def __init__(self, handler: RequestHandler) -> None:
+        self._handler = handler
+        self._lock = threading.Lock()
+        self._take_ready(handler(Message("ready")))
+
+    @property
+    def ended(self) -> bool:
+        return False
+
+    def close(self) -> None:
+        """Do nothing: a model is freed when its process ends."""
+
+    def _exchange(self, request: Message | None, patience: float) -> Message:
+        assert request is not None, "no reply comes unasked"
+        return _checked(copy_of(self._handler(copy_of(request))))
+
+
+def _checked(reply: Message) -> Message:
+    if reply.kind == "error":
+        raise error_of(reply.fields)
+    return reply
+
+
+@cache
+def preferred_library(candidates: tuple[Path, ...]) -> Path:
+    """Return the first library that has a GPU, else the first that is usable, else the first."""
+    if len(candidates) == 1:
+        return candidates[0]
+    usable = []
+    for path in candidates:
+        with suppress(DsdError):
+            if gpus_of(path):
+                return path
+            usable.append(path)
+    return (usable or candidates)[0]
+
+
+def gpus_of(path: Path) -> list[Device]:
+    """Return the GPUs that a library can use, without their memory. Raises a DsdError if the library is unusable."""
+    with closing(WorkerProcess.start(path)) as worker:
+        return [device for device in devices_in(worker.ask("devices", wanted="cpu")) if device.kind != CPU]
+
+
+def _cause(code: int) -> str:
+    if sys.platform != "win32" and code == -signal.SIGKILL:
+        return "it was killed, possibly out of memory"
+    return f"exit code {code:#x}" if code >= FIRST_NTSTATUS_ERROR else f"exit code {code}"

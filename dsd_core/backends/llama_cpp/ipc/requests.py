@@ -1,0 +1,206 @@
+"""The typed requests that a span sends to its worker (`worker/context.py`, `worker/saved_prefixes.py`).
+
+Forward passes are not among them: they consist of arrays, and are described with `worker/batch.py` and `worker/sampler.py`.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from typing import Any, ClassVar, Self
+
+from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.gguf.span_file import SpanFile
+from dsd_core.pipelines.memory.layout import PASS_ROWS, TILE_ROWS
+
+
+@dataclass(frozen=True)
+class Request:
+    """A request whose fields are JSON values."""
+
+    KIND: ClassVar[str]
+
+    def to_fields(self) -> dict[str, Any]:
+        return dict(vars(self))
+
+    @classmethod
+    def of(cls, message: Message) -> Self:
+        """Read a request in the worker. Fields that belong to another reader are left out."""
+        return cls(**{each.name: message.fields[each.name] for each in fields(cls) if each.name in message.fields})
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoadWeights(Request):
+    """Load the weights. It must come first, with the fields of `Offload.request` added.
+
+    The reply has `window`, the sliding window in tokens or 0, `has_indexer`, and `free`, the free bytes of each GPU.
+    """
+
+    KIND = "load"
+    path: str
+    entry: str
+    exit: str
+    ends: bool
+    threads: int
+    kv_cache_type: str
+    width: int = 0
+    """The values of a hidden state; 0 for the model's embedding length."""
+    recurrent: bool = False
+    shares_cells: bool = True
+    max_blas_features: int = 0
+    deterministic: bool = False
+    head: str | None = None
+    """The file with the draft head, if there is one."""
+
+    @classmethod
+    def of_file(cls, file: SpanFile, kv_cache_type: str, *, threads: int, deterministic: bool) -> Self:
+        return cls(
+            path=str(file.path),
+            entry=file.entry,
+            exit=file.exit,
+            ends=file.layers.stop == file.num_layers,
+            width=file.hidden_size,
+            recurrent=file.family.is_recurrent,
+            shares_cells=file.family.shares_cells,
+            max_blas_features=file.max_blas_features,
+            kv_cache_type=kv_cache_type,
+            threads=threads,
+            deterministic=deterministic,
+            head=str(file.head.path or file.path) if file.head else None,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Resize(Request):
+    """Reallocate the KV cache, and preserve its contents unless `empty`.
+
+    The reply has `rows` and `asked`, the most rows and rows with logits of a pass, and `free`.
+    """
+
+    KIND = "resize"
+    cells: int
+    sequences: int
+    empty: bool
+    windows: int | None = None
+    """If sliding layers evict tokens, their size in windows, or 0 for all cells (`sliding_window.py`)."""
+    rows: int = PASS_ROWS
+    """The rows of the largest pass. They are halved, down to `min_rows`, until its buffers fit."""
+    min_rows: int = TILE_ROWS
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckInvariance(Request):
+    """Test on an empty cache that one pass and several passes give identical bits."""
+
+    KIND = "check"
+    starts: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class CountGraphs(Request):
+    """The reply has `passes`, the forward passes so far, and `reused`, those that reused a graph."""
+
+    KIND = "count graphs"
+
+
+@dataclass(frozen=True, kw_only=True)
+class TimePlainPasses(Request):
+    """Time llama.cpp alone on a span with an LM head. The reply has `points`, pairs of rows and seconds, and `new_graph`."""
+
+    KIND = "time plain passes"
+    starts: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Slide(Request):
+    """Evict positions [start, stop) of `source` from the sliding layers."""
+
+    KIND = "slide"
+    source: int
+    start: int
+    stop: int
+    lengths: Sequence[tuple[int, int]]
+    """The id and length of every sequence that shares them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class UseThreads(Request):
+    KIND = "threads"
+    threads: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwapOut(Request):
+    """Save the first `length` tokens of a sequence to host memory under the id `number`. The reply has the blocks' `sizes`."""
+
+    KIND = "swap out"
+    number: int
+    sequence: int
+    length: int
+    block_tokens: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwapIn(Request):
+    """Restore the first `length` saved tokens into each of these empty sequences."""
+
+    KIND = "swap in"
+    number: int
+    sequences: Sequence[int]
+    length: int
+    block_tokens: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class SaveStates(Request):
+    """Save a session of a recurrent span: its anchor, then its checkpoints. The reply has the blocks' `sizes`."""
+
+    KIND = "save states"
+    number: int
+    states: Sequence[tuple[int, int]]
+    """The id and length of each sequence."""
+    block_tokens: int = 0
+    """The tokens per block of the anchor's keys and values, or 0 to save them in one piece with its state."""
+    unused: Sequence[int] = ()
+    """Two empty sequences, which blocks need."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestoreStates(SaveStates):
+    """Load the result of `SaveStates` into empty sequences."""
+
+    KIND = "restore states"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Free(Request):
+    """Free a saved prefix."""
+
+    KIND = "free"
+    number: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class WriteBlocks(Request):
+    """Start writing blocks of a saved prefix to files."""
+
+    KIND = "write blocks"
+    number: int
+    paths: Sequence[tuple[int, str]]
+    """The index of each block, and its file."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReadBlocks(Request):
+    """Start loading files as the blocks of a new saved prefix."""
+
+    KIND = "read blocks"
+    number: int
+    files: Sequence[tuple[str, int, str]]
+    """The path, size and SHA-256 of each."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PollBlocks(Request):
+    """Ask whether a prefix's files are written or read. The reply has `digests` once they are: those of the written ones."""
+
+    KIND = "poll blocks"
+    number: int

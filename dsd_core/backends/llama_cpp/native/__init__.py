@@ -1,0 +1,1 @@
+"""Finding, checking and loading llama.cpp's shared libraries."""

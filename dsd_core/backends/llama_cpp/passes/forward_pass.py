@@ -1,0 +1,52 @@
+"""One forward pass as the parent sees it: the request to the worker, and the distribution of its reply to the frames."""
+
+from collections.abc import Callable, Mapping
+
+import numpy as np
+
+from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
+from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
+from dsd_core.backends.llama_cpp.kv_cache.sequences import Operation, Pass, Remove
+from dsd_core.backends.llama_cpp.passes.image_passes import image_request
+from dsd_core.backends.llama_cpp.passes.sampling import BatchSampling
+from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame, gather_inputs, runs_of, scatter_output
+from dsd_core.backends.llama_cpp.worker.batch import COPY, REMOVE, pack_plan
+from dsd_core.gguf.span_file import SpanFile
+
+
+def run_pass(
+    ask: Callable[..., Message],
+    file: SpanFile,
+    planned: Pass,
+    frames: Mapping[SessionTree, SessionFrame],
+    taps: BatchTaps,
+    sampling: BatchSampling,
+) -> None:
+    """Have the worker run a pass, and give its output to `frames`, `taps` and `sampling`. `ask` sends a request."""
+    rows, runs = planned.rows, runs_of(planned.rows, frames)
+    marks = [row.is_asked for row in rows] if file.layers.stop == file.num_layers else [True] * len(rows)
+    operations = list(map(_packed, planned.operations))
+    plan = pack_plan(operations, [row.position for row in rows], [row.sequences for row in rows], marks)
+    image_arrays, fields = image_request(file.family, rows, frames)
+    arrays = plan, gather_inputs(runs), *image_arrays
+    if taps.is_wanted:
+        fields["taps"] = taps.wanted
+
+    if rows and sampling.is_wanted:
+        sampling_arrays, sampling_fields = sampling.request(rows)
+        reply = ask("sample", *arrays, *sampling_arrays, **fields, **sampling_fields)
+        sampling.take(reply)
+        output = np.empty((sum(marks), 0), np.float32)  # The logits have stayed in the worker.
+    else:
+        reply = ask("compute", *arrays, **fields)
+        output = reply.arrays[0]
+    if taps.is_wanted:
+        taps.take(rows, reply.arrays[1:])
+    scatter_output(output, runs, marks)
+
+
+def _packed(operation: Operation) -> tuple[int, int, int, int, int]:
+    if isinstance(operation, Remove):
+        return REMOVE, operation.sequence, operation.start, 0, 0
+    return COPY, operation.source, operation.target, operation.start, operation.stop

@@ -1,0 +1,55 @@
+"""How fast each device of this machine computes a model's layers, measured with blank weights."""
+
+import logging
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TypeAlias
+
+from dsd_core.backends.llama_cpp.planning.devices import CPU, INTEGRATED, Device
+from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.model.host_memory import without_headroom
+from dsd_core.model.interface import Runtime
+
+log = logging.getLogger(__name__)
+
+Timer: TypeAlias = Callable[[Runtime, int], tuple[range, float] | None]
+"""Times some blank layers that fit so many bytes. Returns them and their seconds for one token, or None."""
+
+_measured: dict[tuple[str, str], float] = {}
+"""The speeds by backend and product name. Equal cards are timed once, and none again while it serves."""
+
+
+def with_speeds(runtime: GgufRuntime, timer: Timer) -> MachineMemory:
+    """Return a planned runtime's machine with the speeds of its devices, if its plan depends on them."""
+    machine, planner = runtime.machine, runtime.planner()
+    assert machine is not None
+    assert planner is not None
+    gpus, layout = machine.gpus, planner.layout(range(runtime.shape.num_layers))
+    is_integrated = machine.wanted == "auto" and any(gpu.kind == INTEGRATED for gpu in gpus)
+    may_spill = planner.hardware.spill_budget != 0 and (layout is None or layout.uploads or layout.spills)
+    if not gpus or not (is_integrated or may_spill or len({gpu.description for gpu in gpus}) > 1):
+        return machine
+    speeds = {device.name: speed for device in (*gpus, machine.cpu) if (speed := _speed_of(runtime, machine, device, timer))}
+    measured = replace(machine, speeds=speeds)
+    for gpu in gpus:
+        if gpu not in measured.gpus:
+            log.info("%s is not used, since it measured no faster than the CPU; see --device", gpu.description)
+    return measured
+
+
+def _speed_of(runtime: GgufRuntime, machine: MachineMemory, device: Device, timer: Timer) -> float | None:
+    """Return the bytes of weights per second that a device reads for one token, or None if it cannot be timed."""
+    if (key := (device.backend, device.description)) in _measured:
+        return _measured[key]
+    alone = replace(runtime.on_devices([device]), options=replace(runtime.options, cpu_moe=False))
+    free = machine.host_free if device.kind == CPU else device.free_bytes
+    if (timed := timer(alone, sys.maxsize if free is None else without_headroom(free))) is None:
+        return None
+    layers, seconds = timed
+    parts = alone.parts()
+    nbytes = sum(layer.weights + layer.experts * parts.active_share for layer in parts.layers[layers.start : layers.stop])
+    _measured[key] = nbytes / seconds
+    log.info("%s reads %.1f GB of weights per second", device.name, _measured[key] / 1e9)
+    return _measured[key]

@@ -1,0 +1,93 @@
+"""Decides from a model's header, before any weight is downloaded, whether llama.cpp loads it (`worker/dry_run.py`)."""
+
+import logging
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.planning.blank_weights import write_hollow
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.errors import InvalidWeights, PeerLost, StorageFull, UnsupportedModel
+from dsd_core.gguf.cuts import Cut, Cutter
+from dsd_core.model.interface import Model, Runtime
+
+log = logging.getLogger(__name__)
+
+SMALL_MODEL_BYTES = 1 << 30
+"""Up to this size, little is lost if a model fails only when it is loaded."""
+DRY_RUN_SECONDS = 60.0
+
+
+def require_loadable(model: Model, *, even_if_small: bool = False) -> None:
+    """Load all layers of a GGUF model without weights, a few at a time. Raises UnsupportedModel or InvalidWeights."""
+    if not isinstance(model, GgufModel):
+        return
+    is_small = sum(file.size for file in model.weights.files) <= SMALL_MODEL_BYTES
+    if is_small and model.cutter.family.is_listed and not even_if_small:
+        return
+    with _dry_runs(model.name) as run:
+        cutter = model.cutter.with_quirks(run.worker.quirks)
+        for layers in _shortest_spans(cutter):
+            has_state = run.load(cutter.cut(layers), f"layers {layers.start}:{layers.stop} of {model.name}")
+            if has_state and not cutter.is_recurrent:
+                why = "keeps a recurrent state whose rollback is untested"
+                raise UnsupportedModel(f"{model.architecture} {why}; choose another hybrid, such as qwen35 or lfm2")
+        # A node needs no tokenizer, but every client fails on a kind that llama.cpp lacks.
+        if model.weights.header.value("tokenizer.ggml.pre") is not None:
+            with suppress(InvalidWeights):
+                run.load_file(model.vocabulary_file(), f"the tokenizer of {model.name}", only="vocabulary")
+
+
+def require_loadable_head(runtime: Runtime) -> None:
+    """Load a runtime's draft head without weights, unless both it and the model are on this machine."""
+    if not isinstance(runtime, GgufRuntime) or (plan := runtime.head) is None:
+        return
+    if plan.source.are_local and plan.weights.are_local:
+        return
+    with _dry_runs(str(plan.source.file)) as run:
+        cut = plan.own[0] if plan.own else plan.cutter.cut(_shortest_spans(plan.cutter)[-1])
+        run.load(cut, f"the draft head in {plan.source.file}", only="tensors")
+
+
+@dataclass(frozen=True, slots=True)
+class _DryRun:
+    worker: WorkerProcess
+    directory: Path
+
+    def load(self, cut: Cut, name: str, only: str = "") -> bool:
+        """Load a span file without weights, and return whether it has recurrent layers."""
+        write_hollow(self.directory / "blank.gguf", cut)
+        return self.load_file(self.directory / "blank.gguf", name, only)
+
+    def load_file(self, path: Path, name: str, only: str) -> bool:
+        reply = self.worker.ask("dry run", patience=DRY_RUN_SECONDS, path=str(path), name=name, only=only)
+        return bool(reply.fields["has_state"])
+
+
+@contextmanager
+def _dry_runs(name: str) -> Iterator[_DryRun]:
+    try:
+        with (
+            tempfile.TemporaryDirectory(prefix="dsd-", ignore_cleanup_errors=True) as directory,
+            closing(WorkerProcess.start()) as worker,
+        ):
+            try:
+                yield _DryRun(worker, Path(directory))
+            except (OSError, StorageFull) as error:  # A file system without holes may have no space for a blank file.
+                log.info("%s cannot be checked before it is loaded: %s", name, error)
+    except PeerLost as error:  # a failed assertion
+        cause = str(error).rpartition("; ")[0]
+        raise UnsupportedModel(f"{name} cannot be loaded: {cause}; choose another model, or update DSD") from None
+
+
+def _shortest_spans(cutter: Cutter) -> list[range]:
+    """Divide the model into as many spans as it allows."""
+    chains: dict[int, list[range]] = {0: []}
+    for stop in range(1, cutter.num_layers + 1):
+        if options := [[*chain, range(start, stop)] for start, chain in chains.items() if cutter.allows(range(start, stop))]:
+            chains[stop] = max(options, key=len)
+    return chains[cutter.num_layers]

@@ -1,0 +1,213 @@
+"""The device and host memory that llama.cpp takes for each part of a GGUF model, from its header alone."""
+
+import math
+import re
+import sys
+from collections import Counter
+from dataclasses import replace
+from functools import cached_property
+
+from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
+from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
+from dsd_core.backends.llama_cpp.sliding_window import max_window_tokens
+from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES
+from dsd_core.backends.llama_cpp.worker.tensor_placement import EXPERTS
+from dsd_core.errors import UsageError
+from dsd_core.gguf.cuts import EMBEDDING, HEAD, PER_LAYER_EMBEDDING, WINDOW, Cut, Cutter
+from dsd_core.gguf.format import TENSOR_TYPES
+from dsd_core.gguf.hyperparameters import Hyperparameters
+from dsd_core.gguf.recurrent import STATES_PER_SESSION
+from dsd_core.gguf.span_file import SpanFile
+from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
+from dsd_core.pipelines.memory.layout import PASS_ROWS
+from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts
+from dsd_core.pipelines.partition.placement import ModelSize
+
+PATTERNED = ("gemma4", "mimo2", "step35")
+"""Architectures whose sliding layers llama.cpp reads from the file, besides those with a default period."""
+REPACKED = ("Q4_0", "Q4_K", "IQ4_NL", "MXFP4")
+"""Tensor types that llama.cpp rearranges for the CPU. A tied LM head is then a second copy of the embedding."""
+KV_BLOCK = 32
+"""Elements per block of a quantised KV cache. A block cannot span attention heads."""
+TYPICAL_TOKENS = 8192
+"""The session length by which the KV cache is apportioned to several devices."""
+LAZY_ARCHITECTURES = ("gemma4", "qwen4exp")
+"""Architectures whose per-layer embeddings llama.cpp can read from the disk, row by row."""
+MIN_LAZY_BYTES = 4 << 30
+"""llama.cpp's own threshold for that. A smaller table is faster in memory."""
+UPLOADED_TENSORS = 2
+"""How many weight tensors from host memory a GPU's compute buffer holds at a time."""
+
+
+class Footprint:
+    """A model's memory needs. `device` is the fastest of those that may serve it."""
+
+    def __init__(self, cutter: Cutter, device: Device, options: MemoryOptions) -> None:
+        self._cutter = cutter
+        self._device = device
+        self._on_gpu = device.kind != CPU
+        self._cpu_moe = options.cpu_moe and self._on_gpu
+        self._layout = options.layout
+        model, family = cutter.model, cutter.family
+        self._position_bytes = [int(nbytes * KV_CACHE_BITS[options.kv_cache_type] / 16) for nbytes in cutter.position_bytes]
+        evicts = (family.period or model.architecture in PATTERNED) and not (options.swa_full or cutter.is_recurrent)
+        slides = cutter.slides if evicts and cutter.slides is not None else [False] * model.stored_layers
+        self._windows = [model.number(WINDOW) if is_sliding else 0 for is_sliding in slides]
+        table = cutter.tensors.get(PER_LAYER_EMBEDDING)
+        can_be_lazy = model.architecture in LAZY_ARCHITECTURES and not cutter.quirks.is_early
+        self._lazy_bytes = table.nbytes if table and can_be_lazy and table.nbytes > MIN_LAZY_BYTES else 0
+
+    @cached_property
+    def parts(self) -> ModelParts:
+        """The model as the memory planner sees it."""
+        cutter, model = self._cutter, self._cutter.model
+        weights, experts = Counter[str](), Counter[str]()
+        for name, tensor in cutter.tensors.items():
+            (experts if _is_expert(name) else weights)[_part(name)] += tensor.nbytes
+        weights[PER_LAYER_EMBEDDING] -= self._lazy_bytes
+        layers = tuple(
+            LayerParts(
+                weights[f"blk.{layer}"],
+                experts[f"blk.{layer}"],
+                token_bytes=0 if self._windows[layer] else self._position_bytes[layer],
+                window_token_bytes=self._position_bytes[layer] if self._windows[layer] else 0,
+                session_bytes=STATES_PER_SESSION * cutter.state_bytes[layer],
+            )
+            for layer in range(cutter.num_layers)
+        )
+        drafting = [f"blk.{cutter.num_layers + layer}" for layer in range(cutter.draft_layers)]
+        logits = 4 * INITIAL_SEQUENCES * cutter.tensors["token_embd.weight"].shape[1]
+        # Logits are an activation, and are copied to the output buffer.
+        last = sum(weights[part] + experts[part] for part in drafting) + 2 * logits
+        head, cpu_ends = weights[EMBEDDING if cutter.is_tied else HEAD], self._host_ends(weights, has_head=True)
+        count, used = (int(model.by_layer(key, 0).max()) for key in ("expert_count", "expert_used_count"))
+        largest = max((tensor.nbytes for name, tensor in cutter.tensors.items() if name.startswith("blk.")), default=0)
+        return ModelParts(
+            layers,
+            cpu_ends=replace(cpu_ends, last=cpu_ends.last + last),
+            host_ends=self._host_ends(weights, has_head=False),
+            gpu_head=head + last,
+            idle_gpu_head=head,
+            active_share=min(1.0, used / count) if count and used else 1.0,
+            window_tokens=max_window_tokens(max(self._windows)) if any(self._windows) else 0,
+            common_bytes=weights[""] + self._blas_bytes(),
+            row_bytes=self._row_bytes(),
+            upload_bytes=UPLOADED_TENSORS * largest,
+            input_bytes=4 * cutter.hidden_size,
+            max_saved_inputs=None if cutter.is_recurrent else MAX_SAVED_INPUTS,
+            refused=cutter.refused,
+        )
+
+    def size(self, tokens: int, sessions: int) -> ModelSize:
+        """Return the bytes that each part needs for `sessions` sessions of `tokens` tokens, if nothing spills."""
+        parts = self.parts
+        caches = tuple(parts.cache_bytes(layer, tokens * sessions, sessions) for layer in parts.layers)
+        on_host = tuple(layer.experts * self._cpu_moe for layer in parts.layers)
+        resident = (layer.weights + layer.experts * (not self._cpu_moe) for layer in parts.layers)
+        layers = tuple(weights + cache for weights, cache in zip(resident, caches, strict=True))
+        buffers, saved = parts.common_bytes + PASS_ROWS * parts.row_bytes, parts.saved_input_bytes(tokens * sessions, sessions)
+        if self._on_gpu:
+            idle, beside = parts.idle_gpu_head * self._cpu_moe, parts.host_ends
+            host = ModelSize(on_host, beside.first, beside.last, shared=beside.shared, buffers=saved)
+            size = ModelSize(layers, idle, parts.gpu_head, shared=idle, buffers=buffers, host=host)
+        else:
+            ends = parts.cpu_ends
+            size = ModelSize(layers, ends.first, ends.last, shared=ends.shared, buffers=buffers + saved)
+        return replace(size, refused=parts.refused, caches=caches, is_in_host=self._device.shares_host_memory)
+
+    def _host_ends(self, weights: Counter[str], *, has_head: bool) -> Ends:
+        """Return the host memory of the embedding and the LM head. Only Linux can release the one that a span does not use."""
+        embedding, head, is_tied = weights[EMBEDDING], weights[HEAD], self._cutter.is_tied
+        is_repacked = TENSOR_TYPES[self._cutter.tensors["token_embd.weight"].type].name in REPACKED
+        first = embedding + weights[PER_LAYER_EMBEDDING]
+        last = has_head * (embedding * is_repacked if is_tied else head)
+        if is_tied or self._cutter.serves_head:
+            return Ends(first, last + embedding, embedding)
+        if sys.platform == "linux":
+            return Ends(first, last)
+        return Ends(first + head, last + embedding, embedding + head)
+
+    def lazy_bytes(self, cut: Cut) -> int:
+        """Return the bytes of a span's lookup tables that stay on the disk."""
+        return self._lazy_bytes * (PER_LAYER_EMBEDDING in cut.tensors)
+
+    def describe(self, file: SpanFile, cut: Cut) -> SpanFile:
+        """Return `file` with its KV cache sizes and the placement of its tensors."""
+        layers, ends = file.layers, file.layers.stop == file.num_layers
+        cpu_layers = self._layout.cpu_layers if self._layout and self._on_gpu else 0
+        host_experts = self._layout.host_experts if self._layout else len(layers) * self._cpu_moe
+        # With weights in host memory, llama.cpp uploads them for large batches, and would do so for an idle head too.
+        has_device_head = ends or bool(cpu_layers or host_experts)
+        unused = [name for name, piece in cut.tensors.items() if not piece.source]
+        holes = [name for name in unused if not (has_device_head and name.startswith(HEAD))]
+        on_host = [] if has_device_head else [name for name in cut.tensors if name.startswith((EMBEDDING, "output_norm."))]
+        lazy_bytes = self.lazy_bytes(cut)
+        weights, host_bytes = Counter[str](), -lazy_bytes * self._on_gpu
+        for name, piece in cut.tensors.items():
+            if name in holes:
+                continue
+            layer = int(name.split(".")[1]) if name.startswith("blk.") else math.inf
+            is_spilled = layer < (max(cpu_layers, host_experts) if _is_expert(name) else cpu_layers)
+            is_apart = self._on_gpu and (is_spilled or name.startswith((EMBEDDING, PER_LAYER_EMBEDDING)))
+            host_bytes += piece.nbytes * is_apart
+            weights[_part(name)] += piece.nbytes * (not is_apart)
+        if self._on_gpu and has_device_head and self._cutter.is_tied:
+            weights[HEAD] += cut.tensors["token_embd.weight"].nbytes
+        in_layers = [weights.pop(f"blk.{layer}", 0) for layer in range(len(layers))]
+        in_layers[-1] += weights.total()
+        widest = max((features for _, features in self._blas_matrices()), default=0)
+        parts = self.parts
+        return replace(
+            file,
+            weight_bytes=file.weight_bytes - lazy_bytes,
+            lazy_bytes=lazy_bytes,
+            position_bytes=sum(self._position_bytes[layer] for layer in layers),
+            window=max(self._windows[layer] for layer in layers),
+            window_position_bytes=sum(self._position_bytes[layer] for layer in layers if self._windows[layer]),
+            layer_weight_bytes=tuple(in_layers),
+            layer_cache_bytes=tuple(parts.cache_bytes(parts.layers[layer], TYPICAL_TOKENS, 1) for layer in layers),
+            host_weight_bytes=host_bytes,
+            holes=tuple(holes),
+            on_host=tuple(on_host),
+            max_blas_features=min(widest, file.vocab_size - 1),  # an MLP may be wider than the LM head
+        )
+
+    def _blas_matrices(self) -> list[tuple[int, ...]]:
+        """Return the [inputs, features] of the matrices that BLAS may take: those of the layers, except stacked experts."""
+        if not self._device.uses_blas:
+            return []
+        layers = {f"blk.{layer}" for layer in range(self._cutter.num_layers)}
+        return [each.shape for name, each in self._cutter.tensors.items() if _part(name) in layers and len(each.shape) == 2]
+
+    def _blas_bytes(self) -> int:
+        """Return the size of the buffer in which BLAS expands a matrix to float32."""
+        return 4 * max((inputs * features for inputs, features in self._blas_matrices()), default=0)
+
+    def _row_bytes(self) -> int:
+        """Estimate the activations of one row of a pass: three tensors of the MLP's inner width, and several hidden states."""
+        model, width = self._cutter.model, self._cutter.hidden_size
+        dense = int(model.by_layer("feed_forward_length", 0).max())
+        used, inner = (int(model.by_layer(key, 0).max()) for key in ("expert_used_count", "expert_feed_forward_length"))
+        return 4 * (max(3 * dense, used * (3 * (inner or dense) + width)) + 6 * width)
+
+
+def _is_expert(name: str) -> bool:
+    return re.search(EXPERTS, name) is not None
+
+
+def _part(name: str) -> str:
+    """Return the layer, embedding or LM head that a tensor belongs to, or "" if every span has it."""
+    if name.startswith("blk."):
+        return ".".join(name.split(".")[:2])
+    return next((part for part in (EMBEDDING, HEAD, PER_LAYER_EMBEDDING) if name.startswith(part)), "")
+
+
+def require_quantisable_cache(model: Hyperparameters) -> None:
+    """Raise UsageError if llama.cpp cannot quantise this model's KV cache."""
+    default = model.number("embedding_length") // max(1, int(model.by_layer("attention.head_count").max()))
+    widths = [model.number(f"attention.{what}_length", default) for what in ("key", "value")]
+    widths += [model.number(f"attention.{what}", 0) for what in ("key_length_swa", "value_length_swa", "indexer.key_length")]
+    if any(width % KV_BLOCK for width in widths):
+        raise UsageError(f"a quantised KV cache needs a head size that is a multiple of {KV_BLOCK}; leave --kv-cache-type out")
+    if model.architecture == "grok":
+        raise UsageError("a quantised KV cache needs flash attention, which grok cannot use; leave --kv-cache-type out")

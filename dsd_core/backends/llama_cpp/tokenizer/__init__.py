@@ -1,0 +1,1 @@
+"""A GGUF model's tokenizer and chat template."""

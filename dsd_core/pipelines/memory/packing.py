@@ -1,0 +1,150 @@
+"""The fastest layout of a span for a given KV cache and pass size.
+
+GPUs are filled with consecutive layers, the fastest first. What they cannot hold spills to the host one step at a time: first
+the routed experts of one layer after another, of which a token reads few, and then whole layers.
+"""
+
+from bisect import bisect_left, bisect_right
+from dataclasses import astuple, dataclass
+from itertools import accumulate
+
+from dsd_core.pipelines.memory.hardware import Hardware
+from dsd_core.pipelines.memory.layout import PASS_ROWS, GpuShare, MemoryLayout
+from dsd_core.pipelines.memory.model_parts import LayerParts, ModelParts
+
+INITIAL_CACHE_TOKENS = 4096
+"""The KV cache that a span allocates when it loads. Only a larger one is ever copied through host memory."""
+MASK_BYTES = 2
+"""Bytes of the attention mask per row and cached token. A GPU has one copy and the host another."""
+QUEUED_PASSES = 8
+"""The passes' worth of hidden states that a stage of a pipeline may have queued, merged or unsent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Demand:
+    """What a span needs memory for, besides its weights."""
+
+    tokens: int
+    """The capacity of the KV cache, for all sessions together."""
+    sessions: int
+    pass_rows: int
+
+
+class Packer:
+    """Lays out the spans of one model. Every sum over layers takes constant time, since placement asks about many spans."""
+
+    def __init__(self, parts: ModelParts) -> None:
+        self.parts = parts
+        self._sums = [[0, *accumulate(column)] for column in zip(*map(astuple, parts.layers), strict=True)]
+
+    def fastest(self, span: range, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
+        """Return the layout that spills least, or None if the span does not fit in any way."""
+        if hardware.gpus:
+            steps = range(len(span) * hardware.experts_on_host, 2 * len(span))
+            fewest = steps.start
+            if self._pack(span, hardware, demand, fewest) is None:  # No spill is a case apart: it needs no upload buffer.
+                fewest += bisect_left(steps, True, 1, key=lambda step: self._pack(span, hardware, demand, step) is not None)
+            if fewest in steps and (layout := self.at_step(span, hardware, demand, fewest)):
+                return layout
+        return self._on_cpu(span, hardware, demand)
+
+    def like(self, layout: MemoryLayout, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
+        """Return a layout for another demand that has the same parts on the host, or None if there is none."""
+        span = layout.span
+        if not layout.gpus:
+            return self._on_cpu(span, hardware, demand)
+        return self.at_step(span, hardware, demand, len(span) + layout.cpu_layers if layout.cpu_layers else layout.host_experts)
+
+    def at_step(self, span: range, hardware: Hardware, demand: Demand, step: int) -> MemoryLayout | None:
+        """Return the layout after `step` steps of spilling, or None if a GPU or the host lacks the memory for it."""
+        if (shares := self._pack(span, hardware, demand, step)) is None:
+            return None
+        parts, (cpu_stop, experts_stop) = self.parts, _stops(span, step)
+        on_cpu, experts = self._sum(span.start, cpu_stop), self._sum(span.start, experts_stop).experts
+        spilled = on_cpu.weights + self._cache(on_cpu, demand) + experts * (not hardware.experts_on_host)
+        host = on_cpu.weights + experts + self._cache(on_cpu, demand)
+        host += demand.pass_rows * parts.row_bytes * (host > 0)
+        host += parts.host_ends.nbytes(starts=span.start == 0, ends=span.stop == len(parts.layers))
+        host += self._working_bytes(span, hardware, demand)
+        unified = sum(gpu.host_bytes(share.nbytes) for gpu, share in zip(hardware.gpus, shares, strict=True))
+        if _exceeds(host + unified, hardware.host_budget) or _exceeds(spilled, hardware.spill_budget):
+            return None
+
+        seconds, start = (on_cpu.weights + experts * parts.active_share) / hardware.host_bytes_per_second, cpu_stop
+        for gpu, share in zip(hardware.gpus, shares, strict=True):
+            stop = start + share.layers
+            resident_experts = self._sum(min(stop, max(start, experts_stop)), stop).experts
+            seconds += (self._sum(start, stop).weights + resident_experts * parts.active_share) / gpu.bytes_per_second
+            start = stop
+        used = tuple(share for share in shares if share.layers)
+        counts = cpu_stop - span.start, experts_stop - span.start if experts else 0
+        units = self._units(span, hardware, seconds)
+        return MemoryLayout(span, used, *counts, demand.pass_rows, demand.tokens, host, units, spills=spilled > 0)
+
+    def _pack(self, span: range, hardware: Hardware, demand: Demand, step: int) -> list[GpuShare] | None:
+        """Return the share of each GPU after `step` steps of spilling, or None if they cannot hold the rest."""
+        parts, (start, experts_stop) = self.parts, _stops(span, step)
+        uploads = start > span.start or self._sum(span.start, experts_stop).experts > 0
+        head = parts.gpu_head if span.stop == len(parts.layers) else parts.idle_gpu_head * (uploads and span.start == 0)
+        buffers = parts.common_bytes + demand.pass_rows * parts.row_bytes + self.mask_bytes(demand)
+        upload = parts.upload_bytes * uploads  # llama.cpp uploads to the first GPU in use
+
+        def nbytes(stop: int) -> int:
+            held, experts = self._sum(start, stop), self._sum(min(stop, max(start, experts_stop)), stop).experts
+            return held.weights + experts + self._cache(held, demand) + buffers + upload + head * (stop == span.stop)
+
+        shares = []
+        for gpu in hardware.gpus:
+            count = bisect_right(range(start + 1, span.stop + 1), gpu.budget, key=nbytes)
+            shares.append(GpuShare(gpu.name, count, nbytes(start + count) if count else 0))
+            start, upload = start + count, 0 if count else upload
+        return shares if start == span.stop else None
+
+    def _on_cpu(self, span: range, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
+        parts, held = self.parts, self._sum(span.start, span.stop)
+        nbytes = held.weights + held.experts + self._cache(held, demand)
+        nbytes += parts.cpu_ends.nbytes(starts=span.start == 0, ends=span.stop == len(parts.layers))
+        nbytes += parts.common_bytes + demand.pass_rows * parts.row_bytes
+        host = nbytes + self._working_bytes(span, hardware, demand)
+        if _exceeds(host, hardware.host_budget) or (hardware.gpus and _exceeds(nbytes, hardware.spill_budget)):
+            return None
+        units = self._units(span, hardware, (held.weights + held.experts * parts.active_share) / hardware.host_bytes_per_second)
+        spills = bool(hardware.gpus)
+        return MemoryLayout(span, (), len(span), 0, demand.pass_rows, demand.tokens, host, units, spills, hardware.host_name)
+
+    def _working_bytes(self, span: range, hardware: Hardware, demand: Demand) -> int:
+        """Return the host memory that a span needs besides weights, activations and KV cache."""
+        parts = self.parts
+        saved = parts.saved_input_bytes(demand.tokens, demand.sessions)
+        if not hardware.counts_transients:  # A budget for weights and KV cache still pays for a pass beyond the usual.
+            return saved + self.mask_bytes(demand) * (demand.pass_rows > PASS_ROWS)
+        copy = self._cache(self._sum(span.start, span.stop), demand) * (demand.tokens > INITIAL_CACHE_TOKENS)
+        queued = QUEUED_PASSES * demand.pass_rows * parts.input_bytes * (len(span) < len(parts.layers))
+        return saved + copy + queued + self.mask_bytes(demand) * (parts.row_bytes > 0)
+
+    def mask_bytes(self, demand: Demand) -> int:
+        in_windows = min(demand.tokens, demand.sessions * self.parts.window_tokens + demand.pass_rows)
+        return MASK_BYTES * demand.pass_rows * (demand.tokens + in_windows * (self.parts.window_tokens > 0))
+
+    def _units(self, span: range, hardware: Hardware, seconds: float) -> float:
+        """Convert a span's seconds per token to multiples of one of its layers on the fastest device."""
+        held, host = self._sum(span.start, span.stop), hardware.host_bytes_per_second
+        fastest = hardware.gpus[0].bytes_per_second if hardware.gpus else host
+        experts_speed = host if hardware.experts_on_host else fastest
+        unspilled = held.weights / fastest + held.experts * self.parts.active_share / experts_speed
+        return len(span) * max(1.0, round(seconds / unspilled, 6)) if unspilled else float(len(span))
+
+    def _sum(self, start: int, stop: int) -> LayerParts:
+        return LayerParts(*[sums[stop] - sums[start] for sums in self._sums])
+
+    def _cache(self, layers: LayerParts, demand: Demand) -> int:
+        return self.parts.cache_bytes(layers, demand.tokens, demand.sessions, demand.pass_rows)
+
+
+def _stops(span: range, step: int) -> tuple[int, int]:
+    """Return the end of the layers on the CPU, and of those whose experts are on the host, after `step` steps of spilling."""
+    return span.start + max(0, step - len(span)), span.start + min(step, len(span))
+
+
+def _exceeds(nbytes: int, budget: int | None) -> bool:
+    return budget is not None and nbytes > budget

@@ -1,0 +1,1 @@
+"""Layer placement: which node serves which span, and when a node moves."""

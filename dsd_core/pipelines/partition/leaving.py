@@ -1,0 +1,43 @@
+"""Whether a swarm can do without a node that is about to stop, and whether the others have taken over its layers."""
+
+from collections.abc import Iterable, Sequence, Set
+
+from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
+from dsd_core.pipelines.partition.members import SpanHolder, members_of
+from dsd_core.pipelines.partition.placement import uncovered_layers
+from dsd_core.pipelines.partition.shortfall import MAX_LAYERS
+from dsd_core.pipelines.partition.splits import MAX_SMALL_SWARM, SplitSearch
+
+HAND_OVER_SECONDS = 45.0
+"""How long a stopping node serves on by default while others take over its layers."""
+
+
+def can_do_without(records: Iterable[PeerRecord], peer: str) -> bool:
+    """Return whether the other nodes can hold the model of `peer`, perhaps after moving. It is true if `peer` holds none."""
+    active = [record for record in records if record.role is Role.TARGET and record.state is not State.DRAINING]
+    held = next((record.holding for record in active if record.peer == peer), None)
+    if held is None:
+        return True
+    same = (record for record in active if is_same_model(record.holding, held) and record.holding.num_layers == held.num_layers)
+    others = [each for each in members_of(same) if each.peer != peer and not each.is_leaving]
+    return _can_cover(others, held.num_layers)
+
+
+def awaits_hand_over(members: Sequence[SpanHolder], peer: str, num_layers: int, refused: Set[range] = frozenset()) -> bool:
+    """Return whether the leaving node `peer` should serve on: the others do not serve the model yet, but are going to."""
+    others = [each for each in members if each.peer != peer and not each.is_leaving]
+    if len(members) > MAX_SMALL_SWARM or _form_pipeline([each for each in others if each.is_serving], num_layers):
+        return False
+    # Nodes of earlier releases, which have no profile, do not move for a peer that still serves.
+    return _can_cover([each if each.profile else each.pinned(each.span) for each in others], num_layers, refused)
+
+
+def _can_cover(members: Sequence[SpanHolder], num_layers: int, refused: Set[range] = frozenset()) -> bool:
+    if _form_pipeline(members, num_layers):
+        return True
+    is_searchable = 0 < len(members) <= MAX_SMALL_SWARM and num_layers <= MAX_LAYERS
+    return is_searchable and SplitSearch(num_layers, refused).fastest(members) is not None
+
+
+def _form_pipeline(members: Sequence[SpanHolder], num_layers: int) -> bool:
+    return not uncovered_layers(num_layers, [member.holding(member.span, num_layers) for member in members])

@@ -1,0 +1,152 @@
+"""The nodes of one model as placement sees them: their layers, speed, memory, round-trip times and proposals."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import median
+
+from dsd_core.membership.names import clean_name
+from dsd_core.membership.profile import Profile
+from dsd_core.membership.record import PeerRecord, State
+from dsd_core.pipelines.memory.tiers import layer_units
+from dsd_core.pipelines.needs import DEFAULT_LAYER_SECONDS
+from dsd_core.pipelines.partition.flow import HeldSpan
+
+MIN_LAYER_SECONDS, MAX_LAYER_SECONDS = 1e-6, 60.0
+"""Advertised compute times are clamped to these. No real layer is outside them."""
+SPEED_NOISE, PROVISIONAL_SPEED_NOISE = 1.15, 4.0
+"""The factor by which timings of equal machines may differ: after some time, and while one may just be busy."""
+DEFAULT_BYTES_PER_SECOND, MAX_BYTES_PER_SECOND = 50e6, 500e6
+"""The assumed download rate of a node whose link is unknown, which is that of good Wi-Fi, and the most that a disk takes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Speed:
+    """A machine's compute times for one token, in seconds."""
+
+    layer_seconds: float
+    head_seconds: float = 0.0
+
+    def seconds(self, span: range, num_layers: int, profile: Profile | None = None) -> float:
+        """Return one token's time in `span`. With a `profile`, layers that spill into slower memory take longer."""
+        return layer_units(profile, span, num_layers) * self.layer_seconds + self.head_seconds * (span.stop == num_layers)
+
+    def scaled(self, factor: float) -> "Speed":
+        return Speed(self.layer_seconds * factor, self.head_seconds * factor)
+
+
+@dataclass(frozen=True, slots=True)
+class SpanHolder:
+    """A node that serves a span of the model, or has claimed one."""
+
+    peer: str
+    span: range
+    """Empty before the node's first claim."""
+    speed: Speed
+    reach: bytes = b""
+    """For each layer, how many layers from it on fit in the node's memory. Empty if the node keeps its span."""
+    is_serving: bool = True
+    next_span: range | None = None
+    """The span that the node proposes to move to. It equals `span` while the node reloads for that move."""
+    is_ready: bool = False
+    """The weights of `next_span` are on the node's disk."""
+    round_trips: Mapping[str, float] = field(default_factory=dict, hash=False)
+    """The round-trip times that the node has measured to other members, in seconds."""
+    profile: Profile | None = None
+    """The speed and the context of the spans within `reach`. `speed` is that of the node's fastest memory."""
+    gpu: str = ""
+    """The GPUs that the node computes on; "" on a CPU."""
+    is_provisional: bool = False
+    """`speed` may have been measured while the machine was busy."""
+    is_leaving: bool = False
+    layer_bytes: float = 0.0
+    """The mean size of a layer's weights."""
+    bytes_per_second: float = DEFAULT_BYTES_PER_SECOND
+    """The rate at which the node would download layers."""
+
+    @property
+    def target(self) -> range:
+        """The span that the node will serve if its proposal goes through."""
+        return self.next_span or self.span
+
+    def pinned(self, span: range) -> "SpanHolder":
+        """Return a member that serves `span` and no other."""
+        return replace(self, span=span, reach=b"", next_span=None)
+
+    def holding(self, span: range, num_layers: int) -> HeldSpan:
+        return HeldSpan(span, 1 / self.speed.seconds(span, num_layers, self.profile))
+
+
+def members_of(records: Iterable[PeerRecord]) -> list[SpanHolder]:
+    """Describe the nodes of `records`, which must all hold one model, in the order of their peer ids.
+
+    A node that advertises no speed gets the median of the others.
+    """
+    records = sorted(records, key=lambda record: record.peer)
+    peers = {record.handle: record.peer for record in records}
+    speeds = {record.peer: speed for record in records if (speed := _advertised_speed(record))}
+    usual = _median(list(speeds.values()))
+    return [
+        SpanHolder(
+            peer=record.peer,
+            span=record.holding.span,
+            speed=speeds.get(record.peer, usual),
+            reach=record.placement.reach,
+            is_serving=record.state is State.SERVING,
+            next_span=record.placement.next_span,
+            is_ready=record.placement.is_ready,
+            round_trips={peers[handle]: seconds for handle, seconds in record.round_trips.items() if handle in peers},
+            profile=record.placement.profile,
+            gpu=clean_name(record.machine.gpu),  # as peers read it, also in the node's own record
+            is_provisional=record.placement.is_provisional,
+            is_leaving=record.placement.is_leaving,
+            layer_bytes=record.placement.model_bytes / record.holding.num_layers,
+            bytes_per_second=_download_rate(record),
+        )
+        for record in records
+    ]
+
+
+def without_speed_noise(members: Sequence[SpanHolder]) -> list[SpanHolder]:
+    """Give a node the speed of a faster one with the same kind of processor, if noise or load can explain the difference.
+
+    Load only ever adds time. Equal machines thus get equal speeds, so that they split evenly and have no reason to swap.
+    """
+    if not all(member.profile for member in members if member.reach):
+        return list(members)  # Nodes of earlier releases plan with the speeds as they are.
+    distinct: list[SpanHolder] = []
+    speeds: dict[str, Speed] = {}
+    for member in sorted((each for each in members if each.profile), key=lambda each: each.speed.layer_seconds):
+        least = member.speed.layer_seconds / (PROVISIONAL_SPEED_NOISE if member.is_provisional else SPEED_NOISE)
+        if equal := next((each for each in distinct if each.gpu == member.gpu and each.speed.layer_seconds >= least), None):
+            speeds[member.peer] = equal.speed
+        else:
+            distinct.append(member)
+    return [replace(member, speed=speeds.get(member.peer, member.speed)) for member in members]
+
+
+def may_be_equal(members: Sequence[SpanHolder]) -> bool:
+    """Return whether the nodes have the same kind of processor, and a busy spell could explain their different speeds."""
+    times = [member.speed.layer_seconds for member in members]
+    return len({member.gpu for member in members}) == 1 and max(times) <= PROVISIONAL_SPEED_NOISE * min(times)
+
+
+def median_speed(members: Iterable[SpanHolder]) -> Speed:
+    return _median([member.speed for member in members])
+
+
+def _median(speeds: Sequence[Speed]) -> Speed:
+    return Speed(median(speed.layer_seconds for speed in speeds) if speeds else DEFAULT_LAYER_SECONDS)
+
+
+def _download_rate(record: PeerRecord) -> float:
+    """Return the bytes per second of the fastest link over which a node calls any peer."""
+    rates = (1e6 / 8 * adapter.link.expected_megabits for adapter in record.adapters if adapter.peers)
+    return min(max(rates, default=DEFAULT_BYTES_PER_SECOND), MAX_BYTES_PER_SECOND)
+
+
+def _advertised_speed(record: PeerRecord) -> Speed | None:
+    """Return a node's speed. Nodes with fixed layers and earlier releases advertise only the time of their whole span."""
+    layer, head = record.placement.layer_seconds, record.placement.head_seconds
+    if not layer:
+        layer, head = (record.capacity.frame_seconds + record.capacity.node_seconds) / len(record.holding.span), 0.0
+    return Speed(min(max(layer, MIN_LAYER_SECONDS), MAX_LAYER_SECONDS), min(head, MAX_LAYER_SECONDS)) if layer else None

@@ -1,0 +1,78 @@
+"""What a node has learnt about its peers' conduct, and so which of them a split may rely on. Times are in gossip rounds."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from dsd_core.pipelines.partition.members import SpanHolder
+
+FOLLOW_ROUNDS, DISTRUST_ROUNDS = 15.0, 1800.0
+"""A peer that leaves the model unserved by not taking its part within the first is not counted on to move for the second."""
+MAX_DESERTIONS = 2
+"""A stage that has forced this many repairs within DISTRUST_ROUNDS, by changing its layers unasked, is avoided if possible."""
+LOAD_ROUNDS = 120.0
+"""After a peer has been loading for this long, the others do without it if they can."""
+FLAP_OUTAGES, FLAP_OUTAGE_ROUNDS, FLAP_WINDOW_ROUNDS = 3, 30.0, 600.0
+"""A peer flaps if it has had this many outages, of this length in all, within the window. A busy machine is also suspected now
+and then, but only for a round or two."""
+
+
+@dataclass(slots=True)
+class _Outage:
+    peer: str
+    began: float
+    ended: float | None = None
+
+
+class Reliability:
+    """The view of the node `peer`. Call `observe` in every round."""
+
+    def __init__(self, peer: str) -> None:
+        self._peer = peer
+        self._loading_since: dict[str, float] = {}
+        self._awaited_since: dict[str, float] = {}
+        self._distrusted_until: dict[str, float] = {}
+        self._desertions: list[tuple[str, float]] = []
+        self._serving: set[str] = set()
+        self._outages: list[_Outage] = []
+        self.flapping: frozenset[str] = frozenset()
+        """The peers that keep failing and returning, whether they are there now or not."""
+
+    def observe(self, members: Sequence[SpanHolder], now: float) -> None:
+        others = [each for each in members if each.peer != self._peer]
+        self._loading_since = {each.peer: self._loading_since.get(each.peer, now) for each in others if not each.is_serving}
+        self._distrusted_until = {peer: until for peer, until in self._distrusted_until.items() if now < until}
+        self._desertions = [(peer, at) for peer, at in self._desertions if now - at < DISTRUST_ROUNDS]
+        self._observe_outages(others, now)
+
+    def choices(self, members: Sequence[SpanHolder], now: float) -> list[list[SpanHolder]]:
+        """Return the members to plan with, from the most reliable ones to all of them."""
+        wary = [each.pinned(each.span) if each.peer in self._distrusted_until else each for each in members]
+        desertions = Counter(peer for peer, _ in self._desertions)
+        prompt = (each for each in wary if now - self._loading_since.get(each.peer, now) < LOAD_ROUNDS)
+        return [[each for each in prompt if desertions[each.peer] < MAX_DESERTIONS], wary, list(members)]
+
+    def wait_for(self, peers: Iterable[str], now: float) -> None:
+        """Note the peers that must move now for the model to be served."""
+        self._awaited_since = {peer: self._awaited_since.get(peer, now) for peer in peers}
+        for peer, since in self._awaited_since.items():
+            if now - since >= FOLLOW_ROUNDS:
+                self._distrusted_until[peer] = now + DISTRUST_ROUNDS
+
+    def note_desertions(self, peers: Iterable[str], now: float) -> None:
+        self._desertions += [(peer, now) for peer in peers if peer != self._peer]
+
+    def _observe_outages(self, others: Sequence[SpanHolder], now: float) -> None:
+        """An outage lasts from a serving peer's loss or restart until it serves again. A reload for a move is none."""
+        serving = {each.peer for each in others if each.is_serving or (each.next_span and each.peer in self._serving)}
+        self._outages += [_Outage(peer, now) for peer in sorted(self._serving - serving)]
+        self._serving = serving
+        self._outages = [outage for outage in self._outages if now - outage.began < FLAP_WINDOW_ROUNDS]
+        counts, lengths = Counter[str](), defaultdict[str, float](float)
+        for outage in self._outages:
+            if outage.ended is None and outage.peer in serving:
+                outage.ended = now
+            counts[outage.peer] += 1
+            lengths[outage.peer] += (now if outage.ended is None else outage.ended) - outage.began
+        frequent = (peer for peer, count in counts.items() if count >= FLAP_OUTAGES)
+        self.flapping = frozenset(peer for peer in frequent if lengths[peer] >= FLAP_OUTAGE_ROUNDS)

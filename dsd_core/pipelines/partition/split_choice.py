@@ -1,0 +1,156 @@
+"""The split that a small swarm aims for. It weighs speed, context length and the cost of getting there, in these steps:
+
+    ideal    among the splits of about equal speed, the one with the longest context
+    stay     the present spans are kept if they are nearly as good
+    pay      otherwise each fetched layer and each reload is priced, so that only moves that pay for themselves remain
+    agree    the claims and proposals of peers are adopted if they are nearly as good, since views differ a little
+
+The result depends only on the members' records, so all nodes find the same.
+"""
+
+import math
+from collections.abc import Sequence, Set
+
+import numpy as np
+
+from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
+from dsd_core.pipelines.memory.tiers import layer_units, span_tables
+from dsd_core.pipelines.partition.members import SpanHolder
+from dsd_core.pipelines.partition.splits import Bounds, Prices, Split, SplitSearch
+
+ABOUT_EQUAL = 1.05
+"""Splits within this factor of the fastest count as equally fast."""
+EVEN_SLOWDOWN = 1.15
+"""The same for the even split of equal machines. If they spill, a lopsided split may decode a little faster, but the even one
+prefills up to twice as fast."""
+TARGET_SLOWDOWN = 4 / 3
+"""How much slower a split may be that reaches TARGET_CONTEXT. More would amount to spilling onto a slower machine."""
+MIN_SPEEDUP, MIN_GAIN_SECONDS = 1.08, 0.001
+"""Serving nodes move for speed only if both the ratio and the difference between the two times per token are at least these."""
+MIN_CONTEXT_GAIN = 1.5
+"""They move for a longer context if it reaches TARGET_CONTEXT, or else is longer by this factor."""
+AGREEMENT_MARGIN, AGREEMENT_SLACK = 1.04, 1.1
+"""The factors within which a peer's choice is adopted: for the time per token, and for the context and the slowest stage."""
+
+PAYBACK_SECONDS = 3600.0
+"""A move must save, in this much decoding, the time that its downloads and reloads take."""
+MIN_DOWNLOAD_SHARE = 0.02
+"""The least price of downloading a whole model, as a share of the time per token. It decides between nearly equal splits."""
+RELOAD_SECONDS, LOAD_BYTES_PER_SECOND = 5.0, 500e6
+"""A reload's drain and calibration, and the rate at which it reads weights from a SATA disk."""
+
+
+class SplitChoice:
+    """Chooses splits of one model. `refused` are the spans at which it cannot be cut."""
+
+    def __init__(self, num_layers: int, refused: Set[range] = frozenset()) -> None:
+        self._num_layers = num_layers
+        self._search = SplitSearch(num_layers, refused)
+
+    def choose(self, members: Sequence[SpanHolder]) -> Split | None:
+        """Return the split to aim for, or None if the members cannot cover the model."""
+        best = self._search.fastest(members)
+        if best is None:
+            return None
+        # Nodes of earlier releases split by speed alone, and would not take their part of another split.
+        weighs_context = all(each.profile for each in members if each.reach)
+        target = self._target_context(members) if weighs_context else 0.0
+        ideal = self._ideal(members, best, target) if weighs_context else best
+        needed = Bounds(target if ideal.context >= target else ideal.context / MIN_CONTEXT_GAIN)
+
+        limit = max(MIN_SPEEDUP * best.seconds, best.seconds + MIN_GAIN_SECONDS, AGREEMENT_MARGIN * ideal.seconds)
+        pinned = [each.pinned(each.span) for each in members]
+        present = self._search.fastest(pinned, needed)
+        if present and present.seconds <= limit:
+            return present
+        # Without this hysteresis, noise around TARGET_SLOWDOWN would trade context for speed and back.
+        long = self._search.fastest(pinned, Bounds(target)) if best.context < target else None
+        if long and long.seconds <= MIN_SPEEDUP * TARGET_SLOWDOWN * best.seconds:
+            return long
+
+        prices = [self._prices(each, best.seconds) for each in members]
+        split = self._search.fastest(members, needed, prices) or ideal
+        if present and present.seconds <= AGREEMENT_MARGIN * split.seconds:
+            return present
+        bounds = Bounds()
+        if weighs_context:
+            split = self._with_best_cuts(members, split, target)
+            context = max(needed.context, min(split.context, ideal.context) / AGREEMENT_SLACK)
+            bounds = Bounds(min(context, split.context), AGREEMENT_SLACK * split.slowest_stage_seconds)
+        return self._agreed(members, split, limit, bounds, prices)
+
+    def _ideal(self, members: Sequence[SpanHolder], best: Split, target: float, *, in_order: bool = False) -> Split:
+        """Return the split with the longest context that is about as fast as `best`, or else one that reaches `target`."""
+        contexts = np.unique([span_tables(each.profile, self._num_layers)[1] for each in members])
+        ideal, longer = best, contexts[contexts > best.context]
+        while longer.size:
+            tried = longer[longer.size // 2]
+            split = self._search.fastest(members, Bounds(tried), in_order=in_order)
+            if split and split.seconds <= ABOUT_EQUAL * best.seconds:
+                ideal, longer = split, longer[longer > split.context]
+            else:
+                longer = longer[longer < tried]
+        ideal = self._evened([each for each in members if each.peer in ideal.spans], ideal, best, target, in_order=in_order)
+        if ideal.context >= target:
+            return ideal
+        profiles = {each.peer: each.profile for each in members}
+        slowdown = max(layer_units(profiles[peer], span, self._num_layers) / len(span) for peer, span in best.spans.items())
+        split = self._search.fastest(members, Bounds(target, slowdown=1.01 * slowdown), in_order=in_order)
+        return split if split and split.seconds <= TARGET_SLOWDOWN * best.seconds else ideal
+
+    def _evened(self, stages: Sequence[SpanHolder], split: Split, best: Split, target: float, *, in_order: bool) -> Split:
+        """Return the even split of `stages` if they are equally fast and it is nearly as good as `split`, and else `split`."""
+        if len(stages) == 1 or len({(stage.speed, stage.gpu) for stage in stages}) > 1:
+            return split
+        context = max(split.context / AGREEMENT_SLACK, min(split.context, target))
+        even = self._search.fastest(stages, Bounds(context, layers=-(-self._num_layers // len(stages))), in_order=in_order)
+        return even if even and even.seconds <= EVEN_SLOWDOWN * best.seconds else split
+
+    def _with_best_cuts(self, members: Sequence[SpanHolder], split: Split, target: float) -> Split:
+        """Keep the order of the stages of `split`. If one has yet to get its layers, cut between them as if none had any."""
+        by_peer = {each.peer: each for each in members}
+        stages = [by_peer[peer] for peer in split.spans]
+        if all(stage.is_serving or stage.is_ready for stage in stages):
+            return split
+        best = self._search.fastest(stages, in_order=True) or split
+        recut = self._ideal(stages, best, target, in_order=True)
+        return recut if recut.context >= min(split.context, target) else split
+
+    def _agreed(
+        self, members: Sequence[SpanHolder], split: Split, limit: float, bounds: Bounds, prices: Sequence[Prices]
+    ) -> Split:
+        """Return a split as good as `split` that leaves the serving nodes alone, and keeps claims and proposals, if any."""
+
+        def acceptable(candidates: Sequence[SpanHolder]) -> Split | None:
+            found = self._search.fastest(candidates, bounds, prices)
+            return found if found and found.seconds <= limit else None
+
+        candidates = [each.pinned(each.span) if each.is_serving else each for each in members]
+        limit = max(limit, AGREEMENT_MARGIN * split.seconds)
+        if any(each.is_serving and split.spans.get(each.peer, each.span) != each.span for each in members):
+            if undisturbed := acceptable(candidates):
+                split = undisturbed
+            else:
+                limit, candidates = AGREEMENT_MARGIN * split.seconds, list(members)
+        # Proposals and claims are adopted in the order of the peer ids, so that conflicting ones converge.
+        for index, each in enumerate(candidates):
+            if each.reach and each.target and (each.next_span or not each.is_serving):
+                trial = [*candidates[:index], each.pinned(each.target), *candidates[index + 1 :]]
+                if adopted := (split if split.spans.get(each.peer) == each.target else acceptable(trial)):
+                    candidates, split = trial, adopted
+        return split
+
+    def _target_context(self, members: Sequence[SpanHolder]) -> float:
+        """Return TARGET_CONTEXT, or the model's own limit if that is lower. The shortest spans show that limit."""
+        profiles = (each.profile for each in members if each.profile)
+        points = (point for profile in profiles for point in (*profile.first, *profile.middle, *profile.last))
+        return min(TARGET_CONTEXT, max((point.context for point in points), default=math.inf))
+
+    def _prices(self, member: SpanHolder, token_seconds: float) -> Prices:
+        """Spread the time that `member` needs to fetch and to load layers over PAYBACK_SECONDS of decoding."""
+        if not member.span:
+            return Prices()  # It will fetch some layers in any case, if only as a spare.
+        least = MIN_DOWNLOAD_SHARE / self._num_layers
+        fetch_seconds = member.layer_bytes / member.bytes_per_second
+        reload_seconds = RELOAD_SECONDS + len(member.span) * member.layer_bytes / LOAD_BYTES_PER_SECOND
+        return Prices(*(token_seconds * max(least, seconds / PAYBACK_SECONDS) for seconds in (fetch_seconds, reload_seconds)))

@@ -1,0 +1,1 @@
+"""Routing: which of the swarm's pipelines a session uses."""

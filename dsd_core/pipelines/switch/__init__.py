@@ -1,0 +1,1 @@
+"""Switching a private swarm to another model."""

@@ -293,7 +293,7 @@ global___PeerRecord = PeerRecord
 
 @typing.final
 class Profile(google.protobuf.message.Message):
-    """How fast a peer would serve a span, and with how long a context, by the span's length. See dsd_core/pipelines/tiers.py."""
+    """How fast a peer would serve a span, and with how long a context, by the span's length. See dsd_core/pipelines/memory/tiers.py."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

@@ -683,8 +683,13 @@ class StreamFramesRequest(google.protobuf.message.Message):
 
     SESSION_ID_FIELD_NUMBER: builtins.int
     FRAME_FIELD_NUMBER: builtins.int
+    CONTINUES_IN_PIECES_FIELD_NUMBER: builtins.int
     session_id: builtins.bytes
     """Set in the first message of a stream."""
+    continues_in_pieces: builtins.bool
+    """In place of `frame`, as the last message: all further frames come through StreamPieces. The session still ends with this
+    stream. It is sent only to a stage that has answered StreamPieces.
+    """
     @property
     def frame(self) -> global___Frame: ...
     def __init__(
@@ -692,9 +697,10 @@ class StreamFramesRequest(google.protobuf.message.Message):
         *,
         session_id: builtins.bytes = ...,
         frame: global___Frame | None = ...,
+        continues_in_pieces: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["frame", b"frame"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["frame", b"frame", "session_id", b"session_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["continues_in_pieces", b"continues_in_pieces", "frame", b"frame", "session_id", b"session_id"]) -> None: ...
 
 global___StreamFramesRequest = StreamFramesRequest
 
@@ -707,6 +713,52 @@ class StreamFramesResponse(google.protobuf.message.Message):
     ) -> None: ...
 
 global___StreamFramesResponse = StreamFramesResponse
+
+@typing.final
+class StreamPiecesRequest(google.protobuf.message.Message):
+    """A part of a serialized Frame. Pieces may arrive in any order, and more than once."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SESSION_ID_FIELD_NUMBER: builtins.int
+    INDEX_FIELD_NUMBER: builtins.int
+    FRAME_BYTES_FIELD_NUMBER: builtins.int
+    DATA_FIELD_NUMBER: builtins.int
+    session_id: builtins.bytes
+    """If absent, the piece is padding that measures the link."""
+    index: builtins.int
+    """A session's pieces are numbered from 0, across its frames."""
+    frame_bytes: builtins.int
+    """The length of the whole frame."""
+    data: builtins.bytes
+    """At most 64 KiB. A piece without data only asks for `limit`."""
+    def __init__(
+        self,
+        *,
+        session_id: builtins.bytes = ...,
+        index: builtins.int = ...,
+        frame_bytes: builtins.int = ...,
+        data: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["data", b"data", "frame_bytes", b"frame_bytes", "index", b"index", "session_id", b"session_id"]) -> None: ...
+
+global___StreamPiecesRequest = StreamPiecesRequest
+
+@typing.final
+class StreamPiecesResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LIMIT_FIELD_NUMBER: builtins.int
+    limit: builtins.int
+    """The stage takes the session's pieces below this index, and drops others. It is 0 unless the session is open."""
+    def __init__(
+        self,
+        *,
+        limit: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["limit", b"limit"]) -> None: ...
+
+global___StreamPiecesResponse = StreamPiecesResponse
 
 @typing.final
 class StreamPrunesRequest(google.protobuf.message.Message):
@@ -835,6 +887,8 @@ class Frame(google.protobuf.message.Message):
     COMPUTE_MICROS_FIELD_NUMBER: builtins.int
     SLOWEST_MICROS_FIELD_NUMBER: builtins.int
     OTHER_SESSIONS_FIELD_NUMBER: builtins.int
+    TRANSFER_MICROS_FIELD_NUMBER: builtins.int
+    SLOWEST_TRANSFER_MICROS_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
     WAITING_FIELD_NUMBER: builtins.int
     REPLAY_TO_FIELD_NUMBER: builtins.int
@@ -851,6 +905,11 @@ class Frame(google.protobuf.message.Message):
     slowest_micros: builtins.int
     other_sessions: builtins.int
     """The most other sessions that shared this frame's pass, or waited for it, at any upstream stage."""
+    transfer_micros: builtins.int
+    """The time that this frame occupies the links between stages, at the rates that their senders see: in total, and at the
+    slowest link. A link that has never been full counts as 0.
+    """
+    slowest_transfer_micros: builtins.int
     draining: builtins.bool
     """An upstream stage is draining."""
     waiting: builtins.bool
@@ -904,6 +963,8 @@ class Frame(google.protobuf.message.Message):
         compute_micros: builtins.int = ...,
         slowest_micros: builtins.int = ...,
         other_sessions: builtins.int = ...,
+        transfer_micros: builtins.int = ...,
+        slowest_transfer_micros: builtins.int = ...,
         draining: builtins.bool = ...,
         waiting: builtins.bool = ...,
         replay_to: builtins.int = ...,
@@ -915,7 +976,7 @@ class Frame(google.protobuf.message.Message):
         ready_rows: builtins.int | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "ready_rows", b"ready_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "draining", b"draining", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "later_rows", b"later_rows", "nodes", b"nodes", "other_sessions", b"other_sessions", "parents", b"parents", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "taps", b"taps", "tokens", b"tokens", "waiting", b"waiting", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "draining", b"draining", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "later_rows", b"later_rows", "nodes", b"nodes", "other_sessions", b"other_sessions", "parents", b"parents", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "waiting", b"waiting", "wants_verdict", b"wants_verdict"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
     @typing.overload
@@ -981,6 +1042,8 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     COMPUTE_MICROS_FIELD_NUMBER: builtins.int
     SLOWEST_MICROS_FIELD_NUMBER: builtins.int
     OTHER_SESSIONS_FIELD_NUMBER: builtins.int
+    TRANSFER_MICROS_FIELD_NUMBER: builtins.int
+    SLOWEST_TRANSFER_MICROS_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
     WAITING_FIELD_NUMBER: builtins.int
     PREFILLED_FIELD_NUMBER: builtins.int
@@ -991,6 +1054,9 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     slowest_micros: builtins.int
     other_sessions: builtins.int
     """As in `Frame`, over all stages. A client drafts less while it is above 0."""
+    transfer_micros: builtins.int
+    """As in `Frame`."""
+    slowest_transfer_micros: builtins.int
     draining: builtins.bool
     """A stage of the lane is draining, so the client should migrate the session."""
     waiting: builtins.bool
@@ -1031,6 +1097,8 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         compute_micros: builtins.int = ...,
         slowest_micros: builtins.int = ...,
         other_sessions: builtins.int = ...,
+        transfer_micros: builtins.int = ...,
+        slowest_transfer_micros: builtins.int = ...,
         draining: builtins.bool = ...,
         waiting: builtins.bool = ...,
         prefilled: builtins.int = ...,
@@ -1039,7 +1107,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         drafts: global___HeadDrafts | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "drafts", b"drafts", "replayed_from", b"replayed_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "other_sessions", b"other_sessions", "prefilled", b"prefilled", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "statistics", b"statistics", "waiting", b"waiting"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "other_sessions", b"other_sessions", "prefilled", b"prefilled", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "waiting", b"waiting"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___StreamVerdictsResponse = StreamVerdictsResponse

@@ -55,6 +55,11 @@ class StageServiceStub(object):
                 request_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamFramesRequest.SerializeToString,
                 response_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamFramesResponse.FromString,
                 _registered_method=True)
+        self.StreamPieces = channel.stream_stream(
+                '/dsd.v1.StageService/StreamPieces',
+                request_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPiecesRequest.SerializeToString,
+                response_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPiecesResponse.FromString,
+                _registered_method=True)
         self.StreamVerdicts = channel.unary_stream(
                 '/dsd.v1.StageService/StreamVerdicts',
                 request_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamVerdictsRequest.SerializeToString,
@@ -105,6 +110,14 @@ class StageServiceServicer(object):
 
     def StreamFrames(self, request_iterator, context):
         """Frames in the order in which they are to be computed. The session ends with the stream.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def StreamPieces(self, request_iterator, context):
+        """Pieces of the frames of any sessions whose upstream stage is the caller, each answered by one acknowledgement, in order.
+        Over a long link the caller runs one such stream on each of several connections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -161,6 +174,11 @@ def add_StageServiceServicer_to_server(servicer, server):
                     servicer.StreamFrames,
                     request_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamFramesRequest.FromString,
                     response_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamFramesResponse.SerializeToString,
+            ),
+            'StreamPieces': grpc.stream_stream_rpc_method_handler(
+                    servicer.StreamPieces,
+                    request_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPiecesRequest.FromString,
+                    response_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPiecesResponse.SerializeToString,
             ),
             'StreamVerdicts': grpc.unary_stream_rpc_method_handler(
                     servicer.StreamVerdicts,
@@ -292,6 +310,33 @@ class StageService(object):
             '/dsd.v1.StageService/StreamFrames',
             dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamFramesRequest.SerializeToString,
             dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamFramesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StreamPieces(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/dsd.v1.StageService/StreamPieces',
+            dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPiecesRequest.SerializeToString,
+            dsd__core_dot_wire_dot_v1_dot_stage__pb2.StreamPiecesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -52,6 +52,14 @@ class StageServiceStub:
     ]
     """Frames in the order in which they are to be computed. The session ends with the stream."""
 
+    StreamPieces: grpc.StreamStreamMultiCallable[
+        dsd_core.wire.v1.stage_pb2.StreamPiecesRequest,
+        dsd_core.wire.v1.stage_pb2.StreamPiecesResponse,
+    ]
+    """Pieces of the frames of any sessions whose upstream stage is the caller, each answered by one acknowledgement, in order.
+    Over a long link the caller runs one such stream on each of several connections.
+    """
+
     StreamVerdicts: grpc.UnaryStreamMultiCallable[
         dsd_core.wire.v1.stage_pb2.StreamVerdictsRequest,
         dsd_core.wire.v1.stage_pb2.StreamVerdictsResponse,
@@ -106,6 +114,14 @@ class StageServiceAsyncStub:
         dsd_core.wire.v1.stage_pb2.StreamFramesResponse,
     ]
     """Frames in the order in which they are to be computed. The session ends with the stream."""
+
+    StreamPieces: grpc.aio.StreamStreamMultiCallable[
+        dsd_core.wire.v1.stage_pb2.StreamPiecesRequest,
+        dsd_core.wire.v1.stage_pb2.StreamPiecesResponse,
+    ]
+    """Pieces of the frames of any sessions whose upstream stage is the caller, each answered by one acknowledgement, in order.
+    Over a long link the caller runs one such stream on each of several connections.
+    """
 
     StreamVerdicts: grpc.aio.UnaryStreamMultiCallable[
         dsd_core.wire.v1.stage_pb2.StreamVerdictsRequest,
@@ -169,6 +185,16 @@ class StageServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[dsd_core.wire.v1.stage_pb2.StreamFramesResponse, collections.abc.Awaitable[dsd_core.wire.v1.stage_pb2.StreamFramesResponse]]:
         """Frames in the order in which they are to be computed. The session ends with the stream."""
+
+    @abc.abstractmethod
+    def StreamPieces(
+        self,
+        request_iterator: _MaybeAsyncIterator[dsd_core.wire.v1.stage_pb2.StreamPiecesRequest],
+        context: _ServicerContext,
+    ) -> typing.Union[collections.abc.Iterator[dsd_core.wire.v1.stage_pb2.StreamPiecesResponse], collections.abc.AsyncIterator[dsd_core.wire.v1.stage_pb2.StreamPiecesResponse]]:
+        """Pieces of the frames of any sessions whose upstream stage is the caller, each answered by one acknowledgement, in order.
+        Over a long link the caller runs one such stream on each of several connections.
+        """
 
     @abc.abstractmethod
     def StreamVerdicts(

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
-from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_address, ip_network
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_address, ip_interface, ip_network
 
 import ifaddr
 import psutil
@@ -113,6 +113,12 @@ def local_adapters() -> tuple[Adapter, ...]:
                 if link := link_of(Interface(f"{adapter.nice_name} {ip.nice_name}", interface.ip), state.speed):
                     found.append(Adapter(interface, link))
     return tuple(sorted(found, key=lambda each: link_rank(each.link))[:MAX_ADAPTERS])
+
+
+def own_addresses() -> list[IPv4Interface | IPv6Interface]:
+    """Return all of this machine's IP addresses with their networks, those of VPNs and containers too. Raises OSError."""
+    ips = (ip for adapter in ifaddr.get_adapters() for ip in adapter.ips)
+    return [ip_interface((ip.ip if isinstance(ip.ip, str) else ip.ip[0], ip.network_prefix)) for ip in ips]
 
 
 def link_of(interface: Interface, megabits: int) -> Link | None:

@@ -15,6 +15,7 @@ from dsd_core.membership.links import Adapter, Link, shared_links
 from dsd_core.membership.record import PeerRecord
 from dsd_core.membership.table import MAX_MEMBERS
 from dsd_core.network.interfaces import local_adapters
+from dsd_core.network.punching.puncher import Puncher
 
 REFRESH_SECONDS = 0.5
 """How long the list of this machine's adapters is kept. Reading it takes tens of milliseconds on Windows."""
@@ -35,6 +36,7 @@ class LinkTable:
     def __init__(self) -> None:
         self.own: tuple[Adapter, ...] = ()
         """This machine's adapters as of the last `refresh`."""
+        self.puncher = Puncher()
         self._refreshed_at = -math.inf
         self._peers: dict[PeerId, _Peer] = {}
 

@@ -1,6 +1,7 @@
 """A pool of gRPC channels, shared by all calls to the same peer at the same address."""
 
 import asyncio
+import time
 from functools import partial
 from types import TracebackType
 
@@ -11,6 +12,7 @@ from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, PeerLost, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.paths import HEAD_START_SECONDS, Paths, RelayAddress, race
+from dsd_core.network.punching.punched_path import PunchedPath
 from dsd_core.network.transport import Transport
 from dsd_core.tasks import cancel_all
 
@@ -20,6 +22,10 @@ DIRECT_RETRY_SECONDS = 10.0
 """The interval at which the own addresses of a relayed peer are tried again while it is being called."""
 KNOWN_LINK_SECONDS = 2.0
 """How long a call waits for the handshake on a fast link that has worked before. A session keeps the path that it starts on."""
+KNOWN_HOLE_SECONDS = 1.5
+"""The same for a peer that punching has reached before. An introduction and the handshakes take eight round trips."""
+MAX_PUNCHED_PEERS = 32
+"""The maximum number of peers with a punched path. Each takes five file descriptors, of which macOS allows 256 by default."""
 
 
 class SharedChannel:
@@ -34,6 +40,10 @@ class SharedChannel:
     @property
     def address(self) -> Address:
         return self._address
+
+    @property
+    def users(self) -> int:
+        return self._users
 
     @property
     def is_used(self) -> bool:
@@ -85,8 +95,12 @@ class SharedChannels:
     Channels are keyed by address and peer id, so a false claim to an address cannot affect another peer's channel.
     """
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, *, punches: bool = True) -> None:
+        """Create an empty pool. One for gossip neither `punches` holes nor spreads its few bytes over relays."""
         self._transport = transport
+        self._punches = punches
+        self._punched: dict[PeerId, PunchedPath] = {}
+        """The punched paths, least recently requested first."""
         self._shared: dict[tuple[Address, PeerId], SharedChannel] = {}
         """The open channels, least recently requested first."""
         self._races: dict[tuple[Paths, PeerId], asyncio.Task[Address | None]] = {}
@@ -112,7 +126,7 @@ class SharedChannels:
         return shared
 
     async def shortest(self, paths: Paths, peer: PeerId, seconds: float | None = None) -> SharedChannel:
-        """Like `to`, but on the best path: the fastest local link, or else the first to connect, direct before relayed.
+        """Like `to`, but on the best path: the fastest local link, one of the peer's own addresses, a hole, or a relay.
 
         Raises PeerLost if none connects, or none has within `seconds`.
         """
@@ -122,18 +136,52 @@ class SharedChannels:
             return await self.to(paths[0], peer)
         await self._may_open.wait()
         direct = tuple(path for path in paths if not isinstance(path, RelayAddress))
-        best = next((path for path in paths if self._is_connected(path, peer)), None)
+        relays = paths[len(direct) :]
+        punched = () if self._connected(direct, peer) else await self._punch(relays, peer)
+        best = self._connected((*direct, *punched), peer) or self._least_used(relays, peer)
         if best is None:
-            racing = self._start_race(direct, paths[len(direct) :], peer)
+            racing = self._start_race(direct, relays, peer)
             await asyncio.wait([racing], timeout=seconds)
             best = racing.result() if racing.done() and not racing.cancelled() else None
+            best = self._connected((*direct, *punched), peer) or best
         elif best not in direct and self._is_due(direct, peer):
             self._start_race(direct, (), peer)
         if best is None:
-            relays = " or ".join(map(str, paths[len(direct) :]))
-            how = f", directly or through the relay at {relays}" if relays else " or went away"
+            how = f", directly or through the relay at {' or '.join(map(str, relays))}" if relays else " or went away"
             raise PeerLost(f"the peer at {paths[0]} cannot be reached{how}; check that its dsd-node is running")
         return await self.to(best, peer)
+
+    async def _punch(self, relays: Paths, peer: PeerId) -> Paths:
+        """Return the punched path to a relayed peer, if any, and start connecting it. Only one that has worked is awaited."""
+        if not (self._punches and relays):
+            return ()
+        puncher = self._transport.links.puncher
+        if peer not in self._punched and len(self._punched) >= MAX_PUNCHED_PEERS:
+            if unused := next((other for other, path in self._punched.items() if not path.is_used), None):
+                await self._punched.pop(unused).close()
+            if len(self._punched) >= MAX_PUNCHED_PEERS:
+                return ()
+        try:
+            path = self._punched[peer] = self._punched.pop(peer, None) or PunchedPath(puncher, peer, relays)
+        except OSError:  # There is no file descriptor left.
+            return ()
+        path.relays = relays
+        if not self._is_connected(path.address, peer) and puncher.history.is_due(peer, time.monotonic()):
+            racing = self._start_race((path.address,), (), peer)
+            if puncher.history.has_worked(peer):
+                await asyncio.wait([racing], timeout=KNOWN_HOLE_SECONDS)
+                await self._may_open.wait()
+        return (path.address,)
+
+    def _least_used(self, relays: Paths, peer: PeerId) -> Address | None:
+        """Return the connected relay with the fewest calls. If even that has some, connect the others for later calls."""
+        connected = [relay for relay in relays if self._is_connected(relay, peer)]
+        best = min(connected, key=lambda relay: self._shared[relay, peer].users, default=None)
+        if best is not None and self._punches and self._shared[best, peer].is_used:
+            for relay in relays:
+                if relay not in connected and self._is_due((relay,), peer):
+                    self._start_race((relay,), (), peer)
+        return best
 
     async def drop_lost_links(self) -> None:
         """Close the channels on links that have been unplugged at either end. They would look connected for many seconds."""
@@ -166,6 +214,9 @@ class SharedChannels:
     def _note_link(self, address: Address, peer: PeerId, racing: "asyncio.Task[Address | None]") -> None:
         if not racing.cancelled():
             self._transport.links.note(peer, address, works=racing.result() is not None)
+
+    def _connected(self, paths: Paths, peer: PeerId) -> Address | None:
+        return next((path for path in paths if self._is_connected(path, peer)), None)
 
     def _is_connected(self, address: Address, peer: PeerId) -> bool:
         shared = self._shared.get((address, peer))
@@ -227,6 +278,8 @@ class SharedChannels:
         """Close all channels, including those in use."""
         await cancel_all(list(self._races.values()))
         await asyncio.gather(*(shared.close() for shared in self._shared.values()))
+        punched, self._punched = self._punched, {}
+        await asyncio.gather(*(path.close() for path in punched.values()))
 
     async def pause(self) -> None:
         """Close all channels, and make requests for new ones wait until `resume`."""

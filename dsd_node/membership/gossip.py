@@ -74,7 +74,7 @@ class Gossiper:
         self._order = b""
         self._switch: SwitchInfo | None = None
         self._sequence = 0
-        self._channels = SharedChannels(transport.for_gossip())
+        self._channels = SharedChannels(transport.for_gossip(), punches=False)
         self._round_trips = RoundTrips[Handle]()
         self._reached = ReachedAddresses()
         self.links = OwnLinks(transport.links)

@@ -66,6 +66,7 @@ class ReachabilityMonitor:
         if self._bound.is_unspecified:
             membership.gossiper.links.port = port
         self._relay = relay
+        self._puncher = transport.links.puncher
         self._dial_back = DialBackClient(transport, membership.testers)
         self._mapper = PortMapper(transport.peer_id, "0.0.0.0" if self._bound.is_unspecified else self._bound.host)
         self._relay_client = RelayClient(
@@ -211,6 +212,7 @@ class ReachabilityMonitor:
         if report is None or scope_of(report.host) < self._scope:  # A neighbour cannot overrule peers outside.
             return False
         seen = Address(report.host, port)
+        self._puncher.public_host = report.host
         if self._config.announce:
             await self._check_announced(self._config.announce, report)
         elif report.reached and scope_of(seen.host) is Scope.PRIVATE and await self._swarm_is_on_internet():

@@ -1,11 +1,11 @@
-"""The relayed node's side: stays registered with two relays, and dials back for each caller that they announce."""
+"""The relayed node's side: stays registered with two relays, and connects to each caller that they announce."""
 
 import asyncio
 import logging
 import math
 import random
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, PeerLost, ProtocolError, TimedOut
@@ -14,17 +14,20 @@ from dsd_core.membership.record import PeerRecord, Reachability, Role, State
 from dsd_core.network.certificates import peer_id_at
 from dsd_core.network.channels import settled
 from dsd_core.network.first_contact import working_address
+from dsd_core.network.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, IDLE_SECONDS, TICKET_BYTES, Forwarder
 from dsd_core.network.leaf import relayed_name
 from dsd_core.network.origins import Origin
+from dsd_core.network.punching.introduction import Greeting
+from dsd_core.network.punching.puncher import exchange_heartbeats
 from dsd_core.network.scopes import Scope, scope_of
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import relay_stub
+from dsd_core.network.token_bucket import Bandwidth
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import TaskSet, cancel_all, first_of
 from dsd_core.wire.records import MAX_RELAYS
 from dsd_core.wire.v1 import relay_pb2
-from dsd_node.relay.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, TICKET_BYTES, Forwarder
-from dsd_node.relay.limits import MAX_CONNECTIONS_PER_NODE, Bandwidth
+from dsd_node.relay.limits import MAX_CONNECTIONS_PER_NODE, Slots
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +37,8 @@ FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS = 0.5, 30.0
 """The range of the exponential backoff for a relay that failed."""
 CHECK_SECONDS = 20.0
 """The interval at which a node dials itself through each relay. A relay may keep the registration but not forward."""
+MAX_PUNCHED, MAX_PUNCHED_PER_HOST = 256, 64
+"""Limits on direct connections from callers. A stage before this one takes nine, and a client two."""
 
 _PREFERENCE = (Reachability.DIRECT, Reachability.MAPPED, Reachability.UNTESTED)
 
@@ -55,6 +60,9 @@ class RelayClient:
         self._candidates = candidates
         self._on_change = on_change
         self._forwarder = Forwarder(Bandwidth())
+        self._punched = TaskSet()
+        """The direct connections to callers, which outlive the relay that introduced them."""
+        self._punched_per_host = Slots(MAX_PUNCHED_PER_HOST, "direct connections from one host")
         self._in_use: set[PeerId] = set()
         self._working: dict[PeerId, tuple[Address, float]] = {}
         """The address and round-trip time of each relay through which this node has reached itself."""
@@ -76,7 +84,10 @@ class RelayClient:
     async def run(self) -> None:
         """Hold the registrations until cancelled. The second is a standby that callers know of before the first fails."""
         self._backoff.clear()
-        await first_of(*(self._keep_one_relay() for _ in range(MAX_RELAYS)))
+        try:
+            await first_of(*(self._keep_one_relay() for _ in range(MAX_RELAYS)))
+        finally:
+            await cancel_all(self._punched)
 
     async def _keep_one_relay(self) -> None:
         now = asyncio.get_running_loop().time
@@ -120,7 +131,7 @@ class RelayClient:
             with errors_of(f"the relay at {address}"):
                 await settled(channel, CONNECT_SECONDS)
                 asked_at = now()
-                messages = aiter(relay_stub(channel).Register(relay_pb2.RegisterRequest(swarm=self._swarm)))
+                messages = aiter(relay_stub(channel).Register(relay_pb2.RegisterRequest(swarm=self._swarm, punches=True)))
                 try:
                     async with asyncio.timeout(CONNECT_SECONDS):
                         first = await anext(messages, relay_pb2.RegisterResponse())
@@ -137,7 +148,10 @@ class RelayClient:
             async for caller in messages:
                 if len(caller.ticket) != TICKET_BYTES or len(caller.caller_host) > 64:
                     raise ProtocolError(f"the relay at {relay} sent a malformed ticket")
-                if len(tunnels) < MAX_CONNECTIONS_PER_NODE:
+                if caller.is_introduction:
+                    if len(self._punched) < MAX_PUNCHED:
+                        self._punched.start(self._punch(relay, caller.ticket))
+                elif len(tunnels) < MAX_CONNECTIONS_PER_NODE:
                     tunnels.start(self._dial_back(relay, caller))
         finally:
             await cancel_all(tunnels)
@@ -150,6 +164,23 @@ class RelayClient:
                 await self._forwarder.deliver(connection, self._local, Origin(caller.caller_host, relay.host))
         except OSError as error:
             log.debug("cannot dial back to the relay at %s: %r", relay, error)
+
+    async def _punch(self, relay: Address, ticket: bytes) -> None:
+        """Meet a caller through both NATs, and serve that connection."""
+        try:
+            direct, greeting = await self._transport.links.puncher.answer(relay, DIAL_BACK_PREFIX + ticket)
+            with ExitStack() as held:
+                unadopted = held.enter_context(ExitStack())
+                origin = Origin(unadopted.enter_context(direct).getpeername()[0])
+                held.enter_context(self._punched_per_host.hold(origin.quota_key))
+                if greeting is Greeting.HEARTBEAT:
+                    await exchange_heartbeats(direct, IDLE_SECONDS, is_needed=lambda: True)
+                    return
+                unadopted.pop_all()  # From here on, the event loop closes the socket.
+                with closing(await self._forwarder.adopt(direct)) as connection:
+                    await self._forwarder.deliver(connection, self._local, origin)
+        except (DsdError, OSError) as error:
+            log.debug("no direct path to a caller of the relay at %s: %r", relay, error)
 
     async def _check(self, peer: PeerId, relay: Address, public: Address, round_trip: float) -> None:
         """Advertise `public` once this node reaches itself through `relay`. Raise PeerLost after two failures in a row."""

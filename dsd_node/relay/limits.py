@@ -1,6 +1,5 @@
 """The settings and limits of a relay."""
 
-import math
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -12,13 +11,6 @@ from dsd_core.errors import OutOfCapacity, UsageError
 DEFAULT_NODES = 16
 MAX_CONNECTIONS = 4096
 MAX_CONNECTIONS_PER_NODE = 128
-BURST_SECONDS = 0.1
-"""The unused bandwidth that may be saved up, in seconds at the full rate."""
-ACTIVE_SECONDS = 1.0
-"""How long a silent caller still counts when the bandwidth is divided."""
-TURN_SECONDS = 0.01
-"""How long one connection may use the whole bandwidth before the others get their turn."""
-MIN_READ_BYTES, MAX_READ_BYTES = 2 << 10, 128 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,28 +39,6 @@ def parse_nodes(text: str) -> int:
     if not (text.isdecimal() and len(text) < 10):
         raise UsageError(f"--relay takes the number of nodes to relay for, or off, not {text[:20]!r}")
     return int(text)
-
-
-class Bandwidth:
-    """A token bucket that callers share. Once it is empty, only those that exceed an equal share have to wait."""
-
-    def __init__(self, megabits: float = math.inf) -> None:
-        self._bytes_per_second = megabits * 1e6 / 8
-        self._free_at = -math.inf
-        self._shares: dict[str, tuple[float, float]] = {}
-        """The time of each active caller's last read, and the time at which its share is free again; oldest read first."""
-        self.read_bytes = int(min(MAX_READ_BYTES, max(MIN_READ_BYTES, self._bytes_per_second * TURN_SECONDS)))
-
-    def spend(self, caller: str, nbytes: int, now: float) -> float:
-        """Count bytes forwarded to or from `caller`, and return the seconds that their connection must pause."""
-        _, share_free_at = self._shares.pop(caller, (now, -math.inf))
-        while self._shares and max(self._shares[oldest := next(iter(self._shares))]) < now - ACTIVE_SECONDS:
-            del self._shares[oldest]
-        seconds = nbytes / self._bytes_per_second
-        self._free_at = max(self._free_at, now - BURST_SECONDS) + seconds
-        share_free_at = min(self._free_at, max(share_free_at, now - BURST_SECONDS) + seconds * (len(self._shares) + 1))
-        self._shares[caller] = now, share_free_at
-        return max(0.0, share_free_at - now)
 
 
 class Slots:

@@ -1,26 +1,28 @@
-"""The relay: registers nodes, and connects each caller to the node that its ClientHello names. It dials no other machine."""
+"""The relay: registers nodes, and connects or introduces each caller to the node that it names. It dials no other machine."""
 
 import asyncio
 import logging
 import secrets
 import socket
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from typing import Any
 
 import grpc.aio
 
 from dsd_core.address import Address
 from dsd_core.errors import AddressInUse, DsdError, NoPeers, OutOfCapacity, ProtocolError, Refused
+from dsd_core.network.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, TICKET_BYTES, Connection, Forwarder, splice
 from dsd_core.network.leaf import SERVER_NAME, relayed_name
 from dsd_core.network.origins import Origin, origin_of
+from dsd_core.network.punching.introduction import REQUEST_PREFIX, introduction_to_bytes, name_hash
+from dsd_core.network.token_bucket import Bandwidth
 from dsd_core.network.transport import Transport
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import relay_pb2, relay_pb2_grpc
 from dsd_node.metrics import Metrics
 from dsd_node.relay.client_hello import server_name
-from dsd_node.relay.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, TICKET_BYTES, Connection, Forwarder, splice
-from dsd_node.relay.limits import DEFAULT_NODES, MAX_CONNECTIONS_PER_NODE, Bandwidth, RelayConfig, Slots, reserve_connections
+from dsd_node.relay.limits import DEFAULT_NODES, MAX_CONNECTIONS_PER_NODE, RelayConfig, Slots, reserve_connections
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +42,9 @@ _REASONS: dict[type[Exception], str] = {
 class Registration:
     """A registered node, and the callers that are connected to it or waiting for it."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str, *, punches: bool) -> None:
+        self.name = name
+        self.punches = punches
         self.announcements: asyncio.Queue[relay_pb2.RegisterResponse | None] = asyncio.Queue()
         """The callers that the node has yet to hear of; `Relay._dial_back` bounds it. None ends the registration."""
         self.callers: set[Connection] = set()
@@ -75,8 +79,8 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         self._own_server: Address | None = None
         self._forwarder = Forwarder(Bandwidth(config.megabits), metrics.on_relayed)
         self._tasks = TaskSet()
-        self._nodes: dict[str, Registration] = {}
-        """The registered nodes, by server name."""
+        self._nodes: dict[bytes, Registration] = {}
+        """The registered nodes, by the hash of their server name."""
         self._tickets: dict[bytes, asyncio.Future[Connection]] = {}
         self._handshakes: dict[Connection, None] = {}
         self._max_nodes = DEFAULT_NODES if config.nodes is None else config.nodes
@@ -130,78 +134,80 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
 
     async def Register(self, request: relay_pb2.RegisterRequest, context: Any) -> None:  # type: ignore[override]
         name = relayed_name(self._transport.caller(context))
+        key = name_hash(name)
         if not (self.port and self._max_nodes and self._is_reachable()):
             raise Refused("this node does not relay; use another relay")
         if request.swarm != self._swarm:
             raise Refused("this relay belongs to another swarm; use that swarm's join token")
-        if name not in self._nodes and len(self._nodes) >= self._max_nodes:
+        if key not in self._nodes and len(self._nodes) >= self._max_nodes:
             raise OutOfCapacity(f"the relay is at its limit of {self._max_nodes} nodes; use another relay")
         with self._nodes_per_host.hold(origin_of(context.peer()).quota_key):
-            if name in self._nodes:  # The node may have changed networks, which its old connection has not noticed.
-                self._nodes[name].end()
-            registration = self._nodes[name] = Registration()
+            if key in self._nodes:  # The node may have changed networks, which its old connection has not noticed.
+                self._nodes[key].end()
+            registration = self._nodes[key] = Registration(name, punches=request.punches)
             try:
                 await context.write(relay_pb2.RegisterResponse(port=self.public_port or self.port))
                 while (announcement := await registration.announcements.get()) is not None:
                     await context.write(announcement)
             finally:
                 registration.end()
-                if self._nodes.get(name) is registration:
-                    del self._nodes[name]
+                if self._nodes.get(key) is registration:
+                    del self._nodes[key]
 
     # -- connections ---------------------------------------------------------------------------------------------------
 
     def _accept(self, connection: Connection) -> None:
-        if not self.port or not (source := connection.transport.get_extra_info("peername")):
+        if not self.port or not (source := _source_of(connection)):
             connection.close()
             return
         # asyncio does this only for the sockets of listeners that it has created.
         with suppress(OSError):
             connection.transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        task = self._tasks.start(self._serve(connection, Origin(source[0].removeprefix("::ffff:"))))
+        task = self._tasks.start(self._serve(connection, Origin(source.host)))
         task.add_done_callback(lambda _: connection.close())
 
     async def _serve(self, connection: Connection, origin: Origin) -> None:
         try:
             with self._handshakes_per_host.hold(origin.quota_key):
                 greeting = await self._read_greeting(connection)
-            if isinstance(greeting, bytes):
-                await self._redeem(greeting, connection)
-            else:
+            if isinstance(greeting, str):
                 await self._connect(connection, origin, greeting)
+            elif greeting.startswith(DIAL_BACK_PREFIX):
+                await self._redeem(greeting.removeprefix(DIAL_BACK_PREFIX), connection)
+            else:
+                await self._introduce(connection, origin, greeting.removeprefix(REQUEST_PREFIX))
         except (DsdError, OSError) as error:
             log.debug("not relaying for %s: %r", origin.host, error)
             self._metrics.on_relay_refusal(_REASONS.get(type(error), "closed"))
 
     async def _read_greeting(self, connection: Connection) -> str | bytes:
-        """Return the server name that a caller sends, or the ticket that a node sends."""
+        """Return the server name in a ClientHello, or else a ticket or a request for an introduction, with its prefix."""
         if len(self._handshakes) >= MAX_HANDSHAKES:
             oldest = next(iter(self._handshakes))
             del self._handshakes[oldest]
             oldest.close()
         self._handshakes[connection] = None
-        ticket_end = len(DIAL_BACK_PREFIX) + TICKET_BYTES
+        greeting_end = len(DIAL_BACK_PREFIX) + TICKET_BYTES  # A request is as long.
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
                 while True:
                     received = connection.received
-                    if not DIAL_BACK_PREFIX.startswith(received[: len(DIAL_BACK_PREFIX)]):
+                    if not any(prefix.startswith(received[: len(prefix)]) for prefix in (DIAL_BACK_PREFIX, REQUEST_PREFIX)):
                         if (name := server_name(received)) is not None:
                             return name
-                    elif len(received) >= ticket_end:
-                        connection.received = received[ticket_end:]
-                        return received[len(DIAL_BACK_PREFIX) : ticket_end]
+                    elif len(received) >= greeting_end:
+                        connection.received = received[greeting_end:]
+                        return received[:greeting_end]
                     await connection.read_more()
         finally:
             self._handshakes.pop(connection, None)
 
     async def _connect(self, caller: Connection, origin: Origin, name: str) -> None:
-        host = caller.host = origin.quota_key
-        with self._connections.hold(), self._per_caller.hold(host), self._per_pair.hold(host, name):
+        with self._admitted(caller, origin, name):
             if name == SERVER_NAME and self._own_server:
                 await self._forwarder.deliver(caller, self._own_server, origin)
                 return
-            registration = self._nodes.get(name)
+            registration = self._nodes.get(name_hash(name))
             if registration is None:
                 raise NoPeers("no node of that name is registered")
             registration.callers.add(caller)
@@ -211,14 +217,40 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
             finally:
                 registration.callers.remove(caller)
 
-    async def _dial_back(self, registration: Registration, caller: Connection) -> Connection:
+    async def _introduce(self, caller: Connection, origin: Origin, key: bytes) -> None:
+        """Tell a caller and a node each other's public address, or send the caller a refusal."""
+        registration = self._nodes.get(key)
+        if registration is None or not registration.punches:
+            caller.transport.write(introduction_to_bytes(None))
+            await _until_closed(caller)
+            return
+        with (
+            self._admitted(caller, origin, registration.name),
+            self._per_node.hold(registration.name),
+            closing(await self._dial_back(registration, caller, is_introduction=True)) as node,
+        ):
+            one, other = _source_of(caller), _source_of(node)
+            # Behind one router they would dial that router, which few pass back into the LAN.
+            can_meet = one and other and one.host != other.host and one.is_ipv4 == other.is_ipv4
+            caller.transport.write(introduction_to_bytes(other if can_meet else None))
+            node.transport.write(introduction_to_bytes(one if can_meet else None))
+            await asyncio.gather(_until_closed(caller), _until_closed(node))
+
+    @contextmanager
+    def _admitted(self, caller: Connection, origin: Origin, name: str) -> Iterator[None]:
+        host = caller.host = origin.quota_key
+        with self._connections.hold(), self._per_caller.hold(host), self._per_pair.hold(host, name):
+            yield
+
+    async def _dial_back(self, registration: Registration, caller: Connection, *, is_introduction: bool = False) -> Connection:
         """Ask a node for a new connection, and wait for it. Raises OutOfCapacity or TimeoutError."""
         if registration.announcements.qsize() >= MAX_CONNECTIONS_PER_NODE:
             raise OutOfCapacity("the node has stopped reading")
         ticket = secrets.token_bytes(TICKET_BYTES)
         answer: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         self._tickets[ticket] = answer
-        registration.announcements.put_nowait(relay_pb2.RegisterResponse(ticket=ticket, caller_host=caller.host))
+        announcement = relay_pb2.RegisterResponse(ticket=ticket, caller_host=caller.host, is_introduction=is_introduction)
+        registration.announcements.put_nowait(announcement)
         try:
             await asyncio.wait([answer], timeout=CONNECT_SECONDS)
         finally:
@@ -234,6 +266,19 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
             raise ProtocolError("the ticket is unknown, used or expired")
         answer.set_result(connection)
         await asyncio.wait([connection.closed])
+
+
+def _source_of(connection: Connection) -> Address | None:
+    """Return the address that a connection comes from, or None if it was reset at once."""
+    source = connection.transport.get_extra_info("peername")
+    return Address(source[0].removeprefix("::ffff:"), source[1]) if source else None
+
+
+async def _until_closed(connection: Connection) -> None:
+    """Leave it to the other end to close an introduction, since a NAT may drop the mapping along with the connection."""
+    with suppress(OSError):
+        async with asyncio.timeout(CONNECT_SECONDS):
+            await connection.read_more()
 
 
 def _listen_on_first(host: str, ports: list[int]) -> socket.socket:

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Any
 
 from dsd_core.errors import InvalidWeights, ProtocolError
+from dsd_core.network.token_bucket import Bandwidth
 from dsd_core.network.transport import Transport
 from dsd_core.sharing.hash_list import CHUNK_BYTES, HASH_BYTES
 from dsd_core.sharing.offer import FileRange
 from dsd_core.wire.v1 import weights_pb2, weights_pb2_grpc
-from dsd_node.relay.limits import Bandwidth
 from dsd_node.sharing.offers import Offers
 
 log = logging.getLogger(__name__)

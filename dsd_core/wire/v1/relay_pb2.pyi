@@ -15,14 +15,18 @@ class RegisterRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     SWARM_FIELD_NUMBER: builtins.int
+    PUNCHES_FIELD_NUMBER: builtins.int
     swarm: builtins.bytes
     """The swarm id; empty for the public swarm."""
+    punches: builtins.bool
+    """The node punches holes, so it may be sent tickets with `is_introduction`."""
     def __init__(
         self,
         *,
         swarm: builtins.bytes = ...,
+        punches: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["swarm", b"swarm"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["punches", b"punches", "swarm", b"swarm"]) -> None: ...
 
 global___RegisterRequest = RegisterRequest
 
@@ -35,19 +39,23 @@ class RegisterResponse(google.protobuf.message.Message):
     PORT_FIELD_NUMBER: builtins.int
     TICKET_FIELD_NUMBER: builtins.int
     CALLER_HOST_FIELD_NUMBER: builtins.int
+    IS_INTRODUCTION_FIELD_NUMBER: builtins.int
     port: builtins.int
     """The relay's TCP port, on the host that the node called."""
     ticket: builtins.bytes
     """16 random bytes. The node connects to `port`, sends "DSD1" and the ticket, and is then connected to the caller."""
     caller_host: builtins.str
     """The caller's IPv4 address or IPv6 network, as the relay sees it."""
+    is_introduction: builtins.bool
+    """The relay answers the ticket with the caller's public address and forwards nothing. See dsd_core/network/punching."""
     def __init__(
         self,
         *,
         port: builtins.int = ...,
         ticket: builtins.bytes = ...,
         caller_host: builtins.str = ...,
+        is_introduction: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["caller_host", b"caller_host", "port", b"port", "ticket", b"ticket"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["caller_host", b"caller_host", "is_introduction", b"is_introduction", "port", b"port", "ticket", b"ticket"]) -> None: ...
 
 global___RegisterResponse = RegisterResponse

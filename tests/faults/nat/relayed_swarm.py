@@ -36,9 +36,12 @@ def forwarded_bytes(relay):
     return metric(relay, "dsd_node_relay_bytes_total")
 
 
-def start_swarm(internet, programs, relays=2, patience=60):
-    """Start a pipeline whose every hop crosses a NAT. No layer has a replica, so only the paths can fail over."""
-    homes = internet.home(), internet.home(symmetric=True)
+def start_swarm(internet, programs, relays=2, patience=60, *, symmetric=True):
+    """Start a pipeline whose every hop crosses a NAT. No layer has a replica, so only the paths can fail over.
+
+    No hole can be punched through `symmetric` NATs, so all traffic stays on the relays.
+    """
+    homes = internet.home(symmetric=symmetric), internet.home(symmetric=symmetric)
     started = [programs.relay(internet.public_host(), "--metrics", "127.0.0.1:9100")]
     join = ("--join", started[0].ready["join"])
     started += [programs.relay(internet.public_host(), "--metrics", "127.0.0.1:9100", *join) for _ in range(relays - 1)]

@@ -25,7 +25,8 @@ def test_a_request_moves_to_the_other_relay_when_one_fails(internet, programs, f
 
 def test_a_long_prefill_passes_a_slow_relay(internet, programs):
     token = programs.relay(internet.public_host(), "--relay-bandwidth", "1").ready["join"]
-    nodes = [programs.node(internet.home().host(), "--join", token, *MODEL, "--layers", span) for span in ("0:4", "4:8")]
+    hosts = {span: internet.home(symmetric=True).host() for span in ("0:4", "4:8")}
+    nodes = [programs.node(host, "--join", token, *MODEL, "--layers", span) for span, host in hosts.items()]
     assert all(node.ready for node in nodes)
     result = programs.client(internet.public_host(), token).complete(2, [5 + index % 300 for index in range(3000)])
     assert result["reroutes"] == 0

@@ -4,7 +4,8 @@ from collections import Counter
 import pytest
 
 from dsd_core.errors import UsageError
-from dsd_node.relay.limits import Bandwidth, RelayConfig, parse_nodes
+from dsd_core.network.token_bucket import Bandwidth
+from dsd_node.relay.limits import RelayConfig, parse_nodes
 
 SECONDS = 20
 

@@ -14,6 +14,7 @@ from dsd_core.errors import OutOfCapacity, Refused
 from dsd_core.network import shared_channels
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
+from dsd_core.network.forwarding import DIAL_BACK_PREFIX
 from dsd_core.network.leaf import relayed_name
 from dsd_core.network.paths import RelayAddress, paths_of
 from dsd_core.network.shared_channels import SharedChannels
@@ -24,7 +25,6 @@ from dsd_core.wire.v1.relay_pb2 import RegisterRequest
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.metrics import Metrics
 from dsd_node.relay import server as relay_server
-from dsd_node.relay.forwarding import DIAL_BACK_PREFIX
 from dsd_node.relay.limits import RelayConfig
 from dsd_node.relay.server import Relay
 from dsd_node.rpc.interceptor import Admission

@@ -1,13 +1,14 @@
 """Copies bytes between two TCP connections, with backpressure and a bandwidth cap."""
 
 import asyncio
+import socket
 from collections.abc import Callable
 from contextlib import closing
 from typing import cast
 
 from dsd_core.address import Address
 from dsd_core.network.origins import Origin, forwarding
-from dsd_node.relay.limits import Bandwidth
+from dsd_core.network.token_bucket import Bandwidth
 
 DIAL_BACK_PREFIX = b"DSD1"
 """The first bytes of a node's connection to its relay, followed by the ticket. No TLS record begins with them."""
@@ -120,6 +121,11 @@ class Forwarder:
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(CONNECT_SECONDS):
             _, connection = await loop.create_connection(lambda: Connection(self), address.host, address.port)
+        return connection
+
+    async def adopt(self, connected: socket.socket) -> Connection:
+        """Take over a connected socket. The caller must close the result."""
+        _, connection = await asyncio.get_running_loop().create_connection(lambda: Connection(self), sock=connected)
         return connection
 
     async def deliver(self, caller: Connection, server: Address, origin: Origin) -> None:

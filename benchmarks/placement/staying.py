@@ -46,7 +46,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         async with two_machines(Path(directory), given.models[0], given.memory) as (url, _):
             for home, side in zip(HOMES, sides, strict=True):
                 _pin(Path(directory, home), side)
-            with _busy_processes(given.busy * len(sides[0])) as busy:
+            with busy_processes(given.busy * len(sides[0])) as busy:
                 async with in_background(_change_sides(busy, sides, given.spell_seconds)):
                     await use(Path(directory, HOMES[0]), given.models[1])
                     async with in_background(_ask_now_and_then(url, given.spell_seconds)):
@@ -68,7 +68,7 @@ def _pin(home: Path, cores: list[int]) -> None:
 
 
 @contextmanager
-def _busy_processes(count: int) -> Iterator[list[psutil.Process]]:
+def busy_processes(count: int) -> Iterator[list[psutil.Process]]:
     with ExitStack() as cleanup:
         processes = []
         for _ in range(count):

@@ -9,7 +9,7 @@ from itertools import pairwise, permutations
 
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
-from dsd_core.pipelines.partition.own_speed import PROVISIONAL_ROUNDS, OwnSpeed
+from dsd_core.pipelines.partition.own_speed import OwnSpeed, Probation
 from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.pipelines.partition.rebalancing import Rebalancer
 from dsd_core.pipelines.partition.splits import STAGE_SECONDS
@@ -44,6 +44,8 @@ class Computer:
     kv_bytes: float = 0.0
     """The KV cache of one token in one layer, beyond the MIN_CONTEXT tokens that a layer's size includes."""
     is_earlier_release: bool = False
+    load_rounds: float = LOAD_ROUNDS
+    """The time that its first load takes."""
 
     def estimate(self, size: ModelSize, span: range) -> SpanEstimate | None:
         nbytes = size.span_bytes(span)
@@ -76,6 +78,7 @@ class SimulatedNode:
     own_speed: OwnSpeed | None = None
     """Its timings, if a test lets it time its layers in every round."""
     serves_since: float = math.inf
+    probation: Probation = field(default_factory=partial(Probation, is_returning=False))
     fetched_layers: int = 0
 
 
@@ -93,10 +96,12 @@ class Home:
         self.unserved_rounds = 0
         self._delays = random.Random(seed)
 
-    def join(self, computer: Computer) -> SimulatedNode:
+    def join(self, computer: Computer, earlier: SimulatedNode | None = None) -> SimulatedNode:
+        """Start a node. `earlier` is the same machine before a restart, which has left its disk and its last span."""
+        last = earlier and earlier.record.span
         speed = computer.speed.scaled(computer.estimate_error)
         reach = b"" if computer.is_fixed_to else reach_of(self.size, computer.memory)
-        rebalancer = Rebalancer(computer.name, self.size, computer.memory)
+        rebalancer = Rebalancer(computer.name, self.size, computer.memory, last=last)
         record = SpanHolder(computer.name, range(0), speed, reach, is_serving=False)
         if reach and not computer.is_earlier_release:
             profile = profile_of(partial(computer.estimate, self.size), reach)
@@ -104,10 +109,12 @@ class Home:
         node = self.nodes[computer.name] = SimulatedNode(computer, rebalancer, record, frozenset(self.nodes))
         node.record = replace(record, span=computer.is_fixed_to or rebalancer.first_span(self._view(node), node.elders))
         node.busy_until, self.changed_at = self.now + CLAIM_ROUNDS, self.now
+        if earlier:
+            node.on_disk, node.probation = earlier.on_disk, Probation(is_returning=node.record.span == last)
         return node
 
-    def leave(self, name: str) -> None:
-        del self.nodes[name]
+    def leave(self, name: str) -> SimulatedNode:
+        return self.nodes.pop(name)
 
     def run(self, rounds: int) -> None:
         for _ in range(rounds):
@@ -161,7 +168,7 @@ class Home:
         if node.own_speed and node.record.is_serving:
             seconds = computer.speed.seconds(node.record.span, len(self.size.layers), node.record.profile) * node.load
             node.record = replace(node.record, speed=node.own_speed.observe(node.record.span, seconds))
-        if self.now - node.serves_since >= PROVISIONAL_ROUNDS:
+        if self.now >= node.serves_since and not node.probation.lasts(self.now - node.serves_since, set(self.nodes)):
             node.record = replace(node.record, is_provisional=False)
         if not (computer.is_fixed_to or node.record.is_leaving):
             self._rebalance(node)
@@ -170,7 +177,8 @@ class Home:
         span = node.computer.is_fixed_to or node.rebalancer.first_span(self._view(node), node.elders)
         node.claims_left = 0 if span == node.record.span else node.claims_left - 1
         node.record = replace(node.record, span=span)
-        node.busy_until = self.now + (CLAIM_ROUNDS if node.claims_left else _download_rounds(node, span) + LOAD_ROUNDS)
+        loading = _download_rounds(node, span) + node.computer.load_rounds
+        node.busy_until = self.now + (CLAIM_ROUNDS if node.claims_left else loading)
 
     def _rebalance(self, node: SimulatedNode) -> None:
         decision = node.rebalancer.step(self._view(node), self.now)

@@ -69,17 +69,17 @@ class Mover:
         self._claim = claim
         self._orders = orders
         self._switched_at = self._published_at = self._changed_model_at = -math.inf
-        self._forget_plan()
+        self._forget_plan(is_returning=current.layers == self.plan.last_layers != self.plan.all_layers)
 
     @property
     def plan(self) -> ServingPlan:
         return self._current.plan
 
-    def _forget_plan(self) -> None:
+    def _forget_plan(self, *, is_returning: bool = False) -> None:
         """Forget all that was learnt about placing an earlier plan."""
         self._rebalancer = self.plan.rebalancer(self._choice.peer)
         self._reach = self._choice.placement.reach
-        self.speed = SpeedWatch(self._choice, self.plan)
+        self.speed = SpeedWatch(self._choice, self.plan, is_returning=is_returning)
         self._withdrawn_until = -math.inf
 
     def note_speed(self, layers: range, costs: PassCosts) -> None:

@@ -126,7 +126,7 @@ class ServingPlan:
             is_provisional=True,
         )
         ordered = [members[each] for each in sorted(members)]
-        return self.rebalancer(peer).first_span(ordered, elders, self.last_layers, on_gpu=self.runtime.device != "cpu")
+        return self.rebalancer(peer).first_span(ordered, elders, on_gpu=self.runtime.device != "cpu")
 
     def members(self, records: Iterable[PeerRecord]) -> list[SpanHolder]:
         """Describe the nodes with which this one can form a pipeline."""
@@ -137,7 +137,7 @@ class ServingPlan:
         return members_of(record for record in same if (record.holding.num_layers, record.holding.dtype) == kind)
 
     def rebalancer(self, peer: PeerId) -> Rebalancer:
-        return Rebalancer(peer, self.size, self.memory, self.host_memory, (self.fits_fully, self.fits))
+        return Rebalancer(peer, self.size, self.memory, self.host_memory, (self.fits_fully, self.fits), self.last_layers)
 
     def sizes(self) -> dict[str, Any]:
         """Return the fields of `PlacementInfo` from which clients tell how much memory the swarm lacks."""

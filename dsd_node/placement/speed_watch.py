@@ -4,8 +4,8 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from dsd_core.errors import DsdError
-from dsd_core.pipelines.partition.own_speed import PROVISIONAL_ROUNDS, OwnSpeed
+from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_core.pipelines.partition.own_speed import PROVISIONAL_ROUNDS, OwnSpeed, Probation
 from dsd_core.pipelines.partition.rebalancing import SLOWDOWN_ROUNDS
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
@@ -22,8 +22,9 @@ MAX_TIMING_SHARE = 0.05
 class SpeedWatch:
     """The speed of one plan's layers on this machine."""
 
-    def __init__(self, choice: LayerChoice, plan: ServingPlan) -> None:
+    def __init__(self, choice: LayerChoice, plan: ServingPlan, *, is_returning: bool = False) -> None:
         self._choice = choice
+        self._probation = Probation(is_returning=is_returning)
         self._speed = OwnSpeed(len(plan.all_layers), plan.runtime.head_layers(), choice.placement.profile)
         self._first_at: float | None = None
 
@@ -31,7 +32,8 @@ class SpeedWatch:
         """Advertise the speed that follows from a one-token pass over `layers`, in place of the speed test's."""
         if self._first_at is None:
             self._first_at = asyncio.get_running_loop().time()
-        speed, is_new = self._speed.observe(layers, seconds), self._age_rounds() < PROVISIONAL_ROUNDS
+        speed = self._speed.observe(layers, seconds)
+        is_new = self._probation.lasts(self._age_rounds(), {record.peer for record in self._choice.known_records})
         self._choice.advertise(layer_seconds=speed.layer_seconds, head_seconds=speed.head_seconds, is_provisional=is_new)
 
     async def time_when_idle(self, scheduler: Scheduler, is_idle: Callable[[], bool]) -> None:
@@ -44,6 +46,8 @@ class SpeedWatch:
                 continue
             try:
                 seconds = await scheduler.probe(1)
+            except OutOfCapacity:  # The pass would displace a cached prefix. Its conversation's passes are timed instead.
+                continue
             except DsdError as error:  # The health service reports a broken backend.
                 log.debug("timing a pass failed: %s", error)
                 return

@@ -152,7 +152,7 @@ class Follower:
         is_usable = last and last.stop <= len(offer.reach) and len(last) <= offer.reach[last.start]
         span = last if last and is_usable and last not in plan.size.refused else range(0)
         answer = SwitchInfo(0, offer.reach, offer.layer_seconds, offer.head_seconds, span, profile=offer.profile)
-        first_span = partial(plan.rebalancer(self._choice.peer).first_span, last=last, on_gpu=plan.runtime.device != "cpu")
+        first_span = partial(plan.rebalancer(self._choice.peer).first_span, on_gpu=plan.runtime.device != "cpu")
         return plan, Offer(model, plan.size, answer, first_span)
 
     def _publish(self, answer: SwitchInfo) -> None:

@@ -1,5 +1,7 @@
 """The speed that a node advertises: its speed test at first, and then what real passes take."""
 
+from collections.abc import Set
+
 from dsd_core.membership.profile import Profile
 from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.partition.recent_minimum import RecentMinimum
@@ -12,6 +14,25 @@ MIN_CHANGE = 1.05
 PROVISIONAL_ROUNDS = 40.0
 """How long a node times its layers before peers move any on account of its speed. It outlasts a busy spell of half a minute,
 and still lets a faster machine take over within one minute."""
+RETURN_ROUNDS = 300.0
+"""The same for a node that has returned to its layers. Its peers' speeds are their best of as long, and nothing suggests that
+the split has become worse."""
+
+
+class Probation:
+    """Tells whether a node's speed is still provisional. `is_returning` says that it has restarted with its earlier layers."""
+
+    def __init__(self, *, is_returning: bool) -> None:
+        self._rounds = RETURN_ROUNDS if is_returning else PROVISIONAL_ROUNDS
+        self._peers: Set[str] | None = None
+
+    def lasts(self, age: float, peers: Set[str]) -> bool:
+        """`age` is in gossip rounds since the node's first timing, and `peers` are the swarm's members now."""
+        if self._peers is None:
+            self._peers = peers
+        if not peers <= self._peers:  # A new machine need not wait. One that returns later has a probation of its own.
+            self._rounds = PROVISIONAL_ROUNDS
+        return age < self._rounds
 
 
 class OwnSpeed:

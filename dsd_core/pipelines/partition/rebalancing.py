@@ -81,7 +81,7 @@ class _Outlook:
 class Rebalancer:
     """The placement decisions of the node `peer`, which has the budgets `memory` and `host_memory` in bytes.
 
-    `fit_tests` are those of `Resources`.
+    `fit_tests` are those of `Resources`. `last` is the span that it served before it was restarted.
     """
 
     def __init__(
@@ -91,8 +91,11 @@ class Rebalancer:
         memory: int,
         host_memory: int | None = None,
         fit_tests: Sequence[Callable[[range], bool]] = (),
+        last: range | None = None,
     ) -> None:
         self._peer = peer
+        self._place = last
+        """The span with which this node was last a stage."""
         self._memory, self._host_memory, self._fit_tests = memory, host_memory, fit_tests
         self._size = size
         self._num_layers = len(size.layers)
@@ -112,22 +115,19 @@ class Rebalancer:
         self._checks: tuple[range | None, range | None] = (None, None)
         """The results of the last two checks for more throughput."""
 
-    def first_span(
-        self,
-        members: Sequence[SpanHolder],
-        elders: frozenset[str] = frozenset(),
-        last: range | None = None,
-        on_gpu: bool = False,
-    ) -> range:
+    def first_span(self, members: Sequence[SpanHolder], elders: frozenset[str] = frozenset(), on_gpu: bool = False) -> range:
         """Return the span that this node should claim as it joins. It is one of `members`. Raises OutOfCapacity.
 
-        `elders` had made their claims when it arrived. `last` is a span whose weights it may still have.
+        `elders` had made their claims when it arrived.
         """
         members = [member for member in members if not member.is_leaving]
         me = next(member for member in members if member.peer == self._peer)
+        last = self._place
+        if last and (last.stop > len(me.reach) or len(last) > me.reach[last.start] or last in self._size.refused):
+            last = None
+        if last and self._completes_pipeline(me.pinned(last), members):
+            return last  # One fresh speed test cannot be weighed against the timings of nodes that have served for long.
         if len(members) <= MAX_SMALL_SWARM:
-            if last and (last.stop > len(me.reach) or len(last) > me.reach[last.start] or last in self._size.refused):
-                last = None
             remembering = replace(me, span=me.span or last or range(0))
             split = self._choice.choose(without_speed_noise([remembering if each is me else each for each in members]))
             if wanted := (split and split.spans.get(self._peer)) or last:
@@ -158,9 +158,13 @@ class Rebalancer:
         self._needed_at = {peer: at for peer, at in self._needed_at.items() if peer in awaited and now - at < AWAY_ROUNDS}
 
         me, split = next(member for member in members if member.peer == self._peer), outlook.split
+        if outlook.serving and me.peer in outlook.serving.spans:
+            self._place = me.span
         if split is None or me.peer not in split.spans:
             self._faster_since = None
             self._reliability.wait_for((), now)
+            if split is None and len(members) <= MAX_SMALL_SWARM and me.reach and me.span == self._place:
+                return Decision()  # No move would complete the model, and the missing stage expects these layers.
             is_needed = split is None or (outlook.serving is not None and me.peer in outlook.serving.spans)
             return replace(self._seek_throughput(me, members, now), is_spare=not is_needed)
         self._checks = None, None
@@ -171,7 +175,7 @@ class Rebalancer:
         if outlook.is_hand_over:
             return self._take_over(me, [each for each in members if each.peer not in avoided], split, now)
         # Wait for the timings of stages that may just be busy, and of newcomers that were given the benefit of the doubt.
-        weighed = {*(outlook.serving.spans if outlook.serving else split.spans), *(guessed & split.spans.keys())}
+        weighed = {*(outlook.serving or split).spans, *self._needed_at, *(guessed & split.spans.keys())}
         is_unsure = any(each.is_provisional for each in members if each.peer in weighed)
         is_reshuffle = outlook.serving is not None and outlook.serving.spans.keys() == split.spans.keys()
         is_among_equals = is_reshuffle and may_be_equal([each for each in members if each.peer in split.spans])
@@ -223,7 +227,8 @@ class Rebalancer:
         if self._faster_since is None:
             self._faster_since = now
         # A node that is still downloading may drop layers, since that wastes nothing.
-        only_drops = not (me.is_serving or me.is_ready) and me.span.start <= wanted.start < wanted.stop <= me.span.stop
+        is_downloading = not (me.is_serving or me.is_ready or me.span == self._place)
+        only_drops = is_downloading and me.span.start <= wanted.start < wanted.stop <= me.span.stop
         if only_drops or wanted == me.next_span:
             evidence = PROPOSAL_ROUNDS
         if now - self._faster_since < evidence or not self._moves.is_rested(now):
@@ -288,11 +293,20 @@ class Rebalancer:
             serving = self._search.fastest([each.pinned(each.span) for each in members if each.is_serving])
             is_claimed, is_lasting = (self._form_pipeline(choice[0]) for choice in (everyone, choices))
             is_hand_over = not is_lasting and split is not None and avoided.isdisjoint(split.spans)
+            if split and not split.spans.keys() <= {each.peer for each in everyone[0]}:
+                # Even a repair would need a doubtful peer, such as one that loads slowly, so it would only change the cuts.
+                is_claimed, is_hand_over = self._form_pipeline(members), is_hand_over and not self._form_pipeline(choices[1])
             self._planned = (everyone, choices), _Outlook(serving, split, is_claimed, is_hand_over)
         return self._planned[1]
 
     def _avoided(self, members: Sequence[SpanHolder]) -> frozenset[str]:
         return self._reliability.flapping | {each.peer for each in members if each.is_leaving}
+
+    def _completes_pipeline(self, me: SpanHolder, members: Sequence[SpanHolder]) -> bool:
+        """Return whether the spans of other members continue that of `me` to both ends of the model."""
+        others = (each for each in members if each.span and each.peer != me.peer)
+        around = [each for each in others if each.span.stop <= me.span.start or each.span.start >= me.span.stop]
+        return bool(around) and self._form_pipeline([me, *around])
 
     def _form_pipeline(self, members: Sequence[SpanHolder]) -> bool:
         return not uncovered_layers(self._num_layers, [each.holding(each.span, self._num_layers) for each in members])

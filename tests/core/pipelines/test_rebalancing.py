@@ -115,8 +115,8 @@ def test_a_large_swarm_repairs_a_gap_with_one_move(monkeypatch):
 @pytest.mark.parametrize(("last", "expected"), [(range(24, 36), range(24, 36)), (range(36), None), (range(30, 40), None)])
 def test_a_restarted_node_returns_to_its_layers_if_they_still_fit(last, expected):
     me = SpanHolder("cpu", range(0), CPU, reach_of(SIZE, 30), is_serving=False)
-    rebalancer = Rebalancer("cpu", SIZE, 30)
-    assert rebalancer.first_span([me], last=last) == (expected or rebalancer.first_span([me]))
+    fresh = Rebalancer("cpu", SIZE, 30).first_span([me])
+    assert Rebalancer("cpu", SIZE, 30, last=last).first_span([me]) == (expected or fresh)
 
 
 @pytest.mark.parametrize(("on_gpu", "expected"), [(False, range(30)), (True, range(6, 36))])

@@ -1,0 +1,76 @@
+"""Simulated homes in which a machine restarts while other programs slow it down."""
+
+from dataclasses import replace
+
+import pytest
+
+from benchmarks.placement.simulation import Computer
+from dsd_core.pipelines.partition import reliability
+from dsd_core.pipelines.partition.own_speed import RETURN_ROUNDS, OwnSpeed
+from dsd_core.pipelines.partition.rebalancing import SLOWDOWN_ROUNDS
+from tests.core.pipelines.test_rebalancing import CPU, GPU, home_of, widths
+
+PAIR = Computer("a", 26, CPU, layers_per_round=9), Computer("b", 26, CPU, layers_per_round=9)
+
+
+def restart(home, name, absence, load, **changes):
+    """Stop a machine for `absence` rounds. Its speed test and its timings are `load` times too slow until `load` is reset."""
+    earlier = home.leave(name)
+    for node in home.nodes.values():
+        node.moves = 0
+    home.run(absence)
+    node = home.join(replace(earlier.computer, estimate_error=load, **changes), earlier)
+    node.load, node.own_speed = load, OwnSpeed(36, head_layers=0.0)
+    return node
+
+
+def has_moved(home, before):
+    return home.spans != before or any(node.moves or node.record.next_span for node in home.nodes.values())
+
+
+@pytest.mark.parametrize("absence", [5, 90, 400])
+@pytest.mark.parametrize("load", [0.5, 6.0], ids=["a lucky speed test", "a busy spell"])
+def test_a_returning_machine_completes_its_pipeline_and_no_layer_moves(absence, load):
+    home = home_of(*PAIR, apart=0)
+    before, node = home.spans, restart(home, "a", absence, load)
+    node.load = max(1.0, load)
+    home.run(200)
+    assert not has_moved(home, before)
+    node.load = 1.0
+    home.run(200)
+    assert home.pipelines()
+    assert not has_moved(home, before)
+
+
+@pytest.mark.parametrize("load_rounds", [20, reliability.LOAD_ROUNDS + 30])
+def test_no_layer_moves_while_a_returning_machine_loads_slowly(load_rounds):
+    home = home_of(*PAIR, apart=0)
+    before = home.spans
+    restart(home, "a", 90, 6.0, load_rounds=load_rounds)
+    home.run(int(load_rounds) + 20)
+    assert home.pipelines()
+    assert not has_moved(home, before)
+
+
+def test_a_survivor_that_could_serve_alone_does_not_move_on_one_speed_test():
+    home = home_of(Computer("cpu", 36, CPU), Computer("gpu", 24, GPU, gpu="RTX"))
+    before = home.spans
+    restart(home, "gpu", 5, 100.0, load_rounds=30)
+    home.run(100)
+    assert not has_moved(home, before)
+
+
+def test_a_machine_that_stays_slow_after_its_return_loses_layers_in_the_end():
+    home = home_of(*PAIR, apart=0)
+    restart(home, "a", 90, 6.0)
+    home.run(int(RETURN_ROUNDS + SLOWDOWN_ROUNDS) // 2 + 60)
+    assert widths(home) == {"a": 10, "b": 26}
+
+
+def test_a_faster_machine_that_joins_after_a_return_is_used_within_a_minute():
+    home = home_of(*PAIR, apart=0)
+    restart(home, "a", 5, 1.0)
+    home.run(20)
+    home.join(Computer("new", 24, GPU, gpu="RTX", layers_per_round=100))
+    home.run(60)
+    assert any(len(stages.get("new", ())) == 24 for stages in home.pipelines())

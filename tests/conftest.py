@@ -42,6 +42,7 @@ from dsd_node.metrics import Metrics
 from dsd_node.rpc import stage as service
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.stage import StageService, kv_budget_bytes
+from dsd_node.stage.disk.cache import DiskPrefixCache
 from dsd_node.stage.scheduler import Scheduler
 from tests import zygote
 
@@ -334,6 +335,7 @@ class InProcessSwarm:
         peers: PeerService | None = None,
         port: int = 0,
         keep_seconds: float = 0.0,
+        disk_cache: tuple[Path, int] | None = None,
         **options: Any,
     ) -> InProcessNode:
         source = model.source
@@ -342,7 +344,8 @@ class InProcessSwarm:
         quotas = Quotas(limits or Limits(kv_budget_bytes(engine.span, source)))
         metrics = Metrics()
         metrics.watch(quotas, list)
-        service = StageService(source, engine, transport, quotas, metrics, keep_seconds)
+        disk = await DiskPrefixCache.open(engine, source, *disk_cache) if disk_cache else None
+        service = StageService(source, engine, transport, quotas, metrics, keep_seconds, disk=disk)
         admission = Admission(transport, quotas, BannedPeers(None), metrics)
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=[admission])
         stage_pb2_grpc.add_StageServiceServicer_to_server(service, server)

@@ -1,6 +1,7 @@
 """The gRPC connection to one pipeline: frames go to the first stage, and verdicts return from the last."""
 
 import asyncio
+import hashlib
 import secrets
 import time
 from collections.abc import Callable, Sequence
@@ -348,11 +349,24 @@ def _request(
         idle_seconds=IDLE_SECONDS,
         activations=activations_to_wire(activations_of(stages)),
         reports_prefill=downstream is None,
-        caller_tag=keeping.tag(stages[index].peer) if keeping else b"",
+        caller_tag=_caller_tag(keeping, stages[: index + 1]) if keeping else b"",
+        weights_id=stages[index].description.weights_id if keeping else b"",
         keep=keeping is not None,
         keep_on_disk=keeping is not None,
         beginning=prefix_to_wire(keeping.text, is_expected=keeping.is_expected) if keeping and keeping.text else None,
     )
+
+
+def _caller_tag(keeping: PrefixCaching, stages: Sequence[Stage]) -> bytes:
+    """Return the tag under which the last of `stages` caches the session. Its KV cache depends on the weights of them all.
+
+    A stage keys its cache by its own weights, so only other weights change the tag.
+    """
+    tag, own = keeping.tag(stages[-1].peer), stages[-1].description.weights_id
+    for stage in stages:
+        if stage.description.weights_id not in (own, b""):
+            tag = hashlib.sha256(tag + f"{stage.span.start}:{stage.span.stop}".encode() + stage.description.weights_id).digest()
+    return tag
 
 
 def _opening(channel: grpc.aio.Channel, address: Address, request: stage_pb2.OpenSessionRequest) -> asyncio.Task[int]:

@@ -322,6 +322,10 @@ class Model(Protocol):
         """The hub commit of the model's files; "" for local files."""
 
     @property
+    def weights_id(self) -> str:
+        """A string that changes with any byte of the weights (`hub/weights_id.py`)."""
+
+    @property
     def arithmetic(self) -> str:
         """The rounding of matrix products: "quantised", or "" if it follows from `Runtime.dtype`."""
 

@@ -1,6 +1,7 @@
 """The part of a stage's description that follows from its model, its span and this release."""
 
 from dsd_core.grammar import RELEASE
+from dsd_core.hub.weights_id import weights_id_to_wire
 from dsd_core.model.draft_head import head_of, passes_taps
 from dsd_core.model.images import image_support_of
 from dsd_core.model.interface import Model
@@ -25,6 +26,7 @@ def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage
         model=source.name,
         manifest_hash=bytes.fromhex(shape.manifest_hash),
         fingerprint=bytes.fromhex(shape.fingerprint),
+        weights_id=weights_id_to_wire(source.weights_id),
         first_layer=span.layers.start,
         end_layer=span.layers.stop,
         num_layers=shape.num_layers,

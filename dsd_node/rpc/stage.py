@@ -12,12 +12,14 @@ from dsd_core.decoding.ids import ROOT, TreeTokenId
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, Refused, TimedOut
 from dsd_core.grammar.grammars import Grammars
 from dsd_core.grammar.matcher import Matcher
+from dsd_core.hub.weights_id import weights_id_to_wire
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import State
 from dsd_core.model.host_memory import trim_heap
 from dsd_core.model.interface import Model, SessionKvCache, Span, tokens_within
 from dsd_core.network.paths import Paths
 from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.status import LOADING
 from dsd_core.network.transport import PLAINTEXT_PEER_ID, Transport
 from dsd_core.tasks import first_of
 from dsd_core.wire import VERSIONS
@@ -125,6 +127,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         owner = self._transport.caller(context)
         session_id = session_id_from_wire(request.session_id)
         options = session_options(request, owner, self._scheduler.span, self._source.shape.num_layers, self.links.bandwidths)
+        if request.weights_id not in (b"", weights_id_to_wire(self._source.weights_id)):
+            raise Refused(f"{LOADING}, or has just restarted with other weights; choose a pipeline again")
         opening = Opening(self._kv_request(options, request))
         opener = partial(self._open, session_id, options, opening, next_stage_of(request))
         if self._scheduler.prefill_seconds < MAX_OPENING_WAIT_SECONDS and not self._on_disk(opening.wanted):

@@ -12,13 +12,17 @@ from huggingface_hub import constants
 from dsd_core import atomic_file
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime, require_dtype
 from dsd_core.errors import InvalidWeights, ModelNotFound, StorageFull, UnsupportedModel
+from dsd_core.gguf.conversion.file import ConvertedFile
 from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.format import decode, lay_out
 from dsd_core.gguf.hyperparameters import Hyperparameters
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.quantisation import quantisation_name
 from dsd_core.gguf.weights import Weights
+from dsd_core.hub.checksums import blob_checksum
+from dsd_core.hub.file_stamp import file_stamp
 from dsd_core.hub.fingerprint import sample_range, sampled_tensors
+from dsd_core.hub.weights_id import weights_id
 from dsd_core.model.interface import Tokenizer
 from dsd_core.model.shape import ModelShape
 
@@ -39,6 +43,7 @@ class GgufModel:
     weights: Weights = field(repr=False)
     cutter: Cutter = field(repr=False)
     revision: str = ""
+    weights_id: str = ""
     is_from_peers: bool = False
     """Whether its header came from peers, and so was chosen by the swarm's founder rather than by this user."""
     overrides: Mapping[str, bytes] = field(default_factory=dict, repr=False)
@@ -58,7 +63,7 @@ class GgufModel:
         sizes = model.num_layers, cutter.hidden_size, rows, model.number("context_length")
         quantisation = quantisation_name(weights.header.value("general.file_type"), weights.tensors.values())
         shape = ModelShape(_manifest_hash(model, weights), *sizes, fingerprint=weights.fingerprint(), quantisation=quantisation)
-        return cls(name, shape, weights, cutter, revision)
+        return cls(name, shape, weights, cutter, revision, _weights_id(weights, revision))
 
     @property
     def architecture(self) -> str:
@@ -111,6 +116,19 @@ class GgufModel:
         # Read from the header, since older builds of llama.cpp do not export this array.
         stored = decode(self.weights.file.beginning(place.stop)[place.start : place.stop])
         return {**settings, "suppress_tokens": np.asarray(stored).tolist()}
+
+
+def _weights_id(weights: Weights, revision: str) -> str:
+    stamps, others = [], []
+    for part in weights.files:
+        for file in part.checkpoint_files if isinstance(part, ConvertedFile) else [part]:
+            if not isinstance(file, LocalFile):
+                others.append(file.identity)
+            elif revision and (checksum := blob_checksum(file.path)):
+                others.append(checksum)
+            else:
+                stamps.append(file.stamp or file_stamp(file.path))
+    return weights_id(revision, stamps, others)
 
 
 def _manifest_hash(model: Hyperparameters, weights: Weights) -> str:

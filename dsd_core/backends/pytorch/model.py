@@ -76,7 +76,7 @@ def resolve(model: str) -> ModelSource:
         raise ModelNotFound(f"{repository} has no {CONFIG}; name the directory or repository of a model")
     config = _text_config(settings, repository)
     shards = weight_files(repository)
-    stamps = {} if repository.commit else {file: file_stamp(repository.directory / file) for file in shards}
+    stamps = {file: file_stamp(repository.directory / file) for file in shards if not _is_pinned(repository, file)}
     headers = {file: repository.header(file) for file in shards}
     files = {tensor: file for file, header in headers.items() for tensor in header}
     tensors = {tensor: shape for header in headers.values() for tensor, shape in header.items()}
@@ -107,6 +107,11 @@ def _repository(model: str) -> Repository:
     from dsd_core.hub.remote import HubRepository
 
     return HubRepository.find(model)
+
+
+def _is_pinned(repository: Repository, file: str) -> bool:
+    """Return whether a hub commit vouches for a file. It does not for a plain file that lies in the download cache."""
+    return bool(repository.commit) and not ((repository.directory / file).is_file() and repository.checksum(file) is None)
 
 
 def _text_config(settings: dict[str, Any], repository: Repository) -> "PretrainedConfig":

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from dsd_core.backends.pytorch import families
 from dsd_core.hub.repository import Repository
 from dsd_core.hub.safetensors_header import TensorShape
+from dsd_core.hub.weights_id import weights_id
 from dsd_core.model.shape import ModelShape
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ class StoredModel:
     fingerprint: str = ""
     """Hex SHA-256 over samples of every kind of tensor."""
     stamps: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """The `file_stamp` that each weight file of a local directory had when it was fingerprinted."""
+    """The `file_stamp` that each weight file had when it was fingerprinted, except those that the hub's checksums cover."""
 
     @property
     def architecture(self) -> str:
@@ -39,6 +40,10 @@ class StoredModel:
     @property
     def revision(self) -> str:
         return self.repository.commit
+
+    @property
+    def weights_id(self) -> str:
+        return weights_id(self.revision, self.stamps.values())
 
     @property
     def shape(self) -> ModelShape:

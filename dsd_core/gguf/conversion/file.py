@@ -103,12 +103,15 @@ class ConvertedFile:
         return all(source.file.is_here for source in self._sources.values() if isinstance(source, Source))
 
     @property
+    def checkpoint_files(self) -> set[StoredFile]:
+        return {source.file for source in self._sources.values() if isinstance(source, Source)}
+
+    @property
     def identity(self) -> str:
         """A cache key made of the checkpoint files' identities and a hash of the generated header and RoPE factors."""
         computed = [source for source in self._sources.values() if isinstance(source, bytes)]
-        files = {source.file for source in self._sources.values() if isinstance(source, Source)}
         settings = hashlib.sha256(b"".join([self._layout.header, *computed])).hexdigest()
-        return "\n".join([settings, *sorted(file.identity for file in files)])
+        return "\n".join([settings, *sorted(file.identity for file in self.checkpoint_files)])
 
     def beginning(self, count: int) -> bytes:
         """Return up to `count` leading bytes of the GGUF header. Tensor data is read with `read`."""

@@ -121,6 +121,7 @@ class DescribeResponse(google.protobuf.message.Message):
     ACCEPTS_PRUNES_FIELD_NUMBER: builtins.int
     SHARES_PREFIXES_FIELD_NUMBER: builtins.int
     HAS_DISK_CACHE_FIELD_NUMBER: builtins.int
+    WEIGHTS_ID_FIELD_NUMBER: builtins.int
     DIALS_RELAYS_FIELD_NUMBER: builtins.int
     ACTIVATIONS_FIELD_NUMBER: builtins.int
     STATE_WIDTH_FIELD_NUMBER: builtins.int
@@ -174,6 +175,10 @@ class DescribeResponse(google.protobuf.message.Message):
     """The prefix cache is on, and includes the prompts of sessions that are still open."""
     has_disk_cache: builtins.bool
     """The stage has a prefix cache on disk, so it may hold prefixes that this client process has never heard of."""
+    weights_id: builtins.bytes
+    """16 bytes that change with any byte of the stage's weights. A later stage's KV cache depends on these weights too, so the
+    client derives its `caller_tag` there from this id.
+    """
     dials_relays: builtins.bool
     """The stage reads `downstream_relays`. If absent, it cannot precede a relayed stage."""
     activations: global___Activations.ValueType
@@ -235,6 +240,7 @@ class DescribeResponse(google.protobuf.message.Message):
         accepts_prunes: builtins.bool = ...,
         shares_prefixes: builtins.bool = ...,
         has_disk_cache: builtins.bool = ...,
+        weights_id: builtins.bytes = ...,
         dials_relays: builtins.bool = ...,
         activations: global___Activations.ValueType = ...,
         state_width: builtins.int = ...,
@@ -248,7 +254,7 @@ class DescribeResponse(google.protobuf.message.Message):
         platform: global___Platform | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head", "images", b"images", "platform", b"platform"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "has_disk_cache", b"has_disk_cache", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "has_disk_cache", b"has_disk_cache", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "weights_id", b"weights_id"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
 
@@ -354,6 +360,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
     CALLER_TAG_FIELD_NUMBER: builtins.int
     KEEP_FIELD_NUMBER: builtins.int
     KEEP_ON_DISK_FIELD_NUMBER: builtins.int
+    WEIGHTS_ID_FIELD_NUMBER: builtins.int
     BEGINNING_FIELD_NUMBER: builtins.int
     REPORTS_PREFILL_FIELD_NUMBER: builtins.int
     DOWNSTREAM_ADDRESSES_FIELD_NUMBER: builtins.int
@@ -390,6 +397,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
     """Whether the session's KV cache may enter the prefix cache when the session ends."""
     keep_on_disk: builtins.bool
     """With `keep`: whether it may also be written to the stage's disk, and stay there for days."""
+    weights_id: builtins.bytes
+    """With `keep`: the stage's `weights_id` as the client knows it. A stage that has restarted with other weights refuses."""
     reports_prefill: builtins.bool
     """Asks the last stage to send `prefilled`."""
     activations: global___Activations.ValueType
@@ -435,6 +444,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
         caller_tag: builtins.bytes = ...,
         keep: builtins.bool = ...,
         keep_on_disk: builtins.bool = ...,
+        weights_id: builtins.bytes = ...,
         beginning: global___Beginning | None = ...,
         reports_prefill: builtins.bool = ...,
         downstream_addresses: collections.abc.Iterable[builtins.str] | None = ...,
@@ -447,7 +457,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
         images: collections.abc.Iterable[global___Image] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["beginning", b"beginning", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "keep", b"keep", "keep_on_disk", b"keep_on_disk", "most_capacity", b"most_capacity", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "keep", b"keep", "keep_on_disk", b"keep_on_disk", "most_capacity", b"most_capacity", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
 

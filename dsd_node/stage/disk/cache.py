@@ -60,7 +60,8 @@ class DiskPrefixCache:
         span, shape = scheduler.span, source.shape
         if (archive := await scheduler.run(partial(open_archive, span))) is None:
             return None
-        identity = f"{shape.manifest_hash} {shape.fingerprint} {source.revision} {span.layers} {archive.layout}"
+        # For a hub model the id is its commit, as in release 0.4.0, whose entries therefore still hit.
+        identity = f"{shape.manifest_hash} {shape.fingerprint} {source.weights_id} {span.layers} {archive.layout}"
         try:
             store = await asyncio.to_thread(PrefixStore, data_dir, nbytes, hashlib.sha256(identity.encode()).hexdigest())
         except OSError as error:

@@ -3,8 +3,8 @@
 from contextlib import asynccontextmanager
 
 from dsd_client import Client
+from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.network.transport import Secure
-from dsd_node.stage.disk.cache import DiskPrefixCache
 from dsd_node.stage.disk.store import DIRECTORY
 from tests.conftest import InProcessSwarm
 
@@ -25,8 +25,8 @@ class Machines:
         try:
             for number, layers in enumerate(self._spans):
                 data_dir = self._folder / f"node-{number}"
-                node = await self.swarm.start(self.model, layers, transport=Secure.from_data_dir(data_dir), keep_seconds=600.0)
-                node.service._kv_allocator.disk = await DiskPrefixCache.open(node.engine, self.model.source, data_dir, budget)
+                transport, disk_cache = Secure.from_data_dir(data_dir), (data_dir, budget)
+                await self.swarm.start(self.model, layers, transport=transport, keep_seconds=600.0, disk_cache=disk_cache)
             options = {"data_dir": self._folder / "client", "audit": None} | client_options
             async with Client(self.swarm.addresses, str(self.model), "none", **options) as client:
                 yield client
@@ -42,3 +42,18 @@ class Machines:
         """Start everything, ask for four tokens, and stop everything."""
         async with self.running(**options) as client:
             return await client.generate(prompt, max_new_tokens=4, logprobs=1)
+
+
+@asynccontextmanager
+async def real_nodes(folder, models):
+    """Run `dsd-node start --prefix-cache-disk` for each range of layers and its model, and yield the swarm and a client."""
+    options = [
+        ["--model", model, "--data-dir", f"{folder}/node-{number}", "--prefix-cache-disk", "1", "--prefix-cache-minutes", "10"]
+        for number, model in enumerate(models.values())
+    ]
+    last = list(models.values())[-1]
+    async with (
+        LocalSwarm(last, list(models), threads=1, options=options) as swarm,
+        Client(swarm.joins, last, "none", data_dir=folder / "client", audit=None) as client,
+    ):
+        yield swarm, client

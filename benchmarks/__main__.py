@@ -11,7 +11,7 @@ from importlib import import_module
 from dsd_core.cli.command import TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
-    "overhead": ("thin", "relay", "uplink", "home_start", "installed_size", "windows"),
+    "overhead": ("thin", "relay", "uplink", "home_start", "hub_start", "installed_size", "windows"),
     "speculation": ("simulated", "ablation"),
     "placement": ("homes", "settling", "staying"),
     "papers": ("law", "table1", "communication"),
@@ -29,7 +29,7 @@ MODULES = {
 }
 """The module whose `main` runs each benchmark."""
 NEED_INPUT_FILES = ("real_models", "record", "fit_ranking", "weights", "storage")
-NEED_TOOLS = ("devices", "installed_size", "windows", "home_start")
+NEED_TOOLS = ("devices", "installed_size", "windows", "home_start", "hub_start")
 
 
 async def main() -> None:

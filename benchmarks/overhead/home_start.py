@@ -49,8 +49,8 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     if sys.platform != "linux" or os.geteuid() != 0:
         print("home_start is skipped: network namespaces need Linux and root")
         return
-    await _download(given.model)
-    with _two_machines() as namespaces:
+    await download(given.model)
+    with two_machines() as namespaces:
         rounds = [await _round(namespaces, given.model, given.memory) for _ in range(1 + given.repeats)][1:]
     table = Table("milestone", "median, s", "slowest, s", title=f"From the second command, {given.model}")
     for milestone, seconds in zip(MILESTONES, zip(*rounds, strict=True), strict=True):
@@ -58,7 +58,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     Console().print(table)
 
 
-async def _download(model: str) -> None:
+async def download(model: str) -> None:
     node = await start_child("dsd_node", "start", f"--model={model}", "--listen=127.0.0.1:0", "--json", stdout=subprocess.PIPE)
     assert node.stdout
     try:
@@ -69,7 +69,7 @@ async def _download(model: str) -> None:
 
 
 @contextmanager
-def _two_machines() -> Iterator[list[str]]:
+def two_machines() -> Iterator[list[str]]:
     """Yield two namespaces that share one cable, and have no route to this machine's network."""
     names = [f"dsd-{secrets.token_hex(4)}" for _ in range(2)]
     with ExitStack() as cleanup:
@@ -90,12 +90,12 @@ def _ip(command: str) -> None:
 async def _round(namespaces: Sequence[str], model: str, memory: str) -> list[float]:
     """Return the seconds from the second command to each of MILESTONES."""
     with tempfile.TemporaryDirectory() as directory:
-        async with asyncio.timeout(ROUND_SECONDS), _up(namespaces[0], Path(directory, "1"), memory, model) as first:
+        async with asyncio.timeout(ROUND_SECONDS), running_up(namespaces[0], Path(directory, "1"), memory, model) as first:
             code = await printed(first, r" +dsd up --join (\S+)")
             await printed(first, r"(serving): .*")
             seconds: dict[str, float] = {}
             began_at = time.perf_counter()
-            async with _up(namespaces[1], Path(directory, "2"), memory, "--join", code) as second:
+            async with running_up(namespaces[1], Path(directory, "2"), memory, "--join", code) as second:
                 while len(seconds) < 3:
                     line = await printed(second, r"((?:page|serving|ready): .*)")
                     seconds.setdefault(line.partition(":")[0], time.perf_counter() - began_at)
@@ -103,7 +103,9 @@ async def _round(namespaces: Sequence[str], model: str, memory: str) -> list[flo
                 return [seconds["page"], seconds["serving"], seconds["ready"], time.perf_counter() - began_at]
 
 
-def _up(namespace: str, directory: Path, memory: str, *arguments: str) -> AbstractAsyncContextManager[asyncio.StreamReader]:
+def running_up(
+    namespace: str, directory: Path, memory: str, *arguments: str
+) -> AbstractAsyncContextManager[asyncio.StreamReader]:
     options = ("--no-browser", f"--data-dir={directory}", f"--memory={memory}")
     return on_half_the_cores("ip", "netns", "exec", namespace, sys.executable, "-m", "dsd_launcher", "up", *arguments, *options)
 

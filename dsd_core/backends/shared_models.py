@@ -85,9 +85,9 @@ class PeerModels:
         files = {file: LanFirstFile(file, nbytes, shared) for file, nbytes in model.weights.files.items() if not file.is_here}
         return replace(model, weights=model.weights.with_files(files))
 
-    def _on_lan(self, name: str, model: ModelIdentity) -> SharedModel | None:
+    def _on_lan(self, name: str, model: ModelIdentity, waits: bool) -> SharedModel | None:
         try:
-            root = self.peers.vouched_for(model, HUB_WAIT_SECONDS).root
+            root = self.peers.vouched_for(model, HUB_WAIT_SECONDS if waits else 0.0).root
             return SharedModel(self.peers.fetcher, name, root, lan_only=True) if root else None
         except (NoPeers, InvalidWeights) as error:
             log.info("downloading from the hub, since %s", str(error).partition(";")[0])
@@ -118,8 +118,10 @@ def is_local_file(model: Model) -> bool:
 
 def with_any_head(model: Model, runtime: Runtime, name: str | None) -> Runtime | None:
     """Like `with_draft_head`, but without a name the founder's head comes before the model's own."""
-    if name is None and isinstance(model, GgufModel) and isinstance(runtime, GgufRuntime) and (head := _founders_head(model)):
-        return runtime.with_head(plan_head(head, model.weights, runtime.cutter))
+    if name is None and isinstance(model, GgufModel) and isinstance(runtime, GgufRuntime):
+        head = _founders_head(model, waits=True)
+        if head is not None:
+            return runtime.with_head(plan_head(head, model.weights, runtime.cutter))
     return with_draft_head(model, runtime, name)
 
 
@@ -149,7 +151,8 @@ def make_offer(model: Model, head_name: str | None, on_chunk: Callable[[int], No
 def _head_plan(model: GgufModel, name: str | None) -> HeadPlan | None:
     """Return the head that this node would load with the last span, whether or not it serves that."""
     try:
-        if name is None and (head := _founders_head(model)):
+        # Hashing must not wait for a peer's hashing: two nodes that have joined each other would both wait.
+        if name is None and (head := _founders_head(model, waits=False)):
             return plan_head(head, model.weights, model.cutter)
         return find_head(name, model, model.cutter)
     except DsdError as error:
@@ -171,11 +174,11 @@ def _intact_projector(model: GgufModel) -> Weights | None:
     return projector
 
 
-def _founders_head(model: GgufModel) -> Weights | None:
+def _founders_head(model: GgufModel, *, waits: bool) -> Weights | None:
     file = model.weights.file
     if isinstance(file, LanFirstFile):
         with suppress(NoPeers):  # The hub may have the head too.
-            return _head_in(file.shared())
+            return _head_in(file.shared(waits))
     return _head_in(file.model) if isinstance(file, PeerFile) else None
 
 

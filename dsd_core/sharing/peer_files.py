@@ -139,8 +139,11 @@ class PeerFile:
 class LanFirstFile:
     """A file on the hub, or converted from one, whose tensors come from peers on the LAN where they have them."""
 
-    def __init__(self, original: StoredFile, header_bytes: int, shared: Callable[[], SharedModel | None]) -> None:
-        """`shared` returns the founder's present list, which grows with its own downloads."""
+    def __init__(self, original: StoredFile, header_bytes: int, shared: Callable[[bool], SharedModel | None]) -> None:
+        """`shared` returns the founder's present list, which grows with its own downloads.
+
+        Its argument says whether to wait while the founder is hashing.
+        """
         self.original = original
         self.shared = shared
         self.size = original.size
@@ -185,7 +188,7 @@ class LanFirstFile:
         """Return the founder's file with this very header, if its list has one."""
         if not self._has_looked:
             hashes = hash_bytes(self.original.beginning(self._header_bytes))
-            files = model.files if (model := self.shared()) else []
+            files = model.files if (model := self.shared(True)) else []
             self._copy = next((file for file in files if (file.listed.header.hashes, file.size) == (hashes, self.size)), None)
             self._has_looked = True
         return self._copy

@@ -30,8 +30,7 @@ def vouched_for(
 
     In a swarm without a founder's order, the peer that the user `joined` stands in for the founder.
     """
-    order = latest_order(records, secret)
-    founder = order.founder if order else joined
+    order, founder = latest_order(records, secret), _founder(records, secret, joined)
     for record in records:
         is_founders = record.peer == founder and record.role is Role.TARGET and is_same_model(record.holding, model)
         if is_founders and (record.sharing.root or record.sharing.is_hashing):
@@ -40,6 +39,11 @@ def vouched_for(
         if is_same_model(ordered, model):
             return SharingInfo(root=ordered.weights_root)
     return SharingInfo()
+
+
+def _founder(records: Sequence[PeerRecord], secret: bytes | None, joined: PeerId | None) -> PeerId | None:
+    order = latest_order(records, secret)
+    return order.founder if order else joined
 
 
 class PeerWeights:
@@ -60,7 +64,10 @@ class PeerWeights:
         self._joined = seeds.peers[0][1] if seeds.peers else None
 
     def vouched_for(self, model: ModelIdentity, seconds: float) -> SharingInfo:
-        """Return the founder's statement about a model. It blocks while that hashes, up to `seconds` for each percent."""
+        """Return the founder's statement about a model. It blocks while that hashes, up to `seconds` for each percent.
+
+        The founder itself never waits, because its own hashing may need what the caller is about to read.
+        """
         return result_of(self.fetcher.submit(partial(self._wait_for_root, model, seconds)))
 
     async def _wait_for_root(self, model: ModelIdentity, seconds: float) -> SharingInfo:
@@ -73,6 +80,8 @@ class PeerWeights:
                 with suppress(DsdError):  # A record may claim any address, so only a handshake tells who is there.
                     self._joined = await meet(self._transport, self._seeds.peers[0][0], self._seeds.code)
             info = vouched_for(model, records, self._seeds.secret, self._joined)
+            if not seconds or _founder(records, self._seeds.secret, self._joined) == self._transport.peer_id:
+                return info
             if info.is_hashing and info.hashed_percent > percent:
                 if info.hashed_percent // LOGGED_PERCENT > percent // LOGGED_PERCENT:
                     log.info("waiting for the founder, which has hashed %d%% of the model", info.hashed_percent)

@@ -12,11 +12,13 @@ import pytest
 from dsd_core.backends import shared_models
 from dsd_core.errors import ModelNotFound, NoPeers, UsageError
 from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.weights import Weights
 from dsd_core.membership.record import SharingInfo
 from dsd_core.network.join_token import JoinToken
 from dsd_core.network.stubs import weight_stub
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.sharing import hashing
+from dsd_core.sharing.peer_files import LanFirstFile
 from dsd_core.sharing.peer_weights import vouched_for
 from dsd_core.wire.v1 import weights_pb2
 from dsd_node.node_config import NodeConfig
@@ -159,3 +161,30 @@ def test_a_file_is_hashed_again_only_after_a_change(model_file, tmp_path, monkey
 def test_an_unusable_upload_limit_is_refused(limit):
     with pytest.raises(UsageError, match="--upload-limit is at least"):
         NodeConfig(None, None, None, upload_megabits=limit)
+
+
+async def test_a_founder_that_is_hashing_does_not_wait_for_itself(swarm, model_file, monkeypatch):
+    founder = await swarm.found(model_file)
+    may_hash = threading.Event()
+    monkeypatch.setattr("dsd_node.sharing.offers.make_offer", lambda *_, **__: may_hash.wait() and None)
+    founder.sharing.offer(replace(founder.model))
+    try:
+        async with asyncio.timeout(30):
+            info = await asyncio.to_thread(founder.sharing._models.peers.vouched_for, swarm.wanted, 3600.0)
+    finally:
+        may_hash.set()
+    assert info.is_hashing
+
+
+async def test_a_node_hashes_its_hub_model_without_waiting_for_the_founders_hashing(swarm, model_file, monkeypatch):
+    founder, member = await swarm.found(model_file), await swarm.add(draft_head="auto")
+    hashing_for_ever = SharingInfo(is_on=True, is_hashing=True)
+    monkeypatch.setattr("dsd_core.sharing.peer_weights.vouched_for", lambda *_: hashing_for_ever)
+    monkeypatch.setattr(shared_models, "HUB_WAIT_SECONDS", 3600.0)
+    with monkeypatch.context() as on_the_hub:
+        on_the_hub.setattr(LocalFile, "is_here", False)
+        on_the_hub.setattr(Weights, "are_local", False)
+        member.model = member.sharing._models.lan_first(founder.model)
+    assert isinstance(member.model.weights.file, LanFirstFile)
+    async with asyncio.timeout(30):
+        assert await member.offer()

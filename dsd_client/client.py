@@ -31,6 +31,7 @@ from dsd_client.images.prompt import ImagePrompt
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.model_choice import find_target, open_served
 from dsd_client.peers.peer_view import PeerView, Survey, survey
+from dsd_client.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.results import Chunk, PromptScores, Result
@@ -278,6 +279,11 @@ class Client:
         """Return `peers()` together with what keeps the swarm from serving the model, if anything."""
         assert self._swarm is not None
         return await survey(self._swarm, self.target.shape)
+
+    async def require_healthy(self) -> None:
+        """Raise DsdError unless the stages of some pipeline pass their health checks. No node computes or wakes for this."""
+        assert self._swarm is not None
+        await require_healthy_pipeline(self._swarm, self.target.shape)
 
     async def listing(self) -> SwarmListing:
         """Return the records of the model's nodes, and those that have left. No node is probed."""

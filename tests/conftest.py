@@ -19,6 +19,7 @@ import numpy as np
 import pytest
 import pytest_asyncio
 import torch
+from grpc_health.v1 import health_pb2_grpc
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
 from transformers.utils import logging
@@ -40,6 +41,7 @@ from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.metrics import Metrics
 from dsd_node.rpc import stage as service
+from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.stage import StageService, kv_budget_bytes
 from dsd_node.stage.disk.cache import DiskPrefixCache
@@ -349,6 +351,7 @@ class InProcessSwarm:
         admission = Admission(transport, quotas, BannedPeers(None), metrics)
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=[admission])
         stage_pb2_grpc.add_StageServiceServicer_to_server(service, server)
+        health_pb2_grpc.add_HealthServicer_to_server(HealthService(engine).servicer, server)
         if peers:
             peer_pb2_grpc.add_PeerServiceServicer_to_server(peers, server)
         port = transport.listen(server, Address("127.0.0.1", port))

@@ -77,7 +77,7 @@ def _open_routes(readiness: Readiness) -> APIRouter:
 
     @routes.get("/ready")
     async def ready() -> dict[str, str]:
-        """Report whether the swarm can generate tokens, judged by recent traffic or a one-token probe."""
+        """Report whether the swarm can generate tokens, judged by recent traffic or the stages' health checks."""
         await readiness.check()
         return {"status": "ready"}
 

@@ -1,24 +1,25 @@
-"""The readiness probe, which checks the swarm by requesting a single token."""
+"""The readiness probe, which asks the stages for their health."""
 
 import asyncio
 import math
 
 from dsd_client.client import Client
 from dsd_client.gateway.gateway import Gateway
-from dsd_core.errors import DsdError, TimedOut
+from dsd_core.errors import DsdError, Refused, TimedOut
 
-CANARY = "1"
 FRESH_SECONDS = 5.0
 """Seconds for which the result of a readiness probe is cached."""
 CANARY_SECONDS = 15.0
-"""Timeout of the one-token probe, in seconds. A shorter one would report a busy swarm as not ready."""
+"""Timeout of a probe, in seconds. A shorter one would report a busy swarm as not ready."""
+REFUSAL_SECONDS, RETRY_SECONDS = 3.0, 0.25
+"""How long a stage may refuse before the swarm is not ready, and how often it is asked. It does so for a moment while it
+unloads for lack of requests, and between the reload and its first health check."""
 
 
 class Readiness:
     """Tracks whether the swarm can generate tokens.
 
-    Recent output counts as proof, so a probe never queues behind real requests. Otherwise one token is requested, and the
-    result is cached briefly.
+    Recent output counts as proof. Otherwise the stages are asked, and the result is cached briefly.
     """
 
     def __init__(self, gateway: Gateway) -> None:
@@ -40,13 +41,24 @@ class Readiness:
     async def _probe(self, client: Client) -> None:
         try:
             async with asyncio.timeout(CANARY_SECONDS):
-                await client.generate(CANARY, max_new_tokens=1, speculation="off")
+                await _require_healthy_soon(client)
             self._failure = None
         except DsdError as error:
             self._failure = error
         except TimeoutError:
-            self._failure = TimedOut(f"the swarm generated no token in {CANARY_SECONDS:.0f} s; it may be overloaded")
+            self._failure = TimedOut(f"the swarm did not answer in {CANARY_SECONDS:.0f} s; it may be overloaded")
         self._probed_at = _now()
+
+
+async def _require_healthy_soon(client: Client) -> None:
+    deadline = _now() + REFUSAL_SECONDS
+    while True:
+        try:
+            return await client.require_healthy()
+        except Refused:
+            if _now() >= deadline:
+                raise
+        await asyncio.sleep(RETRY_SECONDS)
 
 
 def _now() -> float:

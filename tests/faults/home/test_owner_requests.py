@@ -4,14 +4,17 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 
+import httpx
 import psutil
 
 from dsd_client import Client
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
+from dsd_core.tasks import in_background
 from dsd_node import control
 from dsd_node.commands.health import require_healthy
 from dsd_node.control import Leave, Reload, Step
+from tests.client.gateway.conftest import served
 from tests.conftest import eventually
 from tests.node.switching.swarm import LARGE, MEMORY, SMALL, started
 
@@ -135,3 +138,27 @@ async def test_an_unloaded_node_follows_a_switch(started):
         await eventually(lambda: running_workers() == workers, seconds=30)
         assert (await swarm.use(other)).step == Step.DONE
         assert await swarm.answer(other)
+
+
+async def test_polling_readiness_neither_keeps_layers_loaded_nor_reloads_them(started, monkeypatch):
+    monkeypatch.setattr("dsd_client.gateway.monitoring.readiness.FRESH_SECONDS", 0.0)
+    workers, statuses = running_workers(), set()
+    async with (
+        started(others=()) as swarm,
+        Client([swarm.token], SMALL, "none") as client,
+        served(client) as gateway,
+        httpx.AsyncClient(base_url=gateway.url, timeout=30) as http,
+    ):
+
+        async def poll():
+            while True:
+                statuses.add((await http.get("/ready")).status_code)
+                await asyncio.sleep(0.1)
+
+        await ask(swarm, Reload(MEMORY, {}, idle_unload_seconds=3.0))
+        async with in_background(poll()):
+            await eventually(lambda: running_workers() == workers, seconds=30)
+            await asyncio.sleep(2)
+            assert (running_workers(), len(swarm.nodes.ready)) == (workers, 1)
+            assert await swarm.answer(SMALL)
+    assert statuses == {200}

@@ -84,15 +84,20 @@ class SwarmNews:
         tokens, longest, draft_model = (self._report[key] for key in ("context_length", "model_context_length", "draft_model"))
         if tokens and tokens != self._told_context:
             self._told_context = tokens
-            self._say(f"context: {describe_context(tokens, longest)}")
+            self._say(f"context: {describe_context(tokens, longest, self._report['context_limits'])}")
         if draft_model and draft_model != self._told_draft_model:
             self._say(f"drafter: {draft_model} is in use")
         self._told_draft_model = draft_model
 
 
-def describe_context(tokens: int, longest: int) -> str:
-    """Say how long a request may be, and how to get more if agents need it and the model has it."""
+def describe_context(tokens: int, longest: int, limits: Mapping[str, int]) -> str:
+    """Say how long a request may be, and how to get more if agents need it and the model has it.
+
+    `limits` has the tokens that each machine admits. The option applies to one machine, so those that need it are named.
+    """
     wanted = min(AGENT_TOKENS, longest)
     if tokens >= wanted:
         return f"{tokens:,} tokens" + (", the model's limit" if tokens >= longest else "")
-    return f"{tokens:,} of the model's {longest:,} tokens; for more, add a machine, or run `dsd up --context-length {wanted}`"
+    short = " and ".join(sorted(machine for machine, limit in limits.items() if limit < wanted)) or "each machine"
+    advice = f"for more, add a machine, or run `dsd up --context-length {wanted}` on {short}"
+    return f"{tokens:,} of the model's {longest:,} tokens; {advice}"

@@ -9,12 +9,16 @@ from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, i
 MAX_NAMED_MACHINES = 3
 
 
+def describe_machine(record: PeerRecord) -> str:
+    """Return words such as "laptop (layers 14:30)"."""
+    span = record.holding.span
+    return f"{record.machine.name or f'the node at {record.addresses[0]}'} (layers {span.start}:{span.stop})"
+
+
 def describe_departure(departure: Departure) -> str:
     """Return a clause such as "laptop (layers 14:30) stopped answering at 21:07", in this machine's time zone."""
-    record, span = departure.record, departure.record.holding.span
-    who = record.machine.name or f"the node at {record.addresses[0]}"
     what = "was paused or stopped" if departure.is_announced else "stopped answering"
-    return f"{who} (layers {span.start}:{span.stop}) {what} at {time.strftime('%H:%M', time.localtime(departure.at))}"
+    return f"{describe_machine(departure.record)} {what} at {time.strftime('%H:%M', time.localtime(departure.at))}"
 
 
 def gone_from(model: ModelIdentity, departed: Iterable[Departure]) -> list[Departure]:

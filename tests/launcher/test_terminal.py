@@ -16,6 +16,7 @@ from dsd_launcher.transfer import Transfer
 
 LEFT = "laptop (layers 4:8) stopped answering at 21:07"
 WELL = {"is_ready": True, "outage": None, "departed": {}, "context_length": 32768, "model_context_length": 131072}
+WELL |= {"context_limits": {}}
 WELL |= {"draft_model": None}
 DOWN = WELL | {"is_ready": False, "outage": f"{LEFT}; do this", "departed": {"id": LEFT}, "context_length": None}
 
@@ -87,6 +88,12 @@ def test_a_flapping_machine_ends_in_one_line_until_it_is_steady():
 def test_a_short_context_comes_with_advice_only_if_the_model_has_more(tokens, longest, text):
     [line] = told((0, WELL | {"context_length": tokens, "model_context_length": longest}))
     assert (line.startswith(f"context: {text}"), "--context-length 32768" in line) == (True, tokens < longest)
+
+
+def test_the_advice_for_more_context_names_the_machines_that_limit_it():
+    limits = {"desk (layers 0:8)": 19000, "laptop (layers 8:30)": 5274}
+    [line] = told((0, WELL | {"context_length": 5274, "model_context_length": 8192, "context_limits": limits}))
+    assert line.endswith("run `dsd up --context-length 8192` on laptop (layers 8:30)")
 
 
 def test_a_page_on_all_addresses_is_shown_with_those_of_the_lan(tmp_path, monkeypatch, capsys):

@@ -1,15 +1,17 @@
 """What the gateway tells `dsd up` about the swarm, for the terminal and for `dsd status`."""
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.monitoring.drafts import drafts_of
-from dsd_client.peers.missing_machines import describe_departure, describe_outage, gone_from
+from dsd_client.peers.missing_machines import describe_departure, describe_machine, describe_outage, gone_from
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord, State
+from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.partition.leaving import can_do_without
 
 POLL_SECONDS = 1.0
@@ -45,6 +47,7 @@ class HomeReport:
             if layout != self._layout:  # Asking for the context length probes the stages.
                 self._layout, self._capacity = layout, {
                     "context_length": await client.context_length() if is_ready else None,
+                    "context_limits": _context_limits(listing.holders(shape)),
                     "needed": await asyncio.to_thread(_needed_peers, listing.records) if is_ready else [],
                 }
         return {
@@ -61,6 +64,12 @@ class HomeReport:
 def _place_of(record: PeerRecord) -> tuple[str, int, int, int, bool]:
     span = record.holding.span
     return record.peer, span.start, span.stop, record.capacity.total_positions, record.state is State.SERVING
+
+
+def _context_limits(records: Sequence[PeerRecord]) -> dict[str, int]:
+    """Return the tokens of the longest request that each stage admits, by a description of its machine."""
+    stages = (record for record in records if record.capacity.total_positions and not record.placement.is_spare)
+    return {describe_machine(record): int(record.capacity.total_positions * REQUEST_SHARE) for record in stages}
 
 
 def _needed_peers(records: tuple[PeerRecord, ...]) -> list[str]:

@@ -81,6 +81,8 @@ class ConversationOptions(TypedDict, total=False):
     """Called on the client's event loop with the tokens prefilled so far and the prompt's length, until the first token."""
     on_encode: Annotated[Callable[[int, int], None] | None, Option(None)]
     """Called on the client's event loop with the image tiles encoded so far and their total, unless all are cached."""
+    on_wait: Annotated[Callable[[str | None], None] | None, Option(None)]
+    """Called on the client's event loop with the reason why a running request has no pipeline, and with None once it has."""
 
 
 OPTIONS: Final[Mapping[str, Option]] = {

@@ -55,6 +55,8 @@ Given = TypeVarTuple("Given")
 
 RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 2.0
 """The initial and maximum delay between attempts to open a lane, in seconds. The delay doubles after each attempt."""
+WAIT_REPORT_SECONDS = 0.5
+"""Seconds between looks at why a request has no lane. A failover that takes less is not reported."""
 REPLAN_SECONDS = 15.0
 """Seconds between checks for a significantly faster pipeline."""
 
@@ -76,6 +78,7 @@ class Conversation:
         timeout: float,
         auditor: Auditor | None = None,
         on_prefill: Callable[[int, int], None] | None = None,
+        on_wait: Callable[[str | None], None] | None = None,
     ) -> None:
         self.session = session
         self.finish_reason: FinishReason | None = None
@@ -91,6 +94,8 @@ class Conversation:
         self._timeout = timeout
         self._auditor = auditor
         self._on_prefill = on_prefill
+        self._on_wait = on_wait
+        self._is_reporting_wait = False
         self._unshared_prompt: Sequence[TokenId] = ()
         """The prompt until its first token is committed. Other requests may then reuse its KV cache."""
         self._committed: list[CommittedToken] = []
@@ -384,7 +389,22 @@ class Conversation:
             return None
         if self._no_lane_since is None:
             self._no_lane_since = time.perf_counter()
+        if self._on_wait and not self._is_reporting_wait:
+            self._is_reporting_wait = True
+            self._start(self._report_wait, self._on_wait)
         return self._no_lane_since + self._timeout
+
+    async def _report_wait(self, on_wait: Callable[[str | None], None]) -> None:
+        """Say what the swarm lacks while no lane serves. The search for a lane learns that later: it probes a lost machine."""
+        told, is_waiting = None, True
+        while is_waiting:
+            await asyncio.sleep(WAIT_REPORT_SECONDS)
+            reason = await self._source.what_is_missing() if not self.session.has_serving_lane else None
+            is_waiting = self.session.answering and not self.session.has_serving_lane
+            if (reason := reason if is_waiting else None) != told:
+                told = reason
+                on_wait(reason)
+        self._is_reporting_wait = False
 
     def _no_lane(self) -> NoPeers:
         why = f": {self._last_failure}" if self._last_failure else "; a stage may be frozen"

@@ -8,9 +8,11 @@ from dataclasses import replace
 from dsd_client.capacity import KvCacheTooSmall
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.draft_head import usable_head
+from dsd_client.peers.missing_machines import describe_outage
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
+from dsd_client.peers.swarm_wait import wait_for
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
 from dsd_client.session.lane_link import LaneLink, PrefixCaching
 from dsd_client.session.prefix_index import PrefixIndex
@@ -195,6 +197,17 @@ class LaneSource:
                 tried[names] = error
                 self._swarm.note_refusal(stages, self._capacity_on(stages, text), error)
                 self._blame(names)
+
+    async def what_is_missing(self) -> str | None:
+        """Return the machines or layers that the model lacks according to the peer list, or None if that shows no gap."""
+        try:
+            listing = await self._swarm.listing_of(self._model)
+        except DsdError:
+            return None
+        if outage := describe_outage(self._model, listing.records, listing.departed):
+            return outage
+        wait = wait_for(model, listing.records) if (model := listing.held(self._model)) else None
+        return wait.message if wait else None
 
     async def has_faster_pipeline(self, link: LaneLink) -> bool:
         """Return whether another pipeline is now enough faster than that of `link` to justify migrating."""

@@ -116,8 +116,9 @@ class SessionOpener:
             drafter = BlindDrafter(drafter, self.target.tokenizer)
         try:
             async with Conversation(
-                session, link, source, drafter, timeout=self.timeout, auditor=self.auditor, on_prefill=given["on_prefill"]
-            ) as conversation:
+                session, link, source, drafter, timeout=self.timeout, auditor=self.auditor,
+                on_prefill=given["on_prefill"], on_wait=given["on_wait"],
+            ) as conversation:  # fmt: skip
                 traced = Traced(self.target.name, given["speculation"])
                 yield AnswerStream(
                     conversation, self.target, rule, relaxation, given["logprobs"], traced, self.auditor, called_at, kept,

@@ -223,6 +223,18 @@ async def test_prefill_progress_shows_until_the_answer_begins(page):
     assert await page.texts(".prefill") == []
 
 
+async def test_a_stalled_answer_names_the_missing_machine_until_it_goes_on(page):
+    await script_answers(page)
+    await send(page, "first")
+    await stream(page, "one", end=False)
+    await page.evaluate(r"answer.enqueue(': waiting: <b>laptop</b> stopped answering\n\n: keep-alive\n\n')")
+    await page.until("document.querySelector('.stall')?.textContent === 'Waiting: <b>laptop</b> stopped answering'")
+    await screenshot(page, "stalled")
+    await page.evaluate(r"answer.enqueue(': resumed\n\n')")
+    await page.until("!document.querySelector('.stall')")
+    await stream(page, " two")
+
+
 async def test_reasoning_is_shown_separately_and_tokens_are_coloured_by_origin(page):
     def chunk(delta, *tokens):
         return {"choices": [{"delta": delta}], "dsd": {"tokens": [{"origin": kind, "text": text} for kind, text in tokens]}}

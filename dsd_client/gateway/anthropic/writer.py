@@ -12,7 +12,7 @@ from dsd_client.gateway.anthropic.schemas import MessageUsage, StopReason
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.http.sse import encode_typed_event
 from dsd_client.gateway.protocol.errors import Failure
-from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling
+from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.results import Result
 from dsd_core.decoding.events import FinishReason
@@ -58,6 +58,8 @@ class MessageWriter:
                 self._emit("ping")
             case Prefilling():
                 self._emit("ping", dsd={"prefilled_tokens": event.done, "prompt_tokens": event.total})
+            case Stalled():
+                self._emit("ping", dsd={"waiting": event.reason})
             case ChunkEvent():
                 self._add_parts(self._parser.read(event.chunk.tokens, event.chunk.rest))
             case Finished():

@@ -12,7 +12,16 @@ from dsd_client.client import Client, ConversationOptions
 from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.models.served_model import ServedModel
-from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Encoding, Finished, IdleEvent, Prefilling, Started
+from dsd_client.gateway.protocol.events import (
+    ChunkEvent,
+    CompletionEvent,
+    Encoding,
+    Finished,
+    IdleEvent,
+    Prefilling,
+    Stalled,
+    Started,
+)
 from dsd_client.results import Chunk, PromptScores, Result
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, OutOfCapacity, PromptTooLong
@@ -161,6 +170,10 @@ class CompletionGroup:
         if self._request.reports_encoding and not self._events.full():
             self._events.put_nowait(Encoding(done, total))
 
+    def _report_wait(self, reason: str | None) -> None:
+        if self.has_started and not self._events.full():  # An earlier event would cost a refusal its HTTP status.
+            self._events.put_nowait(Stalled(reason))
+
     async def _work(self, indices: Iterator[int]) -> None:
         """Run one completion after another, taking them from an iterator that all workers share."""
         try:
@@ -234,6 +247,7 @@ class CompletionGroup:
         request = self._request
         options: ConversationOptions = {**request.options, "choice_index": index % request.choices}
         options["on_prefill"], options["on_encode"] = self._report_prefill, self._report_encoding
+        options["on_wait"] = self._report_wait
         route: Sequence[str] = ()
         async with self._client.question(
             request.prompts[index // request.choices],

@@ -3,10 +3,19 @@
 from collections.abc import Sequence
 from typing import Any
 
-from dsd_client.gateway.http.sse import KEEP_ALIVE, encode_event
+from dsd_client.gateway.http.sse import KEEP_ALIVE, encode_event, encode_stall
 from dsd_client.gateway.llama_cpp.requests import NativeFields
 from dsd_client.gateway.protocol.errors import Failure
-from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Encoding, Finished, IdleEvent, Prefilling, Started
+from dsd_client.gateway.protocol.events import (
+    ChunkEvent,
+    CompletionEvent,
+    Encoding,
+    Finished,
+    IdleEvent,
+    Prefilling,
+    Stalled,
+    Started,
+)
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.results import Stats
 from dsd_core.decoding.events import FinishReason
@@ -27,6 +36,8 @@ class NativeWriter:
         match event:
             case Started() | IdleEvent() | Encoding() | Prefilling():
                 return KEEP_ALIVE
+            case Stalled():
+                return encode_stall(event.reason)
             case ChunkEvent():
                 return encode_event({"index": 0, "content": event.chunk.text, "tokens": event.chunk.token_ids, "stop": False})
             case Finished():

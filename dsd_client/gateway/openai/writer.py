@@ -4,12 +4,21 @@ from collections.abc import Sequence
 from typing import Any
 
 from dsd_client.gateway.engine.generation import GenerationRequest
-from dsd_client.gateway.http.sse import KEEP_ALIVE, encode_event
+from dsd_client.gateway.http.sse import KEEP_ALIVE, encode_event, encode_stall
 from dsd_client.gateway.openai.choices import ChoiceFormatter, usage
 from dsd_client.gateway.openai.requests import Asked
 from dsd_client.gateway.openai.schemas import Usage
 from dsd_client.gateway.protocol.errors import Failure
-from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Encoding, Finished, IdleEvent, Prefilling, Started
+from dsd_client.gateway.protocol.events import (
+    ChunkEvent,
+    CompletionEvent,
+    Encoding,
+    Finished,
+    IdleEvent,
+    Prefilling,
+    Stalled,
+    Started,
+)
 from dsd_client.gateway.protocol.telemetry import origins, telemetry
 
 DONE = b"data: [DONE]\n\n"
@@ -37,6 +46,8 @@ class ChoicesWriter:
                 return f": prefill {event.done}/{event.total}\n\n".encode()
             case Encoding():
                 return f": encode {event.done}/{event.total}\n\n".encode()
+            case Stalled():
+                return encode_stall(event.reason)
             case ChunkEvent():
                 about = {**origins(event.chunk.tokens), "route": event.chunk.route} if self._request.dsd.tokens else None
                 return self._chunk(self._form.part(event), about)

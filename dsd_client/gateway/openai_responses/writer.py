@@ -16,7 +16,7 @@ from dsd_client.gateway.openai.schemas import TokenLogprob
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from dsd_client.gateway.openai_responses.tools import DeclaredTool
 from dsd_client.gateway.protocol.errors import Failure
-from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling
+from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.results import Token
 from dsd_core.decoding.events import FinishReason
@@ -73,6 +73,8 @@ class OutputItemsWriter:
             case Prefilling():
                 progress = {"prefilled_tokens": event.done, "prompt_tokens": event.total}
                 self._emit("response.in_progress", response=self._snapshot(), dsd=progress)
+            case Stalled():
+                self._emit("response.in_progress", response=self._snapshot(), dsd={"waiting": event.reason})
             case ChunkEvent():
                 self._read(event.chunk.tokens, event.chunk.rest)
             case Finished():

@@ -30,6 +30,13 @@ class Prefilling:
 
 
 @dataclass(frozen=True, slots=True)
+class Stalled:
+    """A completion has lost its pipeline for this one-line `reason`, or with None has found another."""
+
+    reason: str | None
+
+
+@dataclass(frozen=True, slots=True)
 class ChunkEvent:
     """A new chunk of the completion with this index. If the prompt was scored, the first chunk has its `scores`."""
 
@@ -53,7 +60,7 @@ class IdleEvent:
     """No event arrived for `KEEP_ALIVE_SECONDS`, so a stream should send a keep-alive."""
 
 
-CompletionEvent = ChunkEvent | Finished | IdleEvent | Started | Encoding | Prefilling
+CompletionEvent = ChunkEvent | Finished | IdleEvent | Started | Encoding | Prefilling | Stalled
 
 
 class ResponseWriter(Protocol):

@@ -75,14 +75,14 @@ function drawTurns() {
   drawLastTurn();
 }
 
-function drawLastTurn(prefill) {
+function drawLastTurn(progress) {
   const turn = conversation.turns.at(-1);
   showRoute(turn?.route ?? [], running !== null);
   if (!turn) return;
   const { error, stats } = turn;
   const isFull = error?.code === "context_length_exceeded" || stats.prompt_tokens + stats.new_tokens >= contextLength;
   const canTruncate = isFull && conversation.firstTurn < conversation.turns.length - 1;
-  if (running) views.at(-1).drawRunning(prefill);
+  if (running) views.at(-1).drawRunning(progress);
   else views.at(-1).drawEnded({ regenerate, truncate: canTruncate && truncate });
   follow();
 }
@@ -108,9 +108,9 @@ async function generate(input, replaced) {
 
   let frame = 0; // tokens may arrive faster than the display refreshes
   const request = { messages: await messagesOf(conversation), ...modelField(), ...sampling() };
-  await complete(turn, request, controller.signal, (prefill) => {
+  await complete(turn, request, controller.signal, (progress) => {
     cancelAnimationFrame(frame);
-    frame = requestAnimationFrame(() => drawLastTurn(prefill));
+    frame = requestAnimationFrame(() => drawLastTurn(progress));
   });
   cancelAnimationFrame(frame);
   if (running?.controller === controller) stop();

@@ -50,13 +50,13 @@ function dataUrl(blob) {
   });
 }
 
-/** Stream an answer into `turn`, and call `onProgress(prefill)` after each event. A failure is recorded in the turn. */
+/** Stream an answer into `turn`, and call `onProgress({prefill, stall})` after each event. A failure is recorded in the turn. */
 export async function complete(turn, request, signal, onProgress) {
   const pending = []; // tokens whose text has not arrived; that of tags such as </think> never does
   const startedAt = performance.now();
   let tokens = 0;
   try {
-    for await (const { prefill, choices, dsd = {} } of streamChat({ ...request, stream: true, dsd: { tokens: true } }, signal)) {
+    for await (const { prefill, stall, choices, dsd = {} } of streamChat({ ...request, stream: true, dsd: { tokens: true } }, signal)) {
       const { delta, finish_reason: finish } = choices?.[0] ?? {};
       pending.push(...(dsd.tokens ?? []));
       append(turn.reasoning, delta?.reasoning_content, pending);
@@ -70,7 +70,7 @@ export async function complete(turn, request, signal, onProgress) {
       } else if (dsd.tokens?.length) {
         turn.stats = { new_tokens: tokens, tokens_per_second: (1000 * tokens) / (performance.now() - startedAt) };
       }
-      onProgress(prefill);
+      onProgress({ prefill, stall });
     }
   } catch (error) {
     if (!signal.aborted) turn.error = { message: error.message, code: error.code };

@@ -17,12 +17,17 @@ export async function post(path, body) {
   return response.json();
 }
 
-/** Yield the chunks of a streamed chat completion, and `{prefill: {step, done, total}}` for the progress of "encode" and "prefill". */
+/**
+ * Yield the chunks of a streamed chat completion, `{prefill: {step, done, total}}` for the progress of "encode" and "prefill", and
+ * `{stall}` with the reason why the answer has stalled, which is "" when it goes on.
+ */
 export async function* streamChat(body, signal) {
   const response = await request("v1/chat/completions", { method: "POST", body: JSON.stringify(body), signal });
   for await (const event of serverSentEvents(response.body)) {
     const progress = /^: (encode|prefill) (\d+)\/(\d+)$/.exec(event);
     if (progress) yield { prefill: { step: progress[1], done: Number(progress[2]), total: Number(progress[3]) } };
+    if (event.startsWith(": waiting: ")) yield { stall: event.slice(": waiting: ".length) };
+    if (event === ": resumed") yield { stall: "" };
     if (!event.startsWith("data: ")) continue;
     const data = event.slice("data: ".length);
     if (data === "[DONE]") return;

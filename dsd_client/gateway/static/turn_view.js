@@ -24,14 +24,16 @@ export class TurnView {
     this.element = create("li", "turn", thumbnails(turn.images), turn.prompt && create("div", "user", turn.prompt), answer);
   }
 
-  /** Draw a running turn. `prefill` is its progress, if the gateway reports any. */
-  drawRunning(prefill) {
+  /** Draw a running turn. `prefill` is its progress, if the gateway reports any, and `stall` why it has stopped. */
+  drawRunning({ prefill, stall } = {}) {
     this.drawOutputs();
     Object.assign(this.content, { ariaLive: "polite", ariaBusy: "true" }); // screen readers wait for the whole answer
     // The reasoning is open while it streams. Acting only on a change leaves the user's own choice alone.
     const isReasoning = !this.turn.content.text;
     if (isReasoning !== this.isReasoning) this.details.open = this.isReasoning = isReasoning;
-    if (this.turn.stats.new_tokens) {
+    if (stall) {
+      this.status.replaceChildren(Object.assign(create("span", "stall", `Waiting: ${stall}`), { role: "status" }));
+    } else if (this.turn.stats.new_tokens) {
       this.status.replaceChildren(statsLine(this.turn.stats));
     } else if (prefill) {
       const bar = Object.assign(create("progress"), { max: prefill.total, value: prefill.done });

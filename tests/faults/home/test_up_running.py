@@ -1,6 +1,7 @@
 """What happens while `dsd up` runs: a drafter arrives, settings change, and machines pause, lose power or are walled in."""
 
 import json
+import subprocess
 import sys
 import time
 
@@ -19,6 +20,13 @@ try:
     print(json.load(urllib.request.urlopen(request))["usage"]["completion_tokens"])
 except urllib.error.HTTPError as error:
     print(error.code, json.load(error)["error"]["message"])
+"""
+STREAM = """
+import json, urllib.request
+body = json.dumps({"prompt": "a b a b a", "max_tokens": 400, "temperature": 0, "stream": True}).encode()
+request = urllib.request.Request("http://127.0.0.1:4180/v1/completions", body, {"Content-Type": "application/json"})
+for line in urllib.request.urlopen(request):
+    print(line.decode(), end="", flush=True)
 """
 SWARM = "import urllib.request; print(urllib.request.urlopen('http://127.0.0.1:4180/v1/dsd/swarm').read().decode())"
 
@@ -94,6 +102,26 @@ def test_a_machine_that_pauses_or_loses_power_is_named_everywhere(lan):
     answer, status = ask(desk), desk.dsd("status")
     assert (answer.startswith("503 laptop "), named in answer) == (True, True), answer
     assert (named in status.stdout, named in status.stderr, "--layers" in status.stderr) == (True, True, False)
+
+
+def test_a_stream_names_a_machine_that_is_lost_in_mid_answer_and_resumes_on_its_return(lan):
+    desk, laptop = lan.machine("desk", WHOLE_MODEL_GIB), lan.machine("laptop", WHOLE_MODEL_GIB)
+    model = str(tiny_models.write("llama", desk.directory / "target.gguf", chat=True))
+    desk.environment |= {"DSD_LAYERS": "0:2", "DSD_SPECULATION": "off"}
+    laptop.environment["DSD_LAYERS"] = "2:5"
+    first = desk.up(model)
+    laptop.up(*first.invitations[0])
+    first.wait_for("^ready: ")
+    with desk.start(sys.executable, "-c", STREAM, stdout=subprocess.PIPE) as stream:
+        next(line for line in stream.stdout if line.startswith("data: "))
+        laptop.host.filter("oifname wan drop")
+        cut_at = time.monotonic()
+        waiting = next(line for line in stream.stdout if line.startswith(": waiting: "))
+        print(f"named after {time.monotonic() - cut_at:.1f} s")
+        laptop.host.run("nft", "flush", "ruleset")
+        rest = stream.stdout.read()
+    assert waiting.startswith(": waiting: laptop (layers 2:5) stopped answering at ")
+    assert (": resumed\n" in rest, rest.endswith("data: [DONE]\n\n")) == (True, True), rest[-300:]
 
 
 def test_a_firewall_is_suggested_if_multicast_passes_and_connections_do_not(lan):

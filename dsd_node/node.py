@@ -5,8 +5,8 @@ import gc
 import logging
 import os
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
-from dataclasses import replace
+from contextlib import AsyncExitStack, closing
+from dataclasses import dataclass, replace
 
 import grpc.aio
 
@@ -15,8 +15,9 @@ from dsd_core.backends.capabilities import gguf_architecture
 from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.cli.stop_signals import stop_signal
+from dsd_core.disk.stored_models import last_served
 from dsd_core.disk.sweeping import sweep_daily
-from dsd_core.errors import DsdError, InvalidSpan
+from dsd_core.errors import DsdError, InvalidSpan, OutOfCapacity
 from dsd_core.hub.names import announced_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
@@ -35,6 +36,7 @@ from dsd_node.draft_head import OFF
 from dsd_node.gpu_setup.unused_gpu import warn_about_gpu
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.listening import bind
+from dsd_node.membership.machine_report import published_name
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import NodeStatus
@@ -74,11 +76,21 @@ SWITCH_DRAIN_SECONDS = 600.0
 """The same for a change of model or settings. Running requests can go nowhere else, so they get the time to finish."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Unloaded:
+    """What remains of a span that was unloaded for lack of requests."""
+
+    stage: UnloadedStage
+    costs: PassCosts
+    wake: Move
+
+
 class Node:
     """Serves a span of one model at a time. Its server and its presence in the swarm outlive each span."""
 
     def __init__(self, config: NodeConfig, seeds: Seeds, ends: Transport, metrics: Metrics, status: NodeStatus) -> None:
         self._config = config
+        self._name = published_name(config.name, is_private=seeds.secret is not None)
         self._status = status
         self._transport = ends
         self._metrics = metrics
@@ -109,8 +121,9 @@ class Node:
         """These three exist once the first model has been chosen."""
         self._earlier: Move | None = None
         """The move back to the span that was served last, in case the current one does not load."""
-        self._unloaded: tuple[UnloadedStage, PassCosts] | None = None
-        """What remains of a span that is being unloaded for lack of requests."""
+        self._unloaded: _Unloaded | None = None
+        """Set from the moment a span is unloaded for lack of requests, until the next one has loaded."""
+        self._has_loaded = asyncio.Event()
 
     def _is_busy(self) -> bool:
         return self._service is not None and not self._service.is_idle()
@@ -125,16 +138,23 @@ class Node:
         config = self._config
         async with AsyncExitStack() as cleanup:
             await self._listen(lock, cleanup)
-            await cleanup.enter_async_context(in_background(sweep_daily()))
+            await cleanup.enter_async_context(in_background(self._sweep()))
+            node = self._transport.peer_id if config.data_dir else f"port {config.listen.port}"
+            record = cleanup.enter_context(closing(await asyncio.to_thread(last_served, node, config.data_dir)))
             await self._presence.require_reachable()  # An unreachable node should neither claim layers nor download them.
             plan, layers = await self._status.retry(self._choose)
             self._current = CurrentModel(plan, layers, config)
             head = config.draft_head if config.role is Role.TARGET else OFF
-            self._loader = SpanLoader(load, self._current, head, self._status)
+            self._loader = SpanLoader(load, self._current, head, self._status, record)
+            cleanup.callback(self._loader.close)
             self._requests = OwnerRequests(self._transport.peer_id, self._current, self._presence, self._loader, self._replan)
             await self._presence.follow(self._current, self._loader, self._plan_switch, cleanup)
             await cleanup.enter_async_context(in_background(stay_awake_while(self._has_work)))
             await self._serve_spans()
+
+    async def _sweep(self) -> None:
+        await self._has_loaded.wait()  # Until then, nothing may say that the node needs its layers.
+        await sweep_daily()
 
     async def _listen(self, lock: DirectoryLock, cleanup: AsyncExitStack) -> None:
         """Start the gRPC server and gossip. This precedes loading, so that peers learn which layers the node will serve."""
@@ -190,7 +210,7 @@ class Node:
         while await self._load_and_serve():
             gc.unfreeze()
             gc.collect()  # The next span, or the owner, needs the memory of this one.
-            if self._unloaded and not await self._rest(*self._unloaded):
+            if self._unloaded and not await self._rest(self._unloaded):
                 return
 
     async def _load_and_serve(self) -> bool:
@@ -201,13 +221,18 @@ class Node:
             try:
                 loaded = await self._load(unload)
             except DsdError as error:
-                if earlier is None:
+                if earlier:
+                    # The desktop may have taken the memory meanwhile. The old layers are still on the disk.
+                    self._presence.go_back(self._current, earlier, error)
+                    if earlier.cause is Cause.SETTINGS:
+                        await self._requests.finish(error)
+                elif self._unloaded:
+                    self._refuse_wake(self._unloaded, error)
+                else:
                     raise
-                # The desktop may have taken the memory meanwhile. The old layers are still on the disk.
-                self._presence.go_back(self._current, earlier, error)
-                if earlier.cause is Cause.SETTINGS:
-                    await self._requests.finish(error)
                 return True
+            self._unloaded = None
+            self._has_loaded.set()
             await self._announce(loaded)
             if earlier and earlier.cause is Cause.SETTINGS:
                 await self._requests.finish(None)
@@ -215,6 +240,18 @@ class Node:
         if goes_on:
             del loaded.scheduler.span  # Calls that are still ending refer to the scheduler, and would keep the weights alive.
         return goes_on
+
+    def _refuse_wake(self, unloaded: _Unloaded, error: DsdError) -> None:
+        """Tell the waiting requests why the span did not load again. Lending its memory is what --idle-unload is for."""
+        cause, _, advice = " ".join(str(error).split()).partition("; ")
+        if isinstance(error, OutOfCapacity):
+            advice = "free memory on that machine, and ask again"
+        machine = self._name or f"the node at {self._presence.endpoints.addresses[0]}"
+        message = f"{machine} cannot load the layers that it had unloaded while idle: {cause}; {advice or 'ask again'}"
+        log.warning("%s", message)
+        unloaded.stage.refuse(message)
+        if self._current.layers != unloaded.wake.layers or self._current.plan is not unloaded.wake.plan:  # It moved meanwhile.
+            self._presence.go_back(self._current, unloaded.wake, error)
 
     async def _load(self, cleanup: AsyncExitStack) -> Loaded:
         presence, current = self._presence, self._current
@@ -263,7 +300,7 @@ class Node:
             if isinstance(change, Move):
                 if change.cause is Cause.IDLE:
                     description = loaded.service.describe(self._transport.peer_id)
-                    self._unloaded = UnloadedStage(description, uses_cpu=scheduler.uses_cpu), scheduler.costs
+                    self._unloaded = _Unloaded(UnloadedStage(description, uses_cpu=scheduler.uses_cpu), scheduler.costs, change)
                 self._begin(change)
                 seconds = _drain_seconds(change.cause)
                 await first_of(drain(loaded.service, loaded.health, seconds), _after_stop(stop, DRAIN_SECONDS))
@@ -289,15 +326,15 @@ class Node:
             elif limit is not None and clock() - busy_at >= limit:
                 return self._current.as_move(Cause.IDLE)
 
-    async def _rest(self, stage: UnloadedStage, costs: PassCosts) -> bool:
+    async def _rest(self, unloaded: _Unloaded) -> bool:
         """Keep this node's place without a span, until a request or a move needs one. Return False if it should exit."""
-        self._unloaded = None
         await asyncio.to_thread(trim_heap)
-        await stage.add_to(self._late)
+        await unloaded.stage.add_to(self._late)
+        self._presence.keep_place()  # A move that has failed may have replaced the record.
         self._status.report_unloaded()
         stop = stop_signal()
         async with in_background(self._presence.watch()), in_background(self._admission.watch_bans()):
-            change = await first_of(stop.wait(), self._next_change(costs), stage.is_wanted.wait())
+            change = await first_of(stop.wait(), self._next_change(unloaded.costs), unloaded.stage.is_wanted.wait())
             if isinstance(change, Move):
                 self._begin(change)
             elif stop.is_set() or isinstance(change, Leave):
@@ -349,6 +386,7 @@ class Node:
             self._presence.keep_place()
         else:
             self._earlier = self._current.as_move(move.cause)
+            self._loader.keep_downloads()
             self._presence.begin(self._current, move)
 
     async def _leave(self, request: object, stop: asyncio.Event) -> None:

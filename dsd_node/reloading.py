@@ -122,6 +122,7 @@ class OwnerRequests:
             while not downloader.prepare(layers):
                 await self._say(Step.DOWNLOADING, f"getting layers {layers.start}:{layers.stop}", *downloader.progress)
                 await asyncio.sleep(POLL_ROUNDS * self._current.config.round_seconds)
+            self._loader.keep_downloads()
         finally:
             await downloader.close()
 

@@ -6,10 +6,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TypeAlias, TypeVar
+from weakref import WeakSet
 
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Progress, Span
+from dsd_core.retention.in_use import Claim, LastServed
 from dsd_core.tasks import cancel_all
 from dsd_node.draft_head import AUTO, OFF, load_with_head
 from dsd_node.node_status import LoadAbandoned, NodeStatus
@@ -23,27 +25,44 @@ Load: TypeAlias = Callable[[ServingPlan, range], Span]
 
 
 class SpanLoader:
-    """Loads and downloads the spans of the current model, the last of them with a draft head."""
+    """Loads and downloads the spans of the current model, the last of them with a draft head, and keeps them on the disk."""
 
-    def __init__(self, load: Load, current: CurrentModel, head: str, status: NodeStatus) -> None:
+    def __init__(self, load: Load, current: CurrentModel, head: str, status: NodeStatus, last_served: LastServed) -> None:
         self._current = current
         self._load = load
         self._head = head
         self._status = status
         self._jobs: list[range] = []
         """The spans that threads are loading or downloading."""
+        self._last_served = last_served
+        self._loaded = Claim()
+        """The files of the span that was loaded last. They stay while it is unloaded, and until the next one has loaded."""
+        self._next: list[Claim] = []
+        """The files of a move that has begun."""
+        self._downloads: WeakSet[Claim] = WeakSet()
+        """The finished downloads that a move, a switch or new settings still wait for."""
 
     @property
     def is_working(self) -> bool:
         return bool(self._jobs)
 
-    def download(self, layers: range, progress: Progress) -> None:
-        """Put the weights of `layers` on the disk. Runs in a thread."""
-        self.download_of(self._current.plan, layers, progress)
+    def download(self, layers: range, progress: Progress) -> Claim:
+        """Put the weights of `layers` on the disk, where they stay while the caller keeps the result. Runs in a thread."""
+        return self.download_of(self._current.plan, layers, progress)
 
-    def download_of(self, plan: ServingPlan, layers: range, progress: Progress) -> None:
+    def download_of(self, plan: ServingPlan, layers: range, progress: Progress) -> Claim:
         """Do the same for any plan."""
-        self._work(lambda each, span: each.runtime.download(span, progress), plan, layers)
+        claim = self._work(lambda each, span: each.runtime.download(span, progress), plan, layers)
+        self._downloads.add(claim)
+        return claim
+
+    def keep_downloads(self) -> None:
+        """Keep what has been downloaded until the next load has ended. Call it before a move drops its download."""
+        self._next += self._downloads
+
+    def close(self) -> None:
+        for claim in (self._loaded, *self._next):
+            claim.close()
 
     def _work(self, job: Callable[[ServingPlan, range], Result], plan: ServingPlan, layers: range) -> Result:
         self._jobs.append(layers)
@@ -54,6 +73,15 @@ class SpanLoader:
 
     async def load(self, mover: Mover | None) -> Span:
         """Load the current layers, or those that the swarm comes to need: a download can take an hour, and peers may join."""
+        try:
+            span = await self._load_latest(mover)
+        finally:
+            self._next = []
+        self._loaded = Claim.of(span)
+        await asyncio.to_thread(self._last_served.note, "layers", self._loaded)
+        return span
+
+    async def _load_latest(self, mover: Mover | None) -> Span:
         if mover is None:
             return await self._load_now(self._current.plan, self._current.layers)
         while True:
@@ -70,6 +98,7 @@ class SpanLoader:
             await asyncio.wait([loading, moving], return_when=asyncio.FIRST_COMPLETED)
             if not moving.done():
                 return loading.result()
+            self.keep_downloads()
             mover.begin(moving.result())
             self._status.abandoned_layers = layers
             with suppress(LoadAbandoned, DsdError):

@@ -93,6 +93,8 @@ class SwarmPresence(Presence):
         self._switching = Participation(config, seeds, transport.identity, membership, self.sharing) if seeds.secret else None
         self._activations: ActivationsChoice | None = None
         self._serving_record: Callable[[], OwnRecord] | None = None
+        self._kept_record: Callable[[], OwnRecord]
+        """The record of the span that was last unloaded for lack of requests."""
         self._reachability: ReachabilityMonitor
         self._membership_task: asyncio.Task[None]
         """Runs gossip, peer discovery and the reachability tests. Both exist once `join` has returned."""
@@ -228,9 +230,10 @@ class SwarmPresence(Presence):
         return self._membership.token(addresses[0])
 
     def keep_place(self) -> None:
-        assert self._serving_record
-        record, self._serving_record = self._serving_record(), None
-        self._choice.announce(lambda: record)
+        if self._serving_record:
+            record = self._serving_record()
+            self._serving_record, self._kept_record = None, lambda: record
+        self._choice.announce(self._kept_record, next_span=None, is_ready=False)
 
     def begin(self, current: CurrentModel, move: Move) -> None:
         self._serving_record = None  # It refers to the span.

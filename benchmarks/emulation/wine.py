@@ -21,7 +21,7 @@ from packaging.requirements import Requirement
 
 from dsd_core.cli.child_process import SUPERVISED_VARIABLE
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.gguf.lease import Lease
+from dsd_core.retention.lease import Lease
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / ".pytest_cache" / "d" / "wine"

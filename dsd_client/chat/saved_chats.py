@@ -7,6 +7,7 @@ concurrent chats never overwrite each other.
 """
 
 import json
+import logging
 import secrets
 import time
 import zlib
@@ -19,6 +20,7 @@ from typing import Any
 from dsd_client.target_model import require_text
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
+from dsd_core.retention.deletion import Kind, delete
 
 FOLDER = "talks"
 MAX_SAVED_CHATS = 20
@@ -104,9 +106,9 @@ class SavedChats:
         dropped = [self._came_from] if self._came_from else []
         self._own, self._came_from = own, None
         dropped += [path for path in self.files() if path not in (own, *dropped)][MAX_SAVED_CHATS - 1 :]
-        for path in dropped:
-            with suppress(OSError):
-                path.unlink()
+        reason = f"the chat goes on in another file, or is not among the last {MAX_SAVED_CHATS}"
+        with suppress(OSError):
+            delete(dropped, Kind.SAVED_CHAT, reason, level=logging.DEBUG)  # The log shares the terminal with the chat.
 
 
 def _checksum(saved: SavedChat) -> int:

@@ -2,21 +2,21 @@
 
 import os
 import re
-import shutil
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PureWindowsPath
 
 from dsd_core import data_dirs
 from dsd_core.errors import ModelNotFound, StorageFull, UsageError
 from dsd_core.gguf import span_files
-from dsd_core.gguf.lease import Lease
 from dsd_core.hub.cache import download_directory
 from dsd_core.hub.names import HubName, expand_short_name, strip_hub_url
 from dsd_core.hub.suggestions import suggest_name
+from dsd_core.retention import in_use
+from dsd_core.retention.deletion import Kind
+from dsd_core.retention.in_use import LOCK_SUFFIXES
 
 MAX_NAME_BYTES = 4096
-LOCK_SUFFIXES = (".lock", ".served")
 _SNAPSHOT = re.compile(r".*[/\\]models--([^/\\]+?)--([^/\\]+)[/\\]snapshots[/\\][0-9a-f]{40}(:\w+)?")
 
 
@@ -37,17 +37,22 @@ def root() -> Path:
     return span_files.root().parent
 
 
+def last_served(node: str, data_dir: Path | None) -> in_use.LastServed:
+    return in_use.LastServed(span_files.root(), node, data_dir)
+
+
 def stored_models() -> list[StoredModel]:
     """Return the models of which DSD has stored layers, the largest first."""
     by_name: dict[str, list[Path]] = {}
     for folder in sorted(span_files.root().glob("*")):
-        if folder.is_dir() and not folder.is_symlink():
+        if Kind.SPAN_FOLDER.owns(folder) and not folder.is_symlink() and _own_files_in(folder):
             by_name.setdefault(_name_in(folder), []).append(folder)
     models = []
     for name, folders in by_name.items():
         locks = [lock for folder in folders for lock in _locks_in(folder)]
         last_used = max(map(_modified_at, [*folders, *locks]))
-        models.append(StoredModel(name, sum(map(size_of, folders)), any(map(Lease.is_held, locks)), last_used, tuple(folders)))
+        nbytes = sum(_freed_by(path) for folder in folders for path in _own_files_in(folder))
+        models.append(StoredModel(name, nbytes, any(map(in_use.is_claimed, locks)), last_used, tuple(folders)))
     return sorted(models, key=lambda model: -model.size_bytes)
 
 
@@ -58,19 +63,20 @@ def other_bytes() -> dict[str, int]:
 
 
 def size_of(directory: Path) -> int:
-    """Return the bytes that deleting a directory would free. A download takes only what has arrived, and a link nothing."""
-    total = 0
-    for parent, _, files in os.walk(directory):
-        for file in files:
-            with suppress(OSError):
-                found = Path(parent, file).lstat()
-                allocated = 512 * getattr(found, "st_blocks", found.st_size)
-                total += min(found.st_size, allocated) if found.st_nlink <= 1 else 0
-    return total
+    """Return the bytes that deleting a directory would free."""
+    return sum(_freed_by(Path(parent, file)) for parent, _, files in os.walk(directory) for file in files)
+
+
+def _freed_by(file: Path) -> int:
+    """Return the bytes that deleting a file would free. A download takes only what has arrived, and a link nothing."""
+    with suppress(OSError):
+        found = file.lstat()
+        return min(found.st_size, 512 * getattr(found, "st_blocks", found.st_size)) if found.st_nlink <= 1 else 0
+    return 0
 
 
 def remove_model(name: str) -> list[StoredModel]:
-    """Delete the stored layers of a model, and return what was deleted.
+    """Delete the stored layers of a model, and return what was deleted. Those of a stopped node are not spared.
 
     Raises ModelNotFound if there are none, UsageError if they are in use or the name is ambiguous, and StorageFull.
     """
@@ -82,35 +88,23 @@ def remove_model(name: str) -> list[StoredModel]:
     if len({_full_name(model.name) for model in found}) > 1:
         raise UsageError(f"{name} may be {' or '.join(model.name for model in found)}; name one of them")
     folders = [folder for model in found for folder in model.folders]
-    in_use = UsageError(f"{name} is in use on this machine; switch with `dsd use`, or run `dsd down`, and try again")
-    with ExitStack() as leases:
-        try:
-            for lock in (lock for folder in folders for lock in _locks_in(folder)):
-                if Lease.is_held(lock) or (lease := Lease.try_take(lock)) is None:
-                    raise in_use
-                leases.callback(lease.close)
-            for path in (path for folder in folders for path in folder.iterdir() if path.suffix not in LOCK_SUFFIXES):
-                shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink(missing_ok=True)
-        except OSError as error:
-            raise StorageFull(f"{error.filename} cannot be deleted ({error.strerror}); check its permissions") from None
+    spans = {lock.with_suffix(".lock") for folder in folders for lock in _locks_in(folder)}
+    try:
+        if not in_use.delete_spans(sorted(spans), "`dsd rm` asked for it"):
+            raise UsageError(f"{name} is in use on this machine; switch with `dsd use`, or run `dsd down`, and try again")
+    except OSError as error:
+        raise StorageFull(f"{error.filename} cannot be deleted ({error.strerror}); check its permissions") from None
     for folder in folders:
-        _remove_locks(folder)
+        in_use.delete_span_folder(folder)
     return found
-
-
-def _remove_locks(folder: Path) -> None:
-    """Delete a folder that holds only locks, unless a node has begun to fill it again."""
-    with suppress(OSError):
-        for lock in _locks_in(folder):
-            if lease := Lease.try_take(lock):
-                lease.remove()
-        folder.rmdir()
 
 
 def _where_else(name: str, stored: list[StoredModel]) -> str:
     full = expand_short_name(strip_hub_url(name))
     if os.path.exists(full):
         return "its file is your own, and DSD never deletes that"
+    if name in (folder.name for folder in span_files.root().glob("*")):
+        return f"{span_files.root() / name} is your own, and DSD never deletes that"
     if (hub := HubName.parse(full)) and download_directory(hub.repository_id).is_dir():
         return f"the Hugging Face cache, which other programs share, has files of it: `hf cache rm model/{hub.repository_id}`"
     return suggest_name(name, (model.name for model in stored), "`dsd models` lists what it stores")
@@ -129,15 +123,19 @@ def _short_names(name: str) -> tuple[str, ...]:
 
 
 def _name_in(folder: Path) -> str:
-    with suppress(OSError), (folder / span_files.NAME_FILE).open("rb") as file:
+    with suppress(OSError), (folder / in_use.NAME_FILE).open("rb") as file:
         if name := file.read(MAX_NAME_BYTES).decode(errors="replace").strip():
             cached = _SNAPSHOT.fullmatch(name)  # A drafter in the Hugging Face cache is opened by its path.
             return f"{cached[1]}/{cached[2]}{cached[3] or ''}" if cached else name
     return f"projector-{folder.name[-8:]}" if folder.name.startswith("projector-") else folder.name[:12]
 
 
+def _own_files_in(folder: Path) -> list[Path]:
+    return sorted(filter(Kind.SPAN.owns, folder.glob("*")))
+
+
 def _locks_in(folder: Path) -> list[Path]:
-    return sorted(path for path in folder.glob("*") if path.suffix in LOCK_SUFFIXES)
+    return [path for path in _own_files_in(folder) if path.suffix in LOCK_SUFFIXES]
 
 
 def _modified_at(path: Path) -> float:

@@ -9,6 +9,8 @@ from pathlib import Path
 
 from dsd_core.disk.stored_models import root
 from dsd_core.gguf import span_files
+from dsd_core.retention import in_use
+from dsd_core.retention.deletion import Kind, delete, delete_if_empty
 
 SMALL_CACHES = ("commits", "hashes", "shared", "verified", "vocabularies")
 """The folders of headers, hash lists and checksums. All of it can be fetched or computed again."""
@@ -32,20 +34,19 @@ def sweep_if_due() -> None:
         if stamp.exists() and abs(time.time() - stamp.stat().st_mtime) < SWEEP_SECONDS:
             return
         stamp.touch()
+        in_use.forget_orphans(span_files.root())
         span_files.remove_stale(span_files.IDLE_SECONDS)
-        span_files.enforce_budget()
+        if in_use.has_records(span_files.root()):  # Earlier releases wrote none, so their nodes' layers would look unused.
+            span_files.enforce_budget()
         _remove_earlier_projectors()
         sweep_small_caches()
 
 
 def _remove_earlier_projectors() -> None:
     """Delete the projectors that an earlier release kept apart from the span files. It may still run here, so they age."""
-    shared = (file for file in _files_in(root() / "shared") if file[2].suffix == ".gguf" or file[2].name.startswith("."))
-    for used_at, _, path in (*shared, *_files_in(root() / "projectors")):
-        if time.time() - used_at > span_files.IDLE_SECONDS:
-            with suppress(OSError):
-                path.unlink()
-                path.parent.rmdir()  # fails while it holds other files
+    files = [*_files_in(root() / "shared", Kind.EARLIER_PROJECTOR), *_files_in(root() / "projectors", Kind.EARLIER_PROJECTOR)]
+    old = [path for used_at, _, path in files if time.time() - used_at > span_files.IDLE_SECONDS]
+    _delete(old, Kind.EARLIER_PROJECTOR, "an earlier release has left it")
 
 
 def sweep_small_caches() -> None:
@@ -54,25 +55,33 @@ def sweep_small_caches() -> None:
     Not every file system records reads, and stored layers need their headers to load without a network. So age alone deletes
     nothing that may have come with layers that are still there.
     """
-    oldest_layers = min((used_at for used_at, _, _ in _files_in(span_files.root(), with_reads=False)), default=math.inf)
+    layers = _files_in(span_files.root(), Kind.SPAN, with_reads=False)
+    oldest_layers = min((used_at for used_at, _, _ in layers), default=math.inf)
     cutoff = min(time.time() - MAX_AGE_SECONDS, oldest_layers - 7 * SWEEP_SECONDS)
-    files = [file for name in SMALL_CACHES for file in _files_in(root() / name)]
+    files = [file for name in SMALL_CACHES for file in _files_in(root() / name, Kind.SMALL_CACHE)]
     excess = sum(nbytes for _, nbytes, _ in files) - MAX_BYTES
+    expired = []
     for used_at, nbytes, path in sorted(files):
         if used_at >= cutoff and excess <= 0:
             break
-        with suppress(OSError):
-            path.unlink()
-            excess -= nbytes
-            path.parent.rmdir()  # fails while it holds other files
+        expired.append(path)
+        excess -= nbytes
+    _delete(expired, Kind.SMALL_CACHE, "these headers and checksums were used least recently")
 
 
-def _files_in(directory: Path, *, with_reads: bool = True) -> list[tuple[float, int, Path]]:
-    """Return the time of the last use, the size and the path of each file."""
+def _delete(paths: list[Path], kind: Kind, reason: str) -> None:
+    with suppress(OSError):
+        delete(paths, kind, reason)
+    for folder in {path.parent for path in paths}:
+        delete_if_empty(folder)
+
+
+def _files_in(directory: Path, kind: Kind, *, with_reads: bool = True) -> list[tuple[float, int, Path]]:
+    """Return the time of the last use, the size and the path of each file of that kind."""
     found = []
     for parent, _, names in os.walk(directory):
-        for name in names:
+        for path in filter(kind.owns, (Path(parent, name) for name in names)):
             with suppress(OSError):
-                stat = (path := Path(parent, name)).lstat()
+                stat = path.lstat()
                 found.append((max(stat.st_mtime, stat.st_atime if with_reads else 0.0), stat.st_size, path))
     return found

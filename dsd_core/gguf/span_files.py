@@ -13,10 +13,10 @@
 SOURCE identifies the exact files that the span was cut from: a fine-tune can share its base model's manifest.
 
 The builder takes the shared lock before it releases the exclusive one, so the file cannot be evicted in between.
+`retention/in_use.py` decides which files are unused.
 """
 
 import hashlib
-import math
 import os
 import re
 import shutil
@@ -33,11 +33,14 @@ from dsd_core import atomic_file
 from dsd_core.errors import DsdError, InvalidWeights, StorageFull
 from dsd_core.gguf.cuts import SHORT_ROPE, Cut
 from dsd_core.gguf.format import StoredFile, StoredTensor, lay_out, read_header
-from dsd_core.gguf.lease import Lease
-from dsd_core.gguf.linked_file import SUFFIX
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Place, Weights
 from dsd_core.hub.file_stamp import STAMP_RESOLUTION_SECONDS, file_stamp
+from dsd_core.retention import in_use
+from dsd_core.retention.deletion import Kind, delete
+from dsd_core.retention.in_use import NAME_FILE
+from dsd_core.retention.lease import Lease
+from dsd_core.sizes import format_bytes
 
 IDLE_SECONDS = 30 * 24 * 3600.0
 """Seconds for which an unused span file stays cached, so that a restart or a switch back need not download it again."""
@@ -45,7 +48,6 @@ MAX_IDLE_BYTES = 100 << 30
 """The disk budget of unused span files. It is also at most half of the space that would be free without them."""
 VERIFY_CHUNK_BYTES = 1 << 20
 """Bytes read at a time during verification, few enough to stay in the CPU cache while they are hashed."""
-NAME_FILE = "name"
 _SUM = re.compile(r"([0-9a-f]{64})  (.+)")
 
 
@@ -136,68 +138,28 @@ def tidy() -> None:
 
 
 def remove_stale(idle_seconds: float) -> None:
-    """Delete the span files that no process has built or served for `idle_seconds`."""
-    for lock in root().glob("*/*.lock"):
-        with suppress(OSError):  # removed concurrently, or still in use on Windows
-            _remove_if_stale(lock, idle_seconds)
+    """Delete the unused span files that no process has built or served for `idle_seconds`."""
+    for lock, _ in in_use.unused_spans(root()):
+        with suppress(OSError, ValueError):  # removed concurrently, or still in use on Windows
+            if (age := time.time() - in_use.last_used(lock)) >= idle_seconds:
+                in_use.delete_spans([lock], f"unused for {age / (24 * 3600):.0f} days")
 
 
 def enforce_budget() -> None:
     """Delete the least recently used of the unused span files, until the rest are within the disk budget."""
-    idle = _idle_spans()
-    total = sum(nbytes for _, nbytes in idle)
-    _evict(idle, total - min(MAX_IDLE_BYTES, (total + shutil.disk_usage(root()).free) // 2) if idle else 0)
+    if unused := in_use.unused_spans(root()):
+        total = sum(nbytes for _, nbytes in unused)
+        budget = min(MAX_IDLE_BYTES, (total + shutil.disk_usage(root()).free) // 2)
+        _evict(unused, total - budget, f"unused layers may take {format_bytes(budget)} on this disk")
 
 
-def _idle_spans() -> list[tuple[Path, int]]:
-    """Return the lock and the size of each span file that no process builds or serves, the least recently used first."""
-    found = []
-    for lock in root().glob("*/*.lock"):
-        with suppress(OSError, ValueError):  # removed concurrently
-            if not any(map(Lease.is_held, (lock, lock.with_suffix(".served")))):
-                nbytes = sum(path.stat().st_size for path in _paths_of(lock.with_suffix(".gguf")) if path.exists())
-                found.append((_last_used(lock), lock, nbytes))
-    return [(lock, nbytes) for _, lock, nbytes in sorted(found)]
-
-
-def _evict(idle: Iterable[tuple[Path, int]], nbytes: int) -> None:
+def _evict(unused: Iterable[tuple[Path, int]], nbytes: int, reason: str) -> None:
     """Delete span files in the given order, until `nbytes` have been freed."""
-    for lock, size in idle:
+    for lock, size in unused:
         if nbytes <= 0:
             return
         with suppress(OSError):  # removed concurrently, or still in use on Windows
-            _remove_if_stale(lock, -math.inf)
-        nbytes -= 0 if lock.exists() else size
-
-
-def _last_used(lock: Path) -> float:
-    return max(path.stat().st_mtime for path in (lock, lock.with_suffix(".served")) if path.exists())
-
-
-def _remove_if_stale(lock: Path, idle_seconds: float) -> None:
-    served = lock.with_suffix(".served")
-    if time.time() - _last_used(lock) < idle_seconds:
-        return
-    if (build_lock := Lease.try_take(lock)) is None:
-        return
-    serving = Lease.try_take(served)
-    try:
-        if serving is not None:
-            for path in _paths_of(lock.with_suffix(".gguf")):
-                path.unlink(missing_ok=True)
-            serving.remove()
-            build_lock.remove()
-            if [path.name for path in lock.parent.iterdir()] == [NAME_FILE]:
-                (lock.parent / NAME_FILE).unlink()
-            lock.parent.rmdir()  # fails while the directory holds other spans
-    finally:
-        build_lock.close()
-        if serving is not None:
-            serving.close()
-
-
-def _paths_of(path: Path) -> tuple[Path, Path, Path, Path]:
-    return path, path.with_suffix(".gguf.incomplete"), path.with_suffix(".sums"), path.with_suffix(SUFFIX)
+            nbytes -= size if in_use.delete_spans([lock], reason) else 0
 
 
 def _resize(file: BinaryIO, nbytes: int) -> None:
@@ -221,7 +183,8 @@ def _start_writeback(file: BinaryIO, tensor: StoredTensor) -> None:
 def _storage_full(path: Path, why: str) -> DsdError:
     layers = ":".join(path.stem.split("-")[:2])
     return StorageFull(
-        f"layers {layers} cannot be stored in {root()} ({why}); free disk space there, or set HF_HOME to a directory with more"
+        f"layers {layers} cannot be stored in {root()} ({why}); "
+        "free disk space there, as with `dsd rm`, or set HF_HOME to a directory with more"
     )
 
 
@@ -240,7 +203,7 @@ class _SpanBuilder:
     """Builds, resumes or repairs one span file, reusing the tensors on disk whose checksums match."""
 
     def __init__(self, path: Path, cut: Cut, weights: Weights, progress: Callable[[int, int], None]) -> None:
-        self._path, self._incomplete, self._sums, _ = _paths_of(path)
+        self._path, self._incomplete, self._sums = path, path.with_suffix(".gguf.incomplete"), path.with_suffix(".sums")
         self._layout = lay_out(cut.metadata, cut.tensors)
         self._sources = {name: piece.source for name, piece in cut.tensors.items() if piece.source}
         self._weights = weights
@@ -272,8 +235,7 @@ class _SpanBuilder:
         try:
             self._write(verified)
         except OSError:  # the disk is probably full, so do not leave a partial file
-            self._incomplete.unlink(missing_ok=True)
-            self._sums.unlink(missing_ok=True)
+            delete([self._incomplete, self._sums], Kind.SPAN, "it could not be written to its end")
             raise
         finally:
             self._weights.close()
@@ -304,9 +266,9 @@ class _SpanBuilder:
 
     def _require_disk_space(self, nbytes: int) -> None:
         if (missing := nbytes - shutil.disk_usage(self._path.parent).free) > 0:
-            idle = _idle_spans()
-            if sum(size for _, size in idle) >= missing:  # Otherwise they would be lost for nothing.
-                _evict(idle, missing)
+            unused = in_use.unused_spans(root(), for_download=True)
+            if sum(size for _, size in unused) >= missing:  # Otherwise they would be lost for nothing.
+                _evict(unused, missing, "it was unused, and a download needs the space")
         free = shutil.disk_usage(self._path.parent).free
         if nbytes > free:
             raise _storage_full(self._path, f"{nbytes} bytes are needed and {free} are free")
@@ -316,7 +278,8 @@ class _SpanBuilder:
         cached = dict(_cached_tensors(self._path.parent))
         self._weights.expect(source for name, source in self._sources.items() if name not in verified and source not in cached)
         if not verified:
-            self._incomplete.unlink(missing_ok=True)  # not truncated, since another process may have it mapped
+            # It is not truncated, since another process may have it mapped.
+            delete([self._incomplete], Kind.SPAN, "nothing in it could be verified")
         with self._incomplete.open("r+b" if verified else "w+b") as file, self._sums.open("w", encoding="utf-8") as sums:
             sums.writelines(f"{checksum}  {name}\n" for name, checksum in verified.items())
             _resize(file, self._layout.nbytes)

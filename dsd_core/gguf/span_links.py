@@ -14,11 +14,11 @@ from dsd_core.errors import DsdError
 from dsd_core.gguf import span_files
 from dsd_core.gguf.cuts import Cut
 from dsd_core.gguf.format import lay_out
-from dsd_core.gguf.lease import Lease
 from dsd_core.gguf.linked_file import SUFFIX, LinkedFile, Reference
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Place, Weights
 from dsd_core.hub.file_stamp import file_stamp
+from dsd_core.retention.lease import Lease, close_all
 
 MIN_SHARED_FRACTION = 0.01
 """If less of a span is in other span files, such as only the final norm, it gets a whole file, and keeps those free to go."""
@@ -34,36 +34,41 @@ def provide(
     if not places and span_files.is_begun(whole):
         return span_files.provide(directory, span, cut, weights, progress)
     weights.require_intact(places)
-    with ExitStack() as leases, span_files.storage_errors(whole):
+    leases: list[Lease] = []
+    with ExitStack() as on_failure, span_files.storage_errors(whole):
+        on_failure.callback(close_all, leases)
         has_own = bool(places)
         # The spans of a model with and without its draft head have separate directories.
         for path in sorted(span_files.root().glob(f"{directory.name.partition('-')[0]}*-{weights.source_hash[:32]}/*.gguf")):
             places |= _borrow(path, {source: nbytes for source, nbytes in wanted.items() if source not in places}, leases)
         if not has_own and sum(map(wanted.__getitem__, places)) < MIN_SHARED_FRACTION * sum(wanted.values()):
-            leases.close()
+            close_all(leases)
             return span_files.provide(directory, span, cut, weights, progress)
         if missing := {name: piece for name, piece in cut.tensors.items() if piece.source and piece.source not in places}:
             path = _variant(whole, "\n".join(missing).encode())
-            leases.callback(span_files.provide_at(path, replace(cut, tensors=missing), weights, progress).close)
+            leases.append(span_files.provide_at(path, replace(cut, tensors=missing), weights, progress))
             stored = span_files.places_in(path)
             places |= {piece.source: stored[name] for name, piece in missing.items()}
         else:
             progress(cut.weight_bytes, cut.weight_bytes)
         path, lease = _write_link(whole, _link(cut, places).encode())
         span_files.tidy()
-        lease.hold(leases.pop_all())
+        lease.hold(leases)
+        on_failure.pop_all()
     return path, lease
 
 
-def _borrow(path: Path, wanted: Mapping[str, int], leases: ExitStack) -> dict[str, Place]:
+def _borrow(path: Path, wanted: Mapping[str, int], leases: list[Lease]) -> dict[str, Place]:
     """Return those of the `wanted` tensors, given with their bytes, that an intact span file has, and lease it if any."""
     with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
         found = {name: place for name, (place, _) in span_files.tensors_in(path) if wanted.get(name) == place.tensor.nbytes}
         if found:
             with ExitStack() as attempt:
-                attempt.callback(Lease.take(path.with_suffix(".served"), alone=False).close)
+                lease = Lease.take(path.with_suffix(".served"), alone=False)
+                attempt.callback(lease.close)
                 if all(span_files.is_vouched_for(file) for file in {place.file for place in found.values()}):
-                    leases.push(attempt.pop_all())
+                    leases.append(lease)
+                    attempt.pop_all()
                     return found
     return {}
 

@@ -23,6 +23,7 @@ from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_core.model.sampler import SampleRequest
 from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.retention.in_use import Claim
 from dsd_core.wire.hidden import DType, HiddenStates
 
 Progress = Callable[[int, int], None]
@@ -266,8 +267,11 @@ class Runtime(Protocol):
         Raises InvalidSpan, InvalidWeights, UnsupportedModel, StorageFull, or OutOfCapacity before it reads.
         """
 
-    def download(self, layers: range, progress: Progress | None = None) -> None:
-        """Put the weights of `layers` on the disk without loading them. An exception from `progress` may interrupt it."""
+    def download(self, layers: range, progress: Progress | None = None) -> Claim:
+        """Put the weights of `layers` on the disk without loading them. An exception from `progress` may interrupt it.
+
+        DSD deletes none of them while the caller keeps the result.
+        """
 
     def load_blank(self, layers: range) -> Span:
         """Load a span that takes as long as the real one, but whose weights are zero. Nothing is downloaded."""

@@ -79,12 +79,12 @@ MEMBERS: Final[dict[str, dict[str, str]]] = {
     "dsd_core.decoding.stage_tree:StageTree": {"foresee": "register_predicted"},
     "dsd_core.gguf.conversion.architectures:Config": {"rows_of_a_head": "permuted_head_rows"},
     "dsd_core.gguf.cuts:Cutter": {"is_whole_as_it_is": "can_use_original_file"},
-    "dsd_core.gguf.lease:Lease": {"take_free": "try_take"},
     "dsd_core.gguf.weights:Weights": {"are_here": "are_local"},
     "dsd_core.model.interface:Span": {"room": "free_bytes"},
     "dsd_core.network.seeds:Seeds": {"beside": "merged_with"},
     "dsd_core.network.transport:Secure": {"kept_in": "from_data_dir"},
     "dsd_core.pipelines.partition.flow:Flow": {"holes": "missing_layers"},
+    "dsd_core.retention.lease:Lease": {"take_free": "try_take"},
     "dsd_node.limits.kv_budget:KvBudget": {"largest_promise": "max_reservation", "to_close": "to_preempt"},
     "dsd_node.limits.quotas:Pool": {"give_back": "release"},
     "dsd_node.limits.quotas:Quotas": {

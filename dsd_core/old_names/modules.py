@@ -100,6 +100,7 @@ MODULES: Final = {
     "dsd_core.embedded.shapes": "dsd_training.shapes",
     "dsd_core.embedded.train": "dsd_training.train",
     "dsd_core.embedded.vocabulary": "dsd_training.vocabulary",
+    "dsd_core.gguf.lease": "dsd_core.retention.lease",
     "dsd_core.gguf.model": "dsd_core.backends.llama_cpp.model",
     "dsd_core.gguf.runtime": "dsd_core.backends.llama_cpp.runtime",
     "dsd_core.gguf.source": "dsd_core.backends.llama_cpp.source",

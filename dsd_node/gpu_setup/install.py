@@ -19,6 +19,7 @@ from dsd_core.backends.llama_cpp.native.backend_libraries import loader_message
 from dsd_core.backends.llama_cpp.native.gpu_build import RELEASE_TAGS, SETUP, Record
 from dsd_core.errors import DsdError, StorageFull, UsageError
 from dsd_core.file_lock import lock_file
+from dsd_core.retention.deletion import Kind, delete_folder
 from dsd_node.gpu_setup import archives, hardware, self_test
 from dsd_node.gpu_setup.download import download, fetch_assets
 from dsd_node.gpu_setup.errors import BuildUnusable, NotPublished
@@ -160,7 +161,8 @@ class Setup:
             self._save(record)
         finally:
             if gpu_build.read_record() != record:
-                shutil.rmtree(directory, ignore_errors=True)
+                with suppress(OSError):
+                    delete_folder(directory, Kind.GPU_BUILD, "it could not be installed")
         click.echo(f"Installed: {outcome.says}. Nodes and clients use it from their next start.")
 
     def _save(self, record: Record) -> None:

@@ -14,8 +14,8 @@ from dsd_node.node_status import LoadAbandoned
 
 log = logging.getLogger(__name__)
 
-Fetch: TypeAlias = Callable[[range, Progress], None]
-"""A function that puts the weights of a span on the disk. It is called in a worker thread."""
+Fetch: TypeAlias = Callable[[range, Progress], object]
+"""A function that puts the weights of a span on the disk. It is called in a worker thread, and returns their claim."""
 
 
 class Download:
@@ -25,6 +25,8 @@ class Download:
         self.layers = layers
         self.error: DsdError | None = None
         self.is_complete = False
+        self.claim: object = None
+        """Keeps the weights on the disk until this download is dropped."""
         self.progress = (0, 0)
         self._is_abandoned = threading.Event()
         self.task = asyncio.create_task(self._run(fetch))
@@ -36,7 +38,7 @@ class Download:
     async def _run(self, fetch: Fetch) -> None:
         try:
             with suppress(LoadAbandoned):
-                await asyncio.to_thread(fetch, self.layers, self._on_progress)
+                self.claim = await asyncio.to_thread(fetch, self.layers, self._on_progress)
                 self.is_complete = True
         except DsdError as error:
             self.error = error
@@ -85,3 +87,4 @@ class Downloader:
         if self._download is not None:
             self._download.abandon()
             await cancel_all([self._download.task])
+            self._download = None

@@ -1,6 +1,8 @@
 """The services of a node that has unloaded its span for lack of requests."""
 
 import asyncio
+import math
+import time
 from typing import Any
 
 import grpc
@@ -17,6 +19,8 @@ from dsd_node.rpc.late_services import STAGE_SERVICE, LateServices
 from dsd_node.rpc.stage import Context
 
 _TRY_AGAIN = f"{WAKING}; try again in a moment"
+REFUSAL_SECONDS = 2.0
+"""How long sessions are refused after a failed wake. Clients that wait ask several times a second, so each learns the cause."""
 
 
 class UnloadedStage:
@@ -30,9 +34,15 @@ class UnloadedStage:
         """Set by the first request for a session."""
         self._description = description
         self._uses_cpu = uses_cpu
+        self._refusal, self._refuses_until = "", -math.inf
+
+    def refuse(self, message: str) -> None:
+        """Fail the requests that wait for this wake. A later one wakes the node again."""
+        self._refusal, self._refuses_until = message, time.monotonic() + REFUSAL_SECONDS
 
     async def add_to(self, late: LateServices) -> None:
         """Register the two calls that start a session. `late` refuses the others like a loading node."""
+        self.is_wanted.clear()
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Describe": grpc.unary_unary_rpc_method_handler(
                 self._describe, stage_pb2.DescribeRequest.FromString, stage_pb2.DescribeResponse.SerializeToString
@@ -54,5 +64,7 @@ class UnloadedStage:
         return description
 
     async def _wake(self, request: stage_pb2.OpenSessionRequest, context: Context) -> None:
+        if time.monotonic() < self._refuses_until:
+            raise Refused(self._refusal)  # Clients would take OutOfCapacity for a limit of the context, and remember it.
         self.is_wanted.set()
         raise Refused(_TRY_AGAIN)

@@ -24,7 +24,6 @@ from dsd_core.errors import DsdError, OutOfCapacity, UnsupportedModel, UsageErro
 from dsd_core.gguf import span_files, span_links
 from dsd_core.gguf.cuts import Cut, Cutter
 from dsd_core.gguf.draft_heads import HeadPlan
-from dsd_core.gguf.lease import Lease
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.interface import Progress
@@ -35,6 +34,8 @@ from dsd_core.pipelines.memory.layout import MemoryLayout
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.memory.model_parts import ModelParts
 from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.retention.in_use import Claim
+from dsd_core.retention.lease import Lease
 from dsd_core.wire.hidden import DType
 
 log = logging.getLogger(__name__)
@@ -166,7 +167,10 @@ class GgufRuntime:
         """Load a span as the planner lays it out. If memory runs out, try its next smaller layout."""
         if self.workload is None:
             return self._load(layers, progress)
-        self.download(layers, progress)  # It may take an hour, after which other memory is free.
+        with closing(self.download(layers, progress)):  # It may take an hour, after which other memory is free.
+            return self._load_planned(layers, progress)
+
+    def _load_planned(self, layers: range, progress: Progress | None) -> LlamaSpan:
         attempts = self._attempts(layers)
         if (layout := next(attempts, None)) is None:
             return self._load(layers, progress)  # Offload says what is missing.
@@ -201,24 +205,31 @@ class GgufRuntime:
         return replace(self.on_devices(devices), options=replace(self.options, layout=layout, pass_rows=layout.pass_rows))
 
     def _load(self, layers: range, progress: Progress | None) -> LlamaSpan:
-        with ExitStack() as leases:
-            file, lease = self.span_file(layers, progress, may_link=True)
-            if lease is not None:
-                leases.callback(lease.close)
-            if self.head is not None and layers.stop == self.shape.num_layers:
-                file = _add_head(file, self.head, leases, progress)
+        file, claim = self._store(layers, progress)
+        with ExitStack() as on_failure:
+            on_failure.callback(claim.close)
             span = _span_class(file)(file, self.device, deterministic=self.is_deterministic, options=self.options)
             if not file.family.is_listed:
                 check_rollback(span, self.cutter.model.architecture)
             if file.family.is_recurrent and self.chosen.kind != CPU:
                 check_state_reset(span, self.device)
-            weakref.finalize(span, leases.pop_all().close)
+            on_failure.pop_all()
+        claim.attach_to(span)
         return span
 
-    def download(self, layers: range, progress: Progress | None = None) -> None:
-        _, lease = self.span_file(layers, progress, may_link=True)
-        if lease is not None:
-            lease.close()
+    def download(self, layers: range, progress: Progress | None = None) -> Claim:
+        return self._store(layers, progress)[1]
+
+    def _store(self, layers: range, progress: Progress | None) -> tuple[SpanFile, Claim]:
+        """Put a span on the disk, the last one with its draft head."""
+        file, lease = self.span_file(layers, progress, may_link=True)
+        claim = Claim([lease])
+        with ExitStack() as on_failure:
+            on_failure.callback(claim.close)
+            if self.head is not None and layers.stop == self.shape.num_layers:
+                file = _add_head(file, self.head, claim, progress)
+            on_failure.pop_all()
+        return file, claim
 
     def load_blank(self, layers: range) -> LlamaSpan:
         """Load a span with zero weights onto the first device, which is the fastest."""
@@ -284,13 +295,13 @@ def _span_class(file: SpanFile) -> type[LlamaSpan]:
     return WindowedSpan if file.window else LlamaSpan
 
 
-def _add_head(file: SpanFile, plan: HeadPlan, leases: ExitStack, progress: Progress | None) -> SpanFile:
-    """Add a draft head to the last span. A head's own file is cached like a span of one layer, and leased in `leases`."""
+def _add_head(file: SpanFile, plan: HeadPlan, claim: Claim, progress: Progress | None) -> SpanFile:
+    """Add a draft head to the last span. A head's own file is cached like a span of one layer, and added to `claim`."""
     head = plan.file
     if plan.own is not None:
         directory = span_files.root() / f"{head.kind}-{file.vocab_size}"
         path, lease = span_files.provide(directory, range(1), *plan.own, progress or (lambda loaded, total: None))
-        leases.callback(lease.close)
+        claim.add(lease)
         head = replace(head, path=path)
     weight_bytes, position_bytes = file.weight_bytes + plan.own_bytes, file.position_bytes + head.position_bytes
     return replace(file, head=head, weight_bytes=weight_bytes, position_bytes=position_bytes)

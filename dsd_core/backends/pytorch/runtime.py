@@ -18,6 +18,7 @@ from dsd_core.model.host_memory import usable_bytes
 from dsd_core.model.interface import Progress
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.retention.in_use import Claim
 from dsd_core.wire.hidden import DType
 
 
@@ -71,9 +72,10 @@ class TorchRuntime:
     def is_at_hand(self, layers: range) -> bool:
         return all((self.source.repository.directory / file).is_file() for file in self._files(layers))
 
-    def download(self, layers: range, progress: Progress | None = None) -> None:
+    def download(self, layers: range, progress: Progress | None = None) -> Claim:
         for file in sorted(self._files(layers)):
             self.source.repository.fetch(file)
+        return Claim()  # DSD never deletes from the Hugging Face cache.
 
     def _files(self, layers: range) -> set[str]:
         files = self.source.files

@@ -18,9 +18,9 @@ from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import InvalidWeights, StorageFull
 from dsd_core.gguf import span_files
-from dsd_core.gguf.lease import Lease
 from dsd_core.gguf.weights import Weights
 from dsd_core.hub import checksums
+from dsd_core.retention.lease import Lease
 from tests.core.gguf.small_model import write_model
 
 SPAN = range(1, 3)
@@ -175,7 +175,7 @@ def test_a_node_that_is_killed_leaves_no_lock(runtime: GgufRuntime) -> None:
     lock = path.with_suffix(".served")
     script = f"""if True:
         from pathlib import Path
-        from dsd_core.gguf.lease import Lease
+        from dsd_core.retention.lease import Lease
         lease = Lease.take(Path({str(lock)!r}), alone=False)
         print("serving", flush=True)
         input()

@@ -110,7 +110,7 @@ def test_after_moves_and_evictions_a_span_reads_like_its_copy_and_no_layer_is_st
         names = [name for name in stored_names() if name.startswith("blk.")]
         assert len(names) == len(set(names))
         if chance.random() < 0.3:
-            span_files._evict([(chance.choice(sorted(span_files.root().rglob("*.lock"))), 1)], 1)
+            span_files._evict([(chance.choice(sorted(span_files.root().rglob("*.lock"))), 1)], 1, "at random")
 
 
 def test_a_linked_span_keeps_its_files_and_peers_can_get_their_tensors(remote):

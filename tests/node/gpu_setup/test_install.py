@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from dsd_core.backends.llama_cpp.native import gpu_build, library
 from dsd_core.backends.llama_cpp.native.gpu_build import RELEASE_TAGS, Record, read_record, write_record
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.gguf.lease import Lease
+from dsd_core.retention.lease import Lease
 from dsd_node.commands import setup as command
 from dsd_node.gpu_setup import hardware, install, release, self_test, unused_gpu
 from dsd_node.gpu_setup.errors import BuildUnusable, DownloadFailed

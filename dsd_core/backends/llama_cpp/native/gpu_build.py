@@ -7,7 +7,6 @@ and a process keeps the build that it started with.
 import atexit
 import json
 import os
-import shutil
 import sys
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields
@@ -15,7 +14,8 @@ from functools import cache
 from pathlib import Path
 
 from dsd_core import atomic_file, data_dirs
-from dsd_core.gguf.lease import Lease
+from dsd_core.retention.deletion import Kind, delete_folder
+from dsd_core.retention.lease import Lease
 
 SETUP = "dsd-node setup"
 RELEASE_TAGS = ("b11550", "b11552", "b11554")
@@ -84,7 +84,11 @@ def leased_library() -> Path | None:
 def remove_unused() -> int:
     """Delete every build but the recorded one, and return how many stay because a process still uses them."""
     current = read_record().directory
-    return sum(not _remove(path) for path in list(root().iterdir()) if path.is_dir() and path.name != current)
+    return sum(not _remove(path) for path in list(root().iterdir()) if _is_build(path) and path.name != current)
+
+
+def _is_build(path: Path) -> bool:
+    return Kind.GPU_BUILD.owns(path) and path.is_dir() and not path.is_symlink()
 
 
 def _remove(directory: Path) -> bool:
@@ -93,7 +97,8 @@ def _remove(directory: Path) -> bool:
             return False
         lease.close()
         # Renaming first deletes all or nothing: Windows refuses it while any file in the directory is open.
-        shutil.rmtree(directory.rename(directory.with_name(f"{directory.name}.old")))
+        renamed = directory.rename(directory.with_name(f"{directory.name}.old"))
+        delete_folder(renamed, Kind.GPU_BUILD, "this build of llama.cpp has been replaced")
     except OSError:
         return False
     return True

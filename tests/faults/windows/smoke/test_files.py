@@ -11,8 +11,8 @@ import pytest
 from dsd_core.errors import UsageError
 from dsd_core.file_lock import lock_file
 from dsd_core.gguf import span_files
-from dsd_core.gguf.lease import Lease
 from dsd_core.network import private_file
+from dsd_core.retention.lease import Lease
 from dsd_node.directory_lock import DirectoryLock
 from tests.faults.windows.smoke.programs import IS_WINDOWS, Program, windows_only
 
@@ -21,7 +21,7 @@ if IS_WINDOWS:
 
 HOLDER = """
 import pathlib, sys, time
-from dsd_core.gguf.lease import Lease
+from dsd_core.retention.lease import Lease
 lease = Lease.take(pathlib.Path(sys.argv[1]), alone=True)
 print("held", flush=True)
 time.sleep(600)

@@ -3,7 +3,7 @@
 import logging
 import os
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 
 from dsd_core.file_lock import lock_file
@@ -18,7 +18,7 @@ class Lease:
         """Open the lock file without locking it. Callers acquire a lease with `take`."""
         self.path = path
         self._file = path.open("ab")
-        self._held = ExitStack()
+        self._held: list[Lease] = []
 
     @classmethod
     def take(cls, path: Path, *, alone: bool) -> "Lease":
@@ -53,9 +53,14 @@ class Lease:
             return not isinstance(error, FileNotFoundError)
         return False
 
-    def hold(self, others: ExitStack) -> None:
+    def hold(self, others: "list[Lease]") -> None:
         """Close `others` together with this lease."""
-        self._held.push(others)
+        self._held += others
+
+    @property
+    def paths(self) -> list[Path]:
+        """The lock files of this lease and of those that it holds."""
+        return [self.path, *(path for other in self._held for path in other.paths)]
 
     def close(self) -> None:
         """Release the lock and record the time of release as the file's modification time. Idempotent."""
@@ -66,7 +71,7 @@ class Lease:
                 with suppress(OSError):
                     os.utime(self.path)
             self._file.close()
-            self._held.close()
+            close_all(self._held)
 
     def remove(self) -> None:
         """Delete the file of an exclusive lock, and release the lock. Raises OSError on Windows if a waiter has it open."""
@@ -88,3 +93,8 @@ class Lease:
             return os.path.samestat(os.fstat(self._file.fileno()), self.path.stat())
         except OSError:
             return False
+
+
+def close_all(leases: list[Lease]) -> None:
+    for lease in leases:
+        lease.close()

@@ -1,0 +1,62 @@
+"""Every deletion in the product goes through `dsd_core/retention/`."""
+
+import ast
+
+import pytest
+
+from dsd_core.retention.deletion import Kind, delete, delete_folder
+from tests.test_layers import ROOT, modules
+
+DELETING = {"unlink", "rmtree", "rmdir", "removedirs", "delete_revisions"}
+EXEMPT = {
+    "dsd_core/atomic_file.py": (1, "the draft that the same call has created"),
+    "dsd_core/backends/llama_cpp/runtime.py": (1, "the temporary folder of a speed test"),
+    "dsd_core/backends/llama_cpp/worker/cpu_turns.py": (2, "the workers' sockets"),
+    "dsd_launcher/home.py": (1, "a request to the running `dsd up`"),
+    "dsd_launcher/supervisor.py": (1, "a request to the node"),
+    "dsd_launcher/service/installation.py": (2, "the two files of a service, when the user uninstalls it"),
+    "dsd_node/gpu_setup/archives.py": (1, "a file of the build that is being unpacked"),
+    "dsd_node/gpu_setup/install.py": (1, "the archive that the same call has downloaded"),
+    "dsd_node/stage/disk/store.py": (1, "cached prefixes"),
+}
+"""By file: the number of deletions that concern no stored data, and what they delete."""
+
+
+def deletions_in(source):
+    count = 0
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Attribute):
+            count += node.attr in DELETING or ast.unparse(node) == "os.remove"
+        elif isinstance(node, ast.ImportFrom) and node.module in ("os", "shutil"):
+            count += sum(alias.name in {*DELETING, "remove"} for alias in node.names)
+    return count
+
+
+def test_only_the_owner_deletes_stored_files():
+    paths = [path for package in ("dsd_core", "dsd_node", "dsd_client", "dsd_launcher") for path in modules(package)]
+    others = [path for path in paths if path.parent != ROOT / "dsd_core" / "retention"]
+    counts = {path.relative_to(ROOT).as_posix(): deletions_in(path.read_text("utf-8")) for path in others}
+    assert {name: count for name, count in counts.items() if count} == {name: count for name, (count, _) in EXEMPT.items()}
+
+
+@pytest.mark.parametrize("source", ["p.unlink()", "os.remove(p)", "from shutil import rmtree", "stack.callback(shutil.rmtree)"])
+def test_a_planted_deletion_is_found(source):
+    assert deletions_in(source) == 1
+
+
+def test_a_deletion_is_logged_once_and_skips_foreign_and_missing_files(tmp_path, caplog):
+    caplog.set_level("INFO", "dsd_core.retention")
+    for name, content in (("a.prefix", "x"), ("b.block", "xyz"), ("notes.txt", "mine")):
+        (tmp_path / name).write_text(content)
+    delete([*tmp_path.iterdir(), tmp_path / "gone.block"], Kind.PREFIX, "it has expired")
+    assert [path.name for path in tmp_path.iterdir()] == ["notes.txt"]
+    [line] = caplog.messages
+    assert line.startswith(f"deleted {tmp_path / 'b.block'} and 1 more file (")
+    assert line.endswith("): it has expired")
+
+
+def test_a_folder_is_deleted_only_if_dsd_has_named_it(tmp_path):
+    for name in ("b11549-cuda-0a1b2c3d", "my-own-build"):
+        (tmp_path / name / "lib").mkdir(parents=True)
+        delete_folder(tmp_path / name, Kind.GPU_BUILD, "it was replaced")
+    assert [path.name for path in tmp_path.iterdir()] == ["my-own-build"]

@@ -1,0 +1,139 @@
+"""A node's layers stay on the disk while it needs them, and a wake that fails does not end it."""
+
+import asyncio
+import os
+
+import pytest
+
+from dsd_client import Client
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.disk import sweeping
+from dsd_core.disk.stored_models import remove_model, root, stored_models
+from dsd_core.errors import OutOfCapacity, Refused, StorageFull, UsageError
+from dsd_core.gguf import span_files
+from dsd_node import control, node
+from dsd_node.rpc.unloaded_stage import REFUSAL_SECONDS
+from dsd_node.switching.requests import Step
+from tests.conftest import eventually
+from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SMALL, started
+
+__all__ = ["started"]
+
+OTHER = "dsd-embedded-drafter:Q8_0"
+UNLOADED = "the layers are unloaded until the next request"
+
+
+def stored_files():
+    return {path: path.stat().st_ino for path in span_files.root().rglob("*.gguf")}
+
+
+def sweep():
+    (root() / sweeping.STAMP_FILE).unlink(missing_ok=True)
+    sweeping.sweep_if_due()
+
+
+def in_use():
+    return {model.name for model in stored_models() if model.is_in_use}
+
+
+@pytest.fixture
+def failures(monkeypatch):
+    """While this list has an error, every load raises it."""
+    errors, load = [], GgufRuntime.load
+
+    def load_unless_failing(runtime, layers, progress=None):
+        if errors:
+            raise type(errors[0])(str(errors[0]))
+        return load(runtime, layers, progress)
+
+    monkeypatch.setattr(GgufRuntime, "load", load_unless_failing)
+    return errors
+
+
+async def unloaded(swarm, caplog, *machines):
+    caplog.set_level("INFO", "dsd_node.node_status")
+    for machine in machines:
+        control.ask(swarm.directory / machine, control.Reload(MEMORY, {}, idle_unload_seconds=2.0))
+    await eventually(lambda: caplog.messages.count(UNLOADED) >= len(machines), seconds=30)
+
+
+async def test_no_sweep_deletes_the_layers_of_a_stopped_starting_or_unloaded_node(started, monkeypatch, caplog):
+    monkeypatch.setattr(span_files, "MAX_IDLE_BYTES", 0)
+    async with started(others=()) as swarm:
+        files = stored_files()
+        assert files
+        await swarm.stop("desktop")
+        assert not in_use()
+        await asyncio.to_thread(sweep)
+        assert stored_files() == files
+        # Without its record, as after an upgrade, and with layers that are older than the limit.
+        for path in (*(root() / "last-served").iterdir(), root() / sweeping.STAMP_FILE):
+            path.unlink()
+        for path in span_files.root().glob("*/*"):
+            if path.suffix in (".lock", ".served"):
+                os.utime(path, (0, 0))
+        caplog.set_level("INFO")
+        await swarm.start("desktop", idle_unload_seconds=0.5)
+        await eventually(lambda: UNLOADED in caplog.messages and (root() / sweeping.STAMP_FILE).exists(), seconds=30)
+        with pytest.raises(UsageError, match="in use"):
+            remove_model(SMALL)
+        assert (stored_files(), "deleted" in caplog.text) == (files, False)
+
+
+@pytest.mark.faults("home")
+async def test_the_layers_of_a_switch_are_in_use_until_it_has_loaded_and_the_old_ones_no_longer(started, monkeypatch):
+    seen, drain = [], node.drain
+
+    async def watching_drain(*arguments):
+        await asyncio.sleep(1)
+        seen.append(in_use())
+        await drain(*arguments)
+
+    async with started(others=()) as swarm:
+        monkeypatch.setattr(node, "drain", watching_drain)
+        assert (await swarm.use(OTHER)).step == Step.DONE
+        assert (seen, in_use()) == ([{SMALL, OTHER}], {OTHER})
+        assert remove_model(SMALL)
+
+
+async def test_a_wake_without_memory_refuses_the_request_and_a_later_one_works(started, failures, caplog):
+    async with started(others=()) as swarm:
+        expected = await swarm.answer(SMALL)
+        await unloaded(swarm, caplog, "desktop")
+        async with Client([swarm.token], SMALL, "none") as client:
+            failures.append(OutOfCapacity("layers 0:2 need 9 GiB, and 1 GiB is free; serve fewer layers"))
+            with pytest.raises(Refused) as refusal:
+                await client.generate(PROMPT, max_new_tokens=8)
+            assert str(refusal.value) == (
+                "desktop cannot load the layers that it had unloaded while idle: layers 0:2 need 9 GiB, and 1 GiB is free; "
+                "free memory on that machine, and ask again"
+            )
+            failures.clear()
+            await asyncio.sleep(REFUSAL_SECONDS)
+            assert list((await client.generate(PROMPT, max_new_tokens=8)).token_ids) == expected
+
+
+@pytest.mark.faults("home")
+async def test_a_pipeline_survives_wakes_that_fail_on_a_full_disk(started, failures, caplog):
+    async with started(LARGE) as swarm:
+        expected = await swarm.answer(LARGE)
+        await unloaded(swarm, caplog, "desktop", "laptop")
+        failures.append(StorageFull("the layers cannot be stored; free disk space"))
+        for _ in range(2):
+            with pytest.raises(Refused, match=r"top cannot load .*: the layers cannot be stored; free disk space$"):
+                await swarm.answer(LARGE)
+            await asyncio.sleep(REFUSAL_SECONDS)
+        failures.clear()
+        assert await swarm.answer(LARGE) == expected
+
+
+@pytest.mark.faults("home")
+async def test_an_unloaded_node_without_memory_survives_a_switch(started, failures, caplog):
+    async with started(others=()) as swarm:
+        expected = await swarm.answer(SMALL)
+        await unloaded(swarm, caplog, "desktop")
+        failures.append(OutOfCapacity("a game has taken the memory"))
+        assert (await swarm.use(OTHER)).step == Step.FAILED
+        failures.clear()
+        assert await swarm.answer(SMALL) == expected
+        await eventually(lambda: in_use() == {SMALL})

@@ -302,6 +302,7 @@ class Node:
                     description = loaded.service.describe(self._transport.peer_id)
                     self._unloaded = _Unloaded(UnloadedStage(description, uses_cpu=scheduler.uses_cpu), scheduler.costs, change)
                 self._begin(change)
+                loaded.service.is_reloading = True
                 seconds = _drain_seconds(change.cause)
                 await first_of(drain(loaded.service, loaded.health, seconds), _after_stop(stop, DRAIN_SECONDS))
             else:

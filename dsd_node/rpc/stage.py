@@ -100,6 +100,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self.admitted = 0
         """The number of sessions that have been admitted so far."""
         self._draining = False
+        self.is_reloading = False
+        """Whether the drain ends in another load, for which clients should wait."""
         self._opening = 0
         """The sessions that have been admitted, and are waiting for their KV cache."""
 
@@ -385,6 +387,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
                 session.caller = None
 
     def _check_admissible(self, session_id: bytes, capacity: int) -> None:
+        if self._draining and self.is_reloading:  # The call came just before the move began.
+            raise Refused(f"{LOADING}; try again in a moment")
         if self._draining:
             raise Refused("the node is being shut down and takes no more sessions; open this one at another")
         if session_id in self._quotas:

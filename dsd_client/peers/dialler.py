@@ -48,6 +48,10 @@ class Dialler:
             if len(self._records) > MAX_ANSWERED:
                 del self._records[next(iter(self._records))]
 
+    @property
+    def records(self) -> Iterable[PeerRecord]:
+        return self._records.values()
+
     def record_of(self, peer: PeerId | None) -> PeerRecord | None:
         """Return the record that was last listed for a peer, even if it is suspected or no longer listed."""
         return self._records.get(peer) if peer else None

@@ -268,6 +268,11 @@ class Swarm:
         advertising = (peer for peer, record in self._directory.records.items() if address in record.addresses)
         return self._dialler.holders.get(address) or next(advertising, None)
 
+    @property
+    def known_records(self) -> list[PeerRecord]:
+        """The last listed record of every peer, including relays and the nodes of other models."""
+        return list(self._dialler.records)
+
     def record_of(self, peer: PeerId | None) -> PeerRecord | None:
         """Return the last listed record of a peer, whichever model it holds."""
         return self._dialler.record_of(peer)

@@ -8,6 +8,7 @@ from typing import Protocol
 from dsd_core.address import Address
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.links import Adapter
+from dsd_core.membership.nat_report import NatReport
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.profile import Profile
 
@@ -205,6 +206,7 @@ class PeerRecord:
     """None unless the peer follows the founder's orders."""
     adapters: tuple[Adapter, ...] = ()
     """The peer's interfaces on local networks, which may be faster than the way to its `addresses`."""
+    nat: NatReport = field(default_factory=NatReport)
 
     @property
     def handle(self) -> Handle:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.links import Adapter, Link, shared_links
+from dsd_core.membership.nat_report import MAX_REPORTED_PEERS
 from dsd_core.membership.record import PeerRecord
 from dsd_core.membership.table import MAX_MEMBERS
 from dsd_core.network.interfaces import local_adapters
@@ -37,6 +38,8 @@ class LinkTable:
         self.own: tuple[Adapter, ...] = ()
         """This machine's adapters as of the last `refresh`."""
         self.puncher = Puncher()
+        self.is_relayed: dict[PeerId, bool] = {}
+        """Whether the last call took a relay, for the peers behind NAT that were called most recently."""
         self._refreshed_at = -math.inf
         self._peers: dict[PeerId, _Peer] = {}
 
@@ -81,6 +84,12 @@ class LinkTable:
         if known := self._peers.get(peer):
             known.has_worked[address] = works
             known.failed_at[address] = -math.inf if works else time.monotonic()
+
+    def note_nat_path(self, peer: PeerId, *, is_relayed: bool) -> None:
+        self.is_relayed.pop(peer, None)
+        self.is_relayed[peer] = is_relayed
+        if len(self.is_relayed) > MAX_REPORTED_PEERS:
+            del self.is_relayed[next(iter(self.is_relayed))]
 
     def doubt(self, peer: PeerId, address: Address) -> None:
         """Note that a call on a link has failed. The peer may only be busy, so sessions stay on it until a handshake fails."""

@@ -125,19 +125,26 @@ class SharedChannels:
         self._shared[key] = shared
         return shared
 
-    async def shortest(self, paths: Paths, peer: PeerId, seconds: float | None = None) -> SharedChannel:
+    async def shortest(
+        self, paths: Paths, peer: PeerId, seconds: float | None = None, *, is_patient: bool = False
+    ) -> SharedChannel:
         """Like `to`, but on the best path: the fastest local link, one of the peer's own addresses, a hole, or a relay.
 
-        Raises PeerLost if none connects, or none has within `seconds`.
+        A caller that `is_patient` also waits for the outcome of a first attempt to punch a hole. Raises PeerLost if no path
+        connects, or none has within `seconds`.
         """
-        if link := await self._fastest_link(peer):
-            return await self.to(link, peer)
+        best = await self._fastest_link(peer) or await self._best_path(paths, peer, seconds, is_patient=is_patient)
+        if self._punches and isinstance(paths[-1], RelayAddress):
+            self._transport.links.note_nat_path(peer, is_relayed=isinstance(best, RelayAddress))
+        return await self.to(best, peer)
+
+    async def _best_path(self, paths: Paths, peer: PeerId, seconds: float | None, *, is_patient: bool) -> Address:
         if len(paths) == 1:
-            return await self.to(paths[0], peer)
+            return paths[0]
         await self._may_open.wait()
         direct = tuple(path for path in paths if not isinstance(path, RelayAddress))
         relays = paths[len(direct) :]
-        punched = () if self._connected(direct, peer) else await self._punch(relays, peer)
+        punched = () if self._connected(direct, peer) else await self._punch(relays, peer, is_patient=is_patient)
         best = self._connected((*direct, *punched), peer) or self._least_used(relays, peer)
         if best is None:
             racing = self._start_race(direct, relays, peer)
@@ -149,10 +156,10 @@ class SharedChannels:
         if best is None:
             how = f", directly or through the relay at {' or '.join(map(str, relays))}" if relays else " or went away"
             raise PeerLost(f"the peer at {paths[0]} cannot be reached{how}; check that its dsd-node is running")
-        return await self.to(best, peer)
+        return best
 
-    async def _punch(self, relays: Paths, peer: PeerId) -> Paths:
-        """Return the punched path to a relayed peer, if any, and start connecting it. Only one that has worked is awaited."""
+    async def _punch(self, relays: Paths, peer: PeerId, *, is_patient: bool) -> Paths:
+        """Return the punched path to a relayed peer, if any, and start connecting it."""
         if not (self._punches and relays):
             return ()
         puncher = self._transport.links.puncher
@@ -162,14 +169,14 @@ class SharedChannels:
             if len(self._punched) >= MAX_PUNCHED_PEERS:
                 return ()
         try:
-            path = self._punched[peer] = self._punched.pop(peer, None) or PunchedPath(puncher, peer, relays)
+            path = self._punched.pop(peer) if peer in self._punched else PunchedPath(puncher, peer, relays)
         except OSError:  # There is no file descriptor left.
             return ()
-        path.relays = relays
+        self._punched[peer], path.relays = path, relays
         if not self._is_connected(path.address, peer) and puncher.history.is_due(peer, time.monotonic()):
             racing = self._start_race((path.address,), (), peer)
-            if puncher.history.has_worked(peer):
-                await asyncio.wait([racing], timeout=KNOWN_HOLE_SECONDS)
+            if is_patient or puncher.history.has_worked(peer):  # No request waits for an attempt that may well fail.
+                await asyncio.wait([racing], timeout=None if is_patient else KNOWN_HOLE_SECONDS)
                 await self._may_open.wait()
         return (path.address,)
 

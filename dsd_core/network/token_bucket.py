@@ -8,6 +8,8 @@ ACTIVE_SECONDS = 1.0
 """How long a silent caller still counts when the bandwidth is divided."""
 TURN_SECONDS = 0.01
 """How long one connection may use the whole bandwidth before the others get their turn."""
+SATURATED_SECONDS = 2.0
+"""How long traffic must keep the bucket from filling to count as saturating it. A bandwidth probe is shorter."""
 MIN_READ_BYTES, MAX_READ_BYTES = 2 << 10, 128 << 10
 
 
@@ -17,6 +19,9 @@ class Bandwidth:
     def __init__(self, megabits: float = math.inf) -> None:
         self._bytes_per_second = megabits * 1e6 / 8
         self._free_at = -math.inf
+        self._full_at = -math.inf
+        self.saturated_at = -math.inf
+        """The last time at which sustained traffic had to wait."""
         self._shares: dict[str, tuple[float, float]] = {}
         """The time of each active caller's last read, and the time at which its share is free again; oldest read first."""
         self.read_bytes = int(min(MAX_READ_BYTES, max(MIN_READ_BYTES, self._bytes_per_second * TURN_SECONDS)))
@@ -27,7 +32,11 @@ class Bandwidth:
         while self._shares and max(self._shares[oldest := next(iter(self._shares))]) < now - ACTIVE_SECONDS:
             del self._shares[oldest]
         seconds = nbytes / self._bytes_per_second
+        if self._free_at <= now - BURST_SECONDS:
+            self._full_at = now
         self._free_at = max(self._free_at, now - BURST_SECONDS) + seconds
+        if self._free_at > now >= self._full_at + SATURATED_SECONDS:
+            self.saturated_at = now
         share_free_at = min(self._free_at, max(share_free_at, now - BURST_SECONDS) + seconds * (len(self._shares) + 1))
         self._shares[caller] = now, share_free_at
         return max(0.0, share_free_at - now)

@@ -23,6 +23,7 @@ from dsd_core.membership.record import (
 )
 from dsd_core.wire.hidden import DType, dtype_from_wire, dtype_to_wire
 from dsd_core.wire.links import adapters_from_bytes, adapters_to_bytes
+from dsd_core.wire.nat_report import nat_report_from_bytes, nat_report_to_bytes
 from dsd_core.wire.orders import MAX_REACH_LAYERS, one_line, switch_from_bytes, switch_to_bytes
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
@@ -76,6 +77,7 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
         peer_pb2.PeerRecord(profile=profile_to_bytes(record.placement.profile)),
         _machine_fields(record.machine),
         peer_pb2.PeerRecord(links=adapters_to_bytes(record.adapters)),
+        peer_pb2.PeerRecord(nat_report=nat_report_to_bytes(record.nat)),
         peer_pb2.PeerRecord(layout=one_line(record.machine.layout, MAX_LAYOUT_BYTES).encode()),
     )
     for optional in by_importance:
@@ -225,6 +227,7 @@ def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
         order=said.order,
         switch=switch_from_bytes(said.switch_info) if said.follows_orders else None,
         adapters=adapters_from_bytes(said.links),
+        nat=nat_report_from_bytes(said.nat_report),
     )
 
 

@@ -44,6 +44,7 @@ async def serve_relay(config: NodeConfig) -> None:
     metrics.watch(quotas, lambda: [signed.record for signed in membership.gossiper.records])
     admission = Admission(transport, quotas, BannedPeers(config.data_dir), metrics)
     relay = Relay(transport, seeds.swarm or b"", config.relay, metrics)
+    membership.gossiper.links.saturation = relay.saturation
     status = NodeStatus(config)
     await wait_for_addresses(config, status)
 

@@ -289,6 +289,7 @@ class Gossiper:
             order=self._order,
             switch=self._switch,
             adapters=self.links.adapters,
+            nat=self.links.nat,
         )
 
     # -- calls ---------------------------------------------------------------------------------------------------------

@@ -1,12 +1,14 @@
-"""The adapters that a node advertises, each with the peers that it calls through it."""
+"""The adapters that a node advertises, each with the peers that it calls through it, and its paths through NATs."""
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import IPv4Address
 
 from dsd_core.address import Address
-from dsd_core.membership.ids import Handle
+from dsd_core.membership.ids import Handle, handle_of
 from dsd_core.membership.links import MAX_ADAPTER_PEERS, Adapter
+from dsd_core.membership.nat_report import NatReport, Saturation
 from dsd_core.network.link_table import LinkTable
 from dsd_core.network.paths import RelayAddress
 
@@ -18,6 +20,9 @@ class OwnLinks:
         self.port = 0
         """The port at which the node listens on all its addresses. With 0 it advertises no adapters."""
         self.adapters: tuple[Adapter, ...] = ()
+        self.nat = NatReport()
+        self.saturation: Callable[[], Saturation | None] = lambda: None
+        """Returns whether this node's relay has lately been at its limit."""
         self._table = table
         self._called_at: dict[Handle, IPv4Address] = {}
         self._addresses: set[Address] | None = None
@@ -34,7 +39,14 @@ class OwnLinks:
         self._called_at.pop(peer, None)
 
     async def refresh(self) -> bool:
-        """Read the adapters again, and return whether the node's record has to change."""
+        """Read the adapters and paths again, and return whether the node's record has to change."""
+        paths = sorted((handle_of(peer), is_relayed) for peer, is_relayed in self._table.is_relayed.items())
+        direct = tuple(peer for peer, is_relayed in paths if not is_relayed)
+        relayed = tuple(peer for peer, is_relayed in paths if is_relayed)
+        before, self.nat = self.nat, NatReport(direct, relayed, self.saturation())
+        return await self._refresh_adapters() or self.nat != before
+
+    async def _refresh_adapters(self) -> bool:
         if not self.port:
             return False
         await self._table.refresh()

@@ -65,6 +65,8 @@ class ReachabilityMonitor:
         self._local = local_addresses(self._bound)
         if self._bound.is_unspecified:
             membership.gossiper.links.port = port
+        if relay:
+            membership.gossiper.links.saturation = relay.saturation
         self._relay = relay
         self._puncher = transport.links.puncher
         self._dial_back = DialBackClient(transport, membership.testers)

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import math
 import random
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import ExitStack, closing, suppress
 
@@ -82,7 +83,7 @@ class RelayClient:
         return min((seconds for _, seconds in self._working.values()), default=0.0)
 
     async def run(self) -> None:
-        """Hold the registrations until cancelled. The second is a standby that callers know of before the first fails."""
+        """Hold the registrations until cancelled. Callers use both, and so know of one when the other fails."""
         self._backoff.clear()
         try:
             await first_of(*(self._keep_one_relay() for _ in range(MAX_RELAYS)))
@@ -113,7 +114,7 @@ class RelayClient:
 
     def _choose(self, now: float) -> PeerRecord | None:
         """Return the best relay that is due. Those that failed come last, so that they cannot starve the untried ones."""
-        ranked = rank_relays(self._candidates(), self._transport.peer_id)
+        ranked = rank_relays(self._candidates(), self._transport.peer_id, by_load=bool(self._in_use))
         self._backoff = {relay.peer: self._backoff[relay.peer] for relay in ranked if relay.peer in self._backoff}
         due_at = {peer: failed_at + pause for peer, (failed_at, pause) in self._backoff.items()}
         due = [relay for relay in ranked if relay.peer not in self._in_use and due_at.get(relay.peer, now) <= now]
@@ -199,18 +200,24 @@ class RelayClient:
         return False
 
 
-def rank_relays(records: Iterable[PeerRecord], myself: PeerId) -> list[PeerRecord]:
-    """Return the peers that may relay: dedicated relays first, then by reachability, then the nearest."""
+def rank_relays(records: Iterable[PeerRecord], myself: PeerId, *, by_load: bool = False) -> list[PeerRecord]:
+    """Return the peers that may relay: dedicated relays first, then by reachability, then the nearest.
+
+    A second relay is chosen `by_load`, the number of nodes that list it. Otherwise all nodes would take the same two.
+    """
     by_peer = {record.peer: record for record in records}
     round_trips = own.round_trips if (own := by_peer.pop(myself, None)) else {}
     able = [record for record in by_peer.values() if record.reachability in _PREFERENCE and record.state is not State.DRAINING]
     # A relay in this node's own home would pass the check, although nobody outside can reach it.
     able = [record for record in able if scope_of(record.addresses[0].host) is Scope.INTERNET] or able
+    listed = Counter(relay.host for record in by_peer.values() for relay in record.relays)
     random.shuffle(able)
     return sorted(
         able,
         key=lambda record: (
             record.role is not Role.RELAY,
+            record.reachability is Reachability.UNTESTED,
+            sum(listed[address.host] for address in record.addresses) if by_load else 0,
             _PREFERENCE.index(record.reachability),
             round_trips.get(record.handle, math.inf),
         ),

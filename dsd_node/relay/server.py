@@ -12,6 +12,7 @@ import grpc.aio
 
 from dsd_core.address import Address
 from dsd_core.errors import AddressInUse, DsdError, NoPeers, OutOfCapacity, ProtocolError, Refused
+from dsd_core.membership.nat_report import Saturation
 from dsd_core.network.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, TICKET_BYTES, Connection, Forwarder, splice
 from dsd_core.network.leaf import SERVER_NAME, relayed_name
 from dsd_core.network.origins import Origin, origin_of
@@ -30,6 +31,8 @@ PORT_OFFSET = 1000
 """The distance from a node's port to its default relay port. The adjacent ports are left for more nodes."""
 MAX_HANDSHAKES, MAX_HANDSHAKES_PER_HOST = 256, 64
 """Limits on connections that have not sent their ClientHello or ticket yet. Beyond the total, the oldest is closed."""
+REPORT_SECONDS = 300.0
+"""How long a relay reports that it has been saturated, so that a user can look into a slow answer afterwards."""
 
 _REASONS: dict[type[Exception], str] = {
     ProtocolError: "malformed",
@@ -92,6 +95,11 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         self._per_node = Slots(MAX_CONNECTIONS_PER_NODE, "connections to one node")
         self._per_pair = Slots(config.connections_per_pair, "connections from one host to one node")
         metrics.watch_relay(self._nodes, self._connections)
+
+    def saturation(self) -> Saturation | None:
+        """Return the relay's public port and its limit, if that has lately slowed callers down."""
+        is_recent = asyncio.get_running_loop().time() - self._forwarder.bandwidth.saturated_at < REPORT_SECONDS
+        return Saturation(self.public_port or self.port, self._config.megabits) if is_recent else None
 
     def add_to(self, server: grpc.aio.Server) -> None:
         relay_pb2_grpc.add_RelayServiceServicer_to_server(self, server)

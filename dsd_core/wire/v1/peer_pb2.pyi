@@ -144,6 +144,7 @@ class PeerRecord(google.protobuf.message.Message):
     IS_SPEED_PROVISIONAL_FIELD_NUMBER: builtins.int
     IS_LEAVING_FIELD_NUMBER: builtins.int
     LINKS_FIELD_NUMBER: builtins.int
+    NAT_REPORT_FIELD_NUMBER: builtins.int
     peer: builtins.bytes
     """The peer's public key, 32 bytes."""
     swarm: builtins.bytes
@@ -219,6 +220,8 @@ class PeerRecord(google.protobuf.message.Message):
     """The peer is about to stop, and serves only until others have taken over its layers."""
     links: builtins.bytes
     """A serialised Links."""
+    nat_report: builtins.bytes
+    """A serialised NatReport."""
     @property
     def protocol_versions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     @property
@@ -285,9 +288,10 @@ class PeerRecord(google.protobuf.message.Message):
         is_speed_provisional: builtins.bool = ...,
         is_leaving: builtins.bool = ...,
         links: builtins.bytes = ...,
+        nat_report: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "ttl_seconds", b"ttl_seconds", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "ttl_seconds", b"ttl_seconds", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 
@@ -395,6 +399,34 @@ class Links(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["links", b"links"]) -> None: ...
 
 global___Links = Links
+
+@typing.final
+class NatReport(google.protobuf.message.Message):
+    """A peer's paths to nodes behind NAT, and the load of its own relay. For display only."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DIRECT_PEERS_FIELD_NUMBER: builtins.int
+    RELAYED_PEERS_FIELD_NUMBER: builtins.int
+    SATURATED_PORT_FIELD_NUMBER: builtins.int
+    SATURATED_MEGABITS_FIELD_NUMBER: builtins.int
+    direct_peers: builtins.bytes
+    """The relayed nodes that it last reached directly, and through a relay: the first 10 bytes of each key, concatenated."""
+    relayed_peers: builtins.bytes
+    saturated_port: builtins.int
+    """The public port of its relay and the limit in Mbit/s, if that limit has lately slowed callers down."""
+    saturated_megabits: builtins.float
+    def __init__(
+        self,
+        *,
+        direct_peers: builtins.bytes = ...,
+        relayed_peers: builtins.bytes = ...,
+        saturated_port: builtins.int = ...,
+        saturated_megabits: builtins.float = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["direct_peers", b"direct_peers", "relayed_peers", b"relayed_peers", "saturated_megabits", b"saturated_megabits", "saturated_port", b"saturated_port"]) -> None: ...
+
+global___NatReport = NatReport
 
 @typing.final
 class Order(google.protobuf.message.Message):

@@ -113,8 +113,8 @@ class Programs:
         self._started.append(Program(host, directory, arguments, source))
         return self._started[-1]
 
-    def relay(self, host, *options):
-        return self.start(host, "dsd_node", "relay", "--json", *options)
+    def relay(self, host, *options, source=ROOT):
+        return self.start(host, "dsd_node", "relay", "--json", *options, source=source)
 
     def node(self, host, *options, source=ROOT):
         return self.start(host, "dsd_node", "start", "--json", *options, source=source)

@@ -48,3 +48,13 @@ def test_relay_options_are_parsed_and_invalid_ones_refused():
     for megabits in (0, -1, float("nan")):
         with pytest.raises(UsageError, match="--relay off"):
             RelayConfig(megabits=megabits)
+
+
+@pytest.mark.parametrize(
+    ("connection", "is_saturated"),
+    [(("a", 10_000, 1e-4), True), (("a", 10_000, 0.0125), False), (("a", 1_000_000, 5), False)],
+    ids=["all that it can get", "four fifths", "bursts of a second"],
+)
+def test_only_sustained_traffic_at_the_cap_saturates_it(connection, is_saturated):
+    simulate(bandwidth := Bandwidth(8), [connection])
+    assert (bandwidth.saturated_at > 0) == is_saturated

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import time
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 
 import grpc.aio
@@ -17,6 +18,9 @@ from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.forwarding import DIAL_BACK_PREFIX
 from dsd_core.network.leaf import relayed_name
 from dsd_core.network.paths import RelayAddress, paths_of
+from dsd_core.network.punching import history
+from dsd_core.network.punching.introduction import INTRODUCTION_BYTES, REQUEST_PREFIX, introduction_from_bytes, name_hash
+from dsd_core.network.punching.puncher import NoHole
 from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import relay_stub
@@ -58,10 +62,10 @@ class Running:
         channel = await self.stack.enter_async_context(CALLER.channel(self.path, node))
         return channel.unary_unary(ECHO)
 
-    async def register(self, transport, swarm=b""):
+    async def register(self, transport, swarm=b"", *, punches=False):
         """Register without ever dialling back, and return the stream of tickets."""
         channel = await self.stack.enter_async_context(transport.channel(self.address, self.peer))
-        tickets = aiter(relay_stub(channel).Register(RegisterRequest(swarm=swarm)))
+        tickets = aiter(relay_stub(channel).Register(RegisterRequest(swarm=swarm, punches=punches)))
         with errors_of("the relay"):
             await anext(tickets)
         return tickets
@@ -273,3 +277,80 @@ async def test_a_dead_relay_is_replaced_and_a_direct_path_replaces_both(monkeypa
                 await direct.mend()
                 while await path_used() != "direct":  # noqa: ASYNC110
                     await asyncio.sleep(0.02)
+
+
+async def test_concurrent_sessions_spread_over_a_nodes_relays():
+    async with running() as relay, Link(relay.address) as first, Link(relay.address) as second:
+        node, _ = await relay.node()
+        pool, paths = SharedChannels(CALLER), paths_of([], [first.address, second.address])
+        relay.stack.push_async_callback(pool.close)
+        relay.stack.enter_context(busy := await pool.shortest(paths, node))
+        async with asyncio.timeout(15):
+            while await pool.shortest(paths, node) is busy:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        used = [busy.address]
+        for _ in range(5):
+            relay.stack.enter_context(shared := await pool.shortest(paths, node))
+            used.append(shared.address)
+        assert [used.count(path) for path in paths] == [3, 3]
+
+
+def introduction_request(node):
+    return REQUEST_PREFIX + name_hash(relayed_name(node.peer_id))
+
+
+async def introduced(reader):
+    return introduction_from_bytes(await asyncio.wait_for(reader.readexactly(INTRODUCTION_BYTES), 15))
+
+
+async def test_an_introduction_tells_each_end_the_others_address_and_forwards_nothing():
+    async with running() as relay:
+        tickets = await relay.register(node := stranger(), punches=True)
+        caller = await relay.connect(introduction_request(node), "127.0.0.2")
+        announced = await anext(tickets)
+        assert announced.is_introduction
+        called = await relay.connect(DIAL_BACK_PREFIX + announced.ticket, "127.0.0.3")
+        assert await introduced(caller[0]) == Address(*called[1].get_extra_info("sockname"))
+        assert await introduced(called[0]) == Address(*caller[1].get_extra_info("sockname"))
+        for _, writer in (caller, called):
+            writer.write(b"more")
+        for reader, _ in (caller, called):
+            await assert_closed(reader)
+
+
+async def test_an_unknown_node_an_older_one_and_a_neighbour_are_not_introduced():
+    async with running() as relay:
+        older_tickets = await relay.register(older := stranger())
+        for node in (stranger(), older):
+            assert await introduced((await relay.connect(introduction_request(node)))[0]) is None
+        await relay.connect(openssl_hello(relayed_name(older.peer_id)))
+        assert not (await anext(older_tickets)).is_introduction
+
+        tickets = await relay.register(neighbour := stranger(), punches=True)
+        caller, _ = await relay.connect(introduction_request(neighbour))
+        called, _ = await relay.connect(DIAL_BACK_PREFIX + (await anext(tickets)).ticket)
+        assert [await introduced(caller), await introduced(called)] == [None, None]
+
+
+async def test_no_call_waits_for_a_first_attempt_to_punch_and_failures_back_off(monkeypatch):
+    caller, attempts, gives_up = stranger(), [], asyncio.Event()
+
+    async def call(relay, peer, greeting):
+        attempts.append(peer)
+        await gives_up.wait()
+        raise NoHole("a symmetric NAT")
+
+    monkeypatch.setattr(caller.links.puncher, "call", call)
+    monkeypatch.setattr(history, "FIRST_RETRY_SECONDS", 600.0)
+    async with running() as relay:
+        node, _ = await relay.node()
+        pool, paths = SharedChannels(caller), paths_of([], [relay.address, Address("localhost", relay.address.port)])
+        relay.stack.push_async_callback(pool.close)
+        assert (await pool.shortest(paths, node)).is_relayed
+        await eventually(lambda: attempts)
+        assert caller.links.is_relayed == {node: True}
+        gives_up.set()
+        await eventually(lambda: not caller.links.puncher.history.is_due(node, time.monotonic()))
+        for _ in range(10):
+            assert (await pool.shortest(paths, node, is_patient=True)).is_relayed
+        assert attempts == [node]

@@ -66,4 +66,5 @@ def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> di
             {"address": str(each.addresses[0]), "peer_id": each.peer, "model": each.holding.model} for each in drafters
         ],
         "relays": [{"address": address, "relayed_peers": count} for address, count in found.relays.items()],
+        "saturated_relays": [{"address": address, "megabits": limit} for address, limit in found.saturated_relays.items()],
     }

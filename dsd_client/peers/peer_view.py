@@ -9,6 +9,7 @@ from typing import Any
 
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.pipeline_choice import select_pipeline
+from dsd_client.peers.relay_view import nat_paths, saturated_relays
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
@@ -94,6 +95,8 @@ class PeerView:
     """Whether the peer is about to stop, and serves only until others have taken over its layers."""
     links: Mapping[str, Link] = field(default_factory=dict, hash=False)
     """The local link over which the peer calls each other one, by peer id."""
+    nat_paths: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """How the peer last reached each node behind NAT, "direct" or "relayed", by peer id."""
 
     @classmethod
     def advertised(cls, record: PeerRecord) -> "PeerView":
@@ -223,6 +226,8 @@ class Survey:
     """The nodes that have recently left or stopped answering, the latest first."""
     context_length: int | None = None
     """The tokens that this client's next request may use on its pipeline; None if there is no pipeline."""
+    saturated_relays: Mapping[str, float] = field(default_factory=dict, hash=False)
+    """The limit in Mbit/s of each of `relays` that has lately reached it."""
 
 
 async def survey(swarm: Swarm, model: ModelShape) -> Survey:
@@ -248,8 +253,9 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
             peer = replace(peer, **_machine(other.machine))
         if contact in bans:
             peer = replace(peer, state=BANNED, problem=str(bans[contact]))
-        links = _links(records[contact.peer], records.values()) if contact.peer and contact.peer in records else {}
-        peers.append(replace(peer, upstream_round_trips=upstream.get(peer.peer_id or "", {}), links=links))
+        if contact.peer and (record := records.get(contact.peer)):
+            peer = replace(peer, links=_links(record, records.values()), nat_paths=nat_paths(record, records.values()))
+        peers.append(replace(peer, upstream_round_trips=upstream.get(peer.peer_id or "", {})))
     # The record of a machine that has just gone outlives it by some seconds.
     present = {peer.peer_id for peer in peers if peer.state in (State.SERVING.value, State.JOINING.value)}
     helping = [record for record in records.values() if record.peer in present]
@@ -260,7 +266,7 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     departed = [departure for departure in swarm.departed if departure.record.peer not in serving]
     limits = [stage.max_session_tokens for stage in answers.values() if isinstance(stage, Stage) and stage.contact in route]
     context = min([model.max_positions, *(limit for limit in limits if limit is not None)]) if route else None
-    return Survey(listing(peers), problem, relays, missing, departed, context)
+    return Survey(listing(peers), problem, relays, missing, departed, context, saturated_relays(relays, swarm.known_records))
 
 
 def _links(record: PeerRecord, others: Iterable[PeerRecord]) -> dict[str, Link]:

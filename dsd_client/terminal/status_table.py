@@ -33,7 +33,10 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
         has_left = any(each.record.peer == peer.peer_id for each in found.departed)
         lines += _peer_lines(peer, _links(peer, found.peers), width, has_left=has_left)
     notes = [f"drafting with {each.holding.model}: {each.addresses[0]}" for each in drafters]
-    notes += [f"relay {address}: forwards to {count} node{'s' * (count != 1)}" for address, count in found.relays.items()]
+    for address, count in found.relays.items():
+        notes.append(f"relay {address}: forwards to {count} node{'s' * (count != 1)}")
+        if megabits := found.saturated_relays.get(address):
+            notes.append(f"relay {address} is saturated at {megabits:g} Mbit/s; raise its --relay-bandwidth, or add a relay")
     notes += map(describe_departure, found.departed)
     if found.problem is None:
         notes += [f"context length: {found.context_length:,} tokens"] if found.context_length else []
@@ -89,9 +92,10 @@ def _peer_lines(peer: PeerView, links: Sequence[str], width: int, *, has_left: b
 
 
 def _links(peer: PeerView, peers: Sequence[PeerView]) -> list[str]:
-    """Describe a peer's local links, first those to the machines of the pipeline."""
-    linked = sorted((other for other in peers if other.peer_id in peer.links), key=lambda other: not other.in_route)
-    return [f"to {other.name or other.address}: {peer.links[other.peer_id or ''].describe()}" for other in linked[:MAX_LINKS]]
+    """Describe a peer's local links and its paths to nodes behind NAT, first those to the machines of the pipeline."""
+    links = {**peer.nat_paths, **{other: link.describe() for other, link in peer.links.items()}}
+    linked = sorted((other for other in peers if other.peer_id in links), key=lambda other: not other.in_route)
+    return [f"to {other.name or other.address}: {links[other.peer_id or '']}" for other in linked[:MAX_LINKS]]
 
 
 def _firewall_hint(peer: PeerView) -> str:

@@ -52,6 +52,15 @@ def test_a_machine_shows_what_lies_where_and_its_link():
     assert lines[2:4] == ["        0:15 on RTX 3060 (9.1 GiB)", "        to laptop: Thunderbolt, 20 Gbit/s"]
 
 
+def test_the_table_shows_paths_through_nats_and_names_a_saturated_relay():
+    relay = "198.51.100.1:4100"
+    peers = replace(FIRST, name="desk", nat_paths={LAST.peer_id: "relayed"}), replace(LAST, name="laptop")
+    found = Survey(peers, None, {relay: 1}, saturated_relays={relay: 20.0})
+    text = " ".join(line.plain for line in render("smollm2", 30, found, [], MAX_TABLE_WIDTH))
+    assert " to laptop: relayed " in text
+    assert f"relay {relay} is saturated at 20 Mbit/s; raise its --relay-bandwidth" in text
+
+
 def test_the_table_lists_peers_relays_coverage_and_the_pipeline():
     assert table(FIRST, LAST, relays={"198.51.100.1:4100": 1}) == [
         "layers  address               state            RTT  per token    free KV tokens",

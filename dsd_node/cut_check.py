@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.model.interface import Output, Runtime, TreeRows, compute_alone
-from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.wire.hidden import DType, HiddenStates
 
 MAX_WHOLE_BYTES = 2 << 30
@@ -34,7 +34,7 @@ def choose_cut(runtime: Runtime, memory: int) -> tuple[range, range] | None:
     if size.span_bytes(whole) <= MAX_WHOLE_BYTES:
         spans.insert(0, whole)
     for span in spans:
-        if size.fits(span, memory) and (halves := _halves(span, size)) and runtime.is_at_hand(span):
+        if size.span_bytes(span) <= memory and (halves := _halves(span, size)) and runtime.is_at_hand(span):
             return halves
     return None
 

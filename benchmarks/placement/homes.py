@@ -19,8 +19,8 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.placement.simulation import Computer, Home, best_seconds
+from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
 from dsd_core.pipelines.partition.members import Speed
-from dsd_core.pipelines.partition.placement import ModelSize
 
 LAYER_BYTES = 1000
 TARGET_RATIO = 1.15
@@ -79,7 +79,7 @@ def random_home(draw: random.Random) -> tuple[ModelSize, list[Computer]]:
     layers = tuple(draw.choice((LAYER_BYTES, LAYER_BYTES * 9 // 8)) for _ in range(draw.choice((24, 28, 32, 36, 48))))
     head_layers = draw.uniform(0.5, 3.0)
     outer = int(head_layers * LAYER_BYTES)
-    size = ModelSize(layers, outer, outer, is_tied=draw.random() < 0.3, buffers=LAYER_BYTES // 2)
+    size = ModelSize(layers, Ends(outer, outer, shared=outer * (draw.random() < 0.3)), buffers=LAYER_BYTES // 2)
     shares = [draw.uniform(1, 4) for _ in range(draw.randint(2, 5))]
     total = draw.uniform(1.0, 2.5) * size.span_bytes(range(len(layers)))
     computers = []

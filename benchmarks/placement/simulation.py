@@ -7,10 +7,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise, permutations
 
+from dsd_core.pipelines.memory.hardware import Hardware
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.model_parts import LayerParts, ModelParts, ModelSize
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed, Probation
-from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.pipelines.partition.rebalancing import Rebalancer
 from dsd_core.pipelines.partition.splits import STAGE_SECONDS
 
@@ -101,7 +103,7 @@ class Home:
         last = earlier and earlier.record.span
         speed = computer.speed.scaled(computer.estimate_error)
         reach = b"" if computer.is_fixed_to else reach_of(self.size, computer.memory)
-        rebalancer = Rebalancer(computer.name, self.size, computer.memory, last=last)
+        rebalancer = Rebalancer(computer.name, planner_of(self.size, computer.memory), last)
         record = SpanHolder(computer.name, range(0), speed, reach, is_serving=False)
         if reach and not computer.is_earlier_release:
             profile = profile_of(partial(computer.estimate, self.size), reach)
@@ -198,15 +200,16 @@ class Home:
         return sorted([node.record, *seen], key=lambda member: member.peer)
 
 
+def planner_of(size: ModelSize, memory: int) -> MemoryPlanner:
+    """Return the planner of one device with `memory` bytes, for a model whose layers include their KV cache."""
+    parts = ModelParts(tuple(map(LayerParts, size.layers)), size.ends, common_bytes=size.buffers, refused=size.refused)
+    return MemoryPlanner(parts, Hardware(memory, counts_transients=False), Workload(MIN_CONTEXT, 1, 1, MAX_CONTEXT))
+
+
 def reach_of(size: ModelSize, memory: int) -> bytes:
     """Return, for each layer, the length of the longest span from it on that can be served with this memory."""
-    count = len(size.layers)
-
-    def longest(start: int) -> int:
-        spans = (range(start, stop) for stop in range(count, start, -1))
-        return next((len(span) for span in spans if span not in size.refused and size.fits(span, memory)), 0)
-
-    return bytes(map(longest, range(count)))
+    planner = planner_of(size, memory)
+    return bytes(len(planner.widest(start)) for start in range(len(size.layers)))
 
 
 def _store(node: SimulatedNode, span: range) -> None:

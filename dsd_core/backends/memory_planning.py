@@ -10,7 +10,6 @@ from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.model.interface import Runtime
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
-from dsd_core.pipelines.memory.model_parts import ModelParts
 
 
 def filling_machine(runtime: Runtime, workload: Workload, timer: Timer) -> tuple[Runtime, int | None]:
@@ -29,8 +28,7 @@ def planner_of(runtime: Runtime, workload: Workload, memory: int) -> MemoryPlann
     """Return the runtime's own planner, or else one for a single device with a budget of `memory` bytes."""
     if isinstance(runtime, GgufRuntime) and (planner := runtime.planner()):
         return planner
-    tokens = workload.context_length
-    parts = ModelParts.of_sizes(runtime.size(0), runtime.size(tokens), tokens)
+    parts = replace(runtime.parts(), common_bytes=runtime.size(0).buffers, row_bytes=0)  # Its pass size is not planned.
     return MemoryPlanner(parts, Hardware(memory, counts_transients=False, host_name=runtime.device), workload)
 
 

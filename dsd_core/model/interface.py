@@ -22,7 +22,7 @@ from dsd_core.decoding.stage_tree import Placement
 from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_core.model.sampler import SampleRequest
 from dsd_core.model.shape import ModelShape
-from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.memory.model_parts import ModelParts, ModelSize
 from dsd_core.retention.in_use import Claim
 from dsd_core.wire.hidden import DType, HiddenStates
 
@@ -252,8 +252,11 @@ class Runtime(Protocol):
     def with_memory(self, options: MemoryOptions) -> "Runtime":
         """Return a runtime that stores weights and KV cache as `options` say. Raises UsageError if it cannot."""
 
+    def parts(self) -> ModelParts:
+        """Return the model as the memory planner sees it. Only headers are read."""
+
     def size(self, positions: int, sessions: int = 1) -> ModelSize:
-        """Return the bytes needed by each part of the model for sessions of `positions` tokens. Only headers are read."""
+        """Return the sums of `parts` on this runtime's device, for sessions of `positions` tokens."""
 
     def usable_bytes(self) -> int | None:
         """Return the bytes of device memory that a node may budget for weights and KV cache, or None if unknown."""

@@ -183,9 +183,8 @@ def _memory(plan: ServingPlan, named: range | None) -> Finding:
         says = f"{plan.memory / GIB:.1f} GiB; layers {span} and their KV cache may take {needed / GIB:.1f}"
         if needed > plan.memory:
             return Finding("memory", Level.WARNING, f"{says}: select fewer with --layers")
-        if not plan.size.fits(named, plan.memory, plan.host_memory):
-            host = f"{plan.size.peak_host_bytes(named) / GIB:.1f} of the host's while it grows"
-            return Finding("memory", Level.WARNING, f"{says}, and {host}: select fewer with --layers")
+        if layout is None:
+            return Finding("memory", Level.WARNING, f"{says}, and more while the cache grows: select fewer with --layers")
         return Finding("memory", Level.OK, says)
     try:
         layers = len(plan.layers(PeerId("")))
@@ -227,7 +226,7 @@ async def _computing(plan: ServingPlan) -> Finding:
 
 def _smallest_local_span(plan: ServingPlan) -> range | None:
     """Return the smallest span whose weights are already on disk, or None. A check should not download gigabytes."""
-    parts = plan.size.allowed or [range(layer, layer + 1) for layer in plan.all_layers]
+    parts = plan.planner.allowed or [range(layer, layer + 1) for layer in plan.all_layers]
     return next((part for part in sorted(parts, key=plan.size.span_bytes) if plan.runtime.is_at_hand(part)), None)
 
 

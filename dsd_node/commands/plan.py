@@ -131,11 +131,12 @@ def _estimate(plan: ServingPlan, length: int, sessions: int) -> Estimate:
     reach = [planner.widest(start) for start in whole]
     widest, pipeline = max(reach, key=len), _shortest_pipeline(reach, size.refused)
     layout = planner.layout(widest) if widest else None
+    host_bytes = plan.runtime.parts().host_bytes(length, sessions, experts_on_host=planner.hardware.experts_on_host)
     return Estimate(
         context_length=length,
         kv_cache_bytes=sum(size.layers) - sum(plan.runtime.size(0).layers),
         total_bytes=size.span_bytes(whole),
-        host_bytes=size.host.span_bytes(whole) if size.host else 0,
+        host_bytes=host_bytes if planner.hardware.gpus else 0,
         layers=(widest.start, widest.stop) if widest else None,
         machines=len(pipeline) or None,
         spans=[(span.start, span.stop) for span in pipeline],
@@ -161,7 +162,8 @@ def _draft_head_bytes(plan: ServingPlan, name: str, length: int, sessions: int) 
         if name == AUTO:  # a node then serves without one
             return 0
         raise
-    return drafting.size(length, sessions).head - plan.runtime.size(length, sessions).head if drafting else 0
+    with_head, without = (each.size(length, sessions) for each in (drafting or plan.runtime, plan.runtime))
+    return with_head.span_bytes(plan.all_layers) - without.span_bytes(plan.all_layers)
 
 
 def _format(report: Report) -> str:

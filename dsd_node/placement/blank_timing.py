@@ -29,13 +29,13 @@ def time_blank_layers(runtime: Runtime, memory: int) -> tuple[range, float] | No
 
 def _layers_to_time(runtime: Runtime, memory: int) -> range | None:
     """Return a short span from the middle of the model that fits, or None. Its ends would add the embedding or the LM head."""
-    size = runtime.size(1)
+    size, with_experts = runtime.size(1), runtime.parts().size(1)
     count, wanted = len(size.layers), CPU_TEST_BYTES if runtime.device == "cpu" else GPU_TEST_BYTES
     inner = (range(start, stop) for start in range(1, count) for stop in range(start + 1, count))
     fitting = [span for span in inner if span not in size.refused and size.span_bytes(span) <= memory]
 
     def rank(span: range) -> tuple[int, int, int]:
-        nbytes = sum(sum(part.layers[span.start : span.stop]) for part in (size, size.host) if part)
+        nbytes = sum(with_experts.layers[span.start : span.stop])
         return max(0, wanted - nbytes), len(span), abs(span.start + span.stop - count)
 
     return min(fitting, key=rank, default=None)

@@ -13,15 +13,14 @@ from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
-from dsd_core.model.host_memory import usable_bytes
 from dsd_core.model.interface import Model, Runtime, Span
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.pipelines.memory.layout import MemoryLayout
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.pipelines.needs import SwarmModel, held_models, ordered_model
 from dsd_core.pipelines.partition.members import SpanHolder, Speed, median_speed, members_of
-from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.pipelines.partition.rebalancing import Rebalancer
 from dsd_core.wire.orders import MAX_REACH_LAYERS
 from dsd_node.membership.machine_report import describe_gpus
@@ -41,8 +40,6 @@ class ServingPlan:
     """The model's memory with the fewest sessions, if nothing spills."""
     memory: int
     """The budget for weights and KV cache on the GPUs, or else on the one device, in bytes."""
-    host_memory: int | None = None
-    """The budget for what a span needs of the host's memory at its peak; None if `memory` is the only limit."""
     speed: Speed | None = None
     """The result of the speed test; None for the swarm's median."""
     last_layers: range | None = None
@@ -66,10 +63,6 @@ class ServingPlan:
     def fits(self, span: range) -> bool:
         """Return whether the node can serve `span` in any way."""
         return self.planner.fits(span)
-
-    def fits_fully(self, span: range) -> bool:
-        """Return whether the node can serve `span` with all sessions, and without spilling."""
-        return self.planner.fits_fully(span)
 
     def estimate(self, span: range) -> SpanEstimate | None:
         if (layout := self.planner.layout(span)) is None:
@@ -107,8 +100,7 @@ class ServingPlan:
         is_same_device = (earlier.device == "cpu") == (runtime.device == "cpu")
         is_same_budget = self.sizing.options.budget == first.sizing.options.budget
         memory = max(first.memory, self.memory) if is_same_device and is_same_budget else self.memory
-        host_memory = self.host_memory and max(self.host_memory, first.host_memory or 0)
-        return replace(self, runtime=runtime, memory=memory, host_memory=host_memory)
+        return replace(self, runtime=runtime, memory=memory)
 
     def layers(
         self, peer: PeerId, records: Iterable[PeerRecord] = (), elders: frozenset[PeerId] = frozenset()
@@ -137,12 +129,12 @@ class ServingPlan:
         return members_of(record for record in same if (record.holding.num_layers, record.holding.dtype) == kind)
 
     def rebalancer(self, peer: PeerId) -> Rebalancer:
-        return Rebalancer(peer, self.size, self.memory, self.host_memory, (self.fits_fully, self.fits), self.last_layers)
+        return Rebalancer(peer, self.planner, self.last_layers)
 
     def sizes(self) -> dict[str, Any]:
         """Return the fields of `PlacementInfo` from which clients tell how much memory the swarm lacks."""
         size = self.size
-        end_bytes = max(size.embedding, size.head) + size.buffers
+        end_bytes = max(size.ends.first, size.ends.last) + size.buffers
         return {"layer_bytes": max(size.layers), "end_bytes": end_bytes, "model_bytes": self.weight_bytes}
 
     def offer(self) -> PlacementInfo:
@@ -204,12 +196,11 @@ def plan_runtime(source: Model, runtime: Runtime, sizing: Sizing) -> ServingPlan
     workload = _workload(source, sizing, drafter)
     runtime, usable = filling_machine(runtime, workload, time_blank_layers)
     size = runtime.size(workload.context_length, workload.min_sessions)
-    host_memory = None if memory is not None and size.is_in_host else usable_bytes()
-    whole, bare = range(source.shape.num_layers), runtime.size(0)
+    whole, bare = range(source.shape.num_layers), runtime.parts().size()
     enough = runtime.size(source.shape.max_positions, sizing.sessions).span_bytes(whole) + drafter
     budget = next(each for each in (memory, usable, enough) if each is not None)
-    weights = sum(part.span_bytes(whole) - part.buffers for part in (bare, bare.host) if part)
-    return ServingPlan(source, runtime, size, budget, host_memory, weight_bytes=weights, sizing=sizing, drafter_bytes=drafter)
+    weights = bare.span_bytes(whole) - bare.buffers
+    return ServingPlan(source, runtime, size, budget, weight_bytes=weights, sizing=sizing, drafter_bytes=drafter)
 
 
 def _workload(source: Model, sizing: Sizing, drafter: int) -> Workload:

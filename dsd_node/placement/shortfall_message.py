@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
+from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.partition.members import SpanHolder
-from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.pipelines.switch.switching import layers_held
 from dsd_core.sizes import format_bytes
 

@@ -32,8 +32,7 @@ from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.layout import MemoryLayout
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
-from dsd_core.pipelines.memory.model_parts import ModelParts
-from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.memory.model_parts import ModelParts, ModelSize
 from dsd_core.retention.in_use import Claim
 from dsd_core.retention.lease import Lease
 from dsd_core.wire.hidden import DType
@@ -134,9 +133,8 @@ class GgufRuntime:
 
     def size(self, positions: int, sessions: int = 1) -> ModelSize:
         """Return the bytes needed by each part of the model, including the KV cache of sessions of `positions` tokens."""
-        size = self._footprint.size(positions, sessions)
-        drafting = self.head.own_bytes + self.head.file.position_bytes * positions * sessions if self.head else 0
-        return replace(size, head=size.head + drafting, buffers=size.buffers * (1 + len(self.further_gpus)))
+        gpus = (self.chosen.kind != CPU) + len(self.further_gpus)
+        return self.parts().size(positions, sessions, gpus=gpus, experts_on_host=self.options.cpu_moe)
 
     def parts(self) -> ModelParts:
         """Return the model as the memory planner sees it, with the draft head if there is one."""

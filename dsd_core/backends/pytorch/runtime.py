@@ -17,7 +17,7 @@ from dsd_core.errors import UsageError
 from dsd_core.model.host_memory import usable_bytes
 from dsd_core.model.interface import Progress
 from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts, ModelSize
 from dsd_core.retention.in_use import Claim
 from dsd_core.wire.hidden import DType
 
@@ -64,7 +64,10 @@ class TorchRuntime:
         return self
 
     def size(self, positions: int, sessions: int = 1) -> ModelSize:
-        return model_size(self.source, self.torch_dtype, positions * sessions)
+        return self.parts().size(positions, sessions)
+
+    def parts(self) -> ModelParts:
+        return model_parts(self.source, self.torch_dtype)
 
     def usable_bytes(self) -> int | None:
         return usable_bytes(self.torch_device)
@@ -89,15 +92,15 @@ class TorchRuntime:
         return Span(self.source, layers, decoder, self.torch_dtype, self.torch_device)
 
     def head_layers(self) -> float:
-        size = model_size(self.source, self.torch_dtype, 0)
-        return size.head * len(size.layers) / sum(size.layers)
+        size = self.size(0)
+        return size.ends.last * len(size.layers) / sum(size.layers)
 
     def load(self, layers: range, progress: Progress | None = None) -> Span:
         return Span.load(self.source, layers, device=self.device, dtype=self.dtype.value, progress=progress)
 
 
-def model_size(source: StoredModel, dtype: torch.dtype, kv_slots: int) -> ModelSize:
-    """Return the bytes needed by each part of the model in `dtype`, with a KV cache of `kv_slots` tokens for each layer.
+def model_parts(source: StoredModel, dtype: torch.dtype) -> ModelParts:
+    """Return the bytes needed by each part of the model in `dtype`.
 
     Raises InvalidWeights if the checkpoint has no token embedding.
     """
@@ -111,13 +114,9 @@ def model_size(source: StoredModel, dtype: torch.dtype, kv_slots: int) -> ModelS
         elements = (math.prod(tensor.shape) for tensor in weights)  # older checkpoints hold masks too, as booleans
         return sum(elements) * dtype.itemsize
 
-    def layer_bytes(layer: int) -> int:
-        prefix = checkpoint.base_name(f"layers.{layer}.")
-        return nbytes(lambda name: name.startswith(prefix)) + kv_layout(source, range(layer, layer + 1), dtype).nbytes(kv_slots)
+    def layer_parts(layer: int) -> LayerParts:
+        prefix, token_bytes = checkpoint.base_name(f"layers.{layer}."), kv_layout(source, range(1), dtype).nbytes(1)
+        return LayerParts(nbytes(lambda name: name.startswith(prefix)), token_bytes=token_bytes)
 
-    return ModelSize(
-        layers=tuple(layer_bytes(layer) for layer in range(source.num_layers)),
-        embedding=nbytes(lambda name: name == embedding),
-        head=nbytes(lambda name: name == (own_head or embedding)),
-        is_tied=own_head is None,
-    )
+    first, last = nbytes(lambda name: name == embedding), nbytes(lambda name: name == (own_head or embedding))
+    return ModelParts(tuple(map(layer_parts, range(source.num_layers))), Ends(first, last, shared=0 if own_head else last))

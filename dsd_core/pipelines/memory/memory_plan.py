@@ -14,7 +14,10 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import combinations
 
+from dsd_core.errors import OutOfCapacity
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.layout import PASS_ROWS, MemoryLayout
 from dsd_core.pipelines.memory.model_parts import ModelParts
@@ -67,7 +70,7 @@ class MemoryPlanner:
         self.hardware = hardware
         self.workload = workload
         self._packer = Packer(parts)
-        self._refused = parts.refused
+        self.num_layers, self.refused = len(parts.layers), parts.refused
         tokens = workload.context_length * workload.min_sessions
         # Without spare sessions, add the share that a request cannot reserve. For a short context, the headroom covers it.
         if workload.min_sessions < workload.sessions and tokens > INITIAL_CACHE_TOKENS:
@@ -77,26 +80,47 @@ class MemoryPlanner:
     def for_context(self, context_length: int) -> "MemoryPlanner":
         return MemoryPlanner(self._packer.parts, self.hardware, replace(self.workload, context_length=context_length))
 
+    @cached_property
+    def allowed(self) -> list[range] | None:
+        """The spans at which the model can be cut, or None if it can be cut anywhere."""
+        return self._spans() if self.refused else None
+
+    @cached_property
+    def fitting_spans(self) -> frozenset[range]:
+        """The spans that fit fully, or if none does, those that fit in any way. Raises OutOfCapacity if there are none."""
+        spans = self._spans()
+        if fitting := frozenset(filter(self.fits_fully, spans)) or frozenset(filter(self.fits, spans)):
+            return fitting
+        hardware, workload = self.hardware, self.workload
+        size = self._packer.parts.size(workload.context_length, workload.min_sessions)
+        smallest = min(spans, key=lambda span: (size.span_bytes(span), len(span)))
+        what = "a layer" if len(smallest) == 1 else f"the smallest part, {len(smallest)} layers,"
+        usable = f"{hardware.fast_bytes} can be used"
+        if hardware.gpus and hardware.host_budget is not None:
+            usable += f" on GPUs, with {hardware.host_budget} beside them"
+        needs = f"{size.span_bytes(smallest)} bytes of memory"
+        raise OutOfCapacity(f"{what} of the model needs {needs} and {usable}; serve a smaller model")
+
     def fits(self, span: range) -> bool:
         """Return whether the span can be served in any way."""
-        return span not in self._refused and self._has_memory_for(span)
+        return span not in self.refused and self._has_memory_for(span)
 
     def widest(self, start: int) -> range:
         """Return the longest span from `start` on that can be served; empty if there is none."""
-        stops = range(start + 1, len(self._packer.parts.layers) + 1)
+        stops = range(start + 1, self.num_layers + 1)
         count = bisect_left(stops, True, key=lambda stop: not self._has_memory_for(range(start, stop)))
         spans = (range(start, stop) for stop in reversed(stops[:count]))
-        return next((span for span in spans if span not in self._refused), range(start, start))
+        return next((span for span in spans if span not in self.refused), range(start, start))
 
     def fits_fully(self, span: range) -> bool:
         """Return whether the span can be served with all sessions, and without spilling."""
         sessions = self.workload.sessions
         layout = self._packer.fastest(span, self.hardware, Demand(self.workload.context_length * sessions, sessions, PASS_ROWS))
-        return span not in self._refused and layout is not None and not layout.spills
+        return span not in self.refused and layout is not None and not layout.spills
 
     def layout(self, span: range) -> MemoryLayout | None:
         """Return how the machine should serve the span, or None if it cannot."""
-        if span in self._refused:
+        if span in self.refused:
             return None
         if reserved := self.workload.drafter_bytes:
             rest = self.hardware.without(reserved)
@@ -131,6 +155,9 @@ class MemoryPlanner:
             return 0
         mask = self._packer.mask_bytes(Demand(layout.tokens, self._least.sessions, layout.pass_rows))
         return (layout.pass_rows - PASS_ROWS) * self._packer.parts.row_bytes + mask
+
+    def _spans(self) -> list[range]:
+        return [span for ends in combinations(range(self.num_layers + 1), 2) if (span := range(*ends)) not in self.refused]
 
     def _has_memory_for(self, span: range) -> bool:
         return self._packer.fastest(span, self.hardware, replace(self._least, pass_rows=SMALL_PASS_ROWS[-1])) is not None

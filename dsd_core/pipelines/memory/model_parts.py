@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 
 from dsd_core.pipelines.memory.layout import PASS_ROWS
-from dsd_core.pipelines.partition.placement import ModelSize
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +34,22 @@ class LayerParts:
 
 
 @dataclass(frozen=True, slots=True)
+class ModelSize:
+    """The sums of `ModelParts` for one workload on one device, if nothing spills. Only `MemoryPlanner` says what fits."""
+
+    layers: tuple[int, ...]
+    """The bytes of each layer, with its KV cache."""
+    ends: Ends = Ends()
+    buffers: int = 0
+    """Extra bytes for any span, mostly the activations of a forward pass."""
+    refused: frozenset[range] = frozenset()
+
+    def span_bytes(self, span: range) -> int:
+        ends = self.ends.nbytes(starts=span.start == 0, ends=span.stop == len(self.layers))
+        return sum(self.layers[span.start : span.stop]) + ends + self.buffers
+
+
+@dataclass(frozen=True, slots=True)
 class ModelParts:
     """The bytes of a model's parts. All of them follow from its header."""
 
@@ -62,14 +77,22 @@ class ModelParts:
     max_saved_inputs: int | None = None
     """The most inputs that a session saves; None if it saves all."""
     refused: frozenset[range] = frozenset()
+    """Spans that cannot be served alone, however much memory there is: some models can only be cut between certain layers."""
 
-    @classmethod
-    def of_sizes(cls, bare: ModelSize, filled: ModelSize, tokens: int) -> "ModelParts":
-        """Describe a model on one device, from its sizes without a KV cache and with one of `tokens` tokens."""
-        pairs = zip(bare.layers, filled.layers, strict=True)
-        layers = tuple(LayerParts(weights, token_bytes=(more - weights) // tokens) for weights, more in pairs)
-        ends = Ends(bare.embedding, bare.head, bare.head if bare.is_tied else bare.shared)
-        return cls(layers, ends, common_bytes=bare.buffers, refused=bare.refused)
+    def size(self, tokens: int = 0, sessions: int = 1, *, gpus: int = 0, experts_on_host: bool = False) -> ModelSize:
+        """Return the bytes for `sessions` sessions of `tokens` tokens on `gpus` GPUs together, or without any on the host."""
+        total, is_apart = tokens * sessions, gpus > 0 and experts_on_host
+        layers = (one.weights + one.experts * (not is_apart) + self.cache_bytes(one, total, sessions) for one in self.layers)
+        buffers = self.common_bytes + PASS_ROWS * self.row_bytes
+        if not gpus:
+            return ModelSize(tuple(layers), self.cpu_ends, buffers + self.saved_input_bytes(total, sessions), self.refused)
+        idle_head = self.idle_gpu_head * is_apart
+        return ModelSize(tuple(layers), Ends(idle_head, self.gpu_head, idle_head), gpus * buffers, self.refused)
+
+    def host_bytes(self, tokens: int, sessions: int, *, experts_on_host: bool) -> int:
+        """Return the host memory that the whole model needs beside its `size` on GPUs."""
+        experts = sum(layer.experts for layer in self.layers) * experts_on_host
+        return experts + self.host_ends.nbytes(starts=True, ends=True) + self.saved_input_bytes(tokens * sessions, sessions)
 
     def cache_bytes(self, layer: LayerParts, tokens: int, sessions: int, pass_rows: int = PASS_ROWS) -> int:
         """Return the KV cache and states in `layer` of `sessions` sessions that hold `tokens` tokens altogether."""

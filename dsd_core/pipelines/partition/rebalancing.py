@@ -13,13 +13,13 @@ most throughput (placement.py).
 
 import hashlib
 import math
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, replace
 
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.partition.members import SpanHolder, may_be_equal, without_speed_noise
 from dsd_core.pipelines.partition.placement import (
     LayerClaim,
-    ModelSize,
     Resources,
     better_span,
     choose_span,
@@ -79,28 +79,16 @@ class _Outlook:
 
 
 class Rebalancer:
-    """The placement decisions of the node `peer`, which has the budgets `memory` and `host_memory` in bytes.
+    """The placement decisions of the node `peer`. `last` is the span that it served before it was restarted."""
 
-    `fit_tests` are those of `Resources`. `last` is the span that it served before it was restarted.
-    """
-
-    def __init__(
-        self,
-        peer: str,
-        size: ModelSize,
-        memory: int,
-        host_memory: int | None = None,
-        fit_tests: Sequence[Callable[[range], bool]] = (),
-        last: range | None = None,
-    ) -> None:
+    def __init__(self, peer: str, planner: MemoryPlanner, last: range | None = None) -> None:
         self._peer = peer
         self._place = last
         """The span with which this node was last a stage."""
-        self._memory, self._host_memory, self._fit_tests = memory, host_memory, fit_tests
-        self._size = size
-        self._num_layers = len(size.layers)
-        self._search = SplitSearch(self._num_layers, size.refused)
-        self._choice = SplitChoice(self._num_layers, size.refused)
+        self._planner = planner
+        self._num_layers = planner.num_layers
+        self._search = SplitSearch(self._num_layers, planner.refused)
+        self._choice = SplitChoice(self._num_layers, planner.refused)
         self._reliability = Reliability(peer)
         self._minima: dict[tuple[str, str | range], RecentMinimum] = {}
         self._planned: tuple[object, _Outlook] = None, _Outlook()
@@ -123,7 +111,7 @@ class Rebalancer:
         members = [member for member in members if not member.is_leaving]
         me = next(member for member in members if member.peer == self._peer)
         last = self._place
-        if last and (last.stop > len(me.reach) or len(last) > me.reach[last.start] or last in self._size.refused):
+        if last and (last.stop > len(me.reach) or len(last) > me.reach[last.start] or last in self._planner.refused):
             last = None
         if last and self._completes_pipeline(me.pinned(last), members):
             return last  # One fresh speed test cannot be weighed against the timings of nodes that have served for long.
@@ -136,7 +124,7 @@ class Rebalancer:
             return wanted
         claimants = (each for each in members if each.span)
         claims = [LayerClaim(each.peer, each.holding(each.span, self._num_layers), not each.is_serving) for each in claimants]
-        return choose_span(self._machine(me), self._size, fixed_spans(claims, self._peer, elders))
+        return choose_span(self._machine(me), fixed_spans(claims, self._peer, elders))
 
     def step(self, members: Sequence[SpanHolder], now: float, left: Set[str] = frozenset()) -> Decision:
         """Decide from the current records, which include this node's own. Call it every round, and obey each `switch`.
@@ -258,7 +246,7 @@ class Rebalancer:
         if is_due and me.is_serving:
             others = [each.holding(each.target, self._num_layers) for each in members if each is not me]
             machine = self._machine(me)
-            found = better_span(machine, self._size, machine.holding(me.span), others)
+            found = better_span(machine, machine.holding(me.span), others)
             self._checked_at, self._checks = now, (self._checks[1], found)
         before, found = self._checks
         if found is None or found != before:
@@ -272,13 +260,13 @@ class Rebalancer:
 
         The LM head belongs on the faster machine. A founder that guesses right will only shrink, and download nothing more.
         """
-        count, refused = self._num_layers, self._size.refused
+        count, refused = self._num_layers, self._planner.refused
         cuts = [cut for cut in range(1, len(reach)) if range(cut) not in refused and range(cut, count) not in refused]
         spans = (range(cut, count) if with_head else range(cut) for cut in cuts)
         return max((span for span in spans if len(span) <= reach[span.start]), key=len, default=None)
 
     def _machine(self, me: SpanHolder) -> Resources:
-        return Resources(me.peer, self._memory, me.speed.layer_seconds, self._host_memory, self._fit_tests)
+        return Resources(me.peer, self._planner, me.speed.layer_seconds)
 
     # -- the split -----------------------------------------------------------------------------------------------------
 

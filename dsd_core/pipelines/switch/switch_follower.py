@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
+from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.partition.members import SpanHolder
-from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.pipelines.switch.switching import ANSWER_ROUNDS, can_hold, form_pipeline, have_all_answered, prospective_members
 
 RETRY_ROUNDS, OUTAGE_RETRY_ROUNDS = 600.0, 30.0

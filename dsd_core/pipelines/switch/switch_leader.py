@@ -8,8 +8,8 @@ from typing import TypeAlias
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProcessFailed, TimedOut
 from dsd_core.membership.orders import Order, SwitchInfo
 from dsd_core.membership.record import PeerRecord
+from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.partition.members import SpanHolder, members_of
-from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.pipelines.switch import switching
 
 GAP_ROUNDS = 30.0

@@ -5,9 +5,10 @@ from dataclasses import replace
 
 from dsd_core.membership.orders import Order, SwitchInfo
 from dsd_core.membership.record import ModelIdentity, PeerRecord, PlacementInfo, Role, State, is_same_model
+from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.needs import DEFAULT_LAYER_SECONDS
 from dsd_core.pipelines.partition.members import SpanHolder, members_of
-from dsd_core.pipelines.partition.placement import ModelSize, uncovered_layers
+from dsd_core.pipelines.partition.placement import uncovered_layers
 from dsd_core.pipelines.partition.splits import MAX_SMALL_SWARM, SplitSearch
 
 ANSWER_ROUNDS = 120.0

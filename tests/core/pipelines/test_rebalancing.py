@@ -6,10 +6,10 @@ from itertools import permutations
 import pytest
 
 from benchmarks.placement.homes import TARGET_RATIO, simulate
-from benchmarks.placement.simulation import LOAD_ROUNDS, MAX_GOSSIP_ROUNDS, Computer, Home, reach_of
+from benchmarks.placement.simulation import LOAD_ROUNDS, MAX_GOSSIP_ROUNDS, Computer, Home, planner_of, reach_of
+from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
 from dsd_core.pipelines.partition import rebalancing, reliability
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
-from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.pipelines.partition.rebalancing import AWAY_ROUNDS, REPAIR_ROUNDS, SLOWDOWN_ROUNDS, Rebalancer
 from dsd_core.pipelines.partition.reliability import FOLLOW_ROUNDS
 from dsd_core.pipelines.partition.splits import MAX_SMALL_SWARM
@@ -87,7 +87,7 @@ def test_nodes_fit_around_one_with_fixed_layers():
 
 @pytest.mark.parametrize("apart", [0, 12])
 def test_memory_that_only_just_suffices_covers_the_model_in_any_order(apart):
-    size = ModelSize((2, 2, 2, 3, 3, 3, 3, 4), embedding=5, head=7, buffers=1)
+    size = ModelSize((2, 2, 2, 3, 3, 3, 3, 4), Ends(5, 7), buffers=1)
     exact = [size.span_bytes(span) for span in (range(2), range(2, 7), range(7, 8))]
     for order in permutations(Computer(f"node{memory}", memory, CPU) for memory in exact):
         assert home_of(*order, size=size, apart=apart).pipelines(), order
@@ -115,14 +115,14 @@ def test_a_large_swarm_repairs_a_gap_with_one_move(monkeypatch):
 @pytest.mark.parametrize(("last", "expected"), [(range(24, 36), range(24, 36)), (range(36), None), (range(30, 40), None)])
 def test_a_restarted_node_returns_to_its_layers_if_they_still_fit(last, expected):
     me = SpanHolder("cpu", range(0), CPU, reach_of(SIZE, 30), is_serving=False)
-    fresh = Rebalancer("cpu", SIZE, 30).first_span([me])
-    assert Rebalancer("cpu", SIZE, 30, last=last).first_span([me]) == (expected or fresh)
+    fresh = Rebalancer("cpu", planner_of(SIZE, 30)).first_span([me])
+    assert Rebalancer("cpu", planner_of(SIZE, 30), last=last).first_span([me]) == (expected or fresh)
 
 
 @pytest.mark.parametrize(("on_gpu", "expected"), [(False, range(30)), (True, range(6, 36))])
 def test_a_founder_takes_the_lm_head_only_on_a_gpu(on_gpu, expected):
     me = SpanHolder("founder", range(0), CPU, reach_of(SIZE, 30), is_serving=False)
-    assert Rebalancer("founder", SIZE, 30).first_span([me], on_gpu=on_gpu) == expected
+    assert Rebalancer("founder", planner_of(SIZE, 30)).first_span([me], on_gpu=on_gpu) == expected
 
 
 @pytest.mark.parametrize("seed", range(3))

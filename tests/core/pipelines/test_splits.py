@@ -10,14 +10,14 @@ from benchmarks.placement.homes import random_home
 from benchmarks.placement.simulation import best_seconds, reach_of, true_seconds
 from dsd_core.membership.record import Capacity, PlacementInfo, State
 from dsd_core.network.identity import Identity
+from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
 from dsd_core.pipelines.partition.members import MIN_LAYER_SECONDS, SpanHolder, Speed, members_of
 from dsd_core.pipelines.partition.own_speed import SLOWDOWN_SAMPLES, OwnSpeed
-from dsd_core.pipelines.partition.placement import ModelSize
 from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.pipelines.partition.splits import SplitSearch
 from tests.core.membership.conftest import HOLDING, record_of
 
-SIZE = ModelSize((100,) * 12, embedding=200, head=200)
+SIZE = ModelSize((100,) * 12, Ends(200, 200))
 MODEL = replace(HOLDING, num_layers=12)
 
 

@@ -9,7 +9,7 @@ from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, PeerLost, ProcessFailed, TimedOut
 from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
 from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, Role, State
-from dsd_core.pipelines.partition.placement import ModelSize
+from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
 from dsd_core.pipelines.switch.switch_follower import (
     OUTAGE_RETRY_ROUNDS,
     RETRY_ROUNDS,
@@ -25,7 +25,7 @@ from dsd_node.placement.shortfall_message import describe_shortfall
 MIB = 1 << 20
 OLD, NEW = OrderedModel("old", "aa" * 32), OrderedModel("new", "bb" * 32)
 PROPOSED, ORDERED = Order("a", b"", 2, OLD, NEW), Order("a", b"", 3, NEW)
-SIZE = ModelSize(layers=(100 * MIB,) * 8, embedding=0, head=50 * MIB, buffers=10 * MIB)
+SIZE = ModelSize((100 * MIB,) * 8, Ends(0, 50 * MIB), buffers=10 * MIB)
 FIRST, LAST = range(4), range(4, 8)
 
 

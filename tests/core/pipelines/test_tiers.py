@@ -7,15 +7,17 @@ import pytest
 
 from benchmarks.placement.simulation import Computer, reach_of
 from dsd_core.membership.profile import MAX_POINTS
-from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
+from dsd_core.pipelines.memory.hardware import Gpu, Hardware
+from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT, MemoryPlanner, Workload
+from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts, ModelSize
 from dsd_core.pipelines.memory.tiers import profile_of, span_tables
 from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed
-from dsd_core.pipelines.partition.placement import ModelSize, Resources, choose_span
+from dsd_core.pipelines.partition.placement import Resources, choose_span
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from tests.core.pipelines.test_rebalancing import home_of, moves, widths
 
-SIZE = ModelSize((1000,) * 48, embedding=500, head=500)
+SIZE = ModelSize((1000,) * 48, Ends(500, 500))
 GPU = Speed(0.001, 0.001)
 PC = Computer("a", 28_500, GPU, gpu="RTX", kv_bytes=0.005, layers_per_round=8)
 """It fits 28 layers with 4,096 tokens, and 24 with 37,429."""
@@ -33,7 +35,7 @@ def context(home):
 
 
 def test_a_short_profile_gives_the_time_and_context_of_every_span():
-    size = ModelSize((1000,) * 94, embedding=1500, head=3000)
+    size = ModelSize((1000,) * 94, Ends(1500, 3000))
     computer = Computer("a", 100_000, GPU, fast_memory=24_000, spill_factor=8, kv_bytes=0.01)
     found = profile(computer, size)
     assert max(map(len, (found.first, found.middle, found.last))) <= MAX_POINTS
@@ -107,8 +109,9 @@ def test_a_machine_with_a_short_context_shares_its_layers_with_a_newcomer():
 
 @pytest.mark.parametrize(("without_spilling", "expected"), [(10, 10), (0, 30)])
 def test_a_node_of_a_large_swarm_spills_only_if_no_span_fits_otherwise(without_spilling, expected):
-    tests = (lambda span: len(span) <= without_spilling, lambda span: len(span) <= 30)
-    assert len(choose_span(Resources("a", 1, 0.001, fit_tests=tests), SIZE, [])) == expected
+    hardware = Hardware(30 * 10**9, (Gpu("cuda", without_spilling * 10**9 + 10**8),), counts_transients=False)
+    planner = MemoryPlanner(ModelParts((LayerParts(10**9),) * 48, Ends()), hardware, Workload(4096, 1, 1, 4096))
+    assert len(choose_span(Resources("a", planner, 0.001), [])) == expected
 
 
 def test_a_node_of_an_earlier_release_is_not_asked_for_an_even_split():

@@ -138,7 +138,7 @@ def test_two_gaming_pcs_spill_less_of_gpt_oss_120b_than_one_and_keep_an_agents_c
 def test_spare_sessions_are_given_up_before_layers_unless_the_user_names_them(tmp_path: Path) -> None:
     path, machine, whole = qwen3_8b(tmp_path), pc(12, CARD_8), range(36)
     automatic, named = plan_of(path, machine), plan_of(path, machine, Sizing(min_sessions=4))
-    assert not automatic.fits_fully(whole)
+    assert not automatic.planner.fits_fully(whole)
     assert not automatic.estimate(whole).spills
     assert named.estimate(whole).spills
     assert named.planner.layout(whole).tokens >= 4 * 4096

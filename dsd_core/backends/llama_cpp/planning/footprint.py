@@ -19,9 +19,7 @@ from dsd_core.gguf.hyperparameters import Hyperparameters
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
-from dsd_core.pipelines.memory.layout import PASS_ROWS
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts
-from dsd_core.pipelines.partition.placement import ModelSize
 
 PATTERNED = ("gemma4", "mimo2", "step35")
 """Architectures whose sliding layers llama.cpp reads from the file, besides those with a default period."""
@@ -97,23 +95,6 @@ class Footprint:
             max_saved_inputs=None if cutter.is_recurrent else MAX_SAVED_INPUTS,
             refused=cutter.refused,
         )
-
-    def size(self, tokens: int, sessions: int) -> ModelSize:
-        """Return the bytes that each part needs for `sessions` sessions of `tokens` tokens, if nothing spills."""
-        parts = self.parts
-        caches = tuple(parts.cache_bytes(layer, tokens * sessions, sessions) for layer in parts.layers)
-        on_host = tuple(layer.experts * self._cpu_moe for layer in parts.layers)
-        resident = (layer.weights + layer.experts * (not self._cpu_moe) for layer in parts.layers)
-        layers = tuple(weights + cache for weights, cache in zip(resident, caches, strict=True))
-        buffers, saved = parts.common_bytes + PASS_ROWS * parts.row_bytes, parts.saved_input_bytes(tokens * sessions, sessions)
-        if self._on_gpu:
-            idle, beside = parts.idle_gpu_head * self._cpu_moe, parts.host_ends
-            host = ModelSize(on_host, beside.first, beside.last, shared=beside.shared, buffers=saved)
-            size = ModelSize(layers, idle, parts.gpu_head, shared=idle, buffers=buffers, host=host)
-        else:
-            ends = parts.cpu_ends
-            size = ModelSize(layers, ends.first, ends.last, shared=ends.shared, buffers=buffers + saved)
-        return replace(size, refused=parts.refused, caches=caches, is_in_host=self._device.shares_host_memory)
 
     def _host_ends(self, weights: Counter[str], *, has_head: bool) -> Ends:
         """Return the host memory of the embedding and the LM head. Only Linux can release the one that a span does not use."""

@@ -12,6 +12,8 @@ from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import InvalidSpan, UsageError
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.pipelines.memory.hardware import Gpu, Hardware
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.partition.placement import Resources, choose_span
 from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
 from tests.core.gguf import real_sizes
@@ -28,7 +30,13 @@ def runtime(path: Path, device: Device = PROCESSOR, *more: Device, **options: ob
 
 
 def cache_bytes(bound: GgufRuntime, tokens: int, sessions: int = 1) -> int:
-    return sum(bound.size(tokens, sessions).caches)
+    parts = bound.parts()
+    return sum(parts.cache_bytes(layer, tokens * sessions, sessions) for layer in parts.layers)
+
+
+def planner(bound: GgufRuntime, gpu_bytes: int, host_bytes: int) -> MemoryPlanner:
+    hardware = Hardware(host_bytes, (Gpu("cuda", gpu_bytes),), spill_budget=0, experts_on_host=bound.options.cpu_moe)
+    return MemoryPlanner(bound.parts(), hardware, Workload(4096, 1, 1, 4096))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux releases the unused one")
@@ -40,12 +48,13 @@ def test_an_outer_span_holds_the_embedding_or_the_head_but_not_both(tmp_path: Pa
 
 
 def test_gpu_and_host_memory_are_counted_separately(tmp_path: Path) -> None:
-    size = runtime(real_sizes.llama_70b(tmp_path), CARD).size(4096)
+    bound = runtime(real_sizes.llama_70b(tmp_path), CARD)
+    size = bound.size(4096)
     assert size.span_bytes(range(10)) == size.span_bytes(range(10, 20)), "the embedding stays in host memory"
-    assert (size.host.span_bytes(range(10)) - size.host.span_bytes(range(10, 20))) // MIB == 821
-    assert size.peak_host_bytes(range(10, 20)) == size.host.buffers + 10 * 4096 * 4096, "a resize copies the KV cache"
-    assert size.fits(range(10), 6 * GIB, host_memory=2 * GIB)
-    assert not size.fits(range(10), 6 * GIB, host_memory=GIB // 2)
+    first, second = (planner(bound, 6 * GIB, 2 * GIB).layout(span) for span in (range(10), range(10, 20)))
+    assert (first.host_bytes - second.host_bytes) // MIB == 821
+    assert second.host_bytes > 10 * second.tokens * 4096, "a resize copies the KV cache"
+    assert not planner(bound, 6 * GIB, GIB // 2).fits(range(10))
 
 
 def test_blas_is_planned_with_the_largest_matrix_of_a_layer_and_never_gets_the_head(tmp_path: Path) -> None:
@@ -86,12 +95,14 @@ def test_a_kv_cache_that_cannot_be_quantised_is_refused(tmp_path: Path) -> None:
 
 def test_experts_in_host_memory_let_a_small_gpu_serve_a_moe_model(tmp_path: Path) -> None:
     path, whole = real_sizes.qwen3_30b_a3b(tmp_path), range(48)
-    on_card, apart = runtime(path, CARD).size(4096), runtime(path, CARD, cpu_moe=True).size(4096)
+    on_card, apart = runtime(path, CARD), runtime(path, CARD, cpu_moe=True)
     experts = 48 * 3 * 128 * 2048 * 768 * 144 // 256
-    assert sum(on_card.layers) - sum(apart.layers) == sum(apart.host.layers) == experts
-    assert len(choose_span(Resources("a", 4 * GIB, 1.0, 32 * GIB), on_card, [])) < 12
-    assert choose_span(Resources("a", 4 * GIB, 1.0, 32 * GIB), apart, []) == whole
-    assert len(choose_span(Resources("a", 4 * GIB, 1.0, 8 * GIB), apart, [])) <= 24
+    assert sum(on_card.size(4096).layers) - sum(apart.size(4096).layers) == experts
+    with_experts, without = (apart.parts().host_bytes(4096, 1, experts_on_host=each) for each in (True, False))
+    assert with_experts - without == experts
+    assert len(choose_span(Resources("a", planner(on_card, 4 * GIB, 32 * GIB), 1.0), [])) < 12
+    assert choose_span(Resources("a", planner(apart, 4 * GIB, 32 * GIB), 1.0), []) == whole
+    assert len(choose_span(Resources("a", planner(apart, 4 * GIB, 8 * GIB), 1.0), [])) <= 24
     assert runtime(path, cpu_moe=True).size(4096) == runtime(path).size(4096), "a CPU has only host memory"
 
 
@@ -99,8 +110,8 @@ def test_several_gpus_add_their_memory(tmp_path: Path) -> None:
     path = real_sizes.llama_70b(tmp_path)
     one, two = runtime(path, CARD), runtime(path, CARD, Device("cuda:1", "", GPU, 1, 24 * GIB, 24 * GIB))
     assert two.device == "cuda,cuda:1"
-    assert not one.size(4096).fits(range(80), one.usable_bytes())
-    assert two.size(4096).fits(range(80), two.usable_bytes())
+    assert one.size(4096).span_bytes(range(80)) > one.usable_bytes()
+    assert two.size(4096).span_bytes(range(80)) <= two.usable_bytes()
 
 
 def test_a_hybrid_needs_recurrent_state_per_session_and_kv_cache_only_in_attention_layers(tmp_path: Path) -> None:

@@ -7,14 +7,14 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from dsd_core.backends.pytorch.model import ModelSource
-from dsd_core.backends.pytorch.runtime import model_size
+from dsd_core.backends.pytorch.runtime import model_parts
 from dsd_core.backends.pytorch.span import Span, choose_dtype
 from tests.core.backends.pytorch.conftest import MakeTiny, Tiny
 
 
 def assert_told(source: ModelSource) -> None:
     """For all spans, but for the last norm, which is a row or two among matrices."""
-    size = model_size(source, torch.float32, kv_slots=64)
+    size = model_parts(source, torch.float32).size(64)
     norm = 2 * source.hidden_size * torch.float32.itemsize
     for start, stop in itertools.combinations(range(source.num_layers + 1), 2):
         span = Span.load(source, range(start, stop), device="cpu")
@@ -29,7 +29,7 @@ def test_the_predicted_size_matches_the_loaded_span(tiny: Tiny) -> None:
 def test_a_tied_head_is_counted_only_in_spans_without_the_embedding(make_tiny: MakeTiny) -> None:
     tiny = make_tiny("llama", tie_word_embeddings=True)
     assert_told(tiny.source)
-    assert model_size(tiny.source, torch.float32, kv_slots=1).is_tied
+    assert model_parts(tiny.source, torch.float32).cpu_ends.shared > 0
 
 
 def test_attention_masks_in_a_checkpoint_affect_neither_size_nor_dtype(make_tiny: MakeTiny) -> None:
@@ -43,5 +43,5 @@ def test_attention_masks_in_a_checkpoint_affect_neither_size_nor_dtype(make_tiny
 
 
 def test_half_the_precision_is_half_the_memory(llama: Tiny) -> None:
-    whole, half = (model_size(llama.source, dtype, kv_slots=64) for dtype in (torch.float32, torch.bfloat16))
+    whole, half = (model_parts(llama.source, dtype).size(64) for dtype in (torch.float32, torch.bfloat16))
     assert [2 * layer for layer in half.layers] == list(whole.layers)

@@ -100,7 +100,7 @@ class Home:
 
     def join(self, computer: Computer, earlier: SimulatedNode | None = None) -> SimulatedNode:
         """Start a node. `earlier` is the same machine before a restart, which has left its disk and its last span."""
-        last = earlier and earlier.record.span
+        last = earlier.record.span if earlier else None
         speed = computer.speed.scaled(computer.estimate_error)
         reach = b"" if computer.is_fixed_to else reach_of(self.size, computer.memory)
         rebalancer = Rebalancer(computer.name, planner_of(self.size, computer.memory), last)

@@ -32,10 +32,11 @@ SMALL_PASS_ROWS = (256, 128, 64)
 """The pass sizes for a span that does not fit with PASS_ROWS."""
 LARGE_PASS_ROWS = (4096, 2048, 1024)
 """The pass sizes for a span whose passes may have a high fixed cost. The stage measures how many rows pay."""
-MAX_SLOWDOWN = 1.1
-"""The factor by which a longer context may slow the decoding of a span."""
-MAX_EXPERTS_SLOWDOWN = 4 / 3
-"""The same if only experts spill. That is the usual way to run a large mixture, so it must hold an agent's request."""
+MAX_SLOWDOWN = 4 / 3
+"""The factor by which a longer context may slow the decoding of a span, by moving layers to a slower GPU or experts to the
+host. These are the usual ways to run a large model, so they must hold an agent's request."""
+MAX_CPU_SLOWDOWN = 1.1
+"""The same if layers spill to the CPU, which is slow enough already."""
 MAX_PASS_SLOWDOWN = 1.2
 """The same for larger passes, if each pass uploads weights. They make a prefill several times faster."""
 MAX_DRAFTER_SLOWDOWN = 1.3
@@ -72,8 +73,8 @@ class MemoryPlanner:
         self._packer = Packer(parts)
         self.num_layers, self.refused = len(parts.layers), parts.refused
         tokens = workload.context_length * workload.min_sessions
-        # Without spare sessions, add the share that a request cannot reserve. For a short context, the headroom covers it.
-        if workload.min_sessions < workload.sessions and tokens > INITIAL_CACHE_TOKENS:
+        # Add the share that a request cannot reserve. For a short context, the headroom covers it.
+        if tokens > INITIAL_CACHE_TOKENS:
             tokens = max(tokens, _cache_for(workload.context_length))
         self._least = Demand(tokens, workload.min_sessions, PASS_ROWS)
 
@@ -115,7 +116,8 @@ class MemoryPlanner:
     def fits_fully(self, span: range) -> bool:
         """Return whether the span can be served with all sessions, and without spilling."""
         sessions = self.workload.sessions
-        layout = self._packer.fastest(span, self.hardware, Demand(self.workload.context_length * sessions, sessions, PASS_ROWS))
+        tokens = max(self._least.tokens, self.workload.context_length * sessions)
+        layout = self._packer.fastest(span, self.hardware, Demand(tokens, sessions, PASS_ROWS))
         return span not in self.refused and layout is not None and not layout.spills
 
     def layout(self, span: range) -> MemoryLayout | None:
@@ -172,9 +174,22 @@ class MemoryPlanner:
         demand = replace(self._least, pass_rows=layout.pass_rows)
         contexts = (min(self.workload.max_context, TARGET_CONTEXT >> halvings) for halvings in range(4))
         longer = (tokens for context in contexts if (tokens := _cache_for(context)) > demand.tokens)
-        slowdown = MAX_EXPERTS_SLOWDOWN if layout.spills and not layout.cpu_layers else MAX_SLOWDOWN
+        slowdown = MAX_CPU_SLOWDOWN if layout.cpu_layers else MAX_SLOWDOWN
         layout = self._upgrade(layout, hardware, (replace(demand, tokens=tokens) for tokens in longer), slowdown)
+        layout = self._with_context_of_slower_gpus(layout, hardware)
         return self._with_all_memory(self._with_large_passes(layout, hardware), hardware)
+
+    def _with_context_of_slower_gpus(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
+        """Do not let a small, fast GPU cost the context that the other GPUs alone would give. It still speeds the span up."""
+        target = _cache_for(min(self.workload.max_context, TARGET_CONTEXT))
+        if layout.spills or layout.tokens >= target or len(hardware.gpus) < 2:
+            return layout
+        alone = self._fill(layout.span, replace(hardware, gpus=hardware.gpus[1:]))
+        if alone is None or alone.spills or alone.tokens <= layout.tokens:
+            return layout
+        most = Demand(min(alone.tokens, _cache_for(self.workload.max_context)), self._least.sessions, layout.pass_rows)
+        layout = self._upgrade(layout, hardware, [replace(most, tokens=min(most.tokens, target))], math.inf)
+        return self._upgrade(layout, hardware, [most], MAX_SLOWDOWN)
 
     def _with_large_passes(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
         workload, parts = self.workload, self._packer.parts

@@ -150,6 +150,21 @@ def test_a_named_context_length_is_kept_although_layers_spill_for_it(tmp_path: P
     assert estimate.context >= 30_000
 
 
+@pytest.mark.parametrize("sessions", [1, 4])
+def test_a_named_context_length_is_reached_with_any_number_of_sessions(sessions: int, tmp_path: Path) -> None:
+    plan = plan_of(llama_70b(tmp_path), pc(28, CARD_24), Sizing(context_length=32_768, sessions=sessions))
+    assert plan.estimate(range(40)).context >= 32_768
+
+
+@pytest.mark.parametrize("speedup", [1.2, 2, 5])
+def test_a_second_faster_card_does_not_shorten_the_context(speedup: float, tmp_path: Path) -> None:
+    path, large, small = qwen3_8b(tmp_path), ("cuda", 23, 400), ("cuda:1", 6, 400 * speedup)
+    alone, both = (plan_of(path, pc(28, *cards)).estimate(range(36)) for cards in ([large], [large, small]))
+    assert (alone.context, both.spills) == (40_960, False)
+    assert both.context >= (40_960 if speedup == 2 else TARGET_CONTEXT)
+    assert both.layer_units / speedup < alone.layer_units
+
+
 @pytest.mark.parametrize(
     ("wanted", "memory", "device"),
     [

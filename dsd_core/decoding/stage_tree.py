@@ -94,6 +94,13 @@ class StageTree:
         """Return whether a tree token has been registered and not freed."""
         return row in self._rows
 
+    def is_alive(self, row: TreeTokenId) -> bool:
+        """Return whether a tree token may still be committed: it is not freed, and neither it nor an ancestor is pruned."""
+        found = self._rows.get(row)
+        while found is not None and not found.committed and not found.pruned:
+            found = self._rows.get(found.parent)
+        return found is not None and found.committed
+
     def register(self, frame: Frame, embeddings: NDArray[np.float32] | None = None) -> None:
         """Add an arriving frame's rows and apply its `keep`. After ProtocolError or OutOfCapacity the tree is unusable.
 

@@ -45,6 +45,8 @@ from dsd_node.stage.profiler import Profiler
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session import ServedSession, session_ended
 from dsd_node.stage.session_options import SessionOptions
+from dsd_node.uplink.links import Uplink
+from dsd_node.uplink.reassembly import NO_LIMIT
 
 log = logging.getLogger(__name__)
 
@@ -87,6 +89,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._quotas = quotas
         self._metrics = metrics or Metrics()
         self._channels = SharedChannels(transport)
+        self.uplink = Uplink(transport, self._channels)
+        self._is_closed = False
         self._grammars = Grammars(source.tokenizer, scheduler.span.vocab_size)
         self._sessions: dict[bytes, ServedSession] = {}
         self._kv_allocator = KvAllocator(scheduler, quotas, keep_seconds, disk)
@@ -202,6 +206,20 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             await self._close(session_id, ended)
         return stage_pb2.StreamFramesResponse()
 
+    async def StreamPieces(
+        self, request_iterator: AsyncIterator[stage_pb2.StreamPiecesRequest], context: Context
+    ) -> AsyncIterator[stage_pb2.StreamPiecesResponse]:
+        """Hand each piece to its session. Any caller but the session's upstream stage is answered as if there were none."""
+        caller = self._transport.caller(context)
+        async for piece in request_iterator:
+            if self._is_closed:  # After a move, a new stream reaches the service that has taken over.
+                raise PeerLost("the stage has unloaded its layers; open a new stream")
+            limit, session = 0 if piece.session_id else NO_LIMIT, self._sessions.get(piece.session_id)
+            if session is not None and session.options.upstream == caller:
+                session.pieces.add(piece)
+                limit = session.pieces.limit
+            yield stage_pb2.StreamPiecesResponse(limit=limit)
+
     async def StreamVerdicts(
         self, request: stage_pb2.StreamVerdictsRequest, context: Context
     ) -> AsyncIterator[stage_pb2.StreamVerdictsResponse]:
@@ -284,12 +302,14 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
 
     async def close(self) -> None:
         """End every session and every channel."""
+        self._is_closed = True
         await self._promised.close()
         self._disable_prefix_caching()
         for session_id in list(self._sessions):
             await self._end(session_id, session_ended())
         await asyncio.gather(*(task for _, task in self._closing.values()))
         await self._kv_allocator.close()
+        await self.uplink.close()
         await self._channels.close()
 
     def _keep_alive(self) -> None:
@@ -350,7 +370,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             undo.callback(self._kv_allocator.cancel, claim)
             downstream = None
             if next_stage is not None:
-                downstream = Downstream(next_stage[0][0], await self._channels.shortest(*next_stage), session_id)
+                channel = await self._channels.shortest(*next_stage)
+                downstream = Downstream(next_stage[0][0], channel, session_id, self.uplink.to(channel, *next_stage))
                 undo.callback(downstream.close)
             matcher = await self._grammars.matcher(rule.grammar) if rule and rule.grammar else None
             kv_cache = await self._allocate(claim)

@@ -70,7 +70,7 @@ class Outbox:
         nbytes = len(hidden.data) + (len(taps.data) if taps else 0)
         rows = hidden.rows if is_indivisible else min(MAX_FRAME_ROWS, max(1, PROMPT_FRAME_BYTES * hidden.rows // nbytes))
         if frame.nodes[-1].wants_verdict and hidden.rows <= rows:
-            return await self.send(await self._message(outgoing, frame, range(hidden.rows)))
+            return await self._send_drafts(outgoing, tree)
         parts = _split(frame, rows, tree)
         self._unsent.free -= nbytes
         try:
@@ -103,11 +103,28 @@ class Outbox:
             if self._background is background:  # else a keepalive has slipped in
                 self._background = None
 
+    async def _send_drafts(self, outgoing: Outgoing, tree: StageTree) -> None:
+        """Write a frame when the link can take it, without the rows that have been rejected by then."""
+        self._is_writing = True
+        try:
+            await self._flush()
+            await self._downstream.until_turn()
+            frame = outgoing.computed.frame
+            rows = [index for index, row in enumerate(frame.nodes) if tree.is_alive(row.id)]
+            if not rows:
+                return
+            if len(rows) < len(frame.nodes):
+                frame = replace(frame, nodes=tuple(frame.nodes[index] for index in rows))
+                frame = replace(frame, keep=tree.keep_of(frame))
+            await self._downstream.send(await self._message(outgoing, frame, rows))
+        finally:
+            self._is_writing = False
+
     async def _write_parts(self, outgoing: Outgoing, parts: Sequence[tuple[Frame, range]]) -> None:
         for frame, rows in parts:
-            await self._downstream.send(await self._message(outgoing, frame, rows))
+            await self._downstream.send(await self._message(outgoing, frame, rows), is_prompt=True)
 
-    async def _message(self, outgoing: Outgoing, frame: Frame, rows: range) -> stage_pb2.Frame:
+    async def _message(self, outgoing: Outgoing, frame: Frame, rows: Sequence[int]) -> stage_pb2.Frame:
         computed = outgoing.computed
         assert computed.hidden is not None, "a stage with a successor returns hidden states"
         hidden = await encode_hidden(computed.hidden.only(rows), self._activations)
@@ -118,7 +135,7 @@ class Outbox:
             message.taps.CopyFrom(hidden_to_wire(taps))
             self._metrics.on_sent(len(taps.data))
         if not frame.nodes[-1].wants_verdict:
-            message.ready_rows = computed.hidden.rows - rows.stop
+            message.ready_rows = computed.hidden.rows - 1 - rows[-1]
             message.later_rows = message.ready_rows + outgoing.later_rows
         self._replay.report(message)
         return message

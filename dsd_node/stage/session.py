@@ -44,6 +44,7 @@ from dsd_node.stage.replay import Replay
 from dsd_node.stage.run_ahead import RunAhead
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session_options import SessionOptions
+from dsd_node.uplink.reassembly import Reassembly
 
 MAX_VERDICT_BATCHES = 256
 """The maximum number of verdict batches queued for the client. A full queue pauses the session's frames."""
@@ -124,6 +125,8 @@ class ServedSession:
         self._replay = Replay(scheduler, kv_cache, KEEPALIVE_SECONDS)
         self._is_recurrent = isinstance(scheduler.span, ReplayingSpan)
         self._inbox = Inbox(scheduler.queued_bytes)
+        self.pieces = Reassembly()
+        """The frames that come over a striped link."""
         self._outbox: Outbox | None = None
         if downstream is not None:
             self._outbox = Outbox(downstream, options.activations, self._replay, metrics, scheduler.unsent_bytes)
@@ -143,7 +146,7 @@ class ServedSession:
         """Process the attached stream's frames until it ends. If the session ends first, raise the reason."""
         jobs = [self._read(requests, first), self._compute(), self.until_closed()]
         if self._downstream is not None:
-            jobs += [self._downstream.watch(), self._downstream.watch_writes()]
+            jobs += [self._downstream.watch(), self._downstream.watch_writes(), self._downstream.watch_link()]
         self._is_serving = True
         try:
             try:
@@ -226,6 +229,7 @@ class ServedSession:
         if self._closed.done():
             return
         self._closed.set_result(reason)
+        self.pieces.close()
         self._scheduler.note_closed(self._tree, self._backlog)
         if self._downstream is not None:
             self._downstream.close()
@@ -252,9 +256,16 @@ class ServedSession:
     async def _read(
         self, requests: AsyncIterator[stage_pb2.StreamFramesRequest], first: stage_pb2.StreamFramesRequest
     ) -> None:
-        await self._accept(first.frame)
-        async for request in requests:
+        request: stage_pb2.StreamFramesRequest | None = first
+        while request is not None and not request.continues_in_pieces:
             await self._accept(request.frame)
+            request = await anext(requests, None)
+        if request is not None:
+            await first_of(self._read_pieces(), _expect_end(requests))
+
+    async def _read_pieces(self) -> None:
+        while True:
+            await self._accept(await self.pieces.next_frame())
 
     async def _accept(self, message: stage_pb2.Frame) -> None:
         """Check and register a frame at arrival. A full inbox makes the sender wait."""
@@ -411,6 +422,11 @@ class ServedSession:
             await self._verdicts.put(verdicts)
         elif self.options.reports_prefill:
             await self._verdicts.put(stage_pb2.StreamVerdictsResponse(prefilled=self._prefilled_to, draining=draining))
+
+
+async def _expect_end(requests: AsyncIterator[stage_pb2.StreamFramesRequest]) -> None:
+    if await anext(requests, None) is not None:
+        raise ProtocolError("a frame came on the session's stream after it had announced pieces")
 
 
 def session_ended() -> PeerLost:

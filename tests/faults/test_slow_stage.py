@@ -19,9 +19,9 @@ async def test_backpressure_from_a_slow_stage_ends_no_session(quiet, tokenizer, 
     wide = save(build_model("qwen3", len(tokenizer), hidden_size=8192), tokenizer, tmp_path)
     send, waits = Downstream.send, []
 
-    async def timed_send(self, frame):
+    async def timed_send(self, frame, **kind):
         started = time.monotonic()
-        await send(self, frame)
+        await send(self, frame, **kind)
         waits.append(time.monotonic() - started)
 
     monkeypatch.setattr(Downstream, "send", timed_send)

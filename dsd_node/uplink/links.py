@@ -1,0 +1,169 @@
+"""A node's links to its next stages: which of them are striped, and what they carry."""
+
+import asyncio
+import logging
+import math
+import time
+from dataclasses import dataclass
+from functools import partial
+
+from dsd_core.errors import DsdError, TimedOut
+from dsd_core.membership.ids import PeerId
+from dsd_core.network.paths import RACE_SECONDS, Paths, parallel_paths
+from dsd_core.network.shared_channels import SharedChannel, SharedChannels
+from dsd_core.network.status import errors_of
+from dsd_core.network.stubs import stage_stub
+from dsd_core.network.transport import Transport
+from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.wire.v1 import stage_pb2
+from dsd_node.uplink.striped_link import CONNECTIONS, StripedLink
+
+log = logging.getLogger(__name__)
+
+NEAR_SECONDS = 0.008
+"""The round trip below which a link is a LAN. One connection repairs its losses fast enough there, and costs less CPU time."""
+MIN_PINGS, MIN_PING_SECONDS = 3, 0.1
+"""The evidence that a link is long. A busy processor delays single pings on a LAN too."""
+RECHECK_SECONDS = 60.0
+"""How long it is remembered that a link is short, or that its peer takes no pieces."""
+MAX_LINKS = 32
+"""The most links that are remembered. Clients name the next stages, so their connections need a bound."""
+PROBE_FRAME_BYTES, MAX_PROBE_BYTES = 64 << 10, 8 << 20
+PROBE_WARM_UP_SECONDS, PROBE_SECONDS = 0.6, 0.8
+"""The time that a probe allows for handshakes and slow start, and the time for which it then measures."""
+MAX_PROBE_SECONDS = 10.0
+
+
+@dataclass(slots=True)
+class NextStage:
+    """What is known about the link on one pooled channel."""
+
+    paths: Paths
+    peer: PeerId
+    striped: StripedLink | None = None
+    """None while frames go on each session's own stream."""
+    first_check: asyncio.Task[None] | None = None
+    checked_at: float = -math.inf
+    sessions: int = 0
+
+    @property
+    def is_undecided(self) -> bool:
+        return self.first_check is not None and not self.first_check.done()
+
+
+class Uplink:
+    """The links of one stage. Its owner must close it before `channels`."""
+
+    def __init__(self, transport: Transport, channels: SharedChannels) -> None:
+        self._transport = transport
+        self._channels = channels
+        self._stages: dict[SharedChannel, NextStage] = {}
+        """The least recently used first."""
+        self._checks, self._closing = TaskSet(), TaskSet()
+
+    def to(self, shared: SharedChannel, paths: Paths, peer: PeerId) -> NextStage:
+        """Return the link on a channel, and measure it in the background if that is due. Count its use in `sessions`."""
+        stage = self._stages.pop(shared, None) or NextStage(paths, peer)
+        self._evict()
+        if len(self._stages) >= MAX_LINKS:
+            return stage
+        self._stages[shared] = stage
+        if stage.striped and not stage.sessions and stage.striped.schedule.window.base_seconds < NEAR_SECONDS:
+            self._closing.start(stage.striped.close())
+            stage.striped = None
+        if stage.striped is None and time.perf_counter() - stage.checked_at > RECHECK_SECONDS:
+            stage.checked_at = time.perf_counter()
+            check = self._checks.start(self._check(shared, stage))
+            stage.first_check = stage.first_check or check
+        return stage
+
+    def bandwidth(self, peer: PeerId) -> float | None:
+        """Return the bytes per second at which the link to a peer was last full, or None if that is unknown."""
+        links = (stage.striped for stage in reversed(self._stages.values()) if stage.peer == peer)
+        return link.schedule.window.rate if (link := next(links, None)) else None
+
+    async def probe(self, paths: Paths, peer: PeerId) -> float | None:
+        """Return the bytes per second that padding reaches on a striped link, or None for any other. Raises a DsdError.
+
+        Padding counts as a prompt, so it delays no drafts. The connections stay open for the first session.
+        """
+        shared = await self._channels.shortest(paths, peer)
+        stage = self.to(shared, paths, peer)
+        stage.sessions += 1
+        try:
+            with shared:
+                async with asyncio.timeout(MAX_PROBE_SECONDS):
+                    if stage.first_check is not None:
+                        await asyncio.wait([stage.first_check])
+                    return await _send_padding(stage.striped) if stage.striped else None
+        except TimeoutError:
+            raise TimedOut(f"the stage at {shared.address} did not answer in time; it may be overloaded") from None
+        finally:
+            stage.sessions -= 1
+
+    async def close(self) -> None:
+        await cancel_all(list(self._checks))
+        stages, self._stages = self._stages, {}
+        await asyncio.gather(*self._closing, *(stage.striped.close() for stage in stages.values() if stage.striped))
+
+    def _evict(self) -> None:
+        for shared, stage in list(self._stages.items()):
+            if not stage.sessions and not stage.is_undecided and (shared.is_closed or len(self._stages) >= MAX_LINKS):
+                del self._stages[shared]
+                if stage.striped is not None:
+                    self._closing.start(stage.striped.close())
+
+    def _largest_prompt_window(self) -> int:
+        schedules = (stage.striped.schedule for stage in self._stages.values() if stage.striped)
+        return max((schedule.window.nbytes for schedule in schedules if schedule.prompt_bytes), default=0)
+
+    async def _check(self, shared: SharedChannel, stage: NextStage) -> None:
+        try:
+            round_trip = await _least_round_trip(shared)
+        except DsdError as error:  # An older stage refuses the call.
+            log.debug("frames to %s go on one connection: %s", shared.address, error)
+            return
+        if round_trip >= NEAR_SECONDS and self._stages.get(shared) is stage:
+            stage.striped = StripedLink(shared, partial(self._dial, shared, stage), round_trip, self._largest_prompt_window)
+
+    def _dial(self, shared: SharedChannel, stage: NextStage) -> list[SharedChannel]:
+        addresses = parallel_paths(shared.address, stage.paths, CONNECTIONS)[1:]
+        return [SharedChannel(address, self._transport.channel(address, stage.peer)) for address in addresses]
+
+
+async def _least_round_trip(shared: SharedChannel) -> float:
+    """Time empty pieces until the link has proved short or long, and return the least round trip in seconds."""
+    with errors_of(f"the stage at {shared.address}"), shared as channel:
+        call = stage_stub(channel).StreamPieces(timeout=2 * RACE_SECONDS)
+        answers, times = aiter(call), list[float]()
+        try:
+            while len(times) < MIN_PINGS or sum(times) < MIN_PING_SECONDS:
+                began = time.perf_counter()
+                await call.write(stage_pb2.StreamPiecesRequest())
+                if await anext(answers, None) is None:
+                    return 0.0
+                times.append(time.perf_counter() - began)
+                if times[-1] < NEAR_SECONDS:
+                    break
+        finally:
+            call.cancel()
+    return min(times)
+
+
+async def _send_padding(link: StripedLink) -> float:
+    """Fill a link for a moment, and return the bytes per second that it delivered after the warm-up."""
+    flow, padding = link.open_flow(b""), bytes(PROBE_FRAME_BYTES)
+    try:
+        began = since = time.perf_counter()
+        before = 0
+        while flow.delivered_bytes < MAX_PROBE_BYTES:
+            await link.until_turn(flow, is_prompt=True)
+            now = time.perf_counter()
+            if now - began < PROBE_WARM_UP_SECONDS and flow.delivered_bytes < MAX_PROBE_BYTES / 2:
+                since, before = now, flow.delivered_bytes
+            elif now - since >= PROBE_SECONDS and flow.delivered_bytes > before:
+                break
+            link.send(flow, padding, is_prompt=True)
+        return (flow.delivered_bytes - before) / (time.perf_counter() - since)
+    finally:
+        link.close_flow(flow)

@@ -11,6 +11,7 @@ from dsd_core.membership.links import Adapter
 from dsd_core.membership.nat_report import NatReport
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.profile import Profile
+from dsd_core.membership.traffic import Traffic
 
 
 class Role(Enum):
@@ -155,6 +156,8 @@ class PlacementInfo:
     """The speed and the context that the spans within `reach` would have; None from earlier releases."""
     is_provisional: bool = False
     """The node has not timed its layers for long enough to rule out that it was only busy."""
+    traffic: Traffic | None = None
+    """What the node's links and its prefix cache cost; None from releases that plan without them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from dsd_core.wire.links import adapters_from_bytes, adapters_to_bytes
 from dsd_core.wire.nat_report import nat_report_from_bytes, nat_report_to_bytes
 from dsd_core.wire.orders import MAX_REACH_LAYERS, one_line, switch_from_bytes, switch_to_bytes
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
+from dsd_core.wire.traffic import traffic_from_bytes, traffic_to_bytes
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 
 # Limits on a peer record, which every node stores and relays. The per-field limits keep it below MAX_RECORD_BYTES.
@@ -76,6 +77,7 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
         _switch_fields(record),
         peer_pb2.PeerRecord(profile=profile_to_bytes(record.placement.profile)),
         _machine_fields(record.machine),
+        peer_pb2.PeerRecord(traffic=traffic_to_bytes(record.placement.traffic)),
         peer_pb2.PeerRecord(links=adapters_to_bytes(record.adapters)),
         peer_pb2.PeerRecord(nat_report=nat_report_to_bytes(record.nat)),
         peer_pb2.PeerRecord(layout=one_line(record.machine.layout, MAX_LAYOUT_BYTES).encode()),
@@ -322,6 +324,7 @@ def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
         is_leaving=said.is_leaving,
         profile=profile_from_bytes(said.profile),
         is_provisional=said.is_speed_provisional,
+        traffic=traffic_from_bytes(said.traffic),
     )
 
 

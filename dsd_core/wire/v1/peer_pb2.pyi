@@ -144,6 +144,7 @@ class PeerRecord(google.protobuf.message.Message):
     IS_SPEED_PROVISIONAL_FIELD_NUMBER: builtins.int
     IS_LEAVING_FIELD_NUMBER: builtins.int
     LINKS_FIELD_NUMBER: builtins.int
+    TRAFFIC_FIELD_NUMBER: builtins.int
     NAT_REPORT_FIELD_NUMBER: builtins.int
     peer: builtins.bytes
     """The peer's public key, 32 bytes."""
@@ -220,6 +221,8 @@ class PeerRecord(google.protobuf.message.Message):
     """The peer is about to stop, and serves only until others have taken over its layers."""
     links: builtins.bytes
     """A serialised Links."""
+    traffic: builtins.bytes
+    """A serialised Traffic."""
     nat_report: builtins.bytes
     """A serialised NatReport."""
     @property
@@ -288,10 +291,11 @@ class PeerRecord(google.protobuf.message.Message):
         is_speed_provisional: builtins.bool = ...,
         is_leaving: builtins.bool = ...,
         links: builtins.bytes = ...,
+        traffic: builtins.bytes = ...,
         nat_report: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "ttl_seconds", b"ttl_seconds", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 
@@ -349,6 +353,41 @@ class Profile(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle"]) -> None: ...
 
 global___Profile = Profile
+
+@typing.final
+class Traffic(google.protobuf.message.Message):
+    """What placement needs to price a peer's links and its prefix cache. See dsd_core/membership/traffic.py."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PEERS_FIELD_NUMBER: builtins.int
+    ROW_MICROS_FIELD_NUMBER: builtins.int
+    USUAL_ROW_MICROS_FIELD_NUMBER: builtins.int
+    CACHE_SECONDS_FIELD_NUMBER: builtins.int
+    HAS_USER_FIELD_NUMBER: builtins.int
+    peers: builtins.bytes
+    """The distant peers: the first 10 bytes of each key, concatenated."""
+    usual_row_micros: builtins.int
+    cache_seconds: builtins.int
+    """How long the peer would take to prefill its cached conversations again, rounded to a power of two."""
+    has_user: builtins.bool
+    """Requests regularly come from the peer's own machine or LAN."""
+    @property
+    def row_micros(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The time to send one row of hidden states to each of them, and to any other distant peer. The last is never zero."""
+
+    def __init__(
+        self,
+        *,
+        peers: builtins.bytes = ...,
+        row_micros: collections.abc.Iterable[builtins.int] | None = ...,
+        usual_row_micros: builtins.int = ...,
+        cache_seconds: builtins.int = ...,
+        has_user: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cache_seconds", b"cache_seconds", "has_user", b"has_user", "peers", b"peers", "row_micros", b"row_micros", "usual_row_micros", b"usual_row_micros"]) -> None: ...
+
+global___Traffic = Traffic
 
 @typing.final
 class Links(google.protobuf.message.Message):

@@ -147,6 +147,8 @@ class Node:
             head = config.draft_head if config.role is Role.TARGET else OFF
             self._loader = SpanLoader(load, self._current, head, self._status, record)
             cleanup.callback(self._loader.close)
+            if sharing := self._presence.sharing:
+                sharing.drafter.last_served = record
             self._requests = OwnerRequests(self._transport.peer_id, self._current, self._presence, self._loader, self._replan)
             await self._presence.follow(self._current, self._loader, self._plan_switch, cleanup)
             await cleanup.enter_async_context(in_background(stay_awake_while(self._has_work)))

@@ -79,6 +79,8 @@ class SpanLoader:
             self._next = []
         self._loaded = Claim.of(span)
         await asyncio.to_thread(self._last_served.note, "layers", self._loaded)
+        if not self._current.plan.sizing.drafter:  # An earlier run may have had one.
+            await asyncio.to_thread(self._last_served.note, "drafter", Claim())
         return span
 
     async def _load_latest(self, mover: Mover | None) -> Span:

@@ -6,12 +6,14 @@ On the disk it is one line of JSON, followed by the header. Like a span file it 
 import json
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from dsd_core.errors import InvalidWeights
-from dsd_core.hub.file_stamp import require_unchanged
+from dsd_core.gguf.local_file import LocalFile
+from dsd_core.hub.file_stamp import file_stamp, require_unchanged
 
 SUFFIX = ".link"
 VERSION = 1
@@ -101,3 +103,22 @@ class LinkedReader:
         if not count:
             raise InvalidWeights(f"{path} became shorter while it was read; restart to use the new file")
         return count
+
+
+@dataclass(frozen=True, slots=True)
+class LinkedModel(LocalFile):
+    """A linked file of all layers, opened as a model. It can only be loaded whole, since a link cannot refer to a link."""
+
+    linked: LinkedFile = field(kw_only=True, compare=False, repr=False)
+
+    @classmethod
+    def open(cls, path: Path) -> "LinkedModel":
+        linked = LinkedFile.read(path)
+        return cls(path, linked.size, file_stamp(path), linked=linked)
+
+    def read(self, start: int, count: int) -> bytes:
+        content, filled = bytearray(count), 0
+        with closing(LinkedReader(self.linked)) as reader:
+            while filled < count and (nbytes := reader.read_into(memoryview(content)[filled:], start + filled)):
+                filled += nbytes
+        return bytes(content[:filled])

@@ -73,6 +73,12 @@ def path_of(directory: Path, span: range, weights: Weights) -> Path:
     return directory.with_name(f"{directory.name}-{weights.source_hash[:32]}") / f"{span.start}-{span.stop}.gguf"
 
 
+def cut_from(weights: Weights, directory: Path) -> list[Path]:
+    """Return the finished span files with tensors of `weights`. A model has separate directories with and without its head."""
+    patterns = (f"{directory.name.partition('-')[0]}*-{source[:32]}/*.gguf" for source in weights.source_hashes)
+    return [path for pattern in patterns for path in sorted(directory.parent.glob(pattern))]
+
+
 def name_model(directory: Path, weights: Weights, name: str) -> None:
     """Note which model the spans of `directory` belong to. A failure only leaves them listed by their hash."""
     path = path_of(directory, range(0), weights).with_name(NAME_FILE)
@@ -193,8 +199,8 @@ def _checksums_in(sums: Path) -> dict[str, str]:
     return {line[2]: line[1] for line in lines if line}
 
 
-def _cached_tensors(directory: Path) -> Iterator[tuple[str, tuple[Place, str]]]:
-    for path in directory.glob("*.gguf"):
+def _cached_tensors(directory: Path, weights: Weights) -> Iterator[tuple[str, tuple[Place, str]]]:
+    for path in cut_from(weights, directory):
         with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
             yield from tensors_in(path)
 
@@ -275,7 +281,7 @@ class _SpanBuilder:
 
     def _write(self, verified: Mapping[str, str]) -> None:
         """Write the missing tensors. Each checksum is recorded at once, so that an interrupted build can resume."""
-        cached = dict(_cached_tensors(self._path.parent))
+        cached = dict(_cached_tensors(self._path.parent, self._weights))
         self._weights.expect(source for name, source in self._sources.items() if name not in verified and source not in cached)
         if not verified:
             # It is not truncated, since another process may have it mapped.

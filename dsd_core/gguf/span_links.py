@@ -38,8 +38,7 @@ def provide(
     with ExitStack() as on_failure, span_files.storage_errors(whole):
         on_failure.callback(close_all, leases)
         has_own = bool(places)
-        # The spans of a model with and without its draft head have separate directories.
-        for path in sorted(span_files.root().glob(f"{directory.name.partition('-')[0]}*-{weights.source_hash[:32]}/*.gguf")):
+        for path in span_files.cut_from(weights, directory):
             places |= _borrow(path, {source: nbytes for source, nbytes in wanted.items() if source not in places}, leases)
         if not has_own and sum(map(wanted.__getitem__, places)) < MIN_SHARED_FRACTION * sum(wanted.values()):
             close_all(leases)

@@ -27,6 +27,15 @@ class ReadsAhead(Protocol):
         """Announce that this thread will read the tensors at these offsets, in this order, before it calls `close`."""
 
 
+@runtime_checkable
+class CopiesAnother(Protocol):
+    """A `StoredFile` that may be a peer's copy of a file which this machine could have opened itself."""
+
+    @property
+    def origin(self) -> str:
+        """The hex SHA-256 of that file's identity, or ""."""
+
+
 class Place(NamedTuple):
     file: StoredFile
     tensor: StoredTensor
@@ -109,6 +118,12 @@ class Weights:
         """Hex SHA-256 that identifies these very files. Unlike the fingerprint, it changes with any byte of them."""
         identities = sorted(file.identity for file in {place.file for place in self.places.values()})
         return hashlib.sha256(os.fsencode("\n".join(identities))).hexdigest()
+
+    @property
+    def source_hashes(self) -> list[str]:
+        """`source_hash`, and for a peer's copy of one file on the hub also the hash that the original has."""
+        origin = self.file.origin if len(self.files) == 1 and isinstance(self.file, CopiesAnother) else ""
+        return [self.source_hash, origin] if origin else [self.source_hash]
 
     @property
     def are_local(self) -> bool:

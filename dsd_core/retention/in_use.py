@@ -7,6 +7,7 @@ A span is named by the path of any of its files, which differ only in their suff
 import hashlib
 import json
 import os
+import threading
 import time
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
@@ -66,14 +67,15 @@ class LastServed:
         self.path = root.parent / LAST_SERVED / f"{hashlib.sha256(node.encode()).hexdigest()[:32]}.json"
         self._data_dir = os.path.abspath(data_dir) if data_dir else ""
         self._spans = _read(self.path)[1]
+        self._lock = threading.Lock()
         _running.add(self)
 
     def note(self, role: str, claim: Claim) -> None:
         """Replace the spans that the node needs for `role`. On a full disk they are kept only while it runs."""
         names = sorted({f"{span.parent.name}/{span.stem}" for span in claim.spans})
-        if names or self._spans.get(role):
-            self._spans = self._spans | {role: names}
-            with suppress(OSError):
+        with self._lock, suppress(OSError):
+            if names or self._spans.get(role):
+                self._spans[role] = names
                 record = {"version": VERSION, "data_dir": self._data_dir, "spans": self._spans}
                 atomic_file.replace(self.path, json.dumps(record).encode())
 

@@ -105,6 +105,15 @@ class Fetcher:
                 raise _unavailable(sources)
             await asyncio.sleep(RETRY_SECONDS)
 
+    async def is_on_lan(self, peer: PeerId, root: str) -> bool:
+        """Return whether `peer` is on the LAN. To find out, it is asked at its private addresses for the hash list `root`."""
+        key = bytes.fromhex(root)
+        for source in await self._sources_for(root):
+            if source.record.peer == peer and source.is_working_on_lan:
+                answer = await self._ask_in_turn([source], Chunk(key, 0, None, key), lan_only=True)
+                return answer is not None and source.is_working_on_lan  # Its round trip is known by now.
+        return False
+
     async def _ask_in_turn(self, sources: list[Source], chunk: Chunk, *, lan_only: bool) -> bytes | None:
         """Return a verified chunk from the first source that delivers it, the fastest first, or None."""
         length = chunk.length or CHUNK_BYTES

@@ -82,6 +82,10 @@ class PeerFile:
         content = listed.origin + listed.header.key if listed.origin else encode_list([listed])
         return f"peers {hashlib.sha256(content).hexdigest()}"
 
+    @property
+    def origin(self) -> str:
+        return self.listed.origin.hex()
+
     @cached_property
     def header(self) -> bytes:
         def download() -> bytes:

@@ -9,12 +9,14 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import PureWindowsPath
 
 from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES, cached_drafter
 from dsd_core.backends.find import find_model, pinnable
-from dsd_core.backends.shared_models import PeerModels
+from dsd_core.backends.shared_models import PeerModels, root_of
 from dsd_core.backends.siblings import AUTO, have_same_tokens, sibling_for, vocabulary_of
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, VocabularyMismatch
@@ -24,6 +26,9 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import ModelIdentity, PeerRecord, SharingInfo, State, is_same_model
 from dsd_core.model.interface import Model
+from dsd_core.retention.in_use import Claim, LastServed
+from dsd_core.sharing.fetcher import result_of
+from dsd_core.sharing.peer_files import cache_path
 from dsd_core.sizes import format_bytes
 from dsd_core.tasks import first_of
 from dsd_node.sharing.offers import Offers
@@ -54,6 +59,7 @@ class Candidate:
     name: str
     root: str = ""
     """The root that the founder has signed, if the weights come from peers."""
+    founder: PeerId | None = field(default=None, compare=False)
 
     @property
     def title(self) -> str:
@@ -70,7 +76,7 @@ def next_candidate(
     """
     has_target = founder is not None and is_same_model(founder.holding, target)
     if founder and has_target and founder.sharing.drafter and founder.sharing.drafter_root:
-        offered = Candidate(founder.sharing.drafter, founder.sharing.drafter_root)
+        offered = Candidate(founder.sharing.drafter, founder.sharing.drafter_root, founder.peer)
         return None if held and held.title == offered.title else offered
     is_coming = founder is not None and (not has_target or founder.state is not State.SERVING or bool(founder.sharing.drafter))
     return None if held or not own or (is_coming and may_wait) else Candidate(own)
@@ -97,6 +103,9 @@ class GatewayDrafter:
         self._changed = asyncio.Event()
         self._shared: Candidate | None = None
         """What peers are told: a drafter that is being fetched, and then also its root."""
+        self._claim = Claim()
+        """Keeps the drafter on the disk, whether or not a gateway has loaded it."""
+        self.last_served: LastServed | None = None
         self.is_fetching = False
 
     def follow(self, request: Request | None) -> None:
@@ -115,10 +124,21 @@ class GatewayDrafter:
 
     async def run(self) -> None:
         await self._changed.wait()
-        while True:
-            self._changed.clear()
-            self._events.emit("drafter", state="none")
-            await first_of(self._changed.wait(), self._supply_and_wait())
+        try:
+            while True:
+                self._changed.clear()
+                self._events.emit("drafter", state="none")
+                await first_of(self._changed.wait(), self._supply_and_wait())
+                await self._keep(Claim())
+        finally:
+            self._claim.close()
+
+    async def _keep(self, claim: Claim) -> None:
+        """Keep these files on the disk, also after the node has stopped, and release those of the earlier drafter."""
+        earlier, self._claim = self._claim, claim
+        earlier.close()
+        if self.last_served:
+            await asyncio.to_thread(self.last_served.note, "drafter", claim)
 
     async def _supply_and_wait(self) -> None:
         if request := self._request:
@@ -126,6 +146,7 @@ class GatewayDrafter:
                 await self._supply(request)
             except DsdError as error:
                 self._shared = None
+                await self._keep(Claim())
                 self._events.emit("drafter", state="failed", message=f"no draft model: {_cause(error)}")
         await self._changed.wait()
 
@@ -171,7 +192,7 @@ class GatewayDrafter:
         cancelled, shared = threading.Event(), self._shared
         self._shared, self.is_fetching = Candidate(candidate.name) if self._offers else None, True
         try:
-            model, fetched = await asyncio.to_thread(self._fetch, request, candidate, cancelled)
+            model, fetched, claim = await asyncio.to_thread(self._fetch, request, candidate, cancelled)
         except (DsdError, OSError, ImportError) as error:
             self._shared = shared if shared and shared.root else None
             if not is_quiet:
@@ -180,14 +201,16 @@ class GatewayDrafter:
         finally:
             cancelled.set()
             self.is_fetching = False
+        await self._keep(claim)
         self._events.emit("drafter", state="ready", drafter=fetched.encode())
         root = await asyncio.shield(asyncio.wrap_future(self._offers.add(model))) if self._offers else ""
         self._shared = Candidate(candidate.name, root) if root else None
         return None
 
-    def _fetch(self, request: Request, candidate: Candidate, cancelled: threading.Event) -> tuple[Model, FetchedDrafter]:
+    def _fetch(self, request: Request, candidate: Candidate, cancelled: threading.Event) -> tuple[Model, FetchedDrafter, Claim]:
         """Put a drafter's weights on the disk. Runs in a thread, which ends soon after `cancelled` is set."""
         model, name = self._open(candidate)
+        root = root_of(model)
         if not have_same_tokens(vocabulary_of(model), vocabulary_of(request.target)):
             raise VocabularyMismatch("it uses different token ids than the model")
         runtime, layers = model.runtime("cpu"), range(model.shape.num_layers)
@@ -203,20 +226,32 @@ class GatewayDrafter:
             if loaded < total and time.monotonic() >= reported_at + PROGRESS_SECONDS:
                 reported_at = time.monotonic()
                 fields = {"name": candidate.title, "loaded_bytes": loaded, "total_bytes": total}
-                self._events.emit("drafter", state="downloading", from_peers=bool(candidate.root), **fields)
+                self._events.emit("drafter", state="downloading", from_peers=bool(root), **fields)
 
-        runtime.download(layers, on_progress)
-        return model, FetchedDrafter(name, candidate.title, candidate.root, request.device, request.target.shape.manifest_hash)
+        claim = runtime.download(layers, on_progress)
+        return model, FetchedDrafter(name, candidate.title, root, request.device, request.target.shape.manifest_hash), claim
 
     def _open(self, candidate: Candidate) -> tuple[Model, str]:
         """Return a drafter, and the name under which the gateway finds the same files."""
         if candidate.root:
+            if self._is_better_from_hub(candidate):
+                with suppress(DsdError):
+                    return self._open(Candidate(candidate.name))
             return self._models.open(candidate.name, candidate.root), candidate.name
         hub = pinnable(candidate.name)
         if local := hub and cached_drafter(hub):
             return find_model(local), local
         model = find_model(candidate.name)
         return model, str(replace(hub, revision=model.revision)) if hub and model.revision else candidate.name
+
+    def _is_better_from_hub(self, candidate: Candidate) -> bool:
+        """Return whether the founder's drafter would have to pass an uplink, which its frames and all other machines share."""
+        hub, fetcher = HubName.parse(candidate.name), self._models.peers.fetcher
+        if hub is None or "/" not in hub.repository_id or candidate.founder is None:
+            return False
+        if cache_path(bytes.fromhex(candidate.root)).exists():  # What has come from peers is not fetched again.
+            return False
+        return not result_of(fetcher.submit(partial(fetcher.is_on_lan, candidate.founder, candidate.root)))
 
 
 def _own_pick(target: Model, recommended: str) -> str:

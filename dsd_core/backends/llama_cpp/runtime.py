@@ -259,6 +259,8 @@ class GgufRuntime:
             directory = span_files.root() / (self.shape.manifest_hash + (f"-{self.head.file.kind}" if self.head else ""))
             span_files.name_model(directory, self.weights, self.name)
             is_mapped = self._footprint.lazy_bytes(cut) > 0  # llama.cpp can map only a real file
+            # A drafter's worker would cut such a whole model again, which it cannot do to a link.
+            may_link = may_link and (self.cutter.can_use_original_file or len(layers) < self.shape.num_layers)
             store = span_links if may_link and can_stream() and not (self.cutter.quirks.is_early or is_mapped) else span_files
             path, lease = store.provide(directory, layers, cut, self.weights, progress or (lambda loaded, total: None))
         file = self._describe(layers, cut, path)

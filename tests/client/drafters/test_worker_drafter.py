@@ -10,10 +10,14 @@ import psutil
 import pytest
 
 from dsd_client.drafters.local import DraftModelSource, load_drafter
+from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.native.linked_stream import can_stream
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.errors import PeerLost
+from dsd_core.disk.stored_models import remove_model
+from dsd_core.errors import PeerLost, UsageError
+from dsd_core.gguf import span_files
 from dsd_core.model.compute_thread import ComputeThread
 from tests.conftest import LAYERS
 from tests.core.gguf.twin import Twin
@@ -137,3 +141,24 @@ async def test_a_killed_worker_fails_only_a_named_drafter_and_is_replaced_for_th
             assert tokens_of(await second.propose(REQUESTS[0], steps=2, candidates=1)) == tokens_of(expected)
             await lost.close()
         await second.close()
+
+
+@pytest.mark.skipif(not can_stream(), reason="not applicable: this platform copies its spans")
+async def test_a_drafter_uses_the_layers_that_are_stored_and_releases_them_when_it_is_closed(tmp_path, monkeypatch):
+    model = find_model("dsd-embedded-drafter:Q8_0")
+    tokenizer, layers, proposals = model.tokenizer(), model.shape.num_layers, []
+    for folder, served in (("whole", ()), ("linked", (range(1), range(1, layers)))):
+        monkeypatch.setattr(span_files, "root", lambda folder=folder: tmp_path / folder)
+        for span in served:
+            model.runtime("cpu").download(span)
+        with closing(ComputeThread("drafter")) as thread:
+            loaded = load_drafter(model, tokenizer, model.shape.vocab_size, thread, device="cpu")
+            drafter = await loaded.open(GREEDY, 100)
+            proposals.append(tokens_of(await drafter.propose(REQUESTS[0], steps=3, candidates=2)))
+            names = [name for path in span_files.root().rglob("*.gguf") for name, _ in span_files.tensors_in(path)]
+            assert len(names) == len(set(names)), "each tensor is stored once"
+            with pytest.raises(UsageError, match="in use"):
+                remove_model(model.name)
+            loaded.close()
+            assert remove_model(model.name)
+    assert proposals[0] == proposals[1]

@@ -7,12 +7,18 @@ from dataclasses import replace
 import pytest
 import pytest_asyncio
 
+from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.disk.stored_models import last_served, remove_model
+from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.fetched_drafter import FetchedDrafter
+from dsd_core.gguf.weights import Weights
 from dsd_core.membership.record import SharingInfo, State
 from dsd_core.network.identity import Identity
 from dsd_node.sharing import gateway_drafter
 from dsd_node.sharing.gateway_drafter import Candidate, Request, next_candidate
+from tests.conftest import eventually
+from tests.core.gguf.hub import REPOSITORY, serving
 from tests.core.gguf.small_model import VOCABULARY, write_model
 from tests.core.membership.conftest import HOLDING, record_of
 from tests.core.sharing.machines import runtime_of, sharing_swarm
@@ -44,7 +50,7 @@ def test_the_founders_drafter_is_awaited_and_preferred(founder, held, may_wait, 
 @pytest_asyncio.fixture(loop_scope="session")
 async def swarm(tmp_path, monkeypatch):
     monkeypatch.setattr(gateway_drafter, "POLL_SECONDS", 0.01)
-    monkeypatch.setattr(GgufModel, "runtime", lambda model, *_: runtime_of(model))
+    monkeypatch.setattr(GgufModel, "runtime", lambda model, *_: replace(runtime_of(model), name=model.name))
     async with sharing_swarm(tmp_path) as swarm:
         await swarm.found(write_model(tmp_path / "target.gguf"), **EVENTS)
         yield swarm
@@ -89,3 +95,57 @@ async def test_a_drafter_that_cannot_be_used_is_one_line_and_is_not_offered(swar
     failed = (await outcome(capsys, founder, str(file), 2 << 30 if kind == "large" else 0))[-1]
     assert (failed["state"], cause in failed["message"], ";" in failed["message"]) == ("failed", True, False)
     assert founder.record().sharing.drafter == ""
+
+
+async def test_a_drafter_is_in_use_and_on_record_until_the_node_needs_it_no_longer(swarm, tmp_path, capsys):
+    await outcome(capsys, swarm.machines[0], str(write_model(tmp_path / "small.gguf", seed=1)))
+    joined = await swarm.join(**EVENTS)
+    record = joined.sharing.drafter.last_served = last_served("joined", tmp_path)
+    await outcome(capsys, joined, "auto")
+    with pytest.raises(UsageError, match="in use"):
+        remove_model("small.gguf")
+    assert json.loads(record.path.read_text())["spans"]["drafter"]
+    joined.sharing.drafter.follow(None)
+    await eventually(lambda: not json.loads(record.path.read_text())["spans"]["drafter"])
+    assert remove_model("small.gguf")
+
+
+@pytest.fixture
+def hub(tmp_path, monkeypatch):
+    write_model(tmp_path / "repository" / "small-Q8_0.gguf", seed=1, kind=8)
+    with serving(tmp_path / "repository", tmp_path / "home", monkeypatch) as hub:
+        yield hub
+
+
+async def offered_from_hub(swarm, capsys):
+    founder = swarm.machines[0]
+    await outcome(capsys, founder, f"{REPOSITORY}:Q8_0")
+    await eventually(lambda: founder.record().sharing.drafter_root)
+    return founder
+
+
+@pytest.mark.parametrize("can_link", [True, False])
+async def test_layers_from_the_hub_are_not_fetched_again_for_the_founders_drafter(hub, swarm, capsys, monkeypatch, can_link):
+    if not can_link:
+        monkeypatch.setattr("dsd_core.backends.llama_cpp.runtime.can_stream", lambda: False)
+    founder, joined = await offered_from_hub(swarm, capsys), await swarm.join(**EVENTS)
+    await joined.run(lambda: runtime_of(find_model(f"{REPOSITORY}:Q8_0")).download(range(1, 4)))
+    fetched, pieces = [], Weights.pieces
+    monkeypatch.setattr(Weights, "pieces", lambda weights, name: (fetched.append(name), pieces(weights, name))[1])
+    ready = (await outcome(capsys, joined, "auto"))[-1]
+    assert FetchedDrafter.decode(ready["drafter"]).root == founder.record().sharing.drafter_root
+    assert {name.split(".")[1] for name in fetched if name.startswith("blk.")} == {"0"}
+
+
+@pytest.mark.parametrize("has_hub", [True, False])
+async def test_the_hub_is_preferred_to_a_founder_outside_the_lan(hub, swarm, capsys, monkeypatch, has_hub):
+    def away(name):
+        raise ModelUnavailable("the hub cannot be reached; check the network")
+
+    await offered_from_hub(swarm, capsys)
+    joined = await swarm.join(**EVENTS)
+    monkeypatch.setattr("dsd_core.sharing.source.MAX_LAN_ROUND_TRIP", 0.0)
+    if not has_hub:
+        monkeypatch.setattr(gateway_drafter, "find_model", away)
+    *_, downloading, ready = await outcome(capsys, joined, "auto")
+    assert downloading["from_peers"] == bool(FetchedDrafter.decode(ready["drafter"]).root) == (not has_hub)

@@ -17,6 +17,7 @@ from dsd_core.decoding.prefix import common_prefix
 from dsd_core.errors import DsdError, PeerLost
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.sampler import Sampler
+from dsd_core.retention.in_use import Claim
 
 if TYPE_CHECKING:
     from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
@@ -46,6 +47,7 @@ class DraftWorker:
     def close(self) -> None:
         self._is_closed = True
         self.process.close()
+        Claim.of(self).close()
 
     async def revive(self) -> "WorkerProcess":
         """Return the worker, after replacing a dead one. Raises what loading raises."""

@@ -1,6 +1,5 @@
 """Starts a worker process and loads a draft model into it."""
 
-import weakref
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -13,18 +12,20 @@ from dsd_core.hub.file_stamp import file_stamp, require_unchanged
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Runtime
 from dsd_core.model.loading_bar import loading_bar
+from dsd_core.retention.in_use import Claim
 
 
 def start_worker(runtime: Runtime, thread: ComputeThread) -> DraftWorker | None:
     """Load a runtime's whole model as a drafter, or return None if it is not llama.cpp's. Raises what loading raises."""
     if not isinstance(runtime, GgufRuntime):
         return None
-    with ExitStack() as leases, loading_bar("the drafter") as progress:
-        file, lease = runtime.span_file(range(runtime.shape.num_layers), progress)
-        if lease is not None:
-            leases.callback(lease.close)
+    with ExitStack() as on_failure, loading_bar("the drafter") as progress:
+        file, lease = runtime.span_file(range(runtime.shape.num_layers), progress, may_link=True)
+        claim = Claim([lease])
+        on_failure.callback(claim.close)
         worker = DraftWorker(partial(_start, file.path, file_stamp(file.path), runtime.device), thread)
-        weakref.finalize(worker, leases.pop_all().close)
+        claim.attach_to(worker)
+        on_failure.pop_all()
     return worker
 
 

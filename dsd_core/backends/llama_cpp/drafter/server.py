@@ -3,7 +3,7 @@
 All levels of a request are drafted here, and logits are reduced where llama.cpp has left them. Between two forward passes lies
 neither a pipe nor the client's GIL.
 
-    drafter load     path, device: loads the whole model into this process
+    drafter load     path, device: loads the whole model, which may be a linked file, into this process
     drafter open     session, sampler, capacity: reserves a session's KV cache
     drafter prefill  session; kept, added: the committed tokens, as a change of those of the session's previous request
     drafter propose  the same, and tails, steps, candidates, least: as for `Drafter.propose`
@@ -16,9 +16,10 @@ sampler on the device is not used: it ties the graph to sequence ids, which chan
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
-from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.llama_cpp.source import GgufModel, find
 from dsd_core.backends.llama_cpp.worker.sampler import sampler_of
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter
@@ -26,6 +27,8 @@ from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
 from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.prefix import Trunk
+from dsd_core.gguf.linked_file import SUFFIX, LinkedModel
+from dsd_core.gguf.weights import Weights
 from dsd_core.model.drafter import ModelDrafter
 
 
@@ -47,7 +50,8 @@ class DraftServer:
 
     def __init__(self, path: str, device: str) -> None:
         """Load the model. Raises what `Runtime.load` raises."""
-        model = find(path)
+        is_linked = path.endswith(SUFFIX)
+        model = GgufModel.of(path, Weights.of([LinkedModel.open(Path(path))])) if is_linked else find(path)
         assert model is not None, "the path is that of a GGUF file"
         self._positions = model.shape.max_positions
         self._span = model.runtime(device).load(range(model.shape.num_layers))

@@ -1,59 +1,147 @@
 """Two stages and a client, each behind a router of its own, with 25 ms between any two homes."""
 
+import json
+import re
 import subprocess
+import time
 from dataclasses import dataclass
 
 import pytest
 
-from benchmarks.emulation.internet import Internet, Nat, Uplink, unavailable
-from tests.faults.nat.programs import MODEL, Program, wait_until
+from benchmarks.emulation.internet import Nat
+from tests.faults.nat.programs import MODEL, ROOT, Program, wait_until
 
-LONG_PROMPT = [5 + index % 300 for index in range(1000)]
+LONG_PROMPT = [5 + index % 300 for index in range(2000)]
+HIDDEN_STATE_BYTES = len(LONG_PROMPT) * 256 * 4
+TOKENS = 100
+BEFORE_PUNCHING = "5111c3e3"
 
 
 @pytest.fixture
-def internet():
-    if reason := unavailable():
-        pytest.skip(reason)
-    with Internet(Uplink(delay_ms=25, jitter_ms=2)) as internet:
-        yield internet
+def internet(distant_internet):
+    return distant_internet
 
 
 @dataclass
 class Pipeline:
-    relay: Program
+    relays: list[Program]
     first: Program
     last: Program
     client: Program
 
-    def relayed_share(self):
-        """Prefill a long prompt, and return the bytes that the relay sent relative to those of the first stage."""
-        hosts = self.relay.host, self.first.host
-        before = [host.traffic.sent_bytes for host in hosts]
+    def relayed_shares(self):
+        """Prefill a long prompt, and return the bytes that each relay sent meanwhile, relative to the hidden states."""
+        before = [relay.host.traffic.sent_bytes for relay in self.relays]
         assert self.client.complete(2, LONG_PROMPT)["reroutes"] == 0
-        relayed, sent = (host.traffic.sent_bytes - earlier for host, earlier in zip(hosts, before, strict=True))
-        print(f"the first stage sent {sent} bytes, and the relay {relayed}")
-        assert sent > 100 * len(LONG_PROMPT)
-        return relayed / sent
+        sent = [relay.host.traffic.sent_bytes - earlier for relay, earlier in zip(self.relays, before, strict=True)]
+        print(f"the relays sent {sent} bytes, for {HIDDEN_STATE_BYTES} of hidden states")
+        return [nbytes / HIDDEN_STATE_BYTES for nbytes in sent]
+
+    def punch(self):
+        """Send short requests until the first stage has a direct path to the last."""
+        wait_until(lambda: self.client.complete(2) and connections(self.first, self.last))
+
+    def status(self, programs, *options):
+        return programs.run(self.client.host, "dsd_client", "status", "--join", self.relays[0].ready["join"], *options).stdout
 
 
-def start_pipeline(internet, programs, last_nat=Nat.PORT_PRESERVING):
-    relay = programs.relay(internet.host())
-    join = ("--join", relay.ready["join"], *MODEL, "--no-port-mapping", "--activations", "fp32")
-    first = programs.node(internet.host(nat=Nat.PORT_PRESERVING), *join, "--layers", "0:4")
-    last = programs.node(internet.host(nat=last_nat), *join, "--layers", "4:8")
+def start_pipeline(internet, programs, last_nat=Nat.PORT_PRESERVING, relays=1, relay_options=(), sources=None):
+    """Start the programs, from today's code unless `sources` has another for "relay", "first" or "last"."""
+    source = dict.fromkeys(("relay", "first", "last"), ROOT) | (sources or {})
+    started = [programs.relay(internet.host(), *relay_options, source=source["relay"])]
+    token = started[0].ready["join"]
+    started += [programs.relay(internet.host(), *relay_options, "--join", token) for _ in range(relays - 1)]
+    assert started[-1].ready
+    join = ("--join", token, *MODEL, "--no-port-mapping", "--activations", "fp32")
+    first = programs.node(internet.host(nat=Nat.PORT_PRESERVING), *join, "--layers", "0:4", source=source["first"])
+    last = programs.node(internet.host(nat=last_nat), *join, "--layers", "4:8", source=source["last"])
     assert first.ready["reachability"] == last.ready["reachability"] == "relayed"
-    return Pipeline(relay, first, last, programs.client(internet.host(nat=Nat.PORT_PRESERVING), relay.ready["join"]))
+    return Pipeline(started, first, last, programs.client(internet.host(nat=Nat.PORT_PRESERVING), token))
+
+
+def run(program, *command):
+    return subprocess.run(program.host.command(*command), capture_output=True, text=True, check=True).stdout
 
 
 def connections(source, target):
-    """Count the established TCP connections from one program's host to the public address of another's."""
-    command = source.host.command("ss", "-Htn", "state", "established", "dst", target.host.public_ip)
-    return len(subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines())
+    """Return the bytes sent on each TCP connection from one program's host to the router of another's."""
+    listed = run(source, "ss", "-Htni", "state", "established", "dst", target.host.public_ip)
+    return [int(nbytes) for nbytes in re.findall(r"bytes_acked:(\d+)", listed)]
+
+
+def filter_output(source, target, rule):
+    chain = f"chain output {{ type filter hook output priority filter; ip daddr {target.host.public_ip} {rule}; }}"
+    run(source, "nft", f"table inet faults {{ {chain}; }}")
 
 
 def test_the_relay_carries_next_to_none_of_the_hidden_states(internet, programs):
     pipeline = start_pipeline(internet, programs)
     pipeline.client.complete(2)
-    wait_until(lambda: connections(pipeline.first, pipeline.last) >= 2)
-    assert pipeline.relayed_share() < 0.05
+    pipeline.client.complete(2)
+    assert pipeline.relayed_shares()[0] < 0.03
+    direct = connections(pipeline.first, pipeline.last)
+    print(f"bytes on each direct connection: {direct}")
+    assert sum(direct) > HIDDEN_STATE_BYTES
+    assert connections(pipeline.client, pipeline.first)
+    assert connections(pipeline.client, pipeline.last)
+
+    wait_until(lambda: re.search(r"\n +to .*: direct\n", pipeline.status(programs)))
+    assert "saturated" not in pipeline.status(programs)
+
+    expected = pipeline.client.complete(TOKENS)["tokens"]
+    pipeline.client.begin(TOKENS)
+    pipeline.relays[0].end()
+    result = pipeline.client.finish()
+    assert (result["tokens"], result["reroutes"]) == (expected, 0), "a direct path needs its relay no more"
+
+
+def test_an_answer_survives_a_broken_direct_path_which_then_returns(internet, programs):
+    pipeline = start_pipeline(internet, programs)
+    pipeline.punch()
+    expected = pipeline.client.complete(TOKENS)["tokens"]
+    pipeline.client.begin(TOKENS)
+    filter_output(pipeline.first, pipeline.last, "drop")
+    result = pipeline.client.finish()
+    print(f"{result['reroutes']} reroutes, longest stall {result['stall']:.1f} s")
+    assert result["tokens"] == expected
+    assert result["reroutes"], "the fault hit nothing"
+    assert result["stall"] < 20, "gRPC alone would notice after 40 s"
+
+    run(pipeline.first, "nft", "delete table inet faults")
+    print(f"direct again after {wait_until(lambda: pipeline.relayed_shares()[0] < 0.03):.0f} s")
+
+
+def test_behind_a_symmetric_nat_traffic_spreads_over_the_relays_and_status_names_them(internet, programs):
+    pipeline = start_pipeline(internet, programs, Nat.SYMMETRIC, relays=2, relay_options=("--relay-bandwidth", "2"))
+    wait_until(lambda: pipeline.status(programs).count("forwards to 2 nodes") == 2)
+    filter_output(pipeline.first, pipeline.last, "tcp flags syn ct state new ct status != confirmed counter")
+    began_at = time.monotonic()
+    pipeline.client.complete(2)
+    shares = pipeline.relayed_shares()
+    assert sum(shares) > 1
+    assert min(shares) > 0.25
+
+    wait_until(lambda: len(json.loads(pipeline.status(programs, "--json"))["saturated_relays"]) == 2)
+    table = pipeline.status(programs)
+    print(table)
+    assert re.search(r"\n +to .*: relayed\n", table)
+    for relay in pipeline.relays:
+        assert f"relay {relay.ready['address']} is saturated at 2 Mbit/s; raise its --relay-bandwidth" in table
+
+    requests = 0
+    while time.monotonic() - began_at < 35 or requests < 10:
+        requests += bool(pipeline.client.complete(2))
+    attempts = int(re.search(r"packets (\d+)", run(pipeline.first, "nft", "list table inet faults"))[1])
+    print(f"{attempts} attempts to punch for {requests} requests in {time.monotonic() - began_at:.0f} s")
+    assert 1 <= attempts <= 5
+
+
+@pytest.mark.parametrize("released", [BEFORE_PUNCHING], indirect=True)
+@pytest.mark.parametrize("older", ["relay", "first", "last"])
+def test_with_an_older_relay_or_stage_the_hidden_states_stay_relayed(internet, programs, released, older):
+    pipeline = start_pipeline(internet, programs, sources={older: released})
+    expected = pipeline.client.complete(8)["tokens"]
+    assert pipeline.relayed_shares()[0] > 1
+    assert pipeline.client.complete(8)["tokens"] == expected
+    assert connections(pipeline.first, pipeline.last) == []
+    assert not any("Traceback" in program.log for program in (*pipeline.relays, pipeline.first, pipeline.last))

@@ -1,17 +1,18 @@
 """Run llama.cpp's RPC backend as a baseline: one server per node, and llama.cpp's own client.
 
 The programs come from a llama.cpp build with `-DGGML_RPC=ON`. A client loads the model for every request.
-The user sits at the last server, so that no logits cross a link. The others are behind emulated links.
 """
 
 import asyncio
 import os
 import re
+import socket
 import time
-from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from benchmarks.emulation.link_process import LinkProcess
 from dsd_client.emulation.local_swarm import spans
@@ -62,19 +63,112 @@ class RpcAnswer:
     tpot_seconds: float
 
 
-class LlamaRpc:
-    """An async context manager for `nodes` RPC servers, which split the layers of `model` as DSD's nodes do.
+class RpcClient:
+    """llama.cpp's client of `nodes` RPC servers, among which it splits the layers of `model` as DSD's nodes do.
 
-    `threads=None` gives each server all cores.
+    `launcher` is a command that runs the client's command line elsewhere, such as `ip netns exec NAME`.
+    """
+
+    def __init__(self, programs: Path, model: str, nodes: int, threads: int = 1, launcher: Sequence[str] = ()) -> None:
+        _program(programs, CLIENT)
+        self._programs = programs
+        self._model = model
+        self._threads = threads
+        self._launcher = launcher
+        self._split = _tensor_split(find_model(model).shape.num_layers, nodes)
+
+    async def generate(
+        self,
+        servers: Sequence[Address],
+        on_loaded: Callable[[], Awaitable[None]],
+        prompt: str,
+        new_tokens: int,
+        *,
+        temperature: float = 0.0,
+        drafter: str | Path | None = None,
+        drafts: RpcDrafts | None = None,
+        pass_rows: int = 512,
+        options: Sequence[str] = (),
+    ) -> RpcAnswer:
+        """Complete `prompt`. Raises DsdError.
+
+        Loading takes a round trip per tensor, so a caller slows its links only in `on_loaded`. With `drafts`, the draft model
+        `drafter` runs in the client. A prefill takes passes of `pass_rows` rows.
+        """
+        context = str(max(CONTEXT_TOKENS, len(prompt.encode()) + new_tokens + 64))
+        arguments = [
+            "--model", self._model, "--rpc", ",".join(map(str, servers)), "--gpu-layers", "99", "--fit", "off",
+            "--tensor-split", self._split, "--ctx-size", context, "--batch-size", context, "--ubatch-size", str(pass_rows),
+            "--threads", str(self._threads), "--no-escape", "--prompt", prompt,
+            "--temp", str(temperature), "--top-k", "0", "--top-p", "1", "--min-p", "0", "--seed", "0", *options,
+        ]  # fmt: skip
+        if drafts is None:
+            name, arguments = CLIENT, [*arguments, "--predict", str(new_tokens), "--no-conversation", "--special", "--perf"]
+        else:
+            # Near its token limit it shortens its drafts, and each new graph costs round trips. Those rounds are not timed.
+            name, arguments = SPECULATIVE_CLIENT, [*arguments, "--predict", str(new_tokens + drafts.length), "--color", "on"]
+            arguments += ["--spec-type", "draft-simple", "-md", str(drafter), "-ngld", "0", "-devd", "none"]
+            arguments += ["--spec-draft-n-max", str(drafts.length), "--spec-draft-p-min", str(drafts.min_probability)]
+        printed, log = await self._run(name, arguments, on_loaded)
+        counted = (SPECULATIVE_END if drafts else PLAIN_STEPS).search(log)
+        if counted is None:
+            raise DsdError(f"{name} failed; its last line is {log.strip().splitlines()[-1:]}")
+        return timed_rounds(printed, prompt, new_tokens) if drafts else timed_answer(printed, prompt, int(counted[1]) + 1)
+
+    async def _run(self, name: str, arguments: Sequence[str], on_loaded: Callable[[], Awaitable[None]]) -> tuple[Output, str]:
+        """Return a client's output in timed pieces, and its log."""
+        async with AsyncExitStack() as stack, asyncio.timeout(RUN_SECONDS), asyncio.TaskGroup() as tasks:
+            client = await asyncio.create_subprocess_exec(
+                *self._launcher, _program(self._programs, name), *arguments, env=OPENMP | os.environ,
+                stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+            )  # fmt: skip
+            stack.push_async_callback(_stop, client)
+            assert client.stdout is not None
+            assert client.stderr is not None
+            log, printed = tasks.create_task(client.stderr.read()), list[tuple[float, bytes]]()
+            while piece := await client.stdout.read(1 << 16):
+                printed.append((time.perf_counter(), piece))
+                if len(printed) == 1:  # The echo of the prompt: the model is loaded.
+                    await on_loaded()
+            await client.wait()
+        return printed, log.result().decode(errors="replace")
+
+
+@asynccontextmanager
+async def rpc_server(
+    programs: Path,
+    address: Address,
+    threads: int = 1,
+    launcher: Sequence[str] = (),
+    new_socket: Callable[[], socket.socket] = socket.socket,
+) -> AsyncIterator[None]:
+    """Run a server during the block. If `launcher` runs it on another host, `new_socket` must make sockets that reach it."""
+    server = await asyncio.create_subprocess_exec(
+        *launcher, _program(programs, SERVER), "--host", address.host, "--port", str(address.port), "--threads", str(threads),
+        env=OPENMP | os.environ, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL,
+    )  # fmt: skip
+    try:
+        async with asyncio.timeout(START_SECONDS):
+            while True:
+                with new_socket() as probe:
+                    if not probe.connect_ex((address.host, address.port)):
+                        break
+                await asyncio.sleep(POLL_SECONDS)
+        yield
+    finally:
+        await _stop(server)
+
+
+class LlamaRpc:
+    """An async context manager for `nodes` RPC servers on loopback, and their client. `threads=None` gives each all cores.
+
+    The user sits at the last server, so that no logits cross a link. The others are behind proxies that delay.
     """
 
     def __init__(self, programs: Path, model: str, nodes: int, threads: int | None = 1) -> None:
         self._programs = programs
-        for name in (SERVER, CLIENT):
-            self._program(name)
-        self._model = model
-        self._threads = str(threads or os.cpu_count())
-        self._split = _tensor_split(find_model(model).shape.num_layers, nodes)
+        self._threads = threads or os.cpu_count() or 1
+        self._client = RpcClient(programs, model, nodes, self._threads)
         self._links = LinkProcess(nodes)
         self._servers = AsyncExitStack()
 
@@ -82,7 +176,7 @@ class LlamaRpc:
         async with AsyncExitStack() as servers:
             await servers.enter_async_context(self._links)
             for address in self._links.targets:
-                await self._start_server(address, servers)
+                await servers.enter_async_context(rpc_server(self._programs, address, self._threads))
             self._servers = servers.pop_all()
         return self
 
@@ -93,81 +187,11 @@ class LlamaRpc:
         """Return the TPOT of a greedy completion of exactly `new_tokens` tokens, without the links."""
         return (await self.generate("w1", new_tokens, options=["--ignore-eos"])).tpot_seconds
 
-    async def generate(
-        self,
-        prompt: str,
-        new_tokens: int,
-        *,
-        temperature: float = 0.0,
-        delay: float | None = None,
-        drafter: str | Path | None = None,
-        drafts: RpcDrafts | None = None,
-        pass_rows: int = 512,
-        options: Sequence[str] = (),
-    ) -> RpcAnswer:
-        """Complete `prompt` over links with a one-way `delay` in seconds; None bypasses them. Raises DsdError.
-
-        With `drafts`, the draft model `drafter` runs in the client. A prefill takes passes of `pass_rows` rows.
-        """
+    async def generate(self, prompt: str, new_tokens: int, *, delay: float | None = None, **settings: Any) -> RpcAnswer:
+        """Like `RpcClient.generate`, over links with a one-way `delay` in seconds. None bypasses them."""
         servers = self._links.targets if delay is None else [*self._links.addresses[:-1], self._links.targets[-1]]
-        context = str(max(CONTEXT_TOKENS, len(prompt.encode()) + new_tokens + 64))
-        arguments = [
-            "--model", self._model, "--rpc", ",".join(map(str, servers)), "--gpu-layers", "99", "--fit", "off",
-            "--tensor-split", self._split, "--ctx-size", context, "--batch-size", context, "--ubatch-size", str(pass_rows),
-            "--threads", self._threads, "--no-escape", "--prompt", prompt,
-            "--temp", str(temperature), "--top-k", "0", "--top-p", "1", "--min-p", "0", "--seed", "0", *options,
-        ]  # fmt: skip
-        if drafts is None:
-            name, arguments = CLIENT, [*arguments, "--predict", str(new_tokens), "--no-conversation", "--special", "--perf"]
-        else:
-            # Near its token limit it shortens its drafts, and each new graph costs round trips. Those rounds are not timed.
-            name, arguments = SPECULATIVE_CLIENT, [*arguments, "--predict", str(new_tokens + drafts.length), "--color", "on"]
-            arguments += ["--spec-type", "draft-simple", "-md", str(drafter), "-ngld", "0", "-devd", "none"]
-            arguments += ["--spec-draft-n-max", str(drafts.length), "--spec-draft-p-min", str(drafts.min_probability)]
-        printed, log = await self._run(name, arguments, delay or 0.0)
-        counted = (SPECULATIVE_END if drafts else PLAIN_STEPS).search(log)
-        if counted is None:
-            raise DsdError(f"{name} failed; its last line is {log.strip().splitlines()[-1:]}")
-        return timed_rounds(printed, prompt, new_tokens) if drafts else timed_answer(printed, prompt, int(counted[1]) + 1)
-
-    async def _run(self, name: str, arguments: Sequence[str], delay: float) -> tuple[Output, str]:
-        """Return a client's output in timed pieces, and its log."""
-        await self._links.set_delay(0.0)  # Loading takes a round trip per tensor.
-        async with AsyncExitStack() as stack, asyncio.timeout(RUN_SECONDS), asyncio.TaskGroup() as tasks:
-            client = await asyncio.create_subprocess_exec(
-                self._program(name), *arguments, env=OPENMP | os.environ,
-                stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-            )  # fmt: skip
-            stack.push_async_callback(_stop, client)
-            assert client.stdout is not None
-            assert client.stderr is not None
-            log, printed = tasks.create_task(client.stderr.read()), list[tuple[float, bytes]]()
-            while piece := await client.stdout.read(1 << 16):
-                printed.append((time.perf_counter(), piece))
-                if len(printed) == 1:  # The echo of the prompt: the model is loaded.
-                    await self._links.set_delay(delay)
-            await client.wait()
-        return printed, log.result().decode(errors="replace")
-
-    def _program(self, name: str) -> Path:
-        if not (self._programs / name).exists():
-            raise UsageError(f"{self._programs} has no {name}; build llama.cpp with -DGGML_RPC=ON")
-        return self._programs / name
-
-    async def _start_server(self, address: Address, servers: AsyncExitStack) -> None:
-        server = await asyncio.create_subprocess_exec(
-            self._program(SERVER), "--host", address.host, "--port", str(address.port), "--threads", self._threads,
-            env=OPENMP | os.environ, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL,
-        )  # fmt: skip
-        servers.push_async_callback(_stop, server)
-        async with asyncio.timeout(START_SECONDS):
-            while True:
-                try:
-                    _, probe = await asyncio.open_connection(address.host, address.port)
-                except ConnectionRefusedError:
-                    await asyncio.sleep(POLL_SECONDS)
-                else:
-                    return probe.close()
+        await self._links.set_delay(0.0)
+        return await self._client.generate(servers, lambda: self._links.set_delay(delay or 0.0), prompt, new_tokens, **settings)
 
 
 def timed_answer(printed: Output, prompt: str, tokens: int) -> RpcAnswer:
@@ -213,6 +237,12 @@ def _tensor_split(layers: int, nodes: int) -> str:
     shares[0] -= 0.5  # A cut between two layers is safe from rounding.
     shares[-1] += 1.5
     return ",".join(map(str, shares))
+
+
+def _program(programs: Path, name: str) -> Path:
+    if not (programs / name).exists():
+        raise UsageError(f"{programs} has no {name}; build llama.cpp with -DGGML_RPC=ON")
+    return programs / name
 
 
 async def _stop(process: asyncio.subprocess.Process) -> None:

@@ -1,4 +1,4 @@
-"""The device test bed: DSD and llama.cpp's RPC, live, with every forward pass stretched to a GPU's time."""
+"""The device test bed: DSD and llama.cpp's RPC, live, on emulated GPUs and links."""
 
 from benchmarks.devices.command import main
 

@@ -1,8 +1,8 @@
-"""Decode a real pair on emulated devices, for the speed that real acceptance allows.
+"""Decode a real pair on emulated machines, for the speed that real acceptance allows.
 
     python -m benchmarks devices acceptance --data DIR [--rpc DIR]
 
-Device times and delays are multiplied by --slowdown, so that the real computation hides in the sleep, and the results are
+The times of GPUs and links are multiplied by --slowdown, so that the real computation hides in the sleep, and the results are
 divided by it. That shrinks DSD's own overhead too. Each mode has one client for all prompts, which starts cold. Several modes
 run at once, each on machines of its own, since they mostly sleep; `CPU overrun` shows whether this machine kept up. Times are
 geometric means.
@@ -12,9 +12,7 @@ import argparse
 import asyncio
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
-from itertools import chain
 from statistics import fmean, geometric_mean
 
 from rich.console import Console
@@ -22,23 +20,23 @@ from rich.table import Table
 
 from benchmarks.baselines.llama_rpc import RpcDrafts
 from benchmarks.devices import settings
-from benchmarks.devices.device_time import PROFILES, emulated_devices
-from benchmarks.devices.requests import GREEDY, overrun, require_emulation, tpot_ms
-from benchmarks.emulation.home import Home, home
-from benchmarks.option_types import list_of, names_from, not_negative, positive
+from benchmarks.devices.device_time import Gpus
+from benchmarks.devices.machines import emulated_machines
+from benchmarks.devices.profiles import LINKS, PROFILES
+from benchmarks.devices.requests import Request, overrun, total
+from benchmarks.devices.rpc import rpc_machines
+from benchmarks.devices.settings import Setting
+from benchmarks.devices.swarm import swarm
+from benchmarks.emulation.internet import Uplink
+from benchmarks.option_types import list_of, names_from, positive
 from benchmarks.real_models.intervals import mean_interval, mean_ratio
 from benchmarks.real_models.model_files import Pair
 from benchmarks.real_models.options import add_options, pair_files, pair_names
 from benchmarks.real_models.prompts import DATASETS, Prompt, load_prompts
-from benchmarks.workload import WIDTH
-from dsd_client.client import Client
-from dsd_client.results import Result
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.find import find_model
 
 SPECULATION = {"blocking": "blocking", "default": "streaming", "off": "off"}
-MIN_PREFILL_ROWS = 32
-"""Larger passes are taken for prefill, which no TPOT includes."""
 PLAIN_TOKENS = 8
 """Without speculation the TPOT depends on no prompt, so one short completion measures it."""
 
@@ -59,7 +57,7 @@ class Mode:
 class Answer:
     tpot_ms: float
     """On the devices, without the slowdown."""
-    result: Result | None = None
+    request: Request | None = None
     """None for RPC."""
 
 
@@ -71,7 +69,7 @@ async def main(arguments: Sequence[str]) -> None:
     add("--rpc-drafts", type=list_of(RpcDrafts.parse), default="8", metavar="K[@P],...", help=RpcDrafts.__doc__)
     add("--profile", choices=PROFILES, default="dense", help="(%(default)s)")
     add("--machines", type=positive, default=3, metavar="N", help="(%(default)s)")
-    add("--delay", type=not_negative, default=50.0, metavar="MS", help="one way (%(default)s)")
+    add("--link", choices=LINKS, default="unlimited", help="(%(default)s)")
     add("--modes", type=names_from(SPECULATION), default=list(SPECULATION), metavar=",".join(SPECULATION))
     add("--slowdown", type=positive, default=12, metavar="N", help="the factor on all times (%(default)s)")
     add("--parallel", type=positive, default=4, metavar="N", help="modes that run at once (%(default)s)")
@@ -82,68 +80,73 @@ async def main(arguments: Sequence[str]) -> None:
     modes = [Mode("RPC", drafts=drafts) for drafts in given.rpc_drafts] if given.rpc else []
     for name in given.modes:
         modes += [Mode(name)] if name == "off" else [Mode(name), Mode(name, is_adaptive=True)]
+    setting, layers = Setting(given.profile, given.machines, given.link), find_model(pair.drafter).shape.num_layers
+    gpus = Gpus(PROFILES[given.profile], target.shape.num_layers, layers, slowdown=given.slowdown)
+    uplink = _slowed(setting.uplink, given.slowdown)
     answers: dict[Mode, list[Answer]] = {mode: [] for mode in modes}
-    # Streaming keeps a core busy with drafts, so its modes take turns.
-    jobs = [[mode for mode in modes if mode.name == "default"], *([mode] for mode in modes if mode.name != "default")]
-    waiting = filter(None, jobs)
+    free_workers = asyncio.Semaphore(given.parallel)
 
-    async def serve(machines: Home) -> None:
-        await machines.set_delay(given.slowdown * given.delay / 1000)
-        for mode in chain.from_iterable(waiting):
-            if mode.drafts:
-                answers[mode] = await _ask_rpc(machines, pair, target, mode, prompts, given)
-            else:
-                answers[mode] = await _ask_dsd(machines, pair, mode, prompts, given)
+    async def measure(job: Sequence[Mode]) -> None:
+        async with free_workers:
+            for mode in job:
+                if mode.drafts:
+                    answers[mode] = await _ask_rpc(gpus, uplink, pair, target, mode, prompts, given)
+                else:
+                    answers[mode] = await _ask_dsd(gpus, uplink, pair, mode, prompts, given)
 
-    layers = target.shape.num_layers, find_model(pair.drafter).shape.num_layers
-    with emulated_devices(PROFILES[given.profile], *layers, slowdown=given.slowdown) as log:
-        async with AsyncExitStack() as stack:
-            homes = [
-                await stack.enter_async_context(home(pair.target, given.machines, has_links=True, rpc_programs=given.rpc))
-                for _ in range(min(given.parallel, sum(map(bool, jobs))))
-            ]
-            log.take()
-            async with asyncio.TaskGroup() as tasks:
-                for machines in homes:
-                    tasks.create_task(serve(machines))
-        require_emulation(pieces := log.take())
-    title = f"{pair_names(given)}: {settings.Setting(given.profile, given.machines, given.delay)}, times x {given.slowdown}"
-    decoding = [piece for piece in pieces if piece.rows < MIN_PREFILL_ROWS]
+    async with asyncio.TaskGroup() as tasks:
+        # Streaming keeps a core busy with drafts, so its modes take turns.
+        for job in [mode for mode in modes if mode.name == "default"], *([mode] for mode in modes if mode.name != "default"):
+            tasks.create_task(measure(job))
+    title = f"{pair_names(given)}: {setting}, times x {given.slowdown}"
+    decoding = [piece for each in answers.values() for answer in each if answer.request for piece in answer.request.decode]
     of_stages, of_drafters = ([piece for piece in decoding if piece.is_stage == is_stage] for is_stage in (True, False))
     caption = f"CPU overrun: {overrun(of_stages):.2f} of the stages' time, {overrun(of_drafters):.2f} of the drafters'"
-    Console(width=WIDTH).print(_speed_table(title, answers), _adaptive_table(answers), caption)
+    Console(width=settings.TABLE_WIDTH).print(_speed_table(title, answers), _adaptive_table(answers), caption)
+
+
+def _slowed(uplink: Uplink, factor: int) -> Uplink:
+    times = {name: factor * getattr(uplink, name) for name in ("delay_ms", "jitter_ms", "queue_ms")}
+    return replace(uplink, mbit=uplink.mbit and uplink.mbit / factor, **times)
 
 
 async def _ask_dsd(
-    machines: Home, pair: Pair, mode: Mode, prompts: Sequence[Prompt], given: argparse.Namespace
+    gpus: Gpus, uplink: Uplink, pair: Pair, mode: Mode, prompts: Sequence[Prompt], given: argparse.Namespace
 ) -> list[Answer]:
     is_plain, answers = mode.name == "off", []
-    async with Client(machines.swarm.joins, pair.target, "none" if is_plain else pair.drafter, keep=False) as client:
-        for prompt in prompts[:1] if is_plain else prompts:
-            result = await client.generate(
-                prompt.tokens,
-                max_new_tokens=PLAIN_TOKENS if is_plain else given.tokens,
-                sampling=GREEDY,
-                speculation=SPECULATION[mode.name],
-                acceptance="adaptive" if mode.is_adaptive else "exact",
-                logprobs=1,
-            )
-            answers.append(Answer(tpot_ms(result) / given.slowdown, result))
-            note = result.stats.acceptance_note
-            print(f"{prompt.dataset} {prompt.index}: {mode} {answers[-1].tpot_ms:.1f} ms {note}", file=sys.stderr)
+    with emulated_machines(gpus, given.machines, uplink) as machines:
+        async with swarm(machines, pair.target) as nodes, nodes.user("none" if is_plain else pair.drafter) as user:
+            for prompt in prompts[:1] if is_plain else prompts:
+                request = await user.ask(
+                    prompt.tokens,
+                    PLAIN_TOKENS if is_plain else given.tokens,
+                    speculation=SPECULATION[mode.name],
+                    acceptance="adaptive" if mode.is_adaptive else "exact",
+                    logprobs=1,
+                    caller="",  # A real model's draft cache may learn from answer to answer.
+                )
+                answers.append(Answer(request.tpot_ms / given.slowdown, request))
+                note = request.stats["acceptance_note"]
+                print(f"{prompt.dataset} {prompt.index}: {mode} {answers[-1].tpot_ms:.1f} ms {note}", file=sys.stderr)
     return answers
 
 
 async def _ask_rpc(
-    machines: Home, pair: Pair, target: TargetModel, mode: Mode, prompts: Sequence[Prompt], given: argparse.Namespace
+    gpus: Gpus,
+    uplink: Uplink,
+    pair: Pair,
+    target: TargetModel,
+    mode: Mode,
+    prompts: Sequence[Prompt],
+    given: argparse.Namespace,
 ) -> list[Answer]:
-    assert machines.rpc is not None
-    delay, answers = given.slowdown * given.delay / 1000, []
-    for prompt in prompts:
-        text = target.tokenizer.decode(prompt.tokens, skip_special_tokens=False)
-        answer = await machines.rpc.generate(text, given.tokens, delay=delay, drafter=pair.drafter, drafts=mode.drafts)
-        answers.append(Answer(1000 * answer.tpot_seconds / given.slowdown))
-        print(f"{prompt.dataset} {prompt.index}: {mode} {answers[-1].tpot_ms:.1f} ms", file=sys.stderr)
+    answers = []
+    async with rpc_machines(given.rpc, pair.target, gpus, given.machines, uplink) as rpc:
+        for prompt in prompts:
+            text = target.tokenizer.decode(prompt.tokens, skip_special_tokens=False)
+            answer = await rpc.ask(text, given.tokens, drafter=pair.drafter, drafts=mode.drafts)
+            answers.append(Answer(1000 * answer.tpot_seconds / given.slowdown))
+            print(f"{prompt.dataset} {prompt.index}: {mode} {answers[-1].tpot_ms:.1f} ms", file=sys.stderr)
     return answers
 
 
@@ -167,11 +170,11 @@ def _adaptive_table(answers: Mapping[Mode, Sequence[Answer]]) -> Table:
         if not mode.is_adaptive:
             continue
         pairs = list(zip(answers[replace(mode, is_adaptive=False)], relaxed, strict=True))
-        stats = [answer.result.stats for answer in relaxed if answer.result]
+        requests = [answer.request for answer in relaxed if answer.request]
         table.add_row(
             mode.name,
             "{:.2f} ({:.2f} to {:.2f})".format(*mean_ratio([exact.tpot_ms / other.tpot_ms for exact, other in pairs])),
-            f"{100 * sum(each.relaxed for each in stats) / sum(each.new_tokens for each in stats):.1f}",
+            f"{100 * total(requests, 'relaxed') / total(requests, 'new_tokens'):.1f}",
             f"{fmean(map(_log_prob, relaxed)):.2f}",
             "{:+.2f} ({:+.2f} to {:+.2f})".format(
                 *mean_interval([_log_prob(other) - _log_prob(exact) for exact, other in pairs])
@@ -182,7 +185,7 @@ def _adaptive_table(answers: Mapping[Mode, Sequence[Answer]]) -> Table:
 
 def _log_prob(answer: Answer) -> float:
     """Return the target's mean log-probability of an answer's tokens, in nats."""
-    assert answer.result is not None
-    log_probs = [token.log_prob for token in answer.result.tokens if token.log_prob is not None]
-    assert len(log_probs) == len(answer.result.tokens), "a mean without the relaxed tokens would hide the loss"
+    assert answer.request is not None
+    log_probs = [log_prob for log_prob in answer.request.log_probs if log_prob is not None]
+    assert len(log_probs) == answer.request.stats["new_tokens"], "a mean without the relaxed tokens would hide the loss"
     return fmean(log_probs)

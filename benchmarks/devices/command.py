@@ -1,15 +1,16 @@
-"""DSD and llama.cpp's RPC as if each machine had a GPU: every forward pass sleeps until a device would have finished it.
+"""DSD and llama.cpp's RPC on emulated machines: each has one GPU, whose passes are sleeps, and one uplink.
 
     python -m benchmarks devices [--rpc DIR]      the steps `decode` and `prefill`, in the published settings
     python -m benchmarks devices STEP ...         one step; STEP --help lists its options
 
-    decode       TPOT of the thin pair, graph reuse, and drafts and rows per token
+    decode       TPOT of the wide pair, graph reuse, and drafts and rows per token
     prefill      TTFT of a long prompt, and the rows per pass
+    homes        what limited, lossy links and routers cost a 70B model in three homes
     acceptance   TPOT with a real pair's acceptance, and what adaptive acceptance gains and loses
     head         TPOT with the toy EAGLE-3 head as the only source of drafts
     up           TPOT of two `dsd up` that find their own drafter, against a client that is given it
 
-All other code is real. The bed needs Linux and a C compiler.
+All other code is real. The bed needs Linux, root, a C compiler, `ip` and `nft`.
 """
 
 import sys
@@ -18,7 +19,7 @@ from importlib import import_module
 
 from dsd_core.errors import DsdError
 
-STEPS = ("decode", "prefill", "acceptance", "head", "up")
+STEPS = ("decode", "prefill", "homes", "acceptance", "head", "up")
 DEFAULT_STEPS = ("decode", "prefill")
 
 

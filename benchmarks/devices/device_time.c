@@ -1,33 +1,62 @@
-/* Makes llama.cpp's CPU passes last as long as a GPU's, by sleeping. device_time.py builds and preloads it.
+/* Makes llama.cpp's CPU passes take as long as a GPU's, by sleeping. device_time.py builds it, and machines.py preloads it.
  *
- * STAGE_US and DRAFTER_US each hold four costs of one layer in microseconds: for one row, for each further row, for a pass of
- * UPLOAD_ROWS or more, and for a pass whose graph is not the previous one's. Every piece of a pass is appended to PASS_LOG.
+ * A pass is asynchronous, as on a GPU: the call returns once the CPU has computed it, and the sleep follows when the program
+ * synchronises or starts another pass. Processes that name the same file in DEVICE share one GPU, whose time
+ * is divided equally among the passes that are under way.
+ *
+ * STAGE_US and DRAFTER_US each hold the costs of one layer in microseconds: first the extra cost of a pass whose graph is not
+ * the previous one's, and then pairs of rows and their cost. Every piece of a pass is appended to PASS_LOG.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <link.h>
+#include <math.h>
+#include <pthread.h>
 #include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
+#include <sys/mman.h>
 #include <time.h>
+#include <unistd.h>
 
-/* From this many rows on, llama.cpp uploads experts in host memory to the GPU for the pass. */
-#define UPLOAD_ROWS 32
+enum { MAX_POINTS = 16, MAX_PASSES = 16 };
+/* The index of the pointer `synchronize` in the struct ggml_backend. */
+enum { SYNCHRONIZE_INDEX = 8 };
+/* A pass with less than this many seconds left has finished. */
+static const double ROUNDING = 1e-7;
 
-static int (*compute)(void *, void *), (*node_count)(void *);
+/* Declares `real` as the function that the enclosing one replaces. */
+#define FIND_REAL(function)        \
+    static typeof(function) *real; \
+    if (!real) real = find(#function)
+
+static int (*node_count)(void *);
 static void *(*node)(void *, int);
 static const char *(*name_of)(void *);
 static int64_t (*rows_of)(void *);
-static int is_stage, log_file = -1, is_allocated;
+static int is_stage, log_file = -1, device_file = -1, is_allocated;
 
 /* The costs of a layer of the target, or of a drafter or draft head, and how far its previous pass has got. */
 static struct model {
-    double layer_us, row_us, upload_us, rebuild_us;
-    int layer, rows, is_reused;
+    double rebuild_us, point_rows[MAX_POINTS], point_us[MAX_POINTS];
+    int points, layer, rows, is_reused;
 } target = {.layer = INT_MAX}, drafter = {.layer = INT_MAX};
+
+/* The GPU, in shared memory: the seconds of work that each pass had left at the time `at`. */
+static struct device {
+    double at, left[MAX_PASSES];
+    long id[MAX_PASSES], last_id;
+} *device;
+static pthread_mutex_t device_mutex = PTHREAD_MUTEX_INITIALIZER;
+
+/* The pass that this process has started last, or 0 if it has finished. */
+static _Atomic long own_pass;
+static __thread int is_copying_asynchronously;
 
 /* Nodes and RPC servers compute the target, and so do their children. Any other process can only compute a drafter. */
 __attribute__((constructor)) static void find_role(int argc, char **argv) {
@@ -36,11 +65,15 @@ __attribute__((constructor)) static void find_role(int argc, char **argv) {
     is_stage = getenv("IS_STAGE") != NULL;
 }
 
-/* ctypes loads llama.cpp with RTLD_LOCAL, where RTLD_NEXT does not look. */
-static void *library_of(void *caller) {
-    Dl_info found;
-    dladdr(caller, &found);
-    return dlopen(found.dli_fname, RTLD_NOW | RTLD_NOLOAD);
+/* Returns a function of llama.cpp. ctypes loads it with RTLD_LOCAL, where RTLD_NEXT does not look. */
+static void *find(const char *name) {
+    for (struct link_map *loaded = _r_debug.r_map; loaded; loaded = loaded->l_next) {
+        void *library = *loaded->l_name ? dlopen(loaded->l_name, RTLD_LAZY | RTLD_NOLOAD) : NULL;
+        void *function = library && dlsym(library, "ggml_nrows") ? dlsym(library, name) : NULL;
+        if (function) return function;
+    }
+    fprintf(stderr, "device_time.c: llama.cpp has no %s\n", name);
+    abort();
 }
 
 static double now(void) {
@@ -50,18 +83,78 @@ static double now(void) {
 }
 
 static void read_costs(struct model *model, const char *variable) {
-    sscanf(getenv(variable), "%lf %lf %lf %lf", &model->layer_us, &model->row_us, &model->upload_us, &model->rebuild_us);
+    char *rest = getenv(variable);
+    model->rebuild_us = strtod(rest, &rest);
+    for (; *rest && model->points < MAX_POINTS; model->points++) {
+        model->point_rows[model->points] = strtod(rest, &rest);
+        model->point_us[model->points] = strtod(rest, &rest);
+    }
 }
 
-static void set_up(void *library) {
-    compute = dlsym(library, "ggml_graph_compute");
-    node_count = dlsym(library, "ggml_graph_n_nodes");
-    node = dlsym(library, "ggml_graph_node");
-    name_of = dlsym(library, "ggml_get_name");
-    rows_of = dlsym(library, "ggml_nrows");
+static double layer_us(const struct model *model, int rows) {
+    int i = 1;
+    while (i < model->points - 1 && model->point_rows[i] < rows) i++;
+    double slope = (model->point_us[i] - model->point_us[i - 1]) / (model->point_rows[i] - model->point_rows[i - 1]);
+    return model->point_us[i] + slope * (rows - model->point_rows[i]) + (model->is_reused ? 0 : model->rebuild_us);
+}
+
+static void set_up(void) {
+    node_count = find("ggml_graph_n_nodes");
+    node = find("ggml_graph_node");
+    name_of = find("ggml_get_name");
+    rows_of = find("ggml_nrows");
     read_costs(&target, "STAGE_US");
     read_costs(&drafter, "DRAFTER_US");
     log_file = open(getenv("PASS_LOG"), O_WRONLY | O_APPEND | O_CLOEXEC);
+    device_file = open(getenv("DEVICE"), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
+    if (device_file < 0 || ftruncate(device_file, sizeof *device)) perror("DEVICE"), abort();
+    device = mmap(NULL, sizeof *device, PROT_READ | PROT_WRITE, MAP_SHARED, device_file, 0);
+}
+
+/* Locks the device, and lets it work until now. */
+static void lock_device(void) {
+    pthread_mutex_lock(&device_mutex);
+    while (flock(device_file, LOCK_EX)) {}
+    double until = now(), seconds = until - device->at;
+    for (device->at = until; seconds > ROUNDING;) {
+        double least = INFINITY;
+        int running = 0;
+        for (int i = 0; i < MAX_PASSES; i++)
+            if (device->left[i] > ROUNDING) running++, least = fmin(least, device->left[i]);
+        if (!running) break;
+        double each = fmin(least, seconds / running);
+        for (int i = 0; i < MAX_PASSES; i++) device->left[i] = fmax(0, device->left[i] - each);
+        seconds -= each * running;
+    }
+}
+
+static void unlock_device(void) {
+    flock(device_file, LOCK_UN);
+    pthread_mutex_unlock(&device_mutex);
+}
+
+static void start_pass(double seconds) {
+    lock_device();
+    int slot = 0;
+    while (slot < MAX_PASSES - 1 && device->left[slot] > ROUNDING) slot++;
+    device->left[slot] += seconds;
+    own_pass = device->id[slot] = ++device->last_id;
+    unlock_device();
+}
+
+/* Sleeps until this process's pass has finished. A pass that another process starts meanwhile postpones that. */
+static void wait_for_pass(void) {
+    while (own_pass && !is_copying_asynchronously) {
+        lock_device();
+        double left = 0, end = device->at;
+        for (int i = 0; i < MAX_PASSES; i++)
+            if (device->id[i] == own_pass) left = device->left[i];
+        for (int i = 0; i < MAX_PASSES; i++) end += fmin(left, device->left[i]);
+        if (left <= ROUNDING) own_pass = 0;
+        unlock_device();
+        struct timespec until = {(time_t)end, (long)((end - (time_t)end) * 1e9)};
+        if (own_pass) clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL);
+    }
 }
 
 /* Returns the N of a tensor that is named PREFIX-N, or -1. */
@@ -74,7 +167,9 @@ static int layer_of(const char *name, const char *prefix) {
 }
 
 int ggml_graph_compute(void *graph, void *plan) {
-    if (!compute) set_up(library_of(__builtin_return_address(0)));
+    FIND_REAL(ggml_graph_compute);
+    if (!device) set_up();
+    wait_for_pass();
     double started = now(), us = 0;
     struct model *model = NULL;
     int begins_pass = 0;
@@ -91,28 +186,41 @@ int ggml_graph_compute(void *graph, void *plan) {
             is_allocated = 0;
         }
         model->layer = layer, model->rows = rows;
-        us += model->layer_us + model->row_us * (rows - 1);
-        us += (rows >= UPLOAD_ROWS ? model->upload_us : 0) + (model->is_reused ? 0 : model->rebuild_us);
+        us += layer_us(model, rows);
     }
-    int status = compute(graph, plan);
-    if (!model) return status;
-    double end = started + us / 1e6, computed = now() - started;
+    if (!model) return real(graph, plan);
+    start_pass(us / 1e6);
+    int status = real(graph, plan);
     dprintf(log_file, "%.6f %d %d %d %d %.6f %.6f\n",
-            started, model == &target, begins_pass, model->is_reused, model->rows, us / 1e6, computed);
-    struct timespec until = {(time_t)end, (long)((end - (time_t)end) * 1e9)};
-    while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL)) {}
+            started, model == &target, begins_pass, model->is_reused, model->rows, us / 1e6, now() - started);
     return status;
+}
+
+/* A CPU backend has no `synchronize`. Replacing ggml_backend_synchronize instead would miss the calls through ctypes. */
+void **ggml_backend_cpu_init(void) {
+    FIND_REAL(ggml_backend_cpu_init);
+    void **backend = real();
+    if (backend[SYNCHRONIZE_INDEX]) fputs("device_time.c: this llama.cpp has another layout of its backends\n", stderr), abort();
+    backend[SYNCHRONIZE_INDEX] = wait_for_pass;
+    return backend;
+}
+
+/* For a CPU, this synchronises and copies. A GPU only queues the copy. */
+void ggml_backend_tensor_get_async(void *backend, const void *tensor, void *data, size_t offset, size_t size) {
+    FIND_REAL(ggml_backend_tensor_get_async);
+    is_copying_asynchronously = 1;
+    real(backend, tensor, data, offset, size);
+    is_copying_asynchronously = 0;
 }
 
 /* llama.cpp allocates a graph exactly when it cannot reuse the previous one. */
 _Bool ggml_backend_sched_alloc_graph(void *scheduler, void *graph) {
-    static _Bool (*allocate)(void *, void *);
-    if (!allocate) allocate = dlsym(library_of(__builtin_return_address(0)), "ggml_backend_sched_alloc_graph");
+    FIND_REAL(ggml_backend_sched_alloc_graph);
     is_allocated = 1;
-    return allocate(scheduler, graph);
+    return real(scheduler, graph);
 }
 
-/* A stage with a device of its own must not report the client's CPU tag. Tags derive from the boot id, so each gets its own. */
+/* A stage on a GPU does not report the client's CPU tag. Tags derive from the boot id, so each stage gets its own. */
 int open64(const char *path, int flags, ...) {
     va_list arguments;
     va_start(arguments, flags);

@@ -1,50 +1,45 @@
-"""Emulated devices: what a pass costs on each, and the preloaded library that makes llama.cpp take that long."""
+"""Emulated GPUs: the preloaded library that makes llama.cpp's passes take a profile's time, and its log of passes."""
 
-import os
-import shutil
 import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from unittest.mock import patch
 
-from dsd_core.errors import UsageError
+from benchmarks.devices.profiles import PassTimes, Profile
 
 SOURCE = Path(__file__).with_suffix(".c")
 
 
 @dataclass(frozen=True, slots=True)
-class PassTime:
-    """The milliseconds of a pass through a whole model."""
+class Gpus:
+    """The GPUs of a set of machines, and the layers of the models among which a profile's times are divided."""
 
-    one_row: float
-    further_row: float
-    upload: float = 0.0
-    """What a pass of 32 rows or more takes in addition, to upload experts from host memory."""
+    profile: Profile
+    target_layers: int
+    drafter_layers: int = 1
+    slowdown: float = 1.0
+    """A factor on all times."""
+    rebuild_share: float = 0.0
+    """What a pass that cannot reuse its graph takes in addition, as a share of a one-row pass."""
 
-    def per_layer(self, layers: int, slowdown: float, rebuild_share: float) -> str:
+    def install(self, folder: Path) -> tuple[dict[str, str], "PassLog"]:
+        """Build the library in `folder`. Return the environment of a process, but for its DEVICE, and the log."""
+        library, log = folder / "device_time.so", folder / "passes"
+        subprocess.run(["cc", "-O2", "-shared", "-fPIC", SOURCE, "-o", library, "-ldl", "-lm"], check=True)
+        log.touch()
+        environment = {
+            "LD_PRELOAD": str(library),
+            "PASS_LOG": str(log),
+            "STAGE_US": self._per_layer(self.profile.target, self.target_layers),
+            "DRAFTER_US": self._per_layer(self.profile.drafter, self.drafter_layers),
+            "OMP_NUM_THREADS": "1",
+        }
+        return environment, PassLog(log)
+
+    def _per_layer(self, times: PassTimes, layers: int) -> str:
         """Format the microseconds of one layer, as device_time.c reads them."""
-        costs = (self.one_row, self.further_row, self.upload, rebuild_share * self.one_row)
-        return " ".join(str(1000 * slowdown * cost / layers) for cost in costs)
-
-
-@dataclass(frozen=True, slots=True)
-class Profile:
-    """The pass times of a target and its drafter on one kind of hardware."""
-
-    target: PassTime
-    drafter: PassTime
-
-
-PROFILES = {
-    "dense": Profile(PassTime(54, 2.4), PassTime(4.2, 0.1)),
-    "moe": Profile(PassTime(15, 1.8), PassTime(3.0, 0.1)),
-    "host": Profile(PassTime(31, 0.35, upload=1000), PassTime(3.0, 0.1)),
-}
-"""BENCHMARKS.md says which models and cards these stand for."""
+        factor = 1000 * self.slowdown / layers
+        points = (f"{rows} {factor * ms}" for rows, ms in sorted(times.items()))
+        return " ".join([str(factor * self.rebuild_share * times[1]), *points])
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,39 +63,16 @@ class PassLog:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self._bytes_read = 0
+        self._pieces: list[Piece] = []
 
-    def take(self, since: float = 0.0) -> list[Piece]:
-        """Empty the log, and return the pieces that started at the monotonic time `since` or later."""
-        lines = self._path.read_text().splitlines()
-        self._path.write_text("")
-        pieces = []
-        for line in lines:
+    def since(self, moment: float) -> list[Piece]:
+        """Return the pieces that started at the monotonic time `moment` or later."""
+        with self._path.open("rb") as file:
+            file.seek(self._bytes_read)
+            lines, _, _ = file.read().rpartition(b"\n")  # The last line may be incomplete.
+        for line in lines.splitlines():
+            self._bytes_read += len(line) + 1
             started, is_stage, begins, reuses, rows, device, cpu = map(float, line.split())
-            pieces.append(Piece(started, bool(is_stage), bool(begins), bool(reuses), int(rows), device, cpu))
-        return [piece for piece in pieces if piece.started >= since]
-
-
-@contextmanager
-def emulated_devices(
-    profile: Profile, target_layers: int, drafter_layers: int = 1, *, slowdown: float = 1.0, rebuild_share: float = 0.0
-) -> Iterator[PassLog]:
-    """Give every process that starts in this block a device of its own, and one thread. Raises UsageError.
-
-    `slowdown` multiplies all times. A pass that cannot reuse its graph takes `rebuild_share` of a one-row pass longer.
-    """
-    compiler = shutil.which("cc")
-    if sys.platform != "linux" or compiler is None:
-        raise UsageError("emulated devices need Linux and a C compiler; install gcc or clang")
-    with TemporaryDirectory(prefix="dsd-devices-") as folder:
-        library, log = Path(folder, "device_time.so"), Path(folder, "passes")
-        subprocess.run([compiler, "-O2", "-shared", "-fPIC", SOURCE, "-o", library, "-ldl"], check=True)
-        log.touch()
-        variables = {
-            "LD_PRELOAD": str(library),
-            "PASS_LOG": str(log),
-            "STAGE_US": profile.target.per_layer(target_layers, slowdown, rebuild_share),
-            "DRAFTER_US": profile.drafter.per_layer(drafter_layers, slowdown, rebuild_share),
-            "OMP_NUM_THREADS": "1",
-        }
-        with patch.dict(os.environ, variables):
-            yield PassLog(log)
+            self._pieces.append(Piece(started, bool(is_stage), bool(begins), bool(reuses), int(rows), device, cpu))
+        return [piece for piece in self._pieces if piece.started >= moment]

@@ -1,53 +1,62 @@
-"""Timed requests on emulated devices, and what the devices computed for them."""
+"""Finished requests on emulated machines, and what the GPUs computed for them."""
 
 import random
 import string
-import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Unpack
+from typing import Any
 
-from benchmarks.devices.device_time import PassLog, Piece
-from dsd_client.client import Client
-from dsd_client.conversation_options import ConversationOptions
-from dsd_client.results import Result
-from dsd_core.decoding.choice.sampling import SamplingParams
+from benchmarks.devices.device_time import Piece
 from dsd_core.errors import DsdError
 
-GREEDY = SamplingParams(temperature=0.0, seed=0)
 PREFIX_TOKENS = 4
-"""The thin tokenizer starts a text with BOS and the three bytes of a word boundary. Then each letter is a token."""
+"""The wide pair's tokenizer starts a text with BOS and the three bytes of a word boundary. Then each letter is a token."""
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
     """A finished request, with the pieces of passes that started before its first token and after it."""
 
-    result: Result
+    stats: Mapping[str, Any]
+    """The fields of `Stats`, which differ between checkouts."""
+    log_probs: Sequence[float | None]
     prefill: Sequence[Piece]
     decode: Sequence[Piece]
+    sent_bytes: Sequence[int]
+    """What each machine's uplink carried meanwhile."""
+
+    @classmethod
+    def of(cls, reply: Mapping[str, Any], pieces: Sequence[Piece], sent_bytes: Sequence[int]) -> "Request":
+        """Read a reply of user_process.py."""
+        first_token_at = reply["started"] + reply["stats"]["seconds_to_first_token"]
+        prefill = [piece for piece in pieces if piece.started < first_token_at]
+        decode = [piece for piece in pieces if piece.started >= first_token_at]
+        return cls(reply["stats"], [entry["log_prob"] for entry in reply.get("logprobs", ())], prefill, decode, sent_bytes)
+
+    @property
+    def ttft_seconds(self) -> float:
+        return float(self.stats["seconds_to_first_token"])
 
     @property
     def tpot_ms(self) -> float:
-        return tpot_ms(self.result)
+        return float(1000 * (self.stats["seconds"] - self.ttft_seconds) / max(1, self.stats["new_tokens"] - 1))
 
 
-def tpot_ms(result: Result) -> float:
-    stats = result.stats
-    return 1000 * (stats.seconds - stats.seconds_to_first_token) / max(1, stats.new_tokens - 1)
+def total(requests: Iterable[Request], name: str) -> int:
+    """Return the sum of a count of `Stats`."""
+    return sum(request.stats[name] for request in requests)
 
 
-async def timed_request(
-    client: Client, log: PassLog, prompt: str | Sequence[int], tokens: int, **options: Unpack[ConversationOptions]
-) -> Request:
-    """Generate greedily. Raises DsdError if the stages ran at the CPU's own speed."""
-    started = time.monotonic()
-    options["sampling"] = GREEDY
-    result = await client.generate(prompt, max_new_tokens=tokens, **options)
-    pieces, first_token_at = log.take(started), started + result.stats.seconds_to_first_token
-    require_emulation(pieces)
-    prefill = [piece for piece in pieces if piece.started < first_token_at]
-    return Request(result, prefill, [piece for piece in pieces if piece.started >= first_token_at])
+def acceptance(requests: Sequence[Request]) -> float:
+    """Return the share of the positions with a draft at which one was accepted, as `Stats.acceptance` does."""
+    accepted = total(requests, "accepted")
+    return accepted / max(1, accepted + total(requests, "rejections"))
+
+
+def first_choices_right(requests: Sequence[Request]) -> float:
+    """Return how often the draft model's first choice was right. The acceptance also counts its other candidates."""
+    kinds = [kind for request in requests if (kind := request.stats["drafts"].get("model"))]
+    return float(sum(kind["right"] * kind["judged"] for kind in kinds) / (sum(kind["judged"] for kind in kinds) or 1))
 
 
 def require_emulation(pieces: Sequence[Piece]) -> None:
@@ -68,5 +77,5 @@ def overrun(pieces: Sequence[Piece]) -> float:
 
 
 def random_prompt(seed: int, tokens: int) -> str:
-    """Return a text that the thin models read as `tokens` tokens."""
+    """Return a text that the wide pair reads as `tokens` tokens."""
     return "".join(random.Random(seed).choices(string.ascii_letters, k=max(1, tokens - PREFIX_TOKENS)))

@@ -1,44 +1,44 @@
-"""Run two `dsd up` on emulated devices, and compare their gateways with a client that is given the drafter by hand.
+"""Run two `dsd up` on emulated machines, and compare their gateways with a client that is given the drafter by hand.
 
     python -m benchmarks devices up
 
-Nothing tells `dsd up` about a drafter. The thin target has the marker token of SmolLM2's family, and the first machine's model
-cache holds the thin drafter under the name of that family's sibling. The second machine starts with an empty cache, and neither
-reaches the hub. The thin model would fit one machine, so each is told its layers. Times are medians over the prompts.
+Nothing tells `dsd up` about a drafter. The wide target has the marker token of SmolLM2's family, and the first machine's model
+cache holds the wide drafter under the name of that family's sibling. The second machine starts with an empty cache, and neither
+reaches the hub. The wide model would fit one machine, so each is told its layers. Times are medians over the prompts.
 """
 
 import asyncio
-import os
 import shutil
 import sys
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
-from unittest.mock import patch
 
 from rich.console import Console
 from rich.table import Table
 
 from benchmarks.devices import settings
-from benchmarks.devices.decode import DRAFTER_LAYERS, LAYERS, PROMPT_TOKENS
-from benchmarks.devices.device_time import PROFILES, PassLog, emulated_devices
-from benchmarks.devices.requests import passes, random_prompt, timed_request
-from benchmarks.emulation.thin_model import ThinPair, write_pair
+from benchmarks.devices.decode import PROMPT_TOKENS
+from benchmarks.devices.device_time import Gpus, PassLog
+from benchmarks.devices.machines import Machine, Machines, emulated_machines
+from benchmarks.devices.profiles import LINKS, PROFILES
+from benchmarks.devices.requests import passes, random_prompt
+from benchmarks.devices.swarm import PORT, Swarm
+from benchmarks.emulation.thin_model import ThinPair
+from benchmarks.emulation.wide_model import write_pair
 from benchmarks.option_types import positive
-from benchmarks.overhead.gateway import Requester, of_http
-from benchmarks.overhead.home_start import printed
-from benchmarks.serving.switch import up, url_once_serving
-from benchmarks.workload import WIDTH
-from dsd_client.client import Client
+from benchmarks.overhead.gateway import Requester, Timing, of_http
+from benchmarks.overhead.home_start import on_half_the_cores, printed
+from benchmarks.serving.switch import url_once_serving
 from dsd_client.emulation.local_swarm import spans
 from dsd_core.backends.siblings import SIBLINGS
 from dsd_core.errors import TimedOut
 
 SIBLING = SIBLINGS[0]
-MODEL_WIDTH, VOCAB_SIZE = 2048, 2048
-"""The target must look large enough to gain from its sibling. A small vocabulary keeps the wide LM head cheap."""
+NAMES = ("first machine", "second machine")
 START_SECONDS = 120.0
 BY_HAND = "a client with the drafter"
 
@@ -46,51 +46,54 @@ BY_HAND = "a client with the drafter"
 async def main(arguments: Sequence[str]) -> None:
     parser = settings.step_parser("up", __doc__)
     parser.add_argument("--profile", choices=PROFILES, default="dense", help="(%(default)s)")
-    parser.add_argument("--repeats", type=positive, default=3, metavar="N", help="prompts (%(default)s)")
+    settings.add_repeats_option(parser)
     parser.add_argument("--tokens", type=positive, default=96, metavar="N", help="of each completion (%(default)s)")
     given = parser.parse_args(arguments)
-    with TemporaryDirectory() as folder, emulated_devices(PROFILES[given.profile], LAYERS, DRAFTER_LAYERS) as log:
-        pair = write_pair(Path(folder), VOCAB_SIZE, MODEL_WIDTH, LAYERS, DRAFTER_LAYERS, marker=SIBLING.marker)
-        async with _two_machines(Path(folder), pair) as (code, urls), Client([code], pair.target, pair.drafter) as client:
-            gateways = {name: of_http(url, temperature=0) for name, url in urls.items()}
+    gpus = Gpus(PROFILES[given.profile], len(NAMES))
+    with TemporaryDirectory() as folder, emulated_machines(gpus, len(NAMES), LINKS["lan"]) as machines:
+        pair = write_pair(Path(folder), gpus.profile.width, gpus.target_layers, marker=SIBLING.marker)
+        async with _dsd_up(machines, pair) as (nodes, gateways), nodes.user(pair.drafter) as user:
             for name, ask in gateways.items():
-                await _wait_for_drafts(name, ask, log)
+                await _wait_for_drafts(name, ask, machines.log)
             tpots: dict[str, list[float]] = {name: [] for name in (BY_HAND, *gateways)}
             for number in range(1 + given.repeats):  # The first prompt warms all three up.
                 prompt = random_prompt(number, PROMPT_TOKENS)
-                tpots[BY_HAND].append((await timed_request(client, log, prompt, given.tokens)).tpot_ms)
+                tpots[BY_HAND].append((await user.ask(prompt, given.tokens)).tpot_ms)
                 for name, ask in gateways.items():
                     tpots[name].append(1000 * (await ask(prompt, given.tokens)).tpot_seconds)
                 print(", ".join(f"{name} {times[-1]:.1f} ms" for name, times in tpots.items()), file=sys.stderr)
-    table = Table("", "TPOT, ms", "relative speed", title=f"Two machines with emulated devices, {given.profile}")
+    table = Table("", "TPOT, ms", "relative speed", title=f"Two emulated machines on a LAN, {given.profile}")
     for name, times in tpots.items():
         table.add_row(name, f"{median(times[1:]):.1f}", f"{median(tpots[BY_HAND][1:]) / median(times[1:]):.2f}")
-    Console(width=WIDTH).print(table)
+    Console(width=settings.TABLE_WIDTH).print(table)
 
 
 @asynccontextmanager
-async def _two_machines(folder: Path, pair: ThinPair) -> AsyncIterator[tuple[str, dict[str, str]]]:
-    """Yield the swarm's join code, and the URL of each machine's gateway."""
-    homes = {name: folder / name for name in ("first machine", "second machine")}
-    _put_into_cache(pair.drafter, folder / "cache of the first machine")
+async def _dsd_up(machines: Machines, pair: ThinPair) -> AsyncIterator[tuple[Swarm, dict[str, Requester]]]:
+    """Start `dsd up` on each machine, and yield their swarm and their gateways."""
+    _put_into_cache(pair.drafter, machines.all[0].folder / "cache")
     async with AsyncExitStack() as stack:
-        code = ""
+        join = ""
         async with asyncio.timeout(START_SECONDS):
-            for (name, directory), layers in zip(homes.items(), spans(LAYERS, len(homes)), strict=True):
-                cache = folder / f"cache of the {name}"
-                machine = {
-                    "HF_HOME": str(cache),
-                    "HF_HUB_CACHE": str(cache / "hub"),
-                    "HF_HUB_OFFLINE": "1",
-                    "DSD_LAYERS": layers,
-                }
-                with patch.dict(os.environ, machine):
-                    output = await stack.enter_async_context(
-                        up(directory, *(("--join", code) if code else (str(pair.target),)))
-                    )
-                code = code or await printed(output, r" +dsd up --join (\S+@\S+)")
-            urls = {name: await url_once_serving(directory) for name, directory in homes.items()}
-        yield code, urls
+            for machine, layers in zip(machines.all, spans(len(NAMES), len(NAMES)), strict=True):
+                cache = machine.folder / "cache"
+                variables = f"HF_HOME={cache}", f"HF_HUB_CACHE={cache / 'hub'}", f"DSD_LAYERS={layers}"
+                command = sys.executable, "-m", "dsd_launcher", "up", f"--data-dir={machine.folder / 'home'}", "--no-browser"
+                arguments = ("--join", join) if join else (str(pair.target),)
+                output = await stack.enter_async_context(on_half_the_cores(*machine.launcher, *variables, *command, *arguments))
+                join = join or await printed(output, r" +dsd up --join ([\w-]+)\S*") + f"@{machine.host.ip}:{PORT}"
+            gateways = {name: await _gateway(machine) for name, machine in zip(NAMES, machines.all, strict=True)}
+        yield Swarm(machines, str(pair.target), join), gateways
+
+
+async def _gateway(machine: Machine) -> Requester:
+    ask = of_http(await url_once_serving(machine.folder / "home"), temperature=0)
+
+    async def ask_there(prompt: str, tokens: int) -> Timing:
+        with machine.host.entered():  # No other task opens a socket meanwhile.
+            return await ask(prompt, tokens)
+
+    return ask_there
 
 
 def _put_into_cache(drafter: Path, cache: Path) -> None:
@@ -105,11 +108,11 @@ def _put_into_cache(drafter: Path, cache: Path) -> None:
 
 async def _wait_for_drafts(name: str, ask: Requester, log: PassLog) -> None:
     """Send requests until a draft model computes for one. Raises TimedOut."""
-    log.take()
+    started = time.monotonic()
     try:
         async with asyncio.timeout(START_SECONDS):
             number = 0
-            while not passes(log.take(), of_stages=False):
+            while not passes(log.since(started), of_stages=False):
                 await ask(random_prompt(number := number - 1, 2 * PROMPT_TOKENS), PROMPT_TOKENS)
     except TimeoutError:
-        raise TimedOut(f"the {name} used no draft model within {START_SECONDS:.0f} s; see its log above") from None
+        raise TimedOut(f"the {name} used no draft model wiwide {START_SECONDS:.0f} s; see its log above") from None

@@ -170,7 +170,7 @@ class _Links:
         with tempfile.TemporaryDirectory() as folder:
             _run("cc", "-O2", str(SOURCE), "-o", f"{folder}/internet", "-lm")
             self._process = subprocess.Popen(
-                [f"{folder}/internet"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True
+                [f"{folder}/internet"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, process_group=0
             )
 
     def ask(self, *words: object) -> list[int]:

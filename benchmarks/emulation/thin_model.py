@@ -3,15 +3,13 @@
     python -m benchmarks.emulation.thin_model FOLDER [VOCAB_SIZE]
 
 The layers are nearly free, but the vocabulary has a real size. So sampling, copies of logits, gRPC and the speculation policy
-cost what they do in production. The drafter is the target's first layers, with noise added to its LM head. The target's other
-layers add nothing to the hidden states.
+cost what they do in production. The drafter is the target, with noise added to its LM head.
 """
 
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,29 +36,8 @@ class ThinPair:
     drafter: Path
 
 
-def cached_pair(directory: Path, vocab_size: int, width: int = INNER_WIDTH, *, layers: int, drafter_layers: int) -> ThinPair:
-    """Return a pair in a folder of `directory`, writing it unless it exists. Nodes then reuse their span files too."""
-    folder = directory.resolve() / f"thin-{vocab_size}-{width}-{layers}-{drafter_layers}"
-    if not folder.exists():
-        directory.mkdir(parents=True, exist_ok=True)
-        with TemporaryDirectory(dir=directory) as unfinished:
-            write_pair(Path(unfinished, "pair"), vocab_size, width, layers, drafter_layers).target.parent.rename(folder)
-    return ThinPair(folder / "target.gguf", folder / "drafter.gguf")
-
-
-def write_pair(
-    folder: Path,
-    vocab_size: int = QWEN_VOCAB_SIZE,
-    width: int = INNER_WIDTH,
-    layers: int = LAYERS,
-    drafter_layers: int = LAYERS,
-    *,
-    marker: tuple[str, int] | None = None,
-) -> ThinPair:
-    """Write a target and its drafter into `folder`. `width` is the hidden size, which stages send to each other.
-
-    `marker` is a token and its id, by which the pair passes for a known family. It replaces a byte that no prompt has.
-    """
+def write_pair(folder: Path, vocab_size: int = QWEN_VOCAB_SIZE, width: int = INNER_WIDTH) -> ThinPair:
+    """Write a target and its drafter into `folder`. `width` is the hidden size, which stages send to each other."""
     folder.mkdir(parents=True, exist_ok=True)
     pair = ThinPair(folder / "target.gguf", folder / "drafter.gguf")
     random = np.random.default_rng(0)
@@ -70,26 +47,22 @@ def write_pair(
 
     norm = np.ones(width, np.float32)
     weights = {"token_embd": matrix(vocab_size, width, width**0.5), "output_norm": norm}
-    drafter_weights = weights
-    for layer in range(layers):
-        if layer == drafter_layers:
-            drafter_weights = dict(weights)
+    for layer in range(LAYERS):
         weights |= {f"blk.{layer}.{name}": norm for name in ("attn_norm", "ffn_norm")}
         for name in ("attn_q", "attn_k", "attn_v", "ffn_gate", "ffn_up"):
             weights[f"blk.{layer}.{name}"] = matrix(INNER_WIDTH, width)
         for name in ("attn_output", "ffn_down"):
-            weights[f"blk.{layer}.{name}"] = matrix(width, INNER_WIDTH, gain=layer < drafter_layers)
+            weights[f"blk.{layer}.{name}"] = matrix(width, INNER_WIDTH)
     head = matrix(vocab_size, width, LOGIT_DEVIATION)
     noisy_head = head + matrix(vocab_size, width, LOGIT_DEVIATION * DRAFTER_ERROR)
-    models = (pair.target, layers, weights, head), (pair.drafter, drafter_layers, drafter_weights, noisy_head)
-    for path, depth, body, output in models:
+    for path, output in (pair.target, head), (pair.drafter, noisy_head):
         output[: len(RESERVED_TOKENS)] = 0  # so that a text neither ends nor holds a partial character
-        metadata = {key: encode(value) for key, value in _metadata(vocab_size, width, depth, marker).items()}
-        _write(path, metadata, body | {"output": output})
+        write_model(path, llama_metadata(vocab_size, width, LAYERS), weights | {"output": output})
     return pair
 
 
-def _metadata(vocab_size: int, width: int, layers: int, marker: tuple[str, int] | None) -> dict[str, Value]:
+def llama_metadata(vocab_size: int, width: int, layers: int, marker: tuple[str, int] | None = None) -> dict[str, Value]:
+    """`marker` is a token and its id, by which the model passes for a known family. It replaces a byte that no prompt has."""
     words = [f"▁w{number}" for number in range(vocab_size - len(RESERVED_TOKENS))]
     tokens, types = [*RESERVED_TOKENS, *words], [UNKNOWN, CONTROL, CONTROL] + [BYTE] * 256 + [NORMAL] * len(words)
     if marker is not None:
@@ -116,10 +89,10 @@ def _metadata(vocab_size: int, width: int, layers: int, marker: tuple[str, int] 
     }
 
 
-def _write(path: Path, metadata: Mapping[str, bytes], weights: Mapping[str, NDArray[np.float32]]) -> None:
+def write_model(path: Path, metadata: Mapping[str, Value], weights: Mapping[str, NDArray[np.float32]]) -> None:
     """Write a GGUF file whose matrices are Q8_0."""
     shapes = {f"{name}.weight": TensorShape(Q8_0 if one.ndim == 2 else F32, one.shape[::-1]) for name, one in weights.items()}
-    layout = lay_out(metadata, shapes)
+    layout = lay_out({key: encode(value) for key, value in metadata.items()}, shapes)
     with path.open("wb") as file:
         file.write(layout.header)
         for tensor, values in zip(layout.tensors.values(), weights.values(), strict=True):

@@ -1,8 +1,11 @@
-"""The device test bed: its passes take a device's time, and its steps run at tiny sizes."""
+"""The device test bed: its passes and links take their emulated time, and its steps run at tiny sizes."""
 
+import socket
 import subprocess
 import sys
+import time
 from argparse import Namespace
+from concurrent.futures import ThreadPoolExecutor
 from statistics import fmean
 
 import pytest
@@ -10,22 +13,26 @@ import pytest
 from benchmarks.baselines.llama_rpc import RpcDrafts, _tensor_split
 from benchmarks.devices import main
 from benchmarks.devices.decode import PUBLISHED
-from benchmarks.devices.device_time import PassTime, Profile, emulated_devices
-from benchmarks.devices.requests import passes, random_prompt, timed_request
+from benchmarks.devices.device_time import Gpus
+from benchmarks.devices.machines import THIS_CHECKOUT, emulated_machines
+from benchmarks.devices.profiles import Profile
+from benchmarks.devices.requests import passes, random_prompt
 from benchmarks.devices.settings import Setting, selected
-from benchmarks.emulation.home import home
-from benchmarks.emulation.thin_model import cached_pair
+from benchmarks.devices.swarm import swarm
+from benchmarks.emulation.internet import Internet, Nat, Uplink, unavailable
+from benchmarks.emulation.wide_model import cached_pair
 from benchmarks.serving import big_moe
-from dsd_client.client import Client
 from dsd_core import embedded
 from tests.benchmarks.test_real_models import QUESTIONS, lines
 
 pytestmark = [
     pytest.mark.faults("benchmarks"),
     pytest.mark.skipif(sys.platform != "linux", reason="not applicable: LD_PRELOAD"),
+    pytest.mark.skipif(bool(unavailable()), reason=str(unavailable())),
 ]
 
-PROFILE = Profile(PassTime(20, 1, upload=100), PassTime(3, 0))
+PROFILE = Profile(256, {1: 20, 2: 30, 4: 34}, {1: 3, 2: 3})
+SMALL = "--repeats 1 --width 256 --vocabulary 1000"
 
 
 @pytest.fixture(autouse=True)
@@ -37,39 +44,76 @@ def rows_of(printed):
     return [[cell.strip() for cell in line.split("│")[1:-1]] for line in printed.splitlines() if line.startswith("│")]
 
 
-async def test_stages_and_drafter_take_the_times_of_their_devices(tmp_path):
-    pair = cached_pair(tmp_path, 1000, layers=4, drafter_layers=1)
-    with emulated_devices(PROFILE, 4) as log:
-        async with (
-            home(str(pair.target), 2, has_links=True) as machines,
-            Client(machines.swarm.joins, pair.target, pair.drafter, keep=False) as client,
-        ):
-            await machines.set_delay(0.02)
-            plain = await timed_request(client, log, random_prompt(0, 40), 8, speculation="off")
-            drafted = await timed_request(client, log, random_prompt(1, 8), 8, speculation="blocking", lookahead=2)
-    assert plain.result.stats.prompt_tokens == 40
+def test_an_uplink_delays_limits_and_loses_packets_of_real_tcp():
+    with Internet(Uplink(delay_ms=20, mbit=8)) as internet, ThreadPoolExecutor() as threads:
+        public, private = internet.host(), internet.host(nat=Nat.PORT_PRESERVING)
+        with public.entered():
+            listener = socket.create_server((public.ip, 0))
+        started = time.monotonic()
+        with private.entered():
+            sender = socket.create_connection(listener.getsockname())
+        assert time.monotonic() - started > 0.04
+        receiver, source = listener.accept()
+
+        def transfer_seconds():
+            started = time.monotonic()
+            threads.submit(sender.sendall, bytes(500_000))
+            assert len(receiver.recv(500_000, socket.MSG_WAITALL)) == 500_000
+            return time.monotonic() - started
+
+        with listener, sender, receiver:
+            assert source == (private.public_ip, sender.getsockname()[1])
+            assert sender.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 5) == b"cubic"
+            assert transfer_seconds() > 0.5
+            assert private.traffic.lost_packets == 0
+            private.set_uplink(Uplink(loss_percent=5))
+            transfer_seconds()
+        assert private.traffic.lost_packets > 0
+        assert private.traffic.sent_bytes > 1_000_000 > 10 * public.traffic.sent_bytes
+
+
+async def test_stages_and_drafter_take_the_times_of_their_tables(tmp_path):
+    pair = cached_pair(tmp_path, PROFILE.width, 2)
+    with emulated_machines(Gpus(PROFILE, 2), 2, Uplink(delay_ms=20)) as machines:
+        async with swarm(machines, str(pair.target)) as nodes, nodes.user(pair.drafter) as user:
+            plain = await user.ask(random_prompt(0, 40), 8, speculation="off")
+            drafted = await user.ask(random_prompt(1, 8), 8, speculation="blocking", lookahead=2)
+    assert plain.stats["prompt_tokens"] == 40
     assert sum(piece.rows for piece in passes(plain.prefill)) == 2 * 40
     for piece in passes(plain.prefill):
-        assert piece.device_seconds == pytest.approx((20 + piece.rows - 1 + 100 * (piece.rows >= 32)) / 2000)
+        assert piece.device_seconds == pytest.approx((20 if piece.rows == 1 else 26 + 2 * piece.rows) / 2000)
     assert plain.tpot_ms > 20 + 2 * 20
     assert [piece.reuses_graph for piece in passes(plain.decode)] == [False] * 2 + [True] * 12
     assert fmean(piece.device_seconds for piece in passes(drafted.decode, of_stages=False)) == pytest.approx(0.003)
 
 
+async def test_a_drafter_and_the_stage_of_its_machine_share_one_gpu(tmp_path):
+    """The drafter's prefill and the stage's start together, and each alone would take a second."""
+    pair = cached_pair(tmp_path, PROFILE.width, 2)
+    per_row = {1: 10, 100: 1000}
+    with emulated_machines(Gpus(Profile(PROFILE.width, per_row, per_row), 2), 1, Uplink()) as machines:
+        async with swarm(machines, str(pair.target)) as nodes, nodes.user(pair.drafter) as user:
+            request = await user.ask(random_prompt(0, 100), 16, speculation="blocking", lookahead=2)
+    work = sum(piece.device_seconds for piece in (*request.prefill, *request.decode))
+    assert work > 2
+    assert request.stats["seconds"] > work - 0.1, "only the drafter's last pass may outlast the request"
+
+
 def test_only_stages_get_cpu_tags_of_their_own():
-    def tag(role):
+    def tag(role, launcher=()):
         program = "from dsd_core.network.cpu_tag import cpu_tag; print(cpu_tag(bytes(16)))"
-        return subprocess.run([sys.executable, "-c", program, role], capture_output=True, check=True).stdout
+        return subprocess.run([*launcher, sys.executable, "-c", program, role], capture_output=True, check=True).stdout
 
     real = tag("dsd_node")
-    with emulated_devices(PROFILE, 4):
-        assert tag("dsd_client") == real
-        assert len({real, tag("dsd_node"), tag("dsd_node")}) == 3
+    with emulated_machines(Gpus(PROFILE, 2), 1, Uplink()) as machines:
+        launcher = machines.all[0].launcher
+        assert tag("dsd_client", launcher) == real
+        assert len({real, tag("dsd_node", launcher), tag("dsd_node", launcher)}) == 3
 
 
-def test_settings_that_differ_only_in_their_delay_share_machines():
-    assert list(map(len, selected(Namespace(profiles=None, machines=None, delays=None), PUBLISHED))) == [1, 1, 2]
-    assert selected(Namespace(profiles=["moe"], machines=None, delays=None), PUBLISHED) == [[Setting("moe", 2, 0)]]
+def test_a_grid_takes_its_missing_values_from_the_first_published_setting():
+    assert selected(Namespace(profiles=None, machines=None, links=None), PUBLISHED) == list(PUBLISHED)
+    assert selected(Namespace(profiles=["host"], machines=None, links=None), PUBLISHED) == [Setting("host", 2, "lan")]
 
 
 def test_rpc_is_cut_where_dsd_is():
@@ -79,29 +123,40 @@ def test_rpc_is_cut_where_dsd_is():
 
 
 async def test_decode_and_prefill_report_each_selected_setting(tmp_path, capsys):
-    await main(f"--profiles moe --machines 1 --repeats 1 --tokens 12 --vocabulary 1000 --models {tmp_path}".split())
-    speed, blocking, default, prefill = rows_of(capsys.readouterr().out)
-    assert speed[0] == prefill[0] == "moe, 1 machine, 0 ms"
-    assert float(speed[1]) > 12, "a pass takes 15 ms"
-    assert float(blocking[1]) > 0.3 < float(default[1]), "the thin drafter is mostly right"
+    await main(f"--profiles dense --machines 1 --tokens 12 {SMALL} --models {tmp_path} --against {THIS_CHECKOUT}".split())
+    speed, default, _, prefill, other_prefill = rows_of(capsys.readouterr().out)
+    assert speed[0] == prefill[0] == "dense, 1 machine"
+    assert other_prefill[0] == f"dense, 1 machine ({THIS_CHECKOUT.name})"
+    assert float(speed[1]) > 50, "a pass takes 54 ms"
+    assert float(default[1]) > 0.3, "the wide drafter is mostly right"
     assert prefill[3] == "12", "the largest pass"
 
 
+async def test_homes_reports_the_path_and_the_cost_of_another_user(tmp_path, capsys):
+    await main(f"homes --paths direct,symmetric-nat --tokens 12 --prompt-tokens 200 {SMALL} --models {tmp_path}".split())
+    _, _, direct, relayed, busy = rows_of(capsys.readouterr().out)
+    assert (direct[-2], relayed[-2]) == ("direct", "relayed in 1 of 1")
+    assert float(direct[6]) > 4, "the bits of a value"
+    assert float(busy[-1]) > 0, "the other user's tokens per second"
+
+
 async def test_the_head_computes_on_a_device_too(capsys):
-    await main(["head", "--machines", "2", "--delays", "5", "--repeats", "1", "--tokens", "24"])
+    await main(["head", "--machines", "2", "--repeats", "1", "--tokens", "24"])
     [(_, _, _, _, accepted, head_passes, _)] = rows_of(capsys.readouterr().out)
     assert min(float(accepted), float(head_passes)) > 0
 
 
 async def test_both_machines_of_dsd_up_find_the_drafter(capsys):
-    await main(["up", "--profile", "moe", "--repeats", "1", "--tokens", "8"])
+    await main(["up", "--profile", "moe-cuda", "--repeats", "1", "--tokens", "8"])
     assert [row[0] for row in rows_of(capsys.readouterr().out)][1:] == ["first machine", "second machine"]
 
 
 async def test_acceptance_reports_the_loss_beside_the_gain(tmp_path, capsys):
     (tmp_path / "test.jsonl").write_text(lines(*({"question": question} for question in QUESTIONS)))
     files = ["--target", f"{embedded.TARGET_NAME}:Q8_0", "--drafter", f"{embedded.DRAFTER_NAME}:Q8_0", "--data", str(tmp_path)]
-    sizes = "--datasets gsm8k --tokens 8 --machines 2 --slowdown 1 --parallel 1 --delay 10 --profile moe --modes default,off"
+    sizes = (
+        "--datasets gsm8k --tokens 8 --machines 2 --slowdown 1 --parallel 1 --link lan --profile moe-cuda --modes default,off"
+    )
     await main(["acceptance", *files, *sizes.split()])
     *speeds, adaptive = rows_of(capsys.readouterr().out)
     assert [row[0] for row in speeds] == ["default", "default, adaptive", "off"]

@@ -1,0 +1,109 @@
+"""Emulated machines, each with one GPU and one uplink, and the processes that run on them."""
+
+import asyncio
+import os
+import socket
+import subprocess
+from asyncio.subprocess import Process
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from benchmarks.devices.device_time import Gpus, PassLog
+from benchmarks.emulation.internet import Host, Internet, Nat, Uplink, unavailable
+from dsd_core.cli.child_process import SUPERVISED_VARIABLE, stop_child
+from dsd_core.errors import DsdError, UsageError
+
+THIS_CHECKOUT = Path(__file__).resolve().parents[2]
+STOP_SECONDS = 5.0
+LINE_BYTES = 16 << 20
+ISOLATED = {"HF_HUB_OFFLINE": "1", "DSD_NO_PORT_MAPPING": "1"}
+"""The machines reach no hub, and their routers offer no UPnP."""
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """A running process, whose stdin and stdout are pipes. Its stderr goes to `log`."""
+
+    process: Process
+    log: Path
+
+    async def read_line(self) -> bytes:
+        """Return the next line of its output. Raises DsdError if it has ended."""
+        assert self.process.stdout is not None
+        if line := await self.process.stdout.readline():
+            return line
+        last = await asyncio.to_thread(self.log.read_text, errors="replace")
+        raise DsdError(f"the {self.log.stem} has ended; its last lines are {last.strip().splitlines()[-3:]}")
+
+    def write_line(self, line: str) -> None:
+        assert self.process.stdin is not None
+        self.process.stdin.write(line.encode() + b"\n")
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """A host whose processes share one GPU. `folder` holds their data and logs."""
+
+    host: Host
+    folder: Path
+    environment: Mapping[str, str]
+
+    @property
+    def launcher(self) -> list[str]:
+        """The command that runs the rest of a command line on this machine."""
+        return self.host.command("env", *(f"{name}={value}" for name, value in self.environment.items()))
+
+    def new_socket(self) -> socket.socket:
+        with self.host.entered():
+            return socket.socket()
+
+    @asynccontextmanager
+    async def run(self, name: str, *command: str) -> AsyncIterator[Program]:
+        """Run a command during the block. It must end with its stdin, so that it never outlives a benchmark that is killed."""
+        log = self.folder / f"{name}.log"
+        with log.open("ab") as errors:
+            process = await asyncio.create_subprocess_exec(
+                *self.launcher, *command,
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors,
+                env=os.environ | {SUPERVISED_VARIABLE: "1"}, process_group=0, limit=LINE_BYTES,
+            )  # fmt: skip
+        try:
+            yield Program(process, log)
+        finally:
+            await stop_child(process, STOP_SECONDS)
+
+
+@dataclass(frozen=True, slots=True)
+class Machines:
+    """The machines of one run. The user sits at the first."""
+
+    all: Sequence[Machine]
+    internet: Internet
+    log: PassLog
+
+    @property
+    def sent_bytes(self) -> list[int]:
+        """What each machine's uplink has carried so far."""
+        return [machine.host.traffic.sent_bytes for machine in self.all]
+
+
+@contextmanager
+def emulated_machines(
+    gpus: Gpus, count: int, uplink: Uplink, *, nat: Nat | None = None, checkout: Path = THIS_CHECKOUT
+) -> Iterator[Machines]:
+    """Create machines that run the code of `checkout`. With `nat`, all but the first are behind routers. Raises UsageError."""
+    if problem := unavailable():
+        raise UsageError(f"{problem}; BENCHMARKS.md lists what the test bed needs")
+    with TemporaryDirectory(prefix="dsd-devices-") as temporary, Internet(uplink) as internet:
+        environment, log = gpus.install(Path(temporary))
+        environment |= ISOLATED | {"PYTHONPATH": str(checkout), "PYTHONSAFEPATH": "1"}
+        machines = []
+        for index in range(count):
+            folder = Path(temporary, f"machine-{index + 1}")
+            folder.mkdir()
+            host = internet.host(nat=nat if index else None)
+            machines.append(Machine(host, folder, environment | {"DEVICE": str(folder / "gpu")}))
+        yield Machines(machines, internet, log)

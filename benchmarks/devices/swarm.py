@@ -1,0 +1,96 @@
+"""DSD on emulated machines: one node on each, and the clients of its users."""
+
+import asyncio
+import json
+import sys
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from typing import Unpack
+
+from benchmarks.devices import user_process
+from benchmarks.devices.machines import Machines, Program
+from benchmarks.devices.requests import Request, require_emulation
+from dsd_client.conversation_options import ConversationOptions
+from dsd_client.emulation.local_swarm import spans
+from dsd_core.backends.find import find_model
+from dsd_core.errors import DsdError, TimedOut
+
+PORT = 4100
+START_SECONDS = 180.0
+
+
+class User:
+    """A client in a process of its own, which makes one greedy request at a time."""
+
+    def __init__(self, program: Program, machines: Machines) -> None:
+        self._program = program
+        self._machines = machines
+        self._numbers = count()
+
+    async def ask(self, prompt: str | Sequence[int], tokens: int, **options: Unpack[ConversationOptions]) -> Request:
+        """Return a finished request. Cancelling the call cancels the request. Raises DsdError.
+
+        Each request has a caller of its own by default, so that it gains nothing from the caches of an earlier one.
+        """
+        number, sent_before = next(self._numbers), self._machines.sent_bytes
+        asked = {"number": number, "prompt": prompt, "max_new_tokens": tokens, "caller": str(number), **options}
+        self._program.write_line(json.dumps(asked))
+        try:
+            while (reply := json.loads(await self._program.read_line()))["number"] != number:
+                continue  # A cancelled request had just finished.
+        except asyncio.CancelledError:
+            self._program.write_line("")
+            raise
+        if "error" in reply:
+            raise DsdError(reply["error"])
+        sent = [now - before for now, before in zip(self._machines.sent_bytes, sent_before, strict=True)]
+        pieces = self._machines.log.since(reply["started"])
+        require_emulation(pieces)
+        return Request.of(reply, pieces, sent)
+
+
+@dataclass(frozen=True, slots=True)
+class Swarm:
+    """Running nodes, and what a client's `--join` needs to find them."""
+
+    machines: Machines
+    model: str
+    join: str
+
+    @asynccontextmanager
+    async def user(self, drafter: str | Path, *, at: int = 0) -> AsyncIterator[User]:
+        """Start a client on the machine with the index `at`. Its drafter shares that machine's GPU with the node."""
+        setup = json.dumps([[self.join], self.model, str(drafter)])
+        async with self.machines.all[at].run("client", sys.executable, user_process.__file__, setup) as program:
+            await _ready(program)
+            yield User(program, self.machines)
+
+
+@asynccontextmanager
+async def swarm(machines: Machines, model: str, *, last_options: Sequence[str] = ()) -> AsyncIterator[Swarm]:
+    """Start nodes with equal spans, in the machines' order. They are told only their layers, and how to find each other."""
+    join = f"{machines.all[0].host.ip}:{PORT}"
+    options = [["--layers", layers, "--join", join] for layers in spans(find_model(model).shape.num_layers, len(machines.all))]
+    options[0][2:] = "--listen", f"0.0.0.0:{PORT}"
+    options[-1] += last_options
+    async with AsyncExitStack() as stack:
+        nodes = []
+        for machine, own in zip(machines.all, options, strict=True):
+            command = sys.executable, "-m", "dsd_node", "start", "--model", model, "--data-dir", str(machine.folder / "node")
+            nodes.append(await stack.enter_async_context(machine.run("node", *command, "--json", *own)))
+            if len(nodes) == 1:
+                await _ready(nodes[0])
+        for node in nodes[1:]:
+            await _ready(node)
+        yield Swarm(machines, model, join)
+
+
+async def _ready(program: Program) -> None:
+    try:
+        async with asyncio.timeout(START_SECONDS):
+            await program.read_line()
+    except TimeoutError:
+        raise TimedOut(f"a {program.log.stem} was not ready after {START_SECONDS:.0f} s; this host may be overloaded") from None

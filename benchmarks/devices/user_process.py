@@ -1,0 +1,44 @@
+"""A user's client in a process of its own: it reads requests from stdin, and prints each result, as lines of JSON.
+
+The file is run by its path, on an emulated machine, with any checkout from 5111c3e3 on. It imports only the public SDK.
+"""
+
+import asyncio
+import json
+import sys
+import time
+from typing import Any
+
+from dsd_client import Client, SamplingParams
+from dsd_core.errors import DsdError
+
+GREEDY = SamplingParams(temperature=0.0, seed=0)
+
+
+async def _serve(joins: list[str], model: str, drafter: str) -> None:
+    """Answer one request at a time. The next line, which may be empty, cancels a request that is under way."""
+    async with Client(joins, model, drafter) as client:
+        print("{}", flush=True)
+        async with asyncio.TaskGroup() as tasks:
+            answering = None
+            while True:
+                line = await asyncio.to_thread(sys.stdin.readline)
+                if answering is not None:
+                    answering.cancel()
+                if not line:
+                    return
+                if line.strip():
+                    answering = tasks.create_task(_answer(client, **json.loads(line)))
+
+
+async def _answer(client: Client, number: int, prompt: str | list[int], **options: Any) -> None:
+    reply: dict[str, Any] = {"number": number, "started": time.monotonic()}
+    try:
+        reply |= (await client.generate(prompt, sampling=GREEDY, **options)).as_json()
+    except DsdError as error:
+        reply["error"] = str(error)
+    print(json.dumps(reply), flush=True)
+
+
+if __name__ == "__main__":
+    asyncio.run(_serve(*json.loads(sys.argv[1])))

@@ -15,7 +15,7 @@ GROUPS = {
     "speculation": ("simulated", "ablation"),
     "placement": ("homes", "settling", "staying"),
     "papers": ("law", "table1", "communication"),
-    "acceptance": ("margins", "activations"),
+    "acceptance": ("margins", "activations", "rotated_error"),
     "drafts": ("drafters", "heads", "record", "fit_ranking"),
     "images": ("images",),
     "serving": ("fairness", "disk_prefixes", "streams", "oversized", "memory", "big_moe", "passes", "switch"),
@@ -29,7 +29,7 @@ MODULES = {
 }
 """The module whose `main` runs each benchmark."""
 NEED_INPUT_FILES = ("real_models", "record", "fit_ranking", "weights", "storage")
-NEED_TOOLS = ("devices", "installed_size", "windows", "home_start", "hub_start")
+NEED_TOOLS = ("devices", "installed_size", "windows", "home_start", "hub_start", "rotated_error")
 
 
 async def main() -> None:

@@ -87,15 +87,15 @@ def measure(model: Model, stages: int, tokens: Sequence[int]) -> list[Deviation]
         found = [Deviation(activations, model.arithmetic or runtime.dtype.value) for activations in Activations]
         for start in range(0, len(tokens), CONTEXT_TOKENS):
             text = np.array(tokens[start : start + CONTEXT_TOKENS], dtype=np.int64)
-            reference = _logits(pipeline, text, Activations.FP32, FRAME_ROWS)
+            reference = pipeline_logits(pipeline, text, Activations.FP32, FRAME_ROWS)
             for deviation in found:
                 rows = SMALL_FRAME_ROWS if deviation.activations is Activations.FP32 else FRAME_ROWS
-                for position, logits in enumerate(_logits(pipeline, text, deviation.activations, rows)):
+                for position, logits in enumerate(pipeline_logits(pipeline, text, deviation.activations, rows)):
                     deviation.add(logits, reference[position], text[: position + 1])
         return found
 
 
-def _logits(pipeline: Sequence[Span], text: NDArray[np.int64], activations: Activations, rows: int) -> NDArray[np.float32]:
+def pipeline_logits(pipeline: Sequence[Span], text: NDArray[np.int64], activations: Activations, rows: int) -> NDArray[np.float32]:
     """Return the logits [len(text), vocab] from a pipeline that is fed frames of `rows` tokens."""
     logits = []
     with ExitStack() as reserved:

@@ -35,7 +35,7 @@ PAIRS = {
 """Policies are never tuned on `untuned`, which checks that the results carry over."""
 
 
-def model_file(directory: Path, name: str) -> Path:
+def model_file(directory: Path, name: str, publisher: str = PUBLISHER) -> Path:
     """Return the file of a name like those in PAIRS, downloading, converting and quantising it unless it exists."""
     path = directory / f"{name}.gguf"
     if path.exists():
@@ -46,9 +46,9 @@ def model_file(directory: Path, name: str) -> Path:
     print(f"making {path}", file=sys.stderr)
     try:
         if quantisation == "F16":
-            _convert(f"{PUBLISHER}/{model}", unfinished)
+            _convert(f"{publisher}/{model}", unfinished)
         else:
-            _quantise(directory, model, quantisation, unfinished)
+            _quantise(directory, publisher, model, quantisation, unfinished)
         return unfinished.rename(path)
     finally:
         unfinished.unlink(missing_ok=True)
@@ -64,11 +64,11 @@ def _convert(repository: str, path: Path) -> None:
         file.truncate(converted.size)
 
 
-def _quantise(directory: Path, model: str, quantisation: str, path: Path) -> None:
+def _quantise(directory: Path, publisher: str, model: str, quantisation: str, path: Path) -> None:
     program = shutil.which("llama-quantize")
     if program is None:
         raise UsageError(f"llama-quantize is not on PATH; install llama.cpp, or put {path.stem}.gguf into {directory}")
-    source = model_file(directory, f"{model}-F16")
+    source = model_file(directory, f"{model}-F16", publisher)
     ended = subprocess.run([program, source, path, quantisation], capture_output=True, text=True, errors="replace", check=False)
     if ended.returncode:
         reason = ended.stderr.strip().rpartition("\n")[2]

@@ -1,6 +1,6 @@
 """The SDK's result types: tokens, streamed chunks, statistics and completions."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
@@ -102,6 +102,9 @@ class Stats:
 
     drafts: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     """Statistics per kind of draft: `tokens_per_frame`, verified first choices (`judged`) and their hit rate (`right`)."""
+
+    activations: Sequence[str] = ()
+    """The format of the hidden states on each hop of the last pipeline, such as "fp32" (uncompressed) or "rot5"."""
 
     @property
     def verified(self) -> int:

@@ -130,8 +130,8 @@ cli.command_class = GroupedCommand
 @click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
 @click.option(
     "--activations",
-    type=click.Choice(["fp32", "bf16", "int8"]),
-    help="Format of hidden states between stages. bf16 and int8 are lossy, for slow uplinks. [default: the swarm's, or fp32]",
+    type=click.Choice(["auto", "fp32", "bf16", "int8", "rot8", "rot6", "rot5", "rot4"]),
+    help="Format of hidden states between stages. auto compresses on slow links; fp32 never. [default: the swarm's, or auto]",
 )
 @click.option("--deterministic", is_flag=True, help="Same logits in every mode and batch; slower prefill. GGUF on a CPU only.")
 @click.option(

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import AsyncExitStack
 
+from dsd_core.activations.choice import AUTO, fixed_format
 from dsd_core.errors import DsdError
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Reachability
@@ -52,7 +53,8 @@ class Presence:
         return []
 
     def activations(self) -> Activations | None:
-        return Activations(self._config.activations or Activations.FP32)
+        """Return the node's fixed format of hidden states, or None if that follows the link."""
+        return fixed_format(self._config.activations or AUTO)
 
     async def join(self, port: int, cleanup: AsyncExitStack) -> None:
         """Become known, now that the server listens on `port`."""

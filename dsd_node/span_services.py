@@ -68,6 +68,7 @@ class SpanServices:
             metrics=self.metrics,
             keep_seconds=self.config.keep_seconds,
             activations=self.activations,
+            is_deterministic=self.config.deterministic,
             platform=platform,
             disk=disk,
         )

@@ -8,6 +8,7 @@ from functools import partial
 
 import grpc.aio
 
+from dsd_core.activations.choice import AUTO, fixed_format
 from dsd_core.address import Address
 from dsd_core.backends.find import pinnable
 from dsd_core.errors import DsdError
@@ -111,7 +112,12 @@ class SwarmPresence(Presence):
         return self._choice.all_records
 
     def activations(self) -> Activations | None:
-        return self._activations.current() if self._activations else super().activations()
+        return fixed_format(self._activations.current() or AUTO) if self._activations else super().activations()
+
+    def _advertised_activations(self) -> str | None:
+        setting = self._activations.current() if self._activations else None
+        # Planners take "fp32" as uncompressed, and joining nodes do not adopt it.
+        return Activations.FP32 if setting == AUTO and self._config.deterministic else setting
 
     # -- join ----------------------------------------------------------------------------------------------------------
 
@@ -169,7 +175,7 @@ class SwarmPresence(Presence):
     async def claim_layers(self, plan: ServingPlan, records: list[PeerRecord]) -> tuple[ServingPlan, range]:
         config, membership = self._config, self._membership
         self._activations = ActivationsChoice(config.activations, plan.source.shape, self.records, joins=membership.has_seeds)
-        membership.gossiper.activations = self._activations.current
+        membership.gossiper.activations = self._advertised_activations
         self._report.use(plan.runtime.gpus, plan.memory)  # Peers compare their GPUs while they claim layers.
         claim = partial(self._claim, plan)
         if config.layers is not None:

@@ -21,7 +21,7 @@ IMPURE = {
 """Of the standard library: clocks, chance, threads, the outside world, and ways around this test."""
 CORE = (
     "dsd_core.decoding", "dsd_core.membership", "dsd_core.pipelines", "dsd_core.errors", "dsd_core.address", "dsd_core.sizes",
-    "numpy",
+    "dsd_core.activations", "numpy",
 )  # fmt: skip
 
 BACKENDS = (
@@ -75,7 +75,7 @@ def packages_of(path: Path) -> str:
 
 PURE = [
     *modules("dsd_core/decoding"), *modules("dsd_core/membership"), *modules("dsd_core/pipelines"),
-    ROOT / "dsd_core/errors.py", ROOT / "dsd_core/address.py",
+    *modules("dsd_core/activations"), ROOT / "dsd_core/errors.py", ROOT / "dsd_core/address.py",
 ]  # fmt: skip
 
 

@@ -95,7 +95,9 @@ def measure(model: Model, stages: int, tokens: Sequence[int]) -> list[Deviation]
         return found
 
 
-def pipeline_logits(pipeline: Sequence[Span], text: NDArray[np.int64], activations: Activations, rows: int) -> NDArray[np.float32]:
+def pipeline_logits(
+    pipeline: Sequence[Span], text: NDArray[np.int64], activations: Activations, rows: int
+) -> NDArray[np.float32]:
     """Return the logits [len(text), vocab] from a pipeline that is fed frames of `rows` tokens."""
     logits = []
     with ExitStack() as reserved:

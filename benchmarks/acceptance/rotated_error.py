@@ -112,8 +112,8 @@ def measure(name: str, quantised: Path, variants: Sequence[Variant], tokens: int
 def report(name: str, errors: Mapping[str, Errors]) -> str:
     lines, of_weights = [f"{name}, {len(errors[WEIGHTS].divergences)} tokens"], np.mean(errors[WEIGHTS].divergences)
     for label, found in errors.items():
-        divergence = np.mean(found.divergences)
-        lines.append(f"  {label:18} KL {divergence:.5f}  ratio {divergence / of_weights:.3f}  max shift {max(found.shifts):.2f}")
+        divergence, shift = np.mean(found.divergences), max(found.shifts)
+        lines.append(f"  {label:18} KL {divergence:.5f}  ratio {divergence / of_weights:.3f}  max shift {shift:.2f}")
     return "\n".join(lines)
 
 

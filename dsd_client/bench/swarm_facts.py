@@ -17,7 +17,7 @@ from dsd_client.drafters.local import DraftModelSource
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.stage import CPU_SALT, Stage
-from dsd_client.peers.transfer import activations_of
+from dsd_client.peers.transfer import activations_of, hop_formats
 from dsd_client.target_model import TargetModel
 from dsd_core import embedded
 from dsd_core.decoding.costs import CostCurve
@@ -138,7 +138,7 @@ def facts_of(target: TargetModel, client: MachineFacts, stages: Sequence[Stage])
         num_layers=shape.num_layers,
         hidden_size=shape.hidden_size,
         vocab_size=shape.vocab_size,
-        activations=activations_of(stages).value,
+        activations=", ".join(dict.fromkeys(hop_formats(stages))) or activations_of(stages).value,
         draft_head=head.kind if head else "",
     )
     return SwarmFacts(model, client, described, links)

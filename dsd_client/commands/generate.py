@@ -98,7 +98,8 @@ def summary(stats: Stats) -> str:
     if stats.acceptance_note:
         drafts += f", {stats.acceptance_mode} acceptance: {stats.acceptance_note}"
     cached = f", {stats.cached_tokens} of {stats.prompt_tokens} prompt tokens cached" if stats.cached_tokens else ""
+    coded = f", {'/'.join(stats.activations)} activations" if set(stats.activations) - {"fp32"} else ""
     return (
         f"[{stats.new_tokens} tokens in {stats.seconds:.2f} s, {stats.tokens_per_second:.1f} tokens/s, "
-        f"TTFT {1000 * stats.seconds_to_first_token:.0f} ms, {stats.frames} frames{drafts}{cached}, seed {stats.seed}]"
+        f"TTFT {1000 * stats.seconds_to_first_token:.0f} ms, {stats.frames} frames{drafts}{cached}{coded}, seed {stats.seed}]"
     )

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from dsd_client.peers.pipeline_costs import pipeline_costs
 from dsd_client.peers.stage import Stage
+from dsd_client.peers.transfer import hop_formats
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.frames import HeadInfo
 from dsd_core.errors import ProtocolError
@@ -25,7 +26,10 @@ def with_head_costs(costs: PipelineCosts, stages: Sequence[Stage], head: HeadInf
     """Add the head that a session uses, if any, to the costs of its pipeline."""
     if head is None:
         return costs
-    extra = [tap_bytes(head.taps, end_layer=stage.span.stop, hidden_size=stage.model.hidden_size) for stage in stages[:-1]]
+    extra = [
+        tap_bytes(head.taps, end_layer=stage.span.stop, hidden_size=stage.model.hidden_size, activations=activations)
+        for stage, activations in zip(stages, hop_formats(stages), strict=False)
+    ]
     tapped = pipeline_costs(stages, drafts_locally=False, extra_row_bytes=extra)
     costs = replace(costs, has_head=True, head_drafts_blocks=head.kind in BLOCK_KINDS)
     return replace(costs, tapped_link_row_seconds=tapped.link_row_seconds)

@@ -5,6 +5,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from typing import Any
 
 from dsd_client.peers.contact import Contact
@@ -12,6 +13,7 @@ from dsd_client.peers.pipeline_choice import select_pipeline
 from dsd_client.peers.relay_view import nat_paths, saturated_relays
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
+from dsd_client.peers.transfer import follows_links, hop_formats
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, PeerLost, Refused, TimedOut
 from dsd_core.membership.departures import Departure
@@ -67,7 +69,7 @@ class PeerView:
     upstream_round_trips: Mapping[str, float] = field(default_factory=dict, hash=False)
     """The advertised RTT in seconds to each peer whose layers end where this one's begin, by peer id."""
     activations: str | None = None
-    """The format that the peer advertises for hidden states between stages: "fp32" (uncompressed), "bf16" or "int8"."""
+    """The format of its hidden states, such as "fp32" (uncompressed) or "rot5". In the route, the one chosen for its link."""
     uplink_bytes_per_second: float | None = None
     """The bandwidth of the slowest link that the peer has measured to a following stage."""
     relays: tuple[str, ...] = ()
@@ -251,6 +253,8 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
         )
         if contact.peer not in records and (other := swarm.record_of(contact.peer)):  # It holds another model.
             peer = replace(peer, **_machine(other.machine))
+        if chosen := route.get(contact):
+            peer = replace(peer, activations=chosen.value)
         if contact in bans:
             peer = replace(peer, state=BANNED, problem=str(bans[contact]))
         if contact.peer and (record := records.get(contact.peer)):
@@ -284,12 +288,16 @@ def _upstream_round_trips(records: Mapping[PeerId, PeerRecord]) -> dict[str, dic
     return found
 
 
-def _route(answers: Sequence[Stage | DsdError]) -> tuple[frozenset[Contact], DsdError | None]:
-    """Return the stages of the pipeline that a new session would use, or else the reason why there is none."""
+def _route(answers: Sequence[Stage | DsdError]) -> tuple[Mapping[Contact, Activations | None], DsdError | None]:
+    """Return the stages of the pipeline that a new session would use, or else the reason why there is none.
+
+    Each stage comes with the format that it would send, if that follows its link.
+    """
     try:
         stages = select_pipeline([answer for answer in answers if isinstance(answer, Stage)])
     except NoPeers as error:
-        return frozenset(), next((answer for answer in answers if isinstance(answer, DsdError)), error)
+        return {}, next((answer for answer in answers if isinstance(answer, DsdError)), error)
     except DsdError as error:
-        return frozenset(), error
-    return frozenset(stage.contact for stage in stages), None
+        return {}, error
+    formats = hop_formats(stages) if follows_links(stages) else ()
+    return dict(zip_longest((stage.contact for stage in stages), formats)), None

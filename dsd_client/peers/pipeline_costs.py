@@ -5,7 +5,7 @@ from itertools import chain, pairwise, repeat
 
 from dsd_client.peers.pipeline_choice import links_of
 from dsd_client.peers.stage import CPU_SALT, Stage
-from dsd_client.peers.transfer import activations_of, row_seconds
+from dsd_client.peers.transfer import hop_formats, row_seconds
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.network.cpu_tag import TAG_BYTES, cpu_tag
 
@@ -33,9 +33,8 @@ def pipeline_costs(stages: Sequence[Stage], *, drafts_locally: bool, extra_row_b
 
 
 def _link_row_seconds(stages: Sequence[Stage], extra_row_bytes: Sequence[int]) -> tuple[float, ...]:
-    activations = activations_of(stages)
-    hops = zip(pairwise(stages), chain(extra_row_bytes, repeat(0)), strict=False)
-    return tuple(seconds for ends, extra in hops if (seconds := row_seconds(*ends, activations, extra)))
+    hops = zip(pairwise(stages), hop_formats(stages), chain(extra_row_bytes, repeat(0)), strict=False)
+    return tuple(seconds for ends, activations, extra in hops if (seconds := row_seconds(*ends, activations, extra)))
 
 
 def _network_seconds(stages: Sequence[Stage]) -> float:

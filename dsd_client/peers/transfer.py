@@ -1,40 +1,115 @@
-"""The transfer of hidden states between stages: their format, and the time that a row takes on each link."""
+"""The transfer of hidden states between stages: their format, and the time that a row takes on each link.
 
+All of it follows from the stages' descriptions, so a lane's formats can be derived again from its stages.
+"""
+
+import math
 from collections.abc import Sequence
+from itertools import pairwise
 from statistics import median
 
 from dsd_client.peers.stage import Stage
+from dsd_core.activations.choice import (
+    AMPLE_BANDWIDTH,
+    LAN_ROUND_TRIP,
+    MIN_ROW_SECONDS,
+    coarsest_format,
+    likely_bandwidth,
+    link_format,
+)
+from dsd_core.activations.formats import Activations, most_precise
 from dsd_core.membership.ids import public_bytes_of
-from dsd_core.wire.activations import Activations, activations_from_wire, most_precise
+from dsd_core.pipelines.routes.ways import advertised_round_trips
+from dsd_core.wire.activations import ROTATED_PROTOCOL, activations_from_wire
 from dsd_core.wire.bandwidth import bandwidths_from_wire
 
-AMPLE_BANDWIDTH = 50e6
-"""The bytes per second (400 Mbit/s) from which a link counts as free. Beyond it, a probe mostly times the two processors."""
-MIN_ROW_SECONDS = 1e-4
-"""The transfer time of a row below which a link counts as free."""
+
+def follows_links(stages: Sequence[Stage]) -> bool:
+    """Return whether each hop's format is chosen for its link: the weights are quantised, and no stage has a fixed format."""
+    said = (stage.description for stage in stages)
+    return all(each.protocol_version >= ROTATED_PROTOCOL and each.follows_link and each.weight_bits for each in said)
 
 
 def activations_of(stages: Sequence[Stage]) -> Activations:
-    """Return the format for every hop of a pipeline. Stages of earlier releases advertise none, which means uncompressed."""
+    """Return the format of a pipeline that does not follow its links. A stage that advertises none counts as uncompressed."""
     agreed = most_precise(activations_from_wire(stage.description.activations, Activations.FP32) for stage in stages)
     saves_nothing = len(stages) == 1 or (agreed is Activations.BF16 and stages[0].dtype.itemsize == 2)
-    return Activations.FP32 if saves_nothing else agreed
+    is_unknown = agreed.rotated_bits and any(stage.description.protocol_version < ROTATED_PROTOCOL for stage in stages)
+    return Activations.FP32 if saves_nothing or is_unknown else agreed
+
+
+def hop_formats(stages: Sequence[Stage]) -> tuple[Activations, ...]:
+    """Return the format of each hop of a pipeline."""
+    if not follows_links(stages):
+        return (activations_of(stages),) * (len(stages) - 1)
+    bandwidths = [likely_bandwidth(_measured_bandwidth(*ends), _round_trip(*ends)) for ends in pairwise(stages)]
+    floor = coarsest_format(_weight_bits(stages), hops=sum(map(math.isfinite, bandwidths)))
+    compute_seconds = max(map(_prefill_row_seconds, stages))
+    return tuple(
+        link_format(bandwidth, _width(sender), sender.dtype, floor, compute_seconds)
+        for sender, bandwidth in zip(stages, bandwidths, strict=False)
+    )
+
+
+def coarsest_possible(stages: Sequence[Stage]) -> Activations:
+    """Return the coarsest format that may have shaped a pipeline's output. A cached prefix may date from a slower link."""
+    if len(stages) > 1 and follows_links(stages):
+        return coarsest_format(_weight_bits(stages), hops=1)
+    return activations_of(stages)
+
+
+def image_format(stages: Sequence[Stage]) -> Activations:
+    """Return the format of image embeddings. This client's uplink is not measured, so they get the finest rotated code."""
+    is_near = stages[0].address.is_loopback or stages[0].round_trip < LAN_ROUND_TRIP
+    return Activations.ROT8 if follows_links(stages) and not is_near else Activations.FP32
+
+
+def needs_exact_prefixes(stage: Stage, stages: Sequence[Stage]) -> bool:
+    """Return whether a pipeline must stay uncompressed, while `stage` may have cached prefixes from one that did not."""
+    return bool(stage.description.weight_bits) and not follows_links(stages) and activations_of(stages) is Activations.FP32
 
 
 def row_seconds(sender: Stage, receiver: Stage, activations: Activations, extra_bytes: int = 0) -> float:
-    """Return the time to transmit one row and `extra_bytes`, or 0 if the bandwidth is ample or unknown.
-
-    An unmeasured link counts as the sender's typical one, since the limit is usually its uplink.
-    """
-    if not (measured := bandwidths_from_wire(sender.description)):
-        return 0.0
-    bandwidth = measured.get(public_bytes_of(receiver.peer)) or median(measured.values())
-    width = sender.description.state_width or sender.description.hidden_size
-    seconds = (activations.row_bytes(width, sender.dtype) + extra_bytes) / bandwidth
+    """Return the time to transmit one row and `extra_bytes`, or 0 if the bandwidth is ample or unknown."""
+    bandwidth = _measured_bandwidth(sender, receiver)
+    if bandwidth is None:
+        bandwidth = likely_bandwidth(None, _round_trip(sender, receiver)) if follows_links((sender, receiver)) else math.inf
+    seconds = (activations.row_bytes(_width(sender), sender.dtype) + extra_bytes) / bandwidth
     return seconds if bandwidth < AMPLE_BANDWIDTH and seconds >= MIN_ROW_SECONDS else 0.0
 
 
 def slow_links(stages: Sequence[Stage]) -> dict[tuple[Stage, Stage], float]:
     """Return the seconds per row for each slow link between consecutive spans, in the format that its two ends agree on."""
     pairs = ((one, other) for one in stages for other in stages if one.description.end_layer == other.description.first_layer)
-    return {pair: seconds for pair in pairs if (seconds := row_seconds(*pair, activations_of(pair)))}
+    return {pair: seconds for pair in pairs if (seconds := row_seconds(*pair, *hop_formats(pair)))}
+
+
+def _measured_bandwidth(sender: Stage, receiver: Stage) -> float | None:
+    """Return a link's bytes per second. An unmeasured one counts as the sender's typical slow link, which is its uplink."""
+    measured = bandwidths_from_wire(sender.description)
+    if bandwidth := measured.get(public_bytes_of(receiver.peer)) if measured else None:
+        return bandwidth
+    slow = [each for each in measured.values() if each < AMPLE_BANDWIDTH]
+    return median(slow) if slow and _round_trip(sender, receiver) >= LAN_ROUND_TRIP else None
+
+
+def _round_trip(sender: Stage, receiver: Stage) -> float:
+    """Return a link's RTT in seconds as its ends have measured it, or else this client's to the farther one."""
+    if sender.address.is_loopback and receiver.address.is_loopback:
+        return 0.0  # A busy machine answers as late as a distant one.
+    stated = advertised_round_trips({stage: stage.record for stage in (sender, receiver) if stage.record is not None})
+    return min(stated.values(), default=max(sender.round_trip, receiver.round_trip))
+
+
+def _prefill_row_seconds(stage: Stage) -> float:
+    """Return a stage's time per prompt row. It is at most that per draft, which stands in until it has been measured."""
+    advertised = stage.description.prefill_row_micros / 1e6
+    return advertised if 0 < advertised < stage.node_seconds else stage.node_seconds
+
+
+def _weight_bits(stages: Sequence[Stage]) -> int:
+    return max(stage.description.weight_bits for stage in stages)
+
+
+def _width(stage: Stage) -> int:
+    return stage.description.state_width or stage.description.hidden_size

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
-from dsd_client.peers.transfer import activations_of
+from dsd_client.peers.transfer import coarsest_possible
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
 from dsd_client.session.lane_link import LaneEvent, LaneLink, PrefixCaching
 from dsd_client.session.prefix_index import PrefixIndex
@@ -198,7 +198,7 @@ class Auditor:
         checks = await _verdicts(claim, offsets, checker, claim.rule.params)
         found = {offset: severity(claim.choice(offset), check, tolerance) for offset, check in checks.items()}
         doubtful = [offset for offset, level in found.items() if level > Severity.TIE]
-        arithmetic = edge_arithmetic(self._arithmetic, map(activations_of, (claim.pipeline, checker)))
+        arithmetic = edge_arithmetic(self._arithmetic, map(coarsest_possible, (claim.pipeline, checker)))
         cuts = near_cuts(claim.rule.params, arithmetic)
         if doubtful and cuts is not None:
             fewer, more = [await _verdicts(claim, doubtful, checker, cut) for cut in cuts]
@@ -208,7 +208,7 @@ class Auditor:
 
     def _tolerance(self, claim: Claim, *checkers: Pipeline) -> float:
         rounding = [self._arithmetic or pipeline[0].dtype.value for pipeline in (claim.pipeline, *checkers)]
-        return tolerance_nats(rounding, claim.rule.params, map(activations_of, (claim.pipeline, *checkers)))
+        return tolerance_nats(rounding, claim.rule.params, map(coarsest_possible, (claim.pipeline, *checkers)))
 
 
 async def pipeline_without(swarm: Swarm, model: ModelShape, avoided: Pipeline, required: RouteConstraints) -> Pipeline:

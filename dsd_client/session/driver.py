@@ -84,6 +84,8 @@ class Conversation:
         self.finish_reason: FinishReason | None = None
         self.route = link.route
         """The stage addresses of the current or most recent leading lane."""
+        self.activations = link.activations
+        """The format of the hidden states on each of that lane's hops."""
         self.heard: dict[LaneId, tuple[Stage, ...]] = {}
         """The stages of each lane that has returned verdicts for the current request."""
         self.trace: RequestTrace | None = None
@@ -265,7 +267,7 @@ class Conversation:
             if event.lane not in self.heard and (link := self._links.get(event.lane)):
                 self.heard[event.lane] = tuple(link.stages)
         if (leading := self.session.leading) in self._links:
-            self.route = self._links[leading].route
+            self.route, self.activations = self._links[leading].route, self._links[leading].activations
         return actions
 
     def _on_timer(self) -> None:

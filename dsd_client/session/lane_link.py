@@ -7,12 +7,13 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import NoReturn, Self
 
 import grpc.aio
 
 from dsd_client.peers.stage import CALL_SECONDS, Stage
-from dsd_client.peers.transfer import activations_of
+from dsd_client.peers.transfer import activations_of, follows_links, hop_formats, image_format, needs_exact_prefixes
 from dsd_client.session.image_frames import NO_IMAGES, ImageFramer, SessionImages
 from dsd_client.session.prune_stream import PruneStream
 from dsd_client.session.speed_check import SpeedCheck
@@ -29,7 +30,7 @@ from dsd_core.network.status import error_of, errors_of
 from dsd_core.network.stubs import stage_stub
 from dsd_core.network.write_watchdog import WriteWatchdog
 from dsd_core.tasks import cancel_all, first_of
-from dsd_core.wire.activations import activations_to_wire
+from dsd_core.wire.activations import activations_to_wire, compress
 from dsd_core.wire.codec import (
     SESSION_ID_BYTES,
     SESSION_TIME_BYTES,
@@ -40,7 +41,7 @@ from dsd_core.wire.codec import (
     verdicts_from_wire,
 )
 from dsd_core.wire.heads import head_drafts_from_wire
-from dsd_core.wire.hidden import HiddenStates, hidden_to_wire
+from dsd_core.wire.hidden import HiddenStates
 from dsd_core.wire.images import images_to_wire
 from dsd_core.wire.v1 import stage_pb2
 
@@ -102,6 +103,8 @@ class LaneLink:
         """The last stage's draft head, if the session uses it."""
         self.addresses = tuple(stage.address for stage in stages)
         self.route = tuple(map(str, self.addresses))
+        self.activations = hop_formats(stages)
+        """The format of the hidden states on each hop."""
         self._frame_bytes = 0
         self.bytes_received = 0
         self.refuted = ""
@@ -115,6 +118,9 @@ class LaneLink:
         self._keeping = keeping
         requests = [_request(stages, index, self._session_id, rule, capacity, keeping) for index in range(len(stages))]
         self._framer = ImageFramer(images) if images else None
+        if follows_links(stages):
+            for (sender, receiver), activations in zip(pairwise(requests), self.activations, strict=True):
+                sender.sent_activations = receiver.received_activations = activations_to_wire(activations)
         for request in requests:
             request.images.extend(images_to_wire(images.places))
             if head is not None:
@@ -227,7 +233,7 @@ class LaneLink:
         if frame.nodes and not frame.nodes[-1].wants_verdict:
             request.frame.later_rows = request.frame.ready_rows = self._queued_rows
         if image_rows is not None:
-            request.frame.image_rows.CopyFrom(hidden_to_wire(image_rows))
+            request.frame.image_rows.CopyFrom(await asyncio.to_thread(compress, image_rows, image_format(self.stages)))
         frames = self._frames or self._begin_frames()
         self._frame_bytes += request.ByteSize()
         try:
@@ -349,7 +355,7 @@ def _request(
         idle_seconds=IDLE_SECONDS,
         activations=activations_to_wire(activations_of(stages)),
         reports_prefill=downstream is None,
-        caller_tag=_caller_tag(keeping, stages[: index + 1]) if keeping else b"",
+        caller_tag=_caller_tag(keeping, stages, index) if keeping else b"",
         weights_id=stages[index].description.weights_id if keeping else b"",
         keep=keeping is not None,
         keep_on_disk=keeping is not None,
@@ -357,13 +363,16 @@ def _request(
     )
 
 
-def _caller_tag(keeping: PrefixCaching, stages: Sequence[Stage]) -> bytes:
-    """Return the tag under which the last of `stages` caches the session. Its KV cache depends on the weights of them all.
+def _caller_tag(keeping: PrefixCaching, stages: Sequence[Stage], index: int) -> bytes:
+    """Return the tag under which stage `index` caches the session. Its KV cache depends on the weights of all up to it.
 
-    A stage keys its cache by its own weights, so only other weights change the tag.
+    A stage keys its cache by its own weights, so only other weights change the tag. Formats that follow the link share one
+    tag, which a session that must stay uncompressed does not use.
     """
-    tag, own = keeping.tag(stages[-1].peer), stages[-1].description.weights_id
-    for stage in stages:
+    tag, own = keeping.tag(stages[index].peer), stages[index].description.weights_id
+    if needs_exact_prefixes(stages[index], stages):
+        tag = hashlib.sha256(b"dsd-exact:" + tag).digest()
+    for stage in stages[: index + 1]:
         if stage.description.weights_id not in (own, b""):
             tag = hashlib.sha256(tag + f"{stage.span.start}:{stage.span.stop}".encode() + stage.description.weights_id).digest()
     return tag

@@ -268,5 +268,6 @@ class _RequestMeter:
             policy=self._conversation.session.report(),
             drafter=self._conversation.drafter_name,
             drafts=_by_kind(counts),
+            activations=tuple(each.value for each in conversation.activations),
             **relaxed,
         )

@@ -1,7 +1,7 @@
 """The rotated code: hidden states in a few bits per value, with an error that does not depend on the model's outliers.
 
-A row is cut into segments. Each segment's largest values are sent in bfloat16. What remains is cut into blocks, each of which is
-scaled, rotated by a Hadamard transform so that its values look normally distributed, and rounded to fixed levels.
+A row is cut into segments. Each segment's largest values are sent in bfloat16. What remains is cut into blocks, each of which
+is scaled, rotated by a Hadamard transform so that its values look normally distributed, and rounded to fixed levels.
 
 A segment of n values, padded with zeros to whole blocks, is stored as follows:
 
@@ -178,7 +178,7 @@ def _planes(bits: int) -> list[tuple[int, int, np.uint64]]:
 
 
 def _pack(codes: NDArray[np.uint8], bits: int) -> list[NDArray[np.uint8]]:
-    """Return the planes of codes [rows, n]. One of s bits has m = n * s / 8 bytes: code i is in byte i % m, at bit s * (i // m)."""
+    """Return the planes of [rows, n] codes. One of s bits has m = n * s / 8 bytes: code i is in byte i % m, bit i // m * s."""
     planes = []
     for lowest, size, mask in _planes(bits):
         parts = (codes.view("<u8") >> lowest & mask).reshape(len(codes), 8 // size, -1)

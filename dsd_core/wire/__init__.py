@@ -2,11 +2,11 @@
 
 from dsd_core.wire.versions import Versions
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 """The newest supported protocol version.
 
 Version 2 added grammars, min-p, logit bias and more penalties, 3 compressed activations, 4 prompt log-probabilities, 5
-grammars that match tokens such as `<html>` as text, and 6 images.
+grammars that match tokens such as `<html>` as text, 6 images, and 7 rotated activations with a format per hop.
 """
 
 VERSIONS = Versions(oldest=1, newest=PROTOCOL_VERSION)

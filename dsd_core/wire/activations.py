@@ -1,49 +1,33 @@
-"""Activation compression: the formats in which hidden states cross the link between two stages.
+"""Converts hidden states to and from the formats in which they cross a link.
 
 Each row is encoded on its own, so the result does not depend on which rows share a frame.
 """
 
-from collections.abc import Iterable
-from enum import StrEnum
-
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.activations import rotated
+from dsd_core.activations.formats import INT8_BLOCK_VALUES as BLOCK_VALUES
+from dsd_core.activations.formats import Activations as Activations
 from dsd_core.errors import ProtocolError
 from dsd_core.wire.hidden import DType, HiddenStates, checked_data, dtype_to_wire, hidden_from_wire, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
 
-BLOCK_VALUES = 32
-"""The values that share an int8 scale. A few channels are far larger than the rest, and coarsen only their own block."""
+ROTATED_PROTOCOL = 7
+"""The protocol that every stage must speak for rotated codes, and for a format per hop."""
+
 _BLOCK = np.dtype([("scale", "<u2"), ("values", "i1", BLOCK_VALUES)])
-"""The scale is a bfloat16, which has the range of a float32."""
-
-
-class Activations(StrEnum):
-    """The formats, most precise first."""
-
-    FP32 = "fp32"
-    """Uncompressed: stages that compute in a 16-bit type send that type."""
-    BF16 = "bf16"
-    INT8 = "int8"
-
-    def row_bytes(self, width: int, dtype: DType) -> int:
-        """Return the encoded size of a row of `width` values."""
-        if self is Activations.INT8:
-            return -(-width // BLOCK_VALUES) * _BLOCK.itemsize
-        return width * (2 if self is Activations.BF16 else dtype.itemsize)
-
-
+"""A block of `int8`. The scale is a bfloat16, which has the range of a float32."""
 _TO_WIRE = {
     Activations.FP32: stage_pb2.ACTIVATIONS_UNSPECIFIED,
     Activations.BF16: stage_pb2.ACTIVATIONS_BF16,
     Activations.INT8: stage_pb2.ACTIVATIONS_INT8,
+    Activations.ROT4: stage_pb2.ACTIVATIONS_ROT4,
+    Activations.ROT5: stage_pb2.ACTIVATIONS_ROT5,
+    Activations.ROT6: stage_pb2.ACTIVATIONS_ROT6,
+    Activations.ROT8: stage_pb2.ACTIVATIONS_ROT8,
 }
 _FROM_WIRE: dict[int, Activations] = {number: activations for activations, number in _TO_WIRE.items()}
-
-
-def most_precise(formats: Iterable[Activations]) -> Activations:
-    return min(formats, key=list(Activations).index)
 
 
 def activations_to_wire(activations: Activations) -> stage_pb2.Activations.ValueType:
@@ -58,6 +42,7 @@ def activations_from_wire(number: int, default: Activations | None = None) -> Ac
 
 
 def compress(hidden: HiddenStates, activations: Activations) -> stage_pb2.Tensor:
+    """Encode hidden states. A rotated code raises ProtocolError for values that are not finite."""
     if activations is Activations.FP32:
         return hidden_to_wire(hidden)
     if hidden.dtype is DType.BFLOAT16:
@@ -65,19 +50,27 @@ def compress(hidden: HiddenStates, activations: Activations) -> stage_pb2.Tensor
     else:
         values = np.frombuffer(hidden.data, hidden.dtype.value).astype(np.float32, copy=False)
     shape = hidden.rows, hidden.width
-    data = _to_bf16(values).tobytes() if activations is Activations.BF16 else _quantise(values.reshape(shape))
+    if activations.rotated_bits:
+        data = rotated.encode(values.reshape(shape), activations.rotated_bits)
+    else:
+        data = _to_bf16(values).tobytes() if activations is Activations.BF16 else _quantise(values.reshape(shape))
     return stage_pb2.Tensor(dtype=dtype_to_wire(hidden.dtype), shape=shape, data=data, activations=_TO_WIRE[activations])
 
 
 def decompress(tensor: stage_pb2.Tensor, activations: Activations, *, rows: int, width: int, dtype: DType) -> HiddenStates:
     """Decode [rows, width] hidden states. Raises ProtocolError unless format, type, shape and byte length match exactly."""
     if (found := activations_from_wire(tensor.activations)) is not activations:
-        raise ProtocolError(f"hidden states came as {found}, but the session uses {activations}; use one format along a lane")
+        raise ProtocolError(f"hidden states came as {found}, but the session uses {activations}; open the session again")
     if activations is Activations.FP32:
         return hidden_from_wire(tensor, rows=rows, width=width, dtype=dtype)
     data = checked_data(tensor, rows=rows, width=width, dtype=dtype, row_bytes=activations.row_bytes(width, dtype))
     with np.errstate(all="ignore"):  # Values that are not finite pass, as they do uncompressed.
-        values = _from_bf16(np.frombuffer(data, "<u2")) if activations is Activations.BF16 else _dequantise(data, rows, width)
+        if activations.rotated_bits:
+            values = rotated.decode(data, rows, width, activations.rotated_bits)
+        elif activations is Activations.BF16:
+            values = _from_bf16(np.frombuffer(data, "<u2"))
+        else:
+            values = _dequantise(data, rows, width)
         if dtype is DType.FLOAT16:  # Rounding up must not turn the largest values into infinity.
             values = values.clip(np.finfo(np.float16).min, np.finfo(np.float16).max)
         converted = _to_bf16(values) if dtype is DType.BFLOAT16 else values.astype(dtype.value, copy=False)

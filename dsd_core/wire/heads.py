@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from itertools import islice, pairwise
 
+from dsd_core.activations.formats import Activations
 from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES, MAX_HEAD_DEPTH, HeadDrafts, HeadInfo
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.errors import ProtocolError
@@ -38,9 +39,14 @@ def tap_layers_from_wire(layers: Sequence[int], *, num_layers: int) -> tuple[int
     return tuple(layers)
 
 
-def tap_bytes(taps: Sequence[int], *, end_layer: int, hidden_size: int) -> int:
+def tap_format(activations: Activations) -> Activations:
+    """Return the format of taps on a hop. Beside the formats that earlier releases know, they stay uncompressed."""
+    return activations if activations.rotated_bits else Activations.FP32
+
+
+def tap_bytes(taps: Sequence[int], *, end_layer: int, hidden_size: int, activations: Activations = Activations.FP32) -> int:
     """Return the bytes that taps add to each row that leaves a stage. The input of `end_layer` is sent anyway."""
-    return sum(layer < end_layer for layer in taps) * hidden_size * TAP_DTYPE.itemsize
+    return tap_format(activations).row_bytes(sum(layer < end_layer for layer in taps) * hidden_size, TAP_DTYPE)
 
 
 def head_drafts_to_wire(drafts: HeadDrafts) -> stage_pb2.HeadDrafts:

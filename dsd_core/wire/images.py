@@ -7,6 +7,7 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.images import Image, ImageSupport
 from dsd_core.errors import ProtocolError, Refused
+from dsd_core.wire.activations import Activations, activations_from_wire, decompress
 from dsd_core.wire.hidden import DType, HiddenStates, dtype_from_wire
 from dsd_core.wire.v1 import stage_pb2
 
@@ -93,6 +94,8 @@ def image_rows_from_wire(tensor: stage_pb2.Tensor, *, rows: int, width: int) -> 
     if len(tensor.shape) != 2 or tuple(tensor.shape) != (rows, width):
         raise ProtocolError(f"image rows have shape {tensor.shape[:4]}, expected [{rows}, {width}]; check the projector")
     dtype, data = dtype_from_wire(tensor.dtype), tensor.data
+    if (activations := activations_from_wire(tensor.activations, Activations.FP32)).rotated_bits:
+        return decompress(tensor, activations, rows=rows, width=width, dtype=dtype)
     if tensor.activations or len(data) != rows * width * dtype.itemsize:
         raise ProtocolError(f"image rows have {len(data)} bytes, expected {rows * width * dtype.itemsize} uncompressed")
     return HiddenStates(dtype, rows, width, data)

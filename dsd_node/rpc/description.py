@@ -1,5 +1,6 @@
 """The part of a stage's description that follows from its model, its span and this release."""
 
+from dsd_core.activations.choice import weight_bits
 from dsd_core.grammar import RELEASE
 from dsd_core.hub.weights_id import weights_id_to_wire
 from dsd_core.model.draft_head import head_of, passes_taps
@@ -8,6 +9,7 @@ from dsd_core.model.interface import Model
 from dsd_core.model.replay import ReplayingSpan
 from dsd_core.network.cpu_tag import cpu_tag
 from dsd_core.wire import VERSIONS
+from dsd_core.wire.activations import Activations, activations_to_wire
 from dsd_core.wire.costs import costs_to_wire
 from dsd_core.wire.heads import MAX_TAPS, head_info_to_wire
 from dsd_core.wire.hidden import dtype_to_wire
@@ -47,4 +49,16 @@ def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage
         passes_taps=passes_taps(span),
         max_taps=MAX_TAPS,
         images=image_support_to_wire(image_support_of(span)),
+    )
+
+
+def describe_formats(
+    source: Model, scheduler: Scheduler, fixed: Activations | None, is_deterministic: bool
+) -> stage_pb2.DescribeResponse:
+    """Describe what a client needs to choose the format of hidden states. `fixed` is None if that follows the link."""
+    return stage_pb2.DescribeResponse(
+        activations=activations_to_wire(fixed or Activations.FP32),
+        follows_link=fixed is None and not is_deterministic,
+        weight_bits=0 if is_deterministic else weight_bits(source.shape.quantisation),
+        prefill_row_micros=scheduler.prefill_costs.row_seconds * 1e6,
     )

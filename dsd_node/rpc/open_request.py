@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from dsd_core.activations.choice import HOME_BANDWIDTH
 from dsd_core.address import Address
 from dsd_core.errors import ProtocolError, Refused, UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
@@ -29,8 +30,9 @@ def session_options(
     require_layers(request, span.layers)
     if span.ends != request.HasField("sampling") or span.ends == bool(request.downstream and request.downstream_peer):
         raise ProtocolError("a session needs sampling parameters on the last stage, and a downstream stage on any other")
-    activations = activations_from_wire(request.activations)
-    bandwidth = None if span.ends else bandwidths.get(peer_of(request.downstream_peer))
+    activations = activations_from_wire(request.sent_activations or request.activations)
+    unmeasured = HOME_BANDWIDTH if request.sent_activations else None  # The client has taken the link for a slow one.
+    bandwidth = None if span.ends else bandwidths.get(peer_of(request.downstream_peer), unmeasured)
     return SessionOptions(
         owner=owner,
         upstream=peer_of(request.upstream_peer) if request.upstream_peer else owner,
@@ -40,6 +42,7 @@ def session_options(
         reports_prefill=request.reports_prefill,
         taps=SessionTaps.of(request, span, num_layers),
         activations=activations,
+        received_activations=activations_from_wire(request.received_activations or request.activations),
         images=images_from_wire(request, image_support_of(span)),
         route=Route(
             later_stages=(num_layers - span.layers.stop) / len(span.layers),

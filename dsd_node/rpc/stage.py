@@ -23,7 +23,7 @@ from dsd_core.network.status import LOADING
 from dsd_core.network.transport import PLAINTEXT_PEER_ID, Transport
 from dsd_core.tasks import first_of
 from dsd_core.wire import VERSIONS
-from dsd_core.wire.activations import Activations, activations_to_wire
+from dsd_core.wire.activations import Activations
 from dsd_core.wire.bandwidth import bandwidths_to_wire
 from dsd_core.wire.codec import caller_tag_from_wire, prefix_from_wire, session_id_from_wire
 from dsd_core.wire.profile import profile_to_wire
@@ -32,7 +32,7 @@ from dsd_core.wire.versions import versions_from_wire
 from dsd_node.limits.quotas import MAX_SESSIONS, Quotas
 from dsd_node.limits.retry_hints import RETRY_SECONDS
 from dsd_node.metrics import Metrics
-from dsd_node.rpc.description import describe_span
+from dsd_node.rpc.description import describe_formats, describe_span
 from dsd_node.rpc.early_streams import EarlyStreams
 from dsd_node.rpc.open_request import MAX_IDLE_SECONDS, next_stage_of, session_options
 from dsd_node.rpc.promised_sessions import MAX_OPENING_WAIT_SECONDS, Opening, PromisedSessions
@@ -78,10 +78,12 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         activations: Callable[[], Activations | None] = lambda: None,
         platform: stage_pb2.Platform | None = None,
         disk: DiskPrefixCache | None = None,
+        is_deterministic: bool = False,
     ) -> None:
         """Create the service. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
         self.links = BandwidthMeter(transport)
         self._activations, self._platform = activations, platform
+        self._is_deterministic = is_deterministic
         self._source = source
         self._scheduler = scheduler
         self._profiler = Profiler(scheduler)
@@ -119,7 +121,6 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         service = stage_pb2.DescribeResponse(
             draining=self._draining,
             most_capacity=tokens_within(self._scheduler.span, self._quotas.max_reservation(caller)),
-            activations=activations_to_wire(self._activations() or Activations.FP32),
             downstream_peers=peers,
             downstream_bandwidths=bandwidths,
             shares_prefixes=self._kv_allocator.kept.seconds > 0,
@@ -127,6 +128,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             platform=self._platform,
         )
         description.MergeFrom(service)
+        description.MergeFrom(describe_formats(self._source, self._scheduler, self._activations(), self._is_deterministic))
         return description
 
     async def OpenSession(self, request: stage_pb2.OpenSessionRequest, context: Context) -> stage_pb2.OpenSessionResponse:
@@ -321,7 +323,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         owner = options.owner
         has_name = owner != PLAINTEXT_PEER_ID or request.caller_tag
         keeps = request.keep and has_name and not self._draining and self._kv_allocator.kept.seconds > 0
-        # A KV cache that was computed from compressed activations must not serve a session with another format.
+        # Each fixed format has its own prefixes. Those chosen per hop share fp32's, so a new estimate costs no prefill.
         tag = bytes([request.activations]) + caller_tag_from_wire(request.caller_tag) if keeps else b""
         caller = Caller(owner, tag, request.keep_on_disk and self._kv_allocator.disk is not None) if keeps else None
         return KvRequest(

@@ -2,9 +2,8 @@
 
 import asyncio
 
-from dsd_core.model.interface import Span
 from dsd_core.wire.activations import Activations, compress, decompress
-from dsd_core.wire.hidden import HiddenStates
+from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_core.wire.v1 import stage_pb2
 
 MAX_INLINE_VALUES = 1 << 15
@@ -17,8 +16,9 @@ async def encode_hidden(hidden: HiddenStates, activations: Activations) -> stage
     return await asyncio.to_thread(compress, hidden, activations)
 
 
-async def decode_hidden(tensor: stage_pb2.Tensor, activations: Activations, rows: int, span: Span) -> HiddenStates:
-    width, dtype = span.hidden_size, span.states
+async def decode_hidden(
+    tensor: stage_pb2.Tensor, activations: Activations, rows: int, width: int, dtype: DType
+) -> HiddenStates:
     if activations is Activations.FP32 or rows * width <= MAX_INLINE_VALUES:
         return decompress(tensor, activations, rows=rows, width=width, dtype=dtype)
     return await asyncio.to_thread(decompress, tensor, activations, rows=rows, width=width, dtype=dtype)

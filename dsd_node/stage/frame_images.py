@@ -23,7 +23,8 @@ async def read_embeddings(message: stage_pb2.Frame, frame: Frame, span: Span) ->
         if message.HasField("image_rows"):
             raise ProtocolError("only the first stage takes embeddings, and only for a frame's image tokens")
         return None
-    embeddings = image_rows_from_wire(message.image_rows, rows=rows, width=support.width)
-    if rows * support.width <= MAX_INLINE_VALUES:
-        return image_values(embeddings)
-    return await asyncio.to_thread(image_values, embeddings)
+
+    def read() -> NDArray[np.float32]:
+        return image_values(image_rows_from_wire(message.image_rows, rows=rows, width=support.width))
+
+    return read() if rows * support.width <= MAX_INLINE_VALUES else await asyncio.to_thread(read)

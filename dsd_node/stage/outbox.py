@@ -10,7 +10,7 @@ from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.tasks import cancel_all
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_to_wire
-from dsd_core.wire.hidden import hidden_to_wire
+from dsd_core.wire.heads import tap_format
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.metrics import Metrics
 from dsd_node.stage.batch import Computed
@@ -131,8 +131,8 @@ class Outbox:
         self._metrics.on_sent(len(hidden.data))  # payload only: sizing the message costs as much as serializing it
         message = frame_to_wire(frame, outgoing.spent, hidden, draining=outgoing.draining)
         if computed.taps is not None:
-            taps = computed.taps.only(rows)
-            message.taps.CopyFrom(hidden_to_wire(taps))
+            taps = await encode_hidden(computed.taps.only(rows), tap_format(self._activations))
+            message.taps.CopyFrom(taps)
             self._metrics.on_sent(len(taps.data))
         if not frame.nodes[-1].wants_verdict:
             message.ready_rows = computed.hidden.rows - 1 - rows[-1]

@@ -278,7 +278,7 @@ class ServedSession:
             self._replay.note(message.replayed_from)
         has_images = bool(self._tree.images)
         frame = frame_from_wire(message, vocab_size=span.vocab_size, has_images=has_images)
-        frame, taps = self.options.taps.read(frame, message, span)
+        frame, taps = await self.options.taps.read(frame, message, span, self.options.received_activations)
         hidden = await self._hidden(message, len(frame.nodes))
         embeddings = await read_embeddings(message, frame, span) if has_images else None
         if frame.keep > self._committed_to:
@@ -316,7 +316,7 @@ class ServedSession:
             raise ProtocolError("the first stage takes no hidden states, and every other stage requires them")
         if span.starts:
             return None
-        return await decode_hidden(message.hidden, self.options.activations, rows, span)
+        return await decode_hidden(message.hidden, self.options.received_activations, rows, span.hidden_size, span.states)
 
     # -- out -----------------------------------------------------------------------------------------------------------
 

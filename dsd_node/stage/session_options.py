@@ -26,6 +26,8 @@ class SessionOptions:
     reports_prefill: bool = False
     taps: SessionTaps = NO_TAPS
     activations: Activations = Activations.FP32
+    """The format of the hidden states that the stage sends."""
+    received_activations: Activations = Activations.FP32
     images: tuple[Image, ...] = ()
     route: Route = WHOLE_MODEL
 

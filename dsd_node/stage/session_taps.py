@@ -5,9 +5,10 @@ from dataclasses import dataclass, replace
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame
 from dsd_core.model.draft_head import head_of, passes_taps
 from dsd_core.model.interface import Span, Taps
-from dsd_core.wire.heads import TAP_DTYPE, tap_layers_from_wire
-from dsd_core.wire.hidden import hidden_from_wire
+from dsd_core.wire.activations import Activations
+from dsd_core.wire.heads import TAP_DTYPE, tap_format, tap_layers_from_wire
 from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage.compression import decode_hidden
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +27,9 @@ class SessionTaps:
         head = head_of(span)
         return cls(request.head_depth, head.layers) if head and head.info.taps == layers else cls()
 
-    def read(self, frame: Frame, message: stage_pb2.Frame, span: Span) -> tuple[Frame, Taps | None]:
+    async def read(
+        self, frame: Frame, message: stage_pb2.Frame, span: Span, received: Activations
+    ) -> tuple[Frame, Taps | None]:
         """Return the frame with its depth resolved, and its taps unless it is not tapped. Raises ProtocolError."""
         if not self.depth or not self.layers or frame.head_depth == 0:
             return frame, None
@@ -36,7 +39,8 @@ class SessionTaps:
             return frame, Taps(self.layers)
         if not message.HasField("taps"):  # an older stage has dropped them
             return frame, None
-        return frame, Taps(self.layers, hidden_from_wire(message.taps, rows=len(frame.nodes), width=width, dtype=TAP_DTYPE))
+        states = await decode_hidden(message.taps, tap_format(received), len(frame.nodes), width, TAP_DTYPE)
+        return frame, Taps(self.layers, states)
 
 
 NO_TAPS = SessionTaps()

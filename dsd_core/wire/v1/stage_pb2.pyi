@@ -35,6 +35,11 @@ class _ActivationsEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     ACTIVATIONS_BF16: _Activations.ValueType  # 1
     ACTIVATIONS_INT8: _Activations.ValueType  # 2
     """Rows are padded with zeros to blocks of 32 values. A block is a bfloat16 scale followed by 32 signed bytes."""
+    ACTIVATIONS_ROT4: _Activations.ValueType  # 4
+    """The rotated codes of that many bits per value, which dsd_core/activations/rotated.py specifies. They need protocol 7."""
+    ACTIVATIONS_ROT5: _Activations.ValueType  # 5
+    ACTIVATIONS_ROT6: _Activations.ValueType  # 6
+    ACTIVATIONS_ROT8: _Activations.ValueType  # 8
 
 class Activations(_Activations, metaclass=_ActivationsEnumTypeWrapper):
     """The format of hidden states between stages."""
@@ -44,6 +49,11 @@ ACTIVATIONS_UNSPECIFIED: Activations.ValueType  # 0
 ACTIVATIONS_BF16: Activations.ValueType  # 1
 ACTIVATIONS_INT8: Activations.ValueType  # 2
 """Rows are padded with zeros to blocks of 32 values. A block is a bfloat16 scale followed by 32 signed bytes."""
+ACTIVATIONS_ROT4: Activations.ValueType  # 4
+"""The rotated codes of that many bits per value, which dsd_core/activations/rotated.py specifies. They need protocol 7."""
+ACTIVATIONS_ROT5: Activations.ValueType  # 5
+ACTIVATIONS_ROT6: Activations.ValueType  # 6
+ACTIVATIONS_ROT8: Activations.ValueType  # 8
 global___Activations = Activations
 
 class _DataType:
@@ -124,6 +134,9 @@ class DescribeResponse(google.protobuf.message.Message):
     WEIGHTS_ID_FIELD_NUMBER: builtins.int
     DIALS_RELAYS_FIELD_NUMBER: builtins.int
     ACTIVATIONS_FIELD_NUMBER: builtins.int
+    FOLLOWS_LINK_FIELD_NUMBER: builtins.int
+    WEIGHT_BITS_FIELD_NUMBER: builtins.int
+    PREFILL_ROW_MICROS_FIELD_NUMBER: builtins.int
     STATE_WIDTH_FIELD_NUMBER: builtins.int
     DOWNSTREAM_PEERS_FIELD_NUMBER: builtins.int
     DOWNSTREAM_BANDWIDTHS_FIELD_NUMBER: builtins.int
@@ -182,7 +195,13 @@ class DescribeResponse(google.protobuf.message.Message):
     dials_relays: builtins.bool
     """The stage reads `downstream_relays`. If absent, it cannot precede a relayed stage."""
     activations: global___Activations.ValueType
-    """The format that the stage's swarm uses. A pipeline uses the most precise one among its stages."""
+    """The stage's fixed format. Unless all stages follow the link, a pipeline uses the most precise one among them."""
+    follows_link: builtins.bool
+    """The stage has no fixed format, so the client may choose one for each hop, down to the floor that `weight_bits` sets."""
+    weight_bits: builtins.int
+    """The nominal bits per weight. Absent if the weights are not quantised or the stage is deterministic."""
+    prefill_row_micros: builtins.float
+    """The time that one more row adds to a prefill pass. Absent until it is measured."""
     state_width: builtins.int
     """The values per row of the hidden states that the stage sends. If absent, `hidden_size`."""
     prefers_chains: builtins.bool
@@ -243,6 +262,9 @@ class DescribeResponse(google.protobuf.message.Message):
         weights_id: builtins.bytes = ...,
         dials_relays: builtins.bool = ...,
         activations: global___Activations.ValueType = ...,
+        follows_link: builtins.bool = ...,
+        weight_bits: builtins.int = ...,
+        prefill_row_micros: builtins.float = ...,
         state_width: builtins.int = ...,
         downstream_peers: collections.abc.Iterable[builtins.bytes] | None = ...,
         downstream_bandwidths: collections.abc.Iterable[builtins.int] | None = ...,
@@ -254,7 +276,7 @@ class DescribeResponse(google.protobuf.message.Message):
         platform: global___Platform | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head", "images", b"images", "platform", b"platform"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "has_disk_cache", b"has_disk_cache", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "has_disk_cache", b"has_disk_cache", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
 
 global___DescribeResponse = DescribeResponse
 
@@ -366,6 +388,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
     DOWNSTREAM_ADDRESSES_FIELD_NUMBER: builtins.int
     DOWNSTREAM_RELAYS_FIELD_NUMBER: builtins.int
     ACTIVATIONS_FIELD_NUMBER: builtins.int
+    RECEIVED_ACTIVATIONS_FIELD_NUMBER: builtins.int
+    SENT_ACTIVATIONS_FIELD_NUMBER: builtins.int
     HEAD_DEPTH_FIELD_NUMBER: builtins.int
     TAPS_FIELD_NUMBER: builtins.int
     FIRST_LAYER_FIELD_NUMBER: builtins.int
@@ -403,6 +427,11 @@ class OpenSessionRequest(google.protobuf.message.Message):
     """Asks the last stage to send `prefilled`."""
     activations: global___Activations.ValueType
     """The format of the hidden states on every hop. It needs protocol 3 on every stage, and is part of the prefix cache key."""
+    received_activations: global___Activations.ValueType
+    """Need protocol 7 on every stage. If present, they replace `activations` on the hops to and from this stage, but not
+    in the cache key.
+    """
+    sent_activations: global___Activations.ValueType
     head_depth: builtins.int
     """The depth for frames without a `head_depth`, which older stages drop. With 0 the last stage never uses its head."""
     first_layer: builtins.int
@@ -450,6 +479,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
         downstream_addresses: collections.abc.Iterable[builtins.str] | None = ...,
         downstream_relays: collections.abc.Iterable[builtins.str] | None = ...,
         activations: global___Activations.ValueType = ...,
+        received_activations: global___Activations.ValueType = ...,
+        sent_activations: global___Activations.ValueType = ...,
         head_depth: builtins.int = ...,
         taps: collections.abc.Iterable[builtins.int] | None = ...,
         first_layer: builtins.int = ...,
@@ -457,7 +488,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
         images: collections.abc.Iterable[global___Image] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["beginning", b"beginning", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "keep", b"keep", "keep_on_disk", b"keep_on_disk", "most_capacity", b"most_capacity", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "keep", b"keep", "keep_on_disk", b"keep_on_disk", "most_capacity", b"most_capacity", "received_activations", b"received_activations", "reports_prefill", b"reports_prefill", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
 
@@ -955,11 +986,15 @@ class Frame(google.protobuf.message.Message):
 
     @property
     def taps(self) -> global___Tensor:
-        """The inputs of the tapped layers before the receiving stage, side by side: bfloat16, [rows, layers * hidden_size]."""
+        """The inputs of the tapped layers before the receiving stage, side by side: bfloat16, [rows, layers * hidden_size].
+        They are in the format of `hidden` if that is a rotated code.
+        """
 
     @property
     def image_rows(self) -> global___Tensor:
-        """To the first stage only: the embeddings of the frame's image rows, [image rows, ImageSupport.width], of any type."""
+        """To the first stage only: the embeddings of the frame's image rows, [image rows, ImageSupport.width], of any type.
+        With protocol 7 they may be in a rotated code.
+        """
 
     def __init__(
         self,

@@ -27,7 +27,7 @@ def normal(rows, width):
 
 
 def test_a_row_of_4096_values_has_the_expected_size_in_each_format():
-    assert [each.row_bytes(4096, DType.FLOAT32) for each in Activations] == [16384, 8192, 4352]
+    assert [each.row_bytes(4096, DType.FLOAT32) for each in Activations] == [16384, 8192, 4224, 4352, 3200, 2688, 2176]
 
 
 def test_fp32_is_exact_and_bf16_rounds_like_pytorch():

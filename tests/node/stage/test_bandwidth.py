@@ -34,8 +34,8 @@ def records(*formats):
     return [record_of(Identity.ephemeral(), holding=replace(HOLDING, activations=each)) for each in formats]
 
 
-def test_a_founder_defaults_to_fp32_activations():
-    assert ActivationsChoice(None, HOLDING, list, joins=False).current() == "fp32"
+def test_a_founder_defaults_to_following_the_link():
+    assert ActivationsChoice(None, HOLDING, list, joins=False).current() == "auto"
 
 
 def test_a_joining_node_adopts_the_swarms_format_once():
@@ -49,5 +49,5 @@ def test_a_joining_node_adopts_the_swarms_format_once():
 
 
 def test_the_operators_format_wins_with_a_warning(caplog):
-    assert ActivationsChoice("fp32", HOLDING, lambda: records("int8"), joins=True).current() == "fp32"
+    assert ActivationsChoice("fp32", HOLDING, lambda: records("int8"), joins=True).current() == "exact"
     assert "the swarm uses --activations int8" in caplog.text

@@ -1,0 +1,86 @@
+"""Which format a link gets: the most precise one that keeps up with the stages, down to a floor that the weights set."""
+
+import math
+import re
+
+import numpy as np
+
+from dsd_core.activations.formats import Activations, NumberType
+
+AUTO, EXACT = "auto", "exact"
+"""What a peer record says if the format follows the link, and for `--activations fp32`. "fp32" is earlier releases' default."""
+
+LADDER = (Activations.FP32, Activations.BF16, Activations.ROT8, Activations.ROT6, Activations.ROT5, Activations.ROT4)
+"""The formats that are chosen without being asked for. `int8` is not, since `rot8` is smaller and more precise."""
+AMPLE_BANDWIDTH = 50e6
+"""The bytes per second (400 Mbit/s) from which a link counts as free. Beyond it, a probe mostly times the two processors."""
+LAN_ROUND_TRIP, MIN_LAN_BANDWIDTH = 0.010, 6e6
+"""A link with a shorter round trip in seconds is a LAN, unless it carries fewer bytes per second (48 Mbit/s: poor Wi-Fi)."""
+HOME_BANDWIDTH = 2.5e6
+"""The bytes per second (20 Mbit/s) that are assumed of a distant link until it has been measured: a modest home uplink."""
+LINK_SHARE = 0.5
+"""The part of a row's compute time that its transfer may take. The rest is for other sessions, and for a wrong estimate."""
+MIN_ROW_SECONDS = 1e-4
+"""The transfer time of a row below which a link counts as free."""
+HOPS_PER_BIT = 4
+"""The errors of the hops add up, and each further bit divides a hop's error by about this."""
+
+_QUANTISED = re.compile(r"(?:I?Q|TQ|MXFP|NVFP)([1-8])(?:_\w+)?")
+
+
+def weight_bits(quantisation: str) -> int:
+    """Return the nominal bits per weight of a quantisation such as "Q4_K_M", or 0 for floating-point and unknown weights."""
+    match = _QUANTISED.fullmatch(quantisation)
+    return int(match[1]) if match else 0
+
+
+def coarsest_format(bits_per_weight: int, hops: int) -> Activations:
+    """Return the floor for a pipeline with `hops` slow links, whose error stays well below that of the weights' rounding.
+
+    One hop gets as many bits as the weights have (`python -m benchmarks rotated_error`). 8-bit weights count as 7, since
+    their error is still many times that of `rot8`. Weights that are not quantised have no error to hide behind.
+    """
+    if not bits_per_weight:
+        return Activations.FP32
+    bits = min(bits_per_weight, 7)
+    while hops > 1:
+        bits, hops = bits + 1, math.ceil(hops / HOPS_PER_BIT)
+    return next((each for each in reversed(LADDER) if each.rotated_bits >= bits), Activations.BF16)
+
+
+def likely_bandwidth(bandwidth: float | None, round_trip: float) -> float:
+    """Return the bytes per second for which a link's format is chosen: infinite on a LAN. `bandwidth` is None if unmeasured."""
+    is_near = round_trip < LAN_ROUND_TRIP
+    if bandwidth is None:
+        return math.inf if is_near else HOME_BANDWIDTH
+    return math.inf if bandwidth >= (MIN_LAN_BANDWIDTH if is_near else AMPLE_BANDWIDTH) else bandwidth
+
+
+def link_format(bandwidth: float, width: int, dtype: NumberType, floor: Activations, compute_row_seconds: float) -> Activations:
+    """Return the format for a link of `likely_bandwidth`, in a pipeline whose slowest stage takes that long per prompt row."""
+    max_bytes = bandwidth * max(MIN_ROW_SECONDS, LINK_SHARE * compute_row_seconds)
+    allowed = LADDER[: LADDER.index(floor) + 1]
+    # Among formats that are all too large the smallest wins, and padding can make that a precise one.
+    return min(allowed, key=lambda each: max(max_bytes, each.row_bytes(width, dtype)))
+
+
+def fixed_format(setting: str) -> Activations | None:
+    """Return the format that a peer record's `activations` fixes, or None if it follows the link or is not known yet."""
+    if setting in ("", AUTO):
+        return None
+    return next((each for each in Activations if each == setting), Activations.FP32)
+
+
+def link_row_bytes(
+    width: int,
+    quantisation: str,
+    bandwidth: float | None,
+    round_trip: float,
+    compute_row_seconds: float,
+    hops: int = 1,
+    setting: str = AUTO,
+) -> int:
+    """Predict the bytes of a row of fp32 hidden states on a link, for planning. `setting` is the sender's, as in its record."""
+    dtype, floor = np.dtype(np.float32), coarsest_format(weight_bits(quantisation), hops)
+    chosen = link_format(likely_bandwidth(bandwidth, round_trip), width, dtype, floor, compute_row_seconds)
+    return (fixed_format(setting) or chosen).row_bytes(width, dtype)

@@ -1,0 +1,122 @@
+"""Sessions whose format of hidden states follows the links, on a small Q8_0 model. The links' bandwidths are made up."""
+
+from dataclasses import dataclass
+
+import pytest
+import pytest_asyncio
+
+from dsd_client import Client
+from dsd_client.commands.generate import summary
+from dsd_client.peers import transfer
+from dsd_client.session import lane_link
+from dsd_core.backends.find import find_model
+from dsd_core.wire.activations import Activations
+from dsd_node.stage import compression
+from dsd_node.stage.bandwidth import BandwidthMeter
+
+MODEL = "dsd-embedded:Q8_0"
+SPANS = (range(3), range(3, 6), range(6, 8))
+PROMPT = [100 + index % 50 for index in range(150)]
+SLOW, FAST = 10e3, 100e6
+
+
+@dataclass
+class Named:
+    name: str
+
+    @property
+    def source(self):
+        return find_model(self.name)
+
+    def runtime(self):
+        return self.source.runtime("cpu")
+
+
+@pytest.fixture
+def bandwidths(monkeypatch):
+    """The bytes per second that every stage has measured to each peer."""
+    measured = {}
+    monkeypatch.setattr(BandwidthMeter, "bandwidths", property(lambda _: measured))
+    return measured
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The formats that stages have encoded."""
+    formats, compress = set(), compression.compress
+    monkeypatch.setattr(compression, "compress", lambda hidden, each: formats.add(each) or compress(hidden, each))
+    return formats
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def nodes(new_swarm, bandwidths):
+    started = [await new_swarm.start(Named(MODEL), span, keep_seconds=600.0) for span in SPANS]
+    bandwidths |= {node.peer: SLOW for node in started}
+    return started
+
+
+async def ask(nodes, model=MODEL, **options):
+    """Return the result of a new client, whose identity and tags are those of earlier ones with the same data directory."""
+    async with Client([node.address for node in nodes], model, "none", audit=None, **options) as client:
+        return await client.generate(PROMPT, max_new_tokens=8)
+
+
+async def test_only_the_slow_hop_is_compressed_and_stats_and_status_say_so(nodes, bandwidths, sent):
+    bandwidths[nodes[1].peer] = FAST
+    async with Client([node.address for node in nodes], MODEL, "ngram", audit=None) as client:
+        results = [await client.generate(PROMPT, max_new_tokens=8, speculation=mode) for mode in ("off", "streaming")]
+        assert [peer.activations for peer in await client.peers()] == ["fp32", "rot8", "fp32"]
+    assert [result.stats.activations for result in results] == [("fp32", "rot8")] * 2
+    assert sent == {"fp32", "rot8"}
+    assert "fp32/rot8 activations" in summary(results[0].stats)
+
+
+@pytest.mark.parametrize("reason", ["--activations fp32", "--deterministic", "an older stage"])
+async def test_one_stage_keeps_the_whole_pipeline_uncompressed(nodes, sent, monkeypatch, reason):
+    service = nodes[1].service
+    if reason == "--activations fp32":
+        monkeypatch.setattr(service, "_activations", lambda: Activations.FP32)
+    elif reason == "--deterministic":
+        monkeypatch.setattr(service, "_is_deterministic", True)
+    else:
+        description = service.describe(nodes[0].peer)
+        description.protocol_version = 6
+        monkeypatch.setattr(service, "describe", lambda *_: description)
+    assert (await ask(nodes)).stats.activations == ("fp32", "fp32")
+    assert sent == {"fp32"}
+
+
+async def test_unquantised_weights_are_never_compressed(new_swarm, bandwidths, sent):
+    started = [await new_swarm.start(Named("dsd-embedded:F16"), span) for span in (range(4), range(4, 8))]
+    bandwidths[started[1].peer] = SLOW
+    assert (await ask(started, "dsd-embedded:F16")).stats.activations == ("fp32",)
+    assert sent == {"fp32"}
+
+
+async def test_a_prefix_stays_cached_when_the_estimate_wavers_and_the_client_restarts(nodes, bandwidths, tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_client.session.lane_source.CACHE_LOOKUP_MIN_TOKENS", 1)
+    found = []
+    for bandwidth in (FAST, SLOW, FAST):
+        bandwidths |= dict.fromkeys(bandwidths, bandwidth)
+        stats = (await ask(nodes, data_dir=tmp_path)).stats
+        found.append((stats.activations[0], stats.cached_tokens >= 128))
+    assert found == [("fp32", False), ("rot8", True), ("fp32", True)]
+
+
+async def test_an_exact_session_never_continues_a_compressed_prefix(nodes, tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_client.session.lane_source.CACHE_LOOKUP_MIN_TOKENS", 1)
+    await ask(nodes, data_dir=tmp_path)
+    monkeypatch.setattr(nodes[0].service, "_activations", lambda: Activations.FP32)
+    assert [(await ask(nodes, data_dir=tmp_path)).stats.cached_tokens >= 128 for _ in range(2)] == [False, True]
+
+
+async def test_audits_pass_between_the_coarsest_format_and_an_uncompressed_stage(nodes, new_swarm, monkeypatch):
+    monkeypatch.setattr(transfer, "coarsest_format", lambda *_, **__: Activations.ROT4)
+    await new_swarm.start(Named(MODEL), range(8))
+    async with Client(new_swarm.addresses, MODEL, "none", audit=1.0) as client:
+        formats = []
+        monkeypatch.setattr(lane_link, "hop_formats", lambda stages: formats.append(transfer.hop_formats(stages)) or formats[-1])
+        await client.generate("Tom has 3 apples and", max_new_tokens=48, temperature=1.0, top_k=20, seed=1)
+        await client._auditor._claims.join()
+        assert set(formats) == {(), ("rot4", "rot4")}
+        assert client._auditor.blocks_passed == client._auditor.blocks_checked > 0

@@ -19,7 +19,7 @@ GROUPS = (
     "clients", "agents", "web", "openapi", "releases", "benchmarks", "install", "windows", "home", "weights", "images",
 )  # fmt: skip
 FOLDER_MARKERS = {
-    **{f"core/{name}": pytest.mark.quick for name in ("cli", "decoding", "membership", "pipelines", "wire")},
+    **{f"core/{name}": pytest.mark.quick for name in ("activations", "cli", "decoding", "membership", "pipelines", "wire")},
     **dict.fromkeys(("client/chat", "client/terminal", "test_layers.py"), pytest.mark.quick),
     **{
         f"faults/{group}": pytest.mark.faults(group)

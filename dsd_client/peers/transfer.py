@@ -90,7 +90,9 @@ def _measured_bandwidth(sender: Stage, receiver: Stage) -> float | None:
     if bandwidth := measured.get(public_bytes_of(receiver.peer)) if measured else None:
         return bandwidth
     slow = [each for each in measured.values() if each < AMPLE_BANDWIDTH]
-    return median(slow) if slow and _round_trip(sender, receiver) >= LAN_ROUND_TRIP else None
+    # The uplink says nothing of a neighbour on the LAN, and must not get that hop compressed.
+    is_spared = follows_links((sender, receiver)) and _round_trip(sender, receiver) < LAN_ROUND_TRIP
+    return median(slow) if slow and not is_spared else None
 
 
 def _round_trip(sender: Stage, receiver: Stage) -> float:

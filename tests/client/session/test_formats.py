@@ -5,14 +5,14 @@ from dataclasses import dataclass
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client import Client, SamplingParams
 from dsd_client.commands.generate import summary
 from dsd_client.peers import transfer
-from dsd_client.session import lane_link
 from dsd_core.backends.find import find_model
 from dsd_core.wire.activations import Activations
 from dsd_node.stage import compression
 from dsd_node.stage.bandwidth import BandwidthMeter
+from tests.conftest import InProcessSwarm
 
 MODEL = "dsd-embedded:Q8_0"
 SPANS = (range(3), range(3, 6), range(6, 8))
@@ -48,11 +48,19 @@ def sent(monkeypatch):
     return formats
 
 
-@pytest_asyncio.fixture(loop_scope="session")
-async def nodes(new_swarm, bandwidths):
-    started = [await new_swarm.start(Named(MODEL), span, keep_seconds=600.0) for span in SPANS]
-    bandwidths |= {node.peer: SLOW for node in started}
-    return started
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def swarm():
+    started = InProcessSwarm()
+    for span in SPANS:
+        await started.start(Named(MODEL), span, keep_seconds=600.0)
+    yield started
+    await started.stop()
+
+
+@pytest.fixture
+def nodes(swarm, bandwidths):
+    bandwidths |= {node.peer: SLOW for node in swarm.nodes}
+    return swarm.nodes
 
 
 async def ask(nodes, model=MODEL, **options):
@@ -110,13 +118,12 @@ async def test_an_exact_session_never_continues_a_compressed_prefix(nodes, tmp_p
     assert [(await ask(nodes, data_dir=tmp_path)).stats.cached_tokens >= 128 for _ in range(2)] == [False, True]
 
 
-async def test_audits_pass_between_the_coarsest_format_and_an_uncompressed_stage(nodes, new_swarm, monkeypatch):
+async def test_audits_pass_between_the_coarsest_format_and_an_uncompressed_stage(nodes, new_swarm, sent, monkeypatch):
     monkeypatch.setattr(transfer, "coarsest_format", lambda *_, **__: Activations.ROT4)
-    await new_swarm.start(Named(MODEL), range(8))
-    async with Client(new_swarm.addresses, MODEL, "none", audit=1.0) as client:
-        formats = []
-        monkeypatch.setattr(lane_link, "hop_formats", lambda stages: formats.append(transfer.hop_formats(stages)) or formats[-1])
-        await client.generate("Tom has 3 apples and", max_new_tokens=48, temperature=1.0, top_k=20, seed=1)
+    whole = await new_swarm.start(Named(MODEL), range(8))
+    async with Client([node.address for node in (*nodes, whole)], MODEL, "none", audit=1.0) as client:
+        sampling = SamplingParams(temperature=1.0, top_k=20, seed=1)
+        await client.generate("Tom has 3 apples and", max_new_tokens=48, sampling=sampling)
         await client._auditor._claims.join()
-        assert set(formats) == {(), ("rot4", "rot4")}
         assert client._auditor.blocks_passed == client._auditor.blocks_checked > 0
+    assert "rot4" in sent

@@ -11,7 +11,7 @@ from importlib import import_module
 from dsd_core.cli.command import TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
-    "overhead": ("thin", "relay", "uplink", "home_start", "hub_start", "installed_size", "windows"),
+    "overhead": ("thin", "relay", "home_start", "hub_start", "installed_size", "windows"),
     "speculation": ("simulated", "ablation"),
     "placement": ("homes", "settling", "staying"),
     "papers": ("law", "table1", "communication"),

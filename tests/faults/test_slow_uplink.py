@@ -1,15 +1,60 @@
 """Node processes on a link of 10 Mbit/s, and compressed activations beside released peers."""
 
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
 import pytest
 
-from benchmarks.overhead.uplink import measured_bandwidth, save_wide_model, slow_swarm
 from dsd_client import Client
+from dsd_client.emulation.link import Link
+from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_core import embedded
+from dsd_core.address import Address
 from dsd_core.wire.activations import Activations
 from tests.releases import ROOT, answer, node
 
 pytestmark = pytest.mark.faults("releases")
 
 TEN_MBITS = 1.25e6
+DELAY_SECONDS = 0.01
+MEASUREMENT_SECONDS = 60.0
+
+
+def save_wide_model(directory: str, width: int) -> None:
+    """Save a random two-layer model with the embedded tokenizer."""
+    from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+
+    tokenizer = AutoTokenizer.from_pretrained(embedded.TARGET)
+    narrow = {"intermediate_size": 16, "num_attention_heads": 1, "num_key_value_heads": 1, "head_dim": 16}
+    config = AutoConfig.for_model(
+        "llama", vocab_size=len(tokenizer), hidden_size=width, num_hidden_layers=2, max_position_embeddings=8192, **narrow
+    )
+    AutoModelForCausalLM.from_config(config).save_pretrained(directory)
+    tokenizer.save_pretrained(directory)
+
+
+@asynccontextmanager
+async def slow_swarm(model: str, activations: Activations, bandwidth: float) -> AsyncIterator[LocalSwarm]:
+    """Start two nodes behind links of `bandwidth` bytes per second."""
+    first, second = (Link(delay=DELAY_SECONDS, bandwidth=bandwidth) for _ in range(2))
+    async with first, second:
+        options = [["--activations", activations.value], ["--join", str(first.address)]]
+        for link, given in zip((first, second), options, strict=True):
+            link.target = Address("127.0.0.2", link.address.port)
+            given += ["--listen", str(link.target), "--announce", str(link.address)]
+        async with LocalSwarm(model, ["0:1", "1:2"], threads=1, options=options) as swarm:
+            yield swarm
+
+
+async def measured_bandwidth(client: Client) -> float:
+    """Wait until a node has measured its link, and return the bytes per second."""
+    async with asyncio.timeout(MEASUREMENT_SECONDS):
+        while True:
+            for peer in await client.peers():
+                if peer.uplink_bytes_per_second:
+                    return peer.uplink_bytes_per_second
+            await asyncio.sleep(0.5)
 
 
 @pytest.mark.usefixtures("quiet")

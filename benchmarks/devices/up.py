@@ -8,6 +8,7 @@ reaches the hub. The wide model would fit one machine, so each is told its layer
 """
 
 import asyncio
+import math
 import shutil
 import sys
 import time
@@ -34,7 +35,7 @@ from benchmarks.overhead.gateway import Requester, Timing, of_http
 from benchmarks.overhead.home_start import on_half_the_cores, printed
 from benchmarks.serving.switch import url_once_serving
 from dsd_client.emulation.local_swarm import spans
-from dsd_core.backends.siblings import SIBLINGS
+from dsd_core.backends.siblings import MIN_SIZE_RATIO, SIBLINGS
 from dsd_core.errors import TimedOut
 
 SIBLING = SIBLINGS[0]
@@ -49,10 +50,13 @@ async def main(arguments: Sequence[str]) -> None:
     settings.add_repeats_option(parser)
     parser.add_argument("--tokens", type=positive, default=96, metavar="N", help="of each completion (%(default)s)")
     given = parser.parse_args(arguments)
-    gpus = Gpus(PROFILES[given.profile], len(NAMES))
+    profile = PROFILES[given.profile]
+    # The target must look large enough to gain from its sibling.
+    least_layers = MIN_SIZE_RATIO * SIBLING.num_layers * (SIBLING.hidden_size / profile.width) ** 2
+    gpus = Gpus(profile, len(NAMES) * math.ceil(least_layers / len(NAMES)))
     with TemporaryDirectory() as folder, emulated_machines(gpus, len(NAMES), LINKS["lan"]) as machines:
-        pair = write_pair(Path(folder), gpus.profile.width, gpus.target_layers, marker=SIBLING.marker)
-        async with _dsd_up(machines, pair) as (nodes, gateways), nodes.user(pair.drafter) as user:
+        pair = write_pair(Path(folder), profile.width, gpus.target_layers, marker=SIBLING.marker)
+        async with _dsd_up(machines, pair, gpus) as (nodes, gateways), nodes.user(pair.drafter) as user:
             for name, ask in gateways.items():
                 await _wait_for_drafts(name, ask, machines.log)
             tpots: dict[str, list[float]] = {name: [] for name in (BY_HAND, *gateways)}
@@ -69,13 +73,13 @@ async def main(arguments: Sequence[str]) -> None:
 
 
 @asynccontextmanager
-async def _dsd_up(machines: Machines, pair: ThinPair) -> AsyncIterator[tuple[Swarm, dict[str, Requester]]]:
+async def _dsd_up(machines: Machines, pair: ThinPair, gpus: Gpus) -> AsyncIterator[tuple[Swarm, dict[str, Requester]]]:
     """Start `dsd up` on each machine, and yield their swarm and their gateways."""
     _put_into_cache(pair.drafter, machines.all[0].folder / "cache")
     async with AsyncExitStack() as stack:
         join = ""
         async with asyncio.timeout(START_SECONDS):
-            for machine, layers in zip(machines.all, spans(len(NAMES), len(NAMES)), strict=True):
+            for machine, layers in zip(machines.all, spans(gpus.target_layers, len(NAMES)), strict=True):
                 cache = machine.folder / "cache"
                 variables = f"HF_HOME={cache}", f"HF_HUB_CACHE={cache / 'hub'}", f"DSD_LAYERS={layers}"
                 command = sys.executable, "-m", "dsd_launcher", "up", f"--data-dir={machine.folder / 'home'}", "--no-browser"
@@ -115,4 +119,4 @@ async def _wait_for_drafts(name: str, ask: Requester, log: PassLog) -> None:
             while not passes(log.since(started), of_stages=False):
                 await ask(random_prompt(number := number - 1, 2 * PROMPT_TOKENS), PROMPT_TOKENS)
     except TimeoutError:
-        raise TimedOut(f"the {name} used no draft model wiwide {START_SECONDS:.0f} s; see its log above") from None
+        raise TimedOut(f"the {name} used no draft model within {START_SECONDS:.0f} s; see its log above") from None

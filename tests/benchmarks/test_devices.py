@@ -147,7 +147,7 @@ async def test_the_head_computes_on_a_device_too(capsys):
 
 
 async def test_both_machines_of_dsd_up_find_the_drafter(capsys):
-    await main(["up", "--profile", "moe-cuda", "--repeats", "1", "--tokens", "8"])
+    await main(["up", "--repeats", "1", "--tokens", "8"])
     assert [row[0] for row in rows_of(capsys.readouterr().out)][1:] == ["first machine", "second machine"]
 
 

@@ -41,7 +41,7 @@ class HashedTokens:
 
     def __init__(self, tokens: NDArray[np.int64]) -> None:
         self.tokens = tokens
-        self._blocks = block_hashes(tokens)
+        self.blocks = block_hashes(tokens)
 
     def __len__(self) -> int:
         return len(self.tokens)
@@ -52,7 +52,7 @@ class HashedTokens:
 
     def match_length(self, beginning: PrefixHashes) -> int:
         """Return the number of leading tokens known to match. A hashed block matches entirely or not at all."""
-        blocks = _common(self._blocks, beginning.blocks)
+        blocks = _common(self.blocks, beginning.blocks)
         if blocks < len(beginning.blocks):
             return blocks * BLOCK
         return blocks * BLOCK + _common(self.tokens[blocks * BLOCK :][: len(beginning.rest)].tolist(), beginning.rest)

@@ -1,6 +1,6 @@
 """The part of the model interface with which cached prefixes go to the disk and come back.
 
-    cached prefix --export--> blocks in host memory --write--> files --read--> cached prefix
+    cached prefix or open session --describe--> blocks --write--> files --read--> cached prefix
 
 Every method runs on the compute thread, and only starts or polls the work: files are written and verified on other threads.
 """
@@ -29,6 +29,7 @@ class Block:
     start: int
     stop: int
     nbytes: int
+    """An estimate while it is on the device."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,19 +53,6 @@ class SavedPrefix:
         return replace(self, length=max(block.stop for block in blocks), blocks=blocks)
 
 
-class Export(Protocol):
-    """A prefix that has left the device, and waits in host memory to be written."""
-
-    @property
-    def saved(self) -> SavedPrefix: ...
-
-    def write(self, paths: Mapping[int, str]) -> Poll[Mapping[int, str]]:
-        """Start writing the blocks with these indices to these files. The result is the SHA-256 of each."""
-
-    def close(self) -> None:
-        """Free the host memory. Idempotent."""
-
-
 class PrefixArchive(Protocol):
     """Saves and restores the cached prefixes of one span."""
 
@@ -72,8 +60,17 @@ class PrefixArchive(Protocol):
     def layout(self) -> str:
         """Everything besides the weights and layers that a saved prefix's bytes depend on, such as cache type and build."""
 
-    def export(self, kv_cache: SessionKvCache, length: int) -> Export | None:
-        """Take over a cached prefix of `length` tokens. Return None if it cannot be saved; it is then closed."""
+    def describe(self, kv_cache: SessionKvCache, line: Sequence[int]) -> SavedPrefix | None:
+        """Return the blocks of a path of tree tokens from the root, without copying any. Return None if it cannot be saved."""
+
+    def write(self, kv_cache: SessionKvCache, line: Sequence[int], paths: Mapping[Block, str]) -> Poll[list[BlockFile]] | None:
+        """Copy some blocks of a path to host memory, and start writing them to these files. Return None if one is gone.
+
+        The KV cache is unchanged, and free for any use at once. The job must be polled until it ends.
+        """
+
+    def move_to_host(self, kv_cache: SessionKvCache) -> bool:
+        """Free the device memory of an evicted prefix that is still to be written. Return False if host memory is short."""
 
     def read(self, saved: SavedPrefix, files: Sequence[BlockFile]) -> Poll[SessionKvCache]:
         """Start loading the files of a prefix's blocks. The result is a cached prefix, as after `Span.keep`."""

@@ -95,7 +95,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._is_closed = False
         self._grammars = Grammars(source.tokenizer, scheduler.span.vocab_size)
         self._sessions: dict[bytes, ServedSession] = {}
-        self._kv_allocator = KvAllocator(scheduler, quotas, keep_seconds, disk)
+        self._kv_allocator = KvAllocator(scheduler, quotas, keep_seconds, disk, self._sessions.values())
         self._closing: dict[bytes, tuple[ServedSession, asyncio.Task[int]]] = {}
         """The sessions that are closing, each with a task that returns the number of tokens cached."""
         self._early_streams = EarlyStreams()
@@ -281,6 +281,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     @property
     def state(self) -> State:
         return State.DRAINING if self._draining else State.SERVING
+
+    @property
+    def cached_tokens(self) -> int:
+        """The tokens of recent conversations that would have to be prefilled again if this stage moved to other layers."""
+        return self._kv_allocator.cached_tokens
 
     def is_idle(self) -> bool:
         """Return whether no session has had a frame lately."""

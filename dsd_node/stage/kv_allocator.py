@@ -3,14 +3,14 @@
     claim --> allocated --> grown --> cached or freed
       \\--> cancelled
 
-The prefix cache uses only memory that sessions leave free, so `Quotas` does not account for it. What it evicts goes to
-the disk, if the node has a prefix cache there.
+The prefix cache uses only memory that sessions leave free, so `Quotas` does not account for it. Its prefixes also go
+to the disk, if the node has a prefix cache there.
 """
 
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
@@ -20,6 +20,7 @@ from dsd_core.errors import DsdError, PeerLost
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import SessionKvCache
+from dsd_core.model.swapping import SwappingSpan
 from dsd_node.limits.quotas import Quotas
 from dsd_node.stage.disk.cache import DiskPrefixCache
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller, PrefixCache
@@ -80,16 +81,35 @@ class KvClaim:
 class KvAllocator:
     """Allocates, grows and frees the KV caches of a node's sessions, and owns its prefix cache."""
 
-    def __init__(self, scheduler: Scheduler, quotas: Quotas, keep_seconds: float, disk: DiskPrefixCache | None = None) -> None:
-        """Create the allocator. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        quotas: Quotas,
+        keep_seconds: float,
+        disk: DiskPrefixCache | None = None,
+        sessions: Collection[ServedSession] = (),
+    ) -> None:
+        """Create the allocator. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching.
+
+        `sessions` is a live view of the open sessions.
+        """
+        self._sessions = sessions
         self._scheduler = scheduler
         self._quotas = quotas
         self.kept = PrefixCache(keep_seconds)
         self.disk = disk
+        if disk is not None:
+            disk.in_use = self._in_use
         self._replaced: list[CachedPrefix] = []
         """Prefixes that a loaded one has displaced, and that are still to be freed."""
         self._renumberings: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
         """The number of times that each KV cache's tree tokens were renumbered. Renumbering invalidates a planned copy."""
+
+    @property
+    def cached_tokens(self) -> int:
+        """The tokens that were used within the prefix cache's lifetime and are still cached. Shared blocks count once."""
+        texts = [prefix.text for prefix in self._in_use()] + (self.disk.used_within(self.kept.seconds) if self.disk else [])
+        return BLOCK * len({block for text in texts for block in text.blocks})
 
     async def load_from_disk(self, wanted: KvRequest, in_memory: Callable[[], int]) -> None:
         """Bring the disk's best match into the prefix cache, unless `in_memory` returns about as many tokens."""
@@ -119,10 +139,12 @@ class KvAllocator:
         """Return whether a session may take over a cached prefix instead of copying its first `read` tokens.
 
         A user who regenerates a completion or edits a message may return to the original. An unmatched suffix is therefore
-        discarded only if it is shorter than a block and there is no capacity for both versions.
+        discarded only if it is shorter than a block and there is no capacity for both versions, or if it is the smaller
+        part and the backend could not hold both anyway.
         """
         rest = len(context.text) - read
-        return rest == 0 or (rest < BLOCK and context.kv_cache.nbytes > self._quotas.free_bytes)
+        lacks_capacity = rest < BLOCK and context.kv_cache.nbytes > self._quotas.free_bytes
+        return rest == 0 or lacks_capacity or (rest < read and self._is_at_risk(context))
 
     def to_preempt_for(self, session_id: bytes, wanted: KvRequest, quiet: Sequence[bytes]) -> Sequence[bytes]:
         """Return the idle sessions in `quiet` that must be preempted to admit a new session."""
@@ -133,12 +155,13 @@ class KvAllocator:
         """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
         span, context = self._scheduler.span, claim.context
         await self._evict_to_fit(claim.wanted.owner, spared=context)
+        await self._save_at_risk()
         if context is None:
             return await self._scheduler.reserve(claim.first)
 
         def copy() -> SessionKvCache:
             if not context.kv_cache.closed and self._renumberings.get(context.kv_cache, 0) == claim.numbering:
-                line = context.nodes[: claim.cached_tokens] if context.nodes else range(1, claim.cached_tokens + 1)
+                line = context.line[: claim.cached_tokens]
                 with suppress(DsdError):
                     copied = span.copy(context.kv_cache, line, claim.first)
                     if head := head_of(span):
@@ -175,6 +198,7 @@ class KvAllocator:
         nodes, span = min(claim.wanted.max_tokens, needed + GROWTH_TOKENS), self._scheduler.span
         await self._quotas.grow(claim.session_id, span.kv_bytes(nodes))
         await self._evict_to_fit(claim.wanted.owner)
+        await self._save_at_risk()
         await self._scheduler.run(lambda: span.grow(kv_cache, nodes))
 
     async def end(self, session_id: bytes, session: ServedSession) -> int:
@@ -188,11 +212,15 @@ class KvAllocator:
         return kept
 
     async def drop_expired(self, now: float) -> None:
-        """Evict expired prefixes, and any that exceed the free capacity, such as one that was spared to be copied."""
+        """Evict expired prefixes, and any that exceed the free capacity, such as one that was spared to be copied.
+
+        Others are written to the disk if they are due.
+        """
         replaced, self._replaced = self._replaced, []
         await self._free([*replaced, *self.kept.pop_expired(now)])
         await self._evict_to_fit()
         if self.disk is not None:
+            self.disk.save_due(now)
             self.disk.expire(now)
 
     async def drop_all(self) -> None:
@@ -206,6 +234,18 @@ class KvAllocator:
         if self.disk is not None:
             await self.disk.close()
             await self._release(*self._replaced, *self.kept.clear())  # what a late load has brought
+
+    def _in_use(self) -> list[CachedPrefix]:
+        return [*self.kept, *(prompt for session in self._sessions if (prompt := session.prompt()))]
+
+    def _is_at_risk(self, prefix: CachedPrefix) -> bool:
+        span = self._scheduler.span
+        return isinstance(span, SwappingSpan) and prefix.nodes is None and span.would_lose(prefix.kv_cache)
+
+    async def _save_at_risk(self) -> None:
+        """Write the prefixes that the backend may have to drop for the next allocation, because it cannot swap them out."""
+        if self.disk and (at_risk := [each for each in self.kept if self.disk.is_unsaved(each) and self._is_at_risk(each)]):
+            await self.disk.save_now(at_risk)
 
     async def _cache_prefix(self, session: ServedSession) -> int:
         caller, kv_cache = session.caller, session.kv_cache
@@ -256,7 +296,7 @@ class KvAllocator:
         if self.disk is None:
             await self._release(*contexts)
         else:
-            await self.disk.save(contexts, unwritten_share * max(1, self._quotas.total_bytes))
+            await self.disk.save_evicted(contexts, unwritten_share * max(1, self._quotas.total_bytes))
 
     async def _release(self, *contexts: CachedPrefix) -> None:
         if contexts:  # one job for all: the entries are untracked now, so a cancellation in between would leak them

@@ -28,7 +28,7 @@ class Caller:
     """Whether its prefixes may be written to a disk. Clients that do not say so were promised 30 minutes."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, weakref_slot=True)
 class CachedPrefix:
     """A cached prefix: a token sequence and its KV cache, in which the tree tokens are numbered 1, 2, ... from the root."""
 
@@ -39,9 +39,14 @@ class CachedPrefix:
     nodes: Sequence[int] | None = None
     """The ids of the tree tokens, if they belong to an open session and so have not been renumbered yet."""
 
+    @property
+    def line(self) -> Sequence[int]:
+        """The ids of its tree tokens."""
+        return self.nodes or range(1, len(self.text) + 1)
+
     def replay_rows(self, length: int) -> int:
         """Return how many of the first `length` tokens recurrent layers would have to recompute."""
-        return len(to_replay(self.kv_cache, self.nodes[length - 1] if self.nodes else length))
+        return len(to_replay(self.kv_cache, self.line[length - 1]))
 
 
 class PrefixCache:
@@ -57,6 +62,9 @@ class PrefixCache:
 
     def __len__(self) -> int:
         return len(self._contexts)
+
+    def __iter__(self) -> Iterator[CachedPrefix]:
+        return iter(self._contexts)
 
     def __contains__(self, context: CachedPrefix) -> bool:
         return context in self._contexts

@@ -33,7 +33,7 @@ from dsd_node.stage.inbox import MAX_QUEUED_BYTES, SharedBytes
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.stage.prefill_costs import PrefillCosts
 from dsd_node.stage.prefill_queue import Backlog, PrefillQueue
-from dsd_node.stage.synthetic_pass import time_synthetic_pass
+from dsd_node.stage.synthetic_pass import check_span, time_synthetic_pass
 
 log = logging.getLogger(__name__)
 
@@ -175,13 +175,14 @@ class Scheduler:
     async def canary(self, *, unless_within: float = 0.0) -> None:
         """Run one token through the span as a health check, unless a pass finished in the last `unless_within` seconds.
 
-        The token is queued like a session's, and any backend error propagates.
+        The token is queued like a session's, and any backend error propagates. It never displaces a cached conversation.
         """
         is_prefilling = unless_within and self.prefill_seconds and not self.has_stalled  # The pass may outlast the check.
         if asyncio.get_running_loop().time() - self._computed_at >= unless_within and not is_prefilling:
-            seconds = await self.run(lambda: time_synthetic_pass(self.span, 1))
+            seconds = await self.run(lambda: check_span(self.span))
             self._computed_at = asyncio.get_running_loop().time()
-            self.costs.add_pass(1, seconds)
+            if seconds is not None:
+                self.costs.add_pass(1, seconds)
 
     async def probe(self, rows: int) -> float:
         """Time a synthetic decode pass, add it to the cost curve, and return its seconds. Raises OutOfCapacity."""

@@ -6,15 +6,30 @@ import numpy as np
 
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
+from dsd_core.errors import OutOfCapacity
 from dsd_core.model.interface import Span, TreeRows, compute_alone
 from dsd_core.model.sampler import Sampler, SampleRequest
+from dsd_core.model.swapping import SwappingSpan
 from dsd_core.wire.hidden import DType, HiddenStates
 
 GREEDY = Sampler(ChoiceRule(SamplingParams()))
 
 
+def check_span(span: Span) -> float | None:
+    """Check that a span works, and return the seconds of a pass of one row. Beside a cached conversation it is only pinged."""
+    if isinstance(span, SwappingSpan) and span.would_copy_for(1):
+        span.ping()
+        return None
+    return time_synthetic_pass(span, 1)
+
+
 def time_synthetic_pass(span: Span, rows: int, seed: int = 0, *, is_prompt: bool = False) -> float:
-    """Return the seconds of a forward pass over `rows` tokens, with a greedy verdict for each unless `is_prompt`."""
+    """Return the seconds of a forward pass over `rows` tokens, with a greedy verdict for each unless `is_prompt`.
+
+    Raises OutOfCapacity if it does not fit, or would displace a conversation's KV cache.
+    """
+    if isinstance(span, SwappingSpan) and span.would_copy_for(rows):
+        raise OutOfCapacity("a synthetic pass would displace a cached conversation; time it later")
     positions = np.arange(rows, dtype=np.int64)
     hidden = None
     if not span.starts:

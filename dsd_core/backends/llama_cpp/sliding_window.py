@@ -114,13 +114,19 @@ class WindowedSpan(LlamaSpan):
         self._floors[kv_cache] = saved.fields["floor"]
         return kv_cache
 
-    def _blocks_of(self, kv_cache: LlamaSessionCache) -> Archived | None:
+    def archived(self, kv_cache: LlamaSessionCache, line: Sequence[int]) -> Archived | None:
         """Tell blocks apart by how many of their tokens the sliding layers lack."""
-        archived, floor = super()._blocks_of(kv_cache), self._floors.get(kv_cache, 0)
-        assert archived is not None, "attention layers can always be saved"
+        archived, floor = super().archived(kv_cache, line), self._floors.get(kv_cache, 0)
+        if archived is None or not self._can_continue(kv_cache, archived.saved.length):
+            return None
         saved = archived.saved
         blocks = tuple(replace(each, kind=f"kv from {min(max(floor, each.start), each.stop)}") for each in saved.blocks)
-        return Archived(replace(saved, blocks=blocks, min_length=floor + self._window if floor else 1, fields={"floor": floor}))
+        saved = replace(saved, blocks=blocks, min_length=floor + self._window if floor else 1, fields={"floor": floor})
+        return replace(archived, saved=saved)
+
+    def would_copy_for(self, tokens: int) -> bool:
+        lacks_windows = min(self._window_needs(tokens, 1), self._cells) > self._window_cells
+        return super().would_copy_for(tokens) or (bool(self._kv_caches) and not self._worker.ended and lacks_windows)
 
     def _load(self) -> None:
         super()._load()

@@ -29,7 +29,7 @@ from dsd_core.backends.llama_cpp.ipc.requests import (
     SwapOut,
     UseThreads,
 )
-from dsd_core.backends.llama_cpp.kv_cache.archive import Archived, LlamaArchive
+from dsd_core.backends.llama_cpp.kv_cache.archive import Archived, LlamaArchive, archived_cells
 from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass, Planner, SequenceAllocator
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
@@ -47,12 +47,12 @@ from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, Ti
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.hub.file_stamp import file_stamp, require_unchanged
-from dsd_core.model.block_files import Bytes
+from dsd_core.model.block_files import Bytes, fits_in_host_memory
 from dsd_core.model.cpu_cores import default_threads, fixed_threads
-from dsd_core.model.host_memory import available_bytes
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
-from dsd_core.model.prefix_archive import BLOCK_TOKENS, Block, SavedPrefix, block_ranges
+from dsd_core.model.prefix_archive import BLOCK_TOKENS, SavedPrefix
+from dsd_core.model.swapping import SwappingSpan
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.profile import GraphCounts, PlainTimes
 
@@ -80,7 +80,7 @@ MIN_BYTES_PER_THREAD = 8 << 20
 """Minimum bytes of weights per thread for a small model. Below this, synchronisation costs more than a thread saves."""
 
 
-class LlamaSpan:
+class LlamaSpan(SwappingSpan):
     """A range of a GGUF model's layers, run by llama.cpp in a worker process. Implements `Span`."""
 
     _max_sessions = MAX_SESSIONS
@@ -198,6 +198,17 @@ class LlamaSpan:
         """
         return with_retries(batch, self._compute_together, self._clean)
 
+    def would_copy_for(self, tokens: int) -> bool:
+        has_prefixes = any(kv_cache.is_kept for kv_cache in self._kv_caches)
+        return bool(self._kv_caches) and not self._worker.ended and (has_prefixes or not self._has_room(tokens, 1))
+
+    def ping(self) -> None:
+        self.graph_counts()
+
+    def would_lose(self, kv_cache: SessionKvCache) -> bool:
+        is_resident = isinstance(kv_cache, LlamaSessionCache) and kv_cache.stored is None
+        return is_resident and not (self._file.family.can_restore and fits_in_host_memory(kv_cache.nbytes))
+
     def use_few_cores(self) -> None:
         self._threads = max(1, min(self._threads, self.weight_bytes // MIN_BYTES_PER_THREAD))
         self.send(UseThreads(threads=self._threads))
@@ -252,7 +263,7 @@ class LlamaSpan:
         self._offload.update(loaded.fields["free"])
 
     def _compute_together(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | DsdError]]:
-        self._swap_out_prefixes()
+        self._swap_out_prefixes(may_drop=False)
         samples = self.ends and all(rows.sampling for rows in batch)
         begun = [self._begin(rows, samples=samples) for rows in batch]
         frames = BatchFrames(begun, self._sequences, self._taps, self._sampling)
@@ -338,21 +349,22 @@ class LlamaSpan:
         self._sequences.cut(kv_cache.branches, kept)
         kv_cache.resize(tokens, self.kv_bytes(tokens))
 
-    def _swap_out_prefixes(self) -> None:
+    def _swap_out_prefixes(self, *, may_drop: bool = True) -> None:
         for kv_cache in [each for each in self._kv_caches if each.is_kept]:
-            self._swap_out(kv_cache)
+            if not self.swap_out(kv_cache) and may_drop:
+                kv_cache.close()
 
-    def _swap_out(self, kv_cache: LlamaSessionCache) -> None:
-        """Swap a cached prefix out of the KV cache, where it slows all sessions. Drop it if host memory is short."""
-        free = available_bytes()
-        if free is not None and kv_cache.nbytes > free:
-            return kv_cache.close()
+    def swap_out(self, kv_cache: LlamaSessionCache) -> bool:
+        """Swap a cached prefix out of the KV cache, where it slows all sessions. Return False if host memory is short."""
+        if kv_cache.stored is not None or not fits_in_host_memory(kv_cache.nbytes):
+            return kv_cache.stored is not None
         number = self.new_number()
         nbytes = self._save_prefix(kv_cache, number)
         self._kv_caches.remove(kv_cache)
         self._stored.append(kv_cache)
         self._sequences.close(kv_cache.branches)
         kv_cache.swap_out(number, nbytes + (self.draft_head.nbytes(kv_cache) if self.draft_head else 0))
+        return True
 
     def _save_prefix(self, kv_cache: LlamaSessionCache, number: int) -> int:
         """Save a cached prefix in the worker under the id `number`, and return the host bytes that it takes."""
@@ -383,15 +395,14 @@ class LlamaSpan:
         """Return an unused id for a prefix in the worker's host memory."""
         return next(self._numbers)
 
-    def archived(self, kv_cache: LlamaSessionCache) -> Archived | None:
-        """Swap a cached prefix out, and describe its blocks. Return None if it cannot be saved."""
-        if kv_cache.stored is None:
-            self._swap_out(kv_cache)
-        return None if kv_cache.closed else self._blocks_of(kv_cache)
+    def archived(self, kv_cache: LlamaSessionCache, line: Sequence[int]) -> Archived | None:
+        """Describe the blocks of a path, or of all of a swapped-out prefix. Return None if they cannot be saved."""
+        return archived_cells(self._file, kv_cache, line, self._block_tokens)
 
-    def _blocks_of(self, kv_cache: LlamaSessionCache) -> Archived | None:
-        ranges = zip(block_ranges(kv_cache.capacity, self._block_tokens), kv_cache.block_sizes, strict=True)
-        return Archived(SavedPrefix(kv_cache.capacity, tuple(Block("kv", *ends, nbytes) for ends, nbytes in ranges)))
+    def settle_for_copy(self, kv_cache: LlamaSessionCache) -> Sequence[int]:
+        """Bring the worker's sequences up to date, and return the unused ones that `SaveBlocks` needs."""
+        self._run(self._sequences.settle(), {})
+        return ()
 
     def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache:
         """Return a swapped-out prefix for the blocks that the worker has read under the id `number`."""
@@ -414,10 +425,9 @@ class LlamaSpan:
 
     def _ensure_capacity(self, tokens: int, sessions: int = 1) -> None:
         """Ensure that the KV cache fits `tokens` more tokens and `sessions` more sessions. Raises OutOfCapacity."""
-        needed, sequences = self._needs(tokens, sessions)
-        if needed > self._cells or sequences > self._sequences.count or len(self._kv_caches) + sessions > self._max_sessions:
+        if not self._has_room(tokens, sessions):
             self._swap_out_prefixes()
-            needed, sequences = self._needs(tokens, sessions)
+        needed, sequences = self._needs(tokens, sessions)
         if len(self._kv_caches) + sessions > self._max_sessions:
             raise OutOfCapacity(f"{self._max_sessions} sessions are open, the most that llama.cpp can hold; ask another node")
         if needed <= self._cells and sequences == self._sequences.count:
@@ -431,6 +441,11 @@ class LlamaSpan:
             spare //= 2
         self._resize(cells + spare * CELL_STEP, sequences)
         self._sequences.grow(sequences)
+
+    def _has_room(self, tokens: int, sessions: int) -> bool:
+        cells, sequences = self._needs(tokens, sessions)
+        is_large_enough = cells <= self._cells and sequences <= self._sequences.count
+        return is_large_enough and len(self._kv_caches) + sessions <= self._max_sessions
 
     def _needs(self, tokens: int, sessions: int) -> tuple[int, int]:
         """Return the cells and sequences needed after adding `tokens` tokens and `sessions` sessions."""

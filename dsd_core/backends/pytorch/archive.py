@@ -6,22 +6,9 @@ from functools import partial
 import torch
 
 from dsd_core.backends.pytorch.kv_cache import KvLayout, KvStore
-from dsd_core.model.block_files import Background, BlockFile, Bytes, read_blocks, write_blocks
+from dsd_core.model.block_files import Background, BlockFile, read_blocks, write_blocks
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.prefix_archive import Block, Poll, SavedPrefix, block_ranges
-
-
-class _Export:
-    def __init__(self, saved: SavedPrefix, blocks: list[Bytes]) -> None:
-        self.saved = saved
-        self._blocks = blocks
-
-    def write(self, paths: Mapping[int, str]) -> Poll[Mapping[int, str]]:
-        blocks = [(path, self._blocks[index]) for index, path in paths.items()]
-        return Background(lambda: dict(zip(paths, write_blocks(blocks), strict=True))).poll
-
-    def close(self) -> None:
-        self._blocks = []
 
 
 class TorchArchive:
@@ -32,15 +19,21 @@ class TorchArchive:
         self._kv_layout = kv_layout
         self._reserve = reserve
 
-    def export(self, kv_cache: SessionKvCache, length: int) -> _Export | None:
+    def describe(self, kv_cache: SessionKvCache, line: Sequence[int]) -> SavedPrefix | None:
+        ranges, nbytes = block_ranges(len(line)), self._kv_layout.nbytes
+        return SavedPrefix(len(line), tuple(Block("kv", start, stop, nbytes(stop - start)) for start, stop in ranges))
+
+    def write(self, kv_cache: SessionKvCache, line: Sequence[int], paths: Mapping[Block, str]) -> Poll[list[BlockFile]] | None:
         assert isinstance(kv_cache, KvStore), "the KV cache belongs to this backend"
-        if kv_cache.closed:
+        parts = {path: line[block.start : block.stop] for block, path in paths.items()}
+        if kv_cache.closed or not all(map(kv_cache.tree.has, parts.values())):
             return None
-        ranges = block_ranges(length)
-        blocks = [kv_cache.read_tokens(range(start + 1, stop + 1)).view(torch.uint8).numpy() for start, stop in ranges]
-        kv_cache.close()
-        described = (Block("kv", start, stop, block.nbytes) for (start, stop), block in zip(ranges, blocks, strict=True))
-        return _Export(SavedPrefix(length, tuple(described)), blocks)
+        blocks = [(path, kv_cache.read_tokens(rows).view(torch.uint8).numpy()) for path, rows in parts.items()]
+        return Background(partial(write_blocks, blocks)).poll
+
+    def move_to_host(self, kv_cache: SessionKvCache) -> bool:
+        assert isinstance(kv_cache, KvStore), "the KV cache belongs to this backend"
+        return kv_cache.move_to_host()
 
     def read(self, saved: SavedPrefix, files: Sequence[BlockFile]) -> Poll[SessionKvCache]:
         reading = Background(partial(read_blocks, files))

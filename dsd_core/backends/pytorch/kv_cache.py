@@ -96,6 +96,14 @@ class KvStore:
         slots = torch.tensor(self.tree.slots_of(rows), device=self._device)
         return torch.stack([torch.cat([half.index_select(2, slots) for half in layer]) for layer in self._layers]).cpu()
 
+    def move_to_host(self) -> bool:
+        """Move the cache to host memory, where it can only be read. Return False if it does not fit there."""
+        if self._device.type != "cpu":
+            if (free := available_bytes()) is not None and self.nbytes > free:
+                return False
+            self._layers, self._device = [(keys.cpu(), values.cpu()) for keys, values in self._layers], torch.device("cpu")
+        return True
+
     def write_slots(self, start: int, values: torch.Tensor) -> None:
         """Fill consecutive slots with values in the shape that `read_tokens` returns."""
         for layer, halves in zip(self._layers, values, strict=True):

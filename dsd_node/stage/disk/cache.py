@@ -1,4 +1,8 @@
-"""The prefix cache on disk as a stage uses it: evicted prefixes are written in the background, and loaded on a hit.
+"""The prefix cache on disk as a stage uses it: prefixes are written in the background, and loaded on a hit.
+
+A prefix is written soon after its last change, while it stays in use. Only the blocks that the disk lacks are copied from the
+device, a few at a time between passes. The next turn may take the prefix over meanwhile, so each copy is made from whichever
+KV cache then holds those tokens.
 
 Nothing here fails a request. Whatever goes wrong with a file, the prompt is prefilled again.
 """
@@ -7,15 +11,20 @@ import asyncio
 import hashlib
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
+from weakref import WeakSet
+
+import numpy as np
 
 from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
 from dsd_core.errors import DsdError, InvalidWeights
+from dsd_core.model.block_files import BlockFile
 from dsd_core.model.interface import Model, SessionKvCache
-from dsd_core.model.prefix_archive import Export, Poll, PrefixArchive, open_archive
+from dsd_core.model.prefix_archive import Block, Poll, PrefixArchive, open_archive
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_node.stage.disk.store import PrefixStore, delete_all
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
@@ -27,6 +36,14 @@ Result = TypeVar("Result")
 
 MIN_TOKENS = BLOCK
 """The shortest prefix that is written, and the least that a load must add to what is cached in memory."""
+SAVE_AFTER_SECONDS = 3.0
+"""How long a prefix is unchanged before it is written. A tool call's quick next turn then goes first, and saves a write."""
+MAX_UNSAVED_SECONDS = 30.0
+"""After this long, a caller's prefixes are written although they keep changing."""
+MAX_COPY_BYTES = 16 << 20
+"""The most that is copied from the device between two passes, unless one block is larger: a few milliseconds over PCIe."""
+COPY_ATTEMPTS, COPY_RETRY_SECONDS = 5, 0.25
+"""A prefix is briefly out of sight while a session opens or closes on it."""
 FIRST_POLL_SECONDS, MAX_POLL_SECONDS = 0.005, 0.1
 """The pause before asking whether files are written or read, which doubles up to the second value."""
 MIN_DISK_BYTES_PER_SECOND, DISK_PATIENCE_SECONDS = 5e6, 60.0
@@ -44,8 +61,14 @@ class DiskPrefixCache:
         self._archive = archive
         self._store = store
         self._tasks = TaskSet()
+        self.in_use: Callable[[], Sequence[CachedPrefix]] = tuple
+        """Returns the prefixes in the prefix cache, and the prompts of open sessions."""
         self._unwritten: dict[CachedPrefix, tuple[asyncio.Task[None], int]] = {}
-        """The evicted prefixes that wait in host memory, each with the task that writes it and its bytes."""
+        """The evicted prefixes that wait for the disk, each with the task that writes it and its bytes."""
+        self._settled: WeakSet[CachedPrefix] = WeakSet()
+        """The prefixes in use that were written, loaded or given up."""
+        self._unsaved_since: dict[Caller, float] = {}
+        self._saving: asyncio.Task[None] | None = None
         self._writing, self._loading = asyncio.Lock(), asyncio.Lock()
         self._expired_at = -math.inf
         self._has_warned = False
@@ -76,21 +99,42 @@ class DiskPrefixCache:
         _, stored = self._store.match(_hash_of(caller), prefix)
         return max([stored, *(length for length, _ in self._on_the_way(caller, prefix))])
 
-    async def save(self, prefixes: Sequence[CachedPrefix], max_unwritten_bytes: float) -> None:
+    def used_within(self, seconds: float) -> list[HashedTokens]:
+        return self._store.used_within(seconds)
+
+    def save_due(self, now: float) -> None:
+        """Start writing the prefixes in use whose time has come. They stay where they are."""
+        if self._saving is not None and not self._saving.done():
+            return
+        unsaved = list(filter(self.is_unsaved, self.in_use()))
+        since = self._unsaved_since = {prefix.caller: self._unsaved_since.get(prefix.caller, now) for prefix in unsaved}
+        overdue = {caller for caller, first in since.items() if now - first >= MAX_UNSAVED_SECONDS}
+        if due := [prefix for prefix in unsaved if now - prefix.since >= SAVE_AFTER_SECONDS or prefix.caller in overdue]:
+            self._saving = self._tasks.start(self._save_all(due))
+
+    def is_unsaved(self, prefix: CachedPrefix) -> bool:
+        return _may_be_written(prefix) and prefix not in self._settled
+
+    async def save_now(self, prefixes: Sequence[CachedPrefix]) -> None:
+        """Write prefixes in use, and return when they are on the disk."""
+        await asyncio.shield(self._tasks.start(self._save_all(prefixes)))
+
+    async def save_evicted(self, prefixes: Sequence[CachedPrefix], max_unwritten_bytes: float) -> None:
         """Take over evicted prefixes, and return once they have left the device. All are freed, even after a cancellation.
 
         A prefix is dropped if `max_unwritten_bytes` already wait in host memory for the disk.
         """
-        exports = []
+        events = []
         for prefix in sorted(prefixes, key=lambda prefix: -prefix.since):  # The latest matter most, if time runs out.
             has_room = sum(nbytes for _, nbytes in self._unwritten.values()) < max_unwritten_bytes
-            is_wanted = has_room and prefix.caller.allows_disk and len(prefix.text) >= MIN_TOKENS
-            exports.append(exported := asyncio.Event())
-            task = self._tasks.start(self._save(prefix, exported, is_wanted=is_wanted))
+            is_stored = prefix in self._settled and self._store.holds(_hash_of(prefix.caller), prefix.text)
+            is_wanted = has_room and _may_be_written(prefix) and not is_stored
+            events.append(has_left := asyncio.Event())
+            task = self._tasks.start(self._save_and_free(prefix, has_left, is_wanted=is_wanted))
             if is_wanted:
                 self._unwritten[prefix] = task, prefix.kv_cache.nbytes
-        for exported in exports:
-            await exported.wait()
+        for has_left in events:
+            await has_left.wait()
 
     async def load(
         self, caller: Caller, prefix: PrefixHashes, in_memory: Callable[[], int], on_loaded: Callable[[CachedPrefix], None]
@@ -114,37 +158,79 @@ class DiskPrefixCache:
         """Return the match length and the task of each of the caller's unwritten prefixes."""
         return [(each.text.match_length(prefix), task) for each, (task, _) in self._unwritten.items() if each.caller == caller]
 
-    async def _save(self, prefix: CachedPrefix, exported: asyncio.Event, *, is_wanted: bool) -> None:
-        export = None
+    async def _save_all(self, prefixes: Sequence[CachedPrefix]) -> None:
+        for prefix in sorted(prefixes, key=lambda prefix: -prefix.since):
+            async with self._writing:
+                if not self.is_unsaved(prefix) or prefix not in self.in_use():  # Its tree tokens may have new ids by now.
+                    continue
+                is_settled = True
+                with self._logging_failure():
+                    is_settled = await self._write(prefix)
+                if is_settled:
+                    self._settled.add(prefix)
+                    self._unsaved_since.pop(prefix.caller, None)
+
+    async def _save_and_free(self, prefix: CachedPrefix, has_left: asyncio.Event, *, is_wanted: bool) -> None:
         try:
             if is_wanted:
-                export = await self._scheduler.run(partial(self._archive.export, prefix.kv_cache, len(prefix.text)))
-            if export is not None:
-                exported.set()
-                async with self._writing:
-                    await self._write(prefix, export)
-        except (DsdError, OSError, TimeoutError) as error:
-            log.log(logging.DEBUG if self._has_warned else logging.WARNING, "a cached prefix was not saved: %s", error)
-            self._has_warned = True
+                with self._logging_failure():
+                    # Without host memory for a copy, it keeps its place on the device until it is written.
+                    if await self._scheduler.run(partial(self._archive.move_to_host, prefix.kv_cache)):
+                        has_left.set()
+                    async with self._writing:
+                        await self._write(prefix)
         finally:
             self._unwritten.pop(prefix, None)
             try:
-                await self._scheduler.release(export or prefix.kv_cache)
+                await self._scheduler.release(prefix.kv_cache)
             finally:
-                exported.set()
+                has_left.set()
 
-    async def _write(self, prefix: CachedPrefix, export: Export) -> None:
-        pending = await asyncio.to_thread(self._store.begin, _hash_of(prefix.caller), prefix.text, export.saved)
-        if pending is None:
-            return
-        nbytes = sum(export.saved.blocks[index].nbytes for index in pending.paths)
+    @contextmanager
+    def _logging_failure(self) -> Iterator[None]:
         try:
-            digests = await self._until_done(partial(export.write, pending.paths), nbytes)
-            await asyncio.to_thread(self._store.commit, pending, digests)
+            yield
+        except (DsdError, OSError, TimeoutError) as error:
+            log.log(logging.DEBUG if self._has_warned else logging.WARNING, "a cached prefix was not saved: %s", error)
+            self._has_warned = True
+
+    async def _write(self, prefix: CachedPrefix) -> bool:
+        """Write what the disk lacks of a prefix. Return False if it changed meanwhile, so that another attempt may succeed."""
+        saved = await self._scheduler.run(partial(self._archive.describe, prefix.kv_cache, prefix.line))
+        pending = saved and await asyncio.to_thread(self._store.begin, _hash_of(prefix.caller), prefix.text, saved)
+        if pending is None:
+            return True
+        files: list[BlockFile] = []
+        try:
+            for paths in _in_copies(pending.paths):
+                if (written := await self._copy_and_write(prefix, paths)) is None:
+                    await asyncio.to_thread(self._store.abort, pending)
+                    return False
+                files += written
+            await asyncio.to_thread(self._store.commit, pending, files)
         except (DsdError, TimeoutError):
             await asyncio.to_thread(self._store.abort, pending)
             raise
+        nbytes = sum(file.nbytes for file in files)
         log.info("saved a prefix of %d tokens to the disk, with %d new bytes", pending.entry.saved.length, nbytes)
+        return True
+
+    async def _copy_and_write(self, prefix: CachedPrefix, paths: Mapping[Block, str]) -> list[BlockFile] | None:
+        """Write some blocks of a prefix from any KV cache that holds their tokens. Return None if none does."""
+        needed = prefix.text.tokens[: max(block.stop for block in paths)]
+        for attempt in range(COPY_ATTEMPTS):
+            await asyncio.sleep(COPY_RETRY_SECONDS if attempt else 0)
+            own = [each for each in (*self._unwritten, *self.in_use()) if each.caller == prefix.caller]
+            holders = [each for each in own if np.array_equal(each.text.tokens[: len(needed)], needed)]
+            if not holders:
+                continue
+            # Jobs run in order, so this one precedes any that renumbers the holder's tree tokens.
+            holder = prefix if prefix in holders else max(holders, key=lambda each: each.since)
+            if poll := await self._scheduler.run(partial(self._archive.write, holder.kv_cache, holder.line, paths)):
+                return await self._until_done(poll, sum(block.nbytes for block in paths))
+            if holder is prefix:
+                break
+        return None
 
     async def _load(
         self, caller: Caller, prefix: PrefixHashes, in_memory: Callable[[], int], on_loaded: Callable[[CachedPrefix], None]
@@ -159,20 +245,21 @@ class DiskPrefixCache:
             saved, files = await asyncio.to_thread(self._store.files_of, entry, length)
             try:
                 nbytes = sum(file.nbytes for file in files)
-                kv_cache: SessionKvCache = await self._until_done(partial(self._archive.read, saved, files), nbytes)
+                poll = await self._scheduler.run(partial(self._archive.read, saved, files))
+                kv_cache: SessionKvCache = await self._until_done(poll, nbytes)
             except (DsdError, TimeoutError) as error:
                 log.warning("a cached prefix was not loaded: %s", error)
                 if isinstance(error, InvalidWeights):
                     await asyncio.to_thread(self._store.discard, entry)
                 return
             text = HashedTokens(entry.text.tokens[: saved.length])
-            on_loaded(CachedPrefix(caller, text, kv_cache, asyncio.get_running_loop().time()))
+            self._settled.add(loaded := CachedPrefix(caller, text, kv_cache, asyncio.get_running_loop().time()))
+            on_loaded(loaded)
             log.info("loaded a prefix of %d tokens from the disk", saved.length)
 
-    async def _until_done(self, start: Callable[[], Poll[Result]], nbytes: int) -> Result:
-        """Start a job on the compute thread, and poll it there. Raises its DsdError, or TimeoutError."""
-        poll, pause = await self._scheduler.run(start), FIRST_POLL_SECONDS
-        now = asyncio.get_running_loop().time
+    async def _until_done(self, poll: Poll[Result], nbytes: int) -> Result:
+        """Poll a job on the compute thread. Raises its DsdError, or TimeoutError."""
+        now, pause = asyncio.get_running_loop().time, FIRST_POLL_SECONDS
         deadline = now() + DISK_PATIENCE_SECONDS + nbytes / MIN_DISK_BYTES_PER_SECOND
         while (result := await self._scheduler.run(poll)) is None:
             if now() > deadline:
@@ -185,6 +272,22 @@ class DiskPrefixCache:
 def is_worth_loading(on_disk: int, in_memory: int, prefix: PrefixHashes) -> bool:
     """Return whether to load a match of `on_disk` tokens. A whole one always is: the client may expect it."""
     return on_disk >= in_memory + MIN_TOKENS or in_memory < on_disk == len(prefix)
+
+
+def _may_be_written(prefix: CachedPrefix) -> bool:
+    return prefix.caller.allows_disk and len(prefix.text) >= MIN_TOKENS
+
+
+def _in_copies(paths: Mapping[Block, str]) -> Iterator[dict[Block, str]]:
+    """Divide blocks into groups of MAX_COPY_BYTES. The end of a prefix comes first, since the next turn may change it."""
+    group: list[Block] = []
+    for block in sorted(paths, key=lambda block: -block.stop):
+        if group and sum(each.nbytes for each in group) + block.nbytes > MAX_COPY_BYTES:
+            yield {each: paths[each] for each in reversed(group)}
+            group = []
+        group.append(block)
+    if group:
+        yield {each: paths[each] for each in reversed(group)}
 
 
 def _hash_of(caller: Caller) -> str:

@@ -1,4 +1,4 @@
-"""The directory of the prefix cache on disk: its index, its budget and its evictions. All methods but `match` block.
+"""The directory of the prefix cache on disk: its index, its budget and its evictions. Methods that change it block.
 
     DATA_DIR/prefix-cache/NAME.prefix    an entry (`entry.py`), written after all its blocks
     DATA_DIR/prefix-cache/NAME.block     a block, which any number of one caller's entries share
@@ -21,8 +21,9 @@ from pathlib import Path
 
 from dsd_core import atomic_file
 from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_core.errors import StorageFull
 from dsd_core.model.block_files import BlockFile, write_error
-from dsd_core.model.prefix_archive import SavedPrefix
+from dsd_core.model.prefix_archive import Block, SavedPrefix
 from dsd_core.network import private_file
 from dsd_node.stage.disk.entry import Entry, StoredBlock, block_names, decode, encode
 
@@ -45,11 +46,11 @@ ENTRY_BYTES_PER_BLOCK = 200
 
 @dataclass(frozen=True, slots=True)
 class PendingWrite:
-    """An entry for which there is room. Its `files` lack the digests of the blocks that are still to be written."""
+    """An entry for which there is room. Its `files` lack the sizes and digests of the blocks that are still to be written."""
 
     entry: Entry
-    paths: Mapping[int, str]
-    """The path of each of those blocks, by its index."""
+    paths: Mapping[Block, str]
+    """The path of each of those blocks."""
 
 
 class PrefixStore:
@@ -86,6 +87,13 @@ class PrefixStore:
         length, entry = max(usable, key=lambda each: each[0], default=(0, None))
         return entry, length
 
+    def holds(self, caller: str, text: HashedTokens) -> bool:
+        return any(entry.text.starts_with(text) for entry in self._owned_by(caller))
+
+    def used_within(self, seconds: float) -> list[HashedTokens]:
+        """Return the text of each of the span's entries that was used lately."""
+        return [entry.text for entry in self._entries if entry.span == self._span and time.time() - entry.used_at < seconds]
+
     def files_of(self, entry: Entry, length: int) -> tuple[SavedPrefix, list[BlockFile]]:
         """Return the part of an entry that holds its first `length` tokens, with its files, and mark the entry as used."""
         self._touch(entry)
@@ -97,7 +105,7 @@ class PrefixStore:
     def begin(self, caller: str, text: HashedTokens, saved: SavedPrefix) -> PendingWrite | None:
         """Make room for a prefix, or for as much of it as fits. Return None if nothing is to be written.
 
-        `commit` or `abort` must follow.
+        `commit` or `abort` must follow. Raises StorageFull if the disk has no room.
         """
         with self._lock:
             if (fitting := self._within_budget(saved)) is None:
@@ -115,25 +123,35 @@ class PrefixStore:
             needed = _entry_bytes(entry) + sum(_on_disk(fitting.blocks[index].nbytes) for index in new.values())
             if not self._make_room(needed, self._superseded_by(entry)):
                 self._release_blocks(entry)
-                return None
-            return PendingWrite(entry, {index: str(self._path(name, BLOCK)) for name, index in new.items()})
+                raise StorageFull(f"the disk of {self._directory} is nearly full; make room, or set --prefix-cache-disk 0")
+            return PendingWrite(entry, {fitting.blocks[index]: str(self._path(name, BLOCK)) for name, index in new.items()})
 
-    def commit(self, pending: PendingWrite, digests: Mapping[int, str]) -> None:
-        """Add an entry whose new blocks have these SHA-256, in place of those that it extends. Raises a DsdError."""
-        written = {pending.entry.files[index].name: digest for index, digest in digests.items()}
-        files = tuple(replace(file, sha256=written.get(file.name, file.sha256)) for file in pending.entry.files)
-        entry = replace(pending.entry, files=files, used_at=time.time())
+    def commit(self, pending: PendingWrite, new: Collection[BlockFile]) -> None:
+        """Add an entry whose new blocks are these files, in place of those that it extends. Raises a DsdError.
+
+        Those are deleted only once it is durable, so a power cut leaves one or the other.
+        """
+        written = {(name := Path(file.path).stem): StoredBlock(name, file.nbytes, file.sha256) for file in new}
+        files = tuple(written.get(file.name, file) for file in pending.entry.files)
+        saved = pending.entry.saved
+        blocks = tuple(replace(block, nbytes=file.nbytes) for block, file in zip(saved.blocks, files, strict=True))
+        entry = replace(pending.entry, saved=replace(saved, blocks=blocks), files=files, used_at=time.time())
         path = self._path(entry.name, ENTRY)
         with self._lock:
-            for older in self._superseded_by(entry):  # first, since one may have the same name
-                self._remove(older)
+            _sync_directory(self._directory)  # The entry may replace one of the same name, so its blocks must come first.
             try:
                 with atomic_file.writing(path, is_private=True) as file:
                     file.write(encode(entry))
             except OSError as error:
                 raise write_error(path, error) from None
+            _sync_directory(self._directory)
+            superseded = self._superseded_by(entry)
             self._blocks.update((file.name, file) for file in files)
-            self._entries = [*self._entries, entry]
+            self._entries = [*(other for other in self._entries if other not in superseded), entry]
+            for older in superseded:
+                if older.name != entry.name:
+                    _unlink(self._path(older.name, ENTRY))
+                self._release_blocks(older)
 
     def abort(self, pending: PendingWrite) -> None:
         with self._lock:
@@ -227,6 +245,22 @@ def delete_all(data_dir: Path) -> None:
     with suppress(OSError):
         for path in filter(_is_ours, (data_dir / DIRECTORY).iterdir()):
             _unlink(path)
+
+
+def _sync_directory(directory: Path) -> None:
+    """Make the renames in a directory outlast a power cut. Windows has no such call, and some file systems refuse it."""
+    if sys.platform == "win32":
+        return
+    with suppress(OSError):
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+            if sys.platform == "darwin":  # Its fsync leaves the data in the drive's cache.
+                import fcntl
+
+                fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        finally:
+            os.close(descriptor)
 
 
 def _serves_as(longer: SavedPrefix, shorter: SavedPrefix) -> bool:

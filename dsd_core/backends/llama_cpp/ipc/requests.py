@@ -11,6 +11,9 @@ from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.pipelines.memory.layout import PASS_ROWS, TILE_ROWS
 
+CELLS, STATE, WHOLE = "cells", "state", "whole"
+"""The parts of a sequence that can be saved: the keys and values of some positions, its recurrent state, or all of both."""
+
 
 @dataclass(frozen=True)
 class Request:
@@ -171,6 +174,18 @@ class RestoreStates(SaveStates):
 
 
 @dataclass(frozen=True, kw_only=True)
+class SaveBlocks(Request):
+    """Copy some blocks of resident sequences to host memory under the id `number`, and leave the sequences as they are."""
+
+    KIND = "save blocks"
+    number: int
+    parts: Sequence[tuple[str, int, int, int]]
+    """What each block holds (CELLS, STATE or WHOLE), its sequence, and its first position and the one after its last."""
+    unused: Sequence[int] = ()
+    """Two empty sequences, which the cells of a recurrent span need."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Free(Request):
     """Free a saved prefix."""
 
@@ -180,10 +195,11 @@ class Free(Request):
 
 @dataclass(frozen=True, kw_only=True)
 class WriteBlocks(Request):
-    """Start writing blocks of a saved prefix to files."""
+    """Start writing blocks of a saved prefix to files, as the job `job`. The prefix may be freed at once."""
 
     KIND = "write blocks"
     number: int
+    job: int
     paths: Sequence[tuple[int, str]]
     """The index of each block, and its file."""
 
@@ -200,7 +216,7 @@ class ReadBlocks(Request):
 
 @dataclass(frozen=True, kw_only=True)
 class PollBlocks(Request):
-    """Ask whether a prefix's files are written or read. The reply has `digests` once they are: those of the written ones."""
+    """Ask whether a job's files are written, or a prefix's read. Once they are, the reply's `files` lists the written ones."""
 
     KIND = "poll blocks"
     number: int

@@ -1,11 +1,12 @@
 """The llama.cpp backend's cached prefixes as blocks on disk.
 
-A swapped-out prefix already lies in the worker's host memory as blocks, and the worker writes and reads those itself. What the
-parent holds of a prefix, such as a recurrent span's inputs, follows as further blocks.
+A swapped-out prefix already lies in the worker's host memory as blocks. Of a resident one, only the blocks to be written are
+copied there. The worker writes and reads them itself. What the parent holds of a prefix, such as a recurrent span's inputs,
+follows as further blocks.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
 from functools import partial
 from typing import Any, Protocol
@@ -13,25 +14,58 @@ from typing import Any, Protocol
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message
-from dsd_core.backends.llama_cpp.ipc.requests import Free, PollBlocks, ReadBlocks, Request, WriteBlocks
+from dsd_core.backends.llama_cpp.ipc.requests import (
+    CELLS,
+    STATE,
+    Free,
+    PollBlocks,
+    ReadBlocks,
+    Request,
+    SaveBlocks,
+    WriteBlocks,
+)
+from dsd_core.backends.llama_cpp.kv_cache.branches import sequence_through
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache, require_open
-from dsd_core.errors import DsdError, OutOfCapacity, PeerLost
+from dsd_core.errors import DsdError, PeerLost
+from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.block_files import Background, BlockFile, Bytes, read_blocks, write_blocks
-from dsd_core.model.host_memory import available_bytes
 from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.prefix_archive import Poll, SavedPrefix
+from dsd_core.model.prefix_archive import Block, Poll, SavedPrefix, block_ranges
 
 PARENT_BLOCKS = "parent_blocks"
 """The field of a saved prefix that counts the parent's blocks, which are its last ones."""
 
+CELL_METADATA_BYTES, LAYER_METADATA_BYTES = 32, 64
+"""Upper bounds on what llama.cpp serialises besides the values of a cell and of a layer."""
+
 
 @dataclass(frozen=True, slots=True)
 class Archived:
-    """A swapped-out prefix as blocks."""
+    """A prefix as blocks."""
 
     saved: SavedPrefix
     parent_blocks: Sequence[Callable[[], NDArray[Any]]] = ()
     """Functions that assemble the parent's blocks. They run on the thread that writes."""
+    parts: Sequence[tuple[str, int, int, int]] = ()
+    """For a resident prefix, where the worker finds each of its blocks, as in `SaveBlocks`."""
+
+
+def estimated_bytes(file: SpanFile, part: str, tokens: int) -> int:
+    """Return the size of a block that is still to be serialised."""
+    cell_bytes = 0 if part == STATE else tokens * (file.position_bytes + CELL_METADATA_BYTES)
+    return cell_bytes + (0 if part == CELLS else file.state_bytes) + LAYER_METADATA_BYTES * len(file.layers)
+
+
+def archived_cells(file: SpanFile, kv_cache: LlamaSessionCache, line: Sequence[int], block_tokens: int) -> Archived | None:
+    """Describe a path of a span without recurrent layers, or all of a swapped-out prefix. Return None if part of it is gone."""
+    if kv_cache.stored is not None:
+        sized = zip(block_ranges(kv_cache.capacity, block_tokens), kv_cache.block_sizes, strict=True)
+        return Archived(SavedPrefix(kv_cache.capacity, tuple(Block("kv", *ends, nbytes) for ends, nbytes in sized)))
+    if not kv_cache.branches.has_cached(line):
+        return None
+    ranges, sequence = block_ranges(len(line), block_tokens), sequence_through(kv_cache.branches.tokens[line[-1]])
+    blocks = tuple(Block("kv", start, stop, estimated_bytes(file, CELLS, stop - start)) for start, stop in ranges)
+    return Archived(SavedPrefix(len(line), blocks), parts=[(CELLS, sequence, *ends) for ends in ranges])
 
 
 class ArchivingSpan(Protocol):
@@ -41,36 +75,13 @@ class ArchivingSpan(Protocol):
 
     def new_number(self) -> int: ...
 
-    def archived(self, kv_cache: LlamaSessionCache) -> Archived | None: ...
+    def archived(self, kv_cache: LlamaSessionCache, line: Sequence[int]) -> Archived | None: ...
+
+    def settle_for_copy(self, kv_cache: LlamaSessionCache) -> Sequence[int]: ...
+
+    def swap_out(self, kv_cache: LlamaSessionCache) -> bool: ...
 
     def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache: ...
-
-
-class _Export:
-    def __init__(self, span: ArchivingSpan, kv_cache: LlamaSessionCache, archived: Archived) -> None:
-        self.saved = archived.saved
-        self._span = span
-        self._kv_cache = kv_cache
-        self._parent_blocks = archived.parent_blocks
-
-    def write(self, paths: Mapping[int, str]) -> Poll[Mapping[int, str]]:
-        number, assemble = require_open(self._kv_cache).stored, self._parent_blocks
-        assert number is not None, "an exported prefix is swapped out"
-        first = len(self.saved.blocks) - len(assemble)
-        in_worker, in_parent = [index for index in paths if index < first], [index for index in paths if index >= first]
-        self._span.send(WriteBlocks(number=number, paths=[(index, paths[index]) for index in in_worker]))
-        writing = Background(lambda: write_blocks((paths[index], assemble[index - first]()) for index in in_parent))
-
-        def poll() -> dict[int, str] | None:
-            require_open(self._kv_cache)  # A new worker would not know the number.
-            digests, own = self._span.send(PollBlocks(number=number)).fields["digests"], writing.poll()
-            return None if digests is None or own is None else dict(zip(in_worker + in_parent, digests + own, strict=True))
-
-        return poll
-
-    def close(self) -> None:
-        self._parent_blocks = ()
-        self._kv_cache.close()
 
 
 class LlamaArchive:
@@ -81,34 +92,66 @@ class LlamaArchive:
         self._span = span
         self._worker = worker
 
-    def export(self, kv_cache: SessionKvCache, length: int) -> _Export | None:
+    def describe(self, kv_cache: SessionKvCache, line: Sequence[int]) -> SavedPrefix | None:
+        archived = None if kv_cache.closed else self._span.archived(require_open(kv_cache), line)
+        return archived.saved if archived else None
+
+    def write(self, kv_cache: SessionKvCache, line: Sequence[int], paths: Mapping[Block, str]) -> Poll[list[BlockFile]] | None:
         if kv_cache.closed:
             return None
-        own = require_open(kv_cache)
-        if (archived := self._span.archived(own)) is None:
-            own.close()
+        own, span = require_open(kv_cache), self._span
+        unused = span.settle_for_copy(own) if own.stored is None else ()
+        if (archived := span.archived(own, line)) is None:
             return None
-        return _Export(self._span, own, archived)
+        held = {(block.kind, block.start, block.stop): index for index, block in enumerate(archived.saved.blocks)}
+        wanted = [(held.get((block.kind, block.start, block.stop), -1), path) for block, path in paths.items()]
+        if any(index < 0 for index, _ in wanted):
+            return None
+        first = len(archived.saved.blocks) - len(archived.parent_blocks)
+        job, worker = span.new_number(), self._worker()
+        in_worker = [(index, path) for index, path in wanted if index < first]
+        in_parent = [(path, archived.parent_blocks[index - first]) for index, path in wanted if index >= first]
+        if own.stored is None:
+            span.send(SaveBlocks(number=job, parts=[archived.parts[index] for index, _ in in_worker], unused=unused))
+            in_worker = [(place, path) for place, (_, path) in enumerate(in_worker)]
+        span.send(WriteBlocks(number=job if own.stored is None else own.stored, job=job, paths=in_worker))
+        writing = Background(lambda: write_blocks((path, assemble()) for path, assemble in in_parent))
+
+        def poll() -> list[BlockFile] | None:
+            with self._freeing_on_error(job, worker):
+                files, own_files = span.send(PollBlocks(number=job)).fields["files"], writing.poll()
+            if files is None or own_files is None:
+                return None
+            span.send(Free(number=job))
+            return [*(BlockFile(*file) for file in files), *own_files]
+
+        return poll
+
+    def move_to_host(self, kv_cache: SessionKvCache) -> bool:
+        return kv_cache.closed or self._span.swap_out(require_open(kv_cache))
 
     def read(self, saved: SavedPrefix, files: Sequence[BlockFile]) -> Poll[SessionKvCache]:
-        nbytes, free = sum(file.nbytes for file in files), available_bytes()
-        if free is not None and nbytes > free:
-            raise OutOfCapacity(f"a cached prefix of {nbytes} bytes does not fit in host memory; close other programs")
         number, worker, first = self._span.new_number(), self._worker(), len(files) - saved.fields.get(PARENT_BLOCKS, 0)
         self._span.send(ReadBlocks(number=number, files=[astuple(file) for file in files[:first]]))
         reading, is_read = Background(partial(read_blocks, files[first:])), False
 
         def poll() -> LlamaSessionCache | None:
             nonlocal is_read
-            if self._worker() is not worker:
-                raise PeerLost("llama.cpp has ended while it loaded a cached prefix; open the session again")
-            try:
-                is_read = is_read or self._span.send(PollBlocks(number=number)).fields["digests"] is not None
+            with self._freeing_on_error(number, worker):
+                is_read = is_read or self._span.send(PollBlocks(number=number)).fields["files"] is not None
                 own = reading.poll()
-            except DsdError:
-                with suppress(DsdError):
-                    self._span.send(Free(number=number))
-                raise
             return self._span.adopt(saved, number, own) if is_read and own is not None else None
 
         return poll
+
+    @contextmanager
+    def _freeing_on_error(self, number: int, worker: object) -> Iterator[None]:
+        """Guard a poll of the job `number`, which only the worker that started it knows."""
+        if self._worker() is not worker:
+            raise PeerLost("llama.cpp has ended while it saved or loaded a cached prefix; open the session again")
+        try:
+            yield
+        except DsdError:
+            with suppress(DsdError):
+                self._span.send(Free(number=number))
+            raise

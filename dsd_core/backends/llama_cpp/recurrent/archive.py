@@ -14,30 +14,40 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.kv_cache.archive import PARENT_BLOCKS, Archived
+from dsd_core.backends.llama_cpp.ipc.requests import CELLS, STATE, WHOLE
+from dsd_core.backends.llama_cpp.kv_cache.archive import PARENT_BLOCKS, Archived, estimated_bytes
 from dsd_core.backends.llama_cpp.passes.image_inputs import ImageInputs
 from dsd_core.backends.llama_cpp.recurrent.states import Checkpoint, SequencePool, State, StateTree
 from dsd_core.decoding.images import Embedding, Image
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
+from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.block_files import Bytes
 from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
 
 
-def archived_tree(tree: StateTree, sizes: Sequence[int], block_tokens: int) -> Archived | None:
-    """Describe a swapped-out tree whose worker's blocks have these sizes. Return None if it has no state worth saving."""
-    if not tree.anchor.length:
+def archived_tree(
+    file: SpanFile, tree: StateTree, line: Sequence[int], block_tokens: int, sequences: int, sizes: Sequence[int] = ()
+) -> Archived | None:
+    """Describe a path whose deepest state becomes the anchor. Return None if it has no state worth saving.
+
+    `sequences` counts those of the context that has the states. `sizes` has the bytes of a swapped-out tree's blocks.
+    """
+    anchor = tree.deepest_above(tree.tokens[line[-1]])
+    if anchor is None or not anchor.length:
         return None
-    ranges = block_ranges(tree.anchor.length, block_tokens) if block_tokens else []
+    checkpoints = {kind: state for kind, state in tree.checkpoints.items() if state.length <= anchor.length}
+    parts = [(CELLS, anchor.sequence, *ends) for ends in (block_ranges(anchor.length, block_tokens) if block_tokens else [])]
+    parts.append((STATE if block_tokens else WHOLE, anchor.sequence, 0, anchor.length))
+    parts += [(STATE, state.sequence, 0, state.length) for state in checkpoints.values()]
     # An undivided anchor loads only into a context with as many sequences.
-    anchor_kind = "state" if block_tokens else f"anchor of {tree.saved_sequences}"
-    kinds = [*(("kv", start, stop) for start, stop in ranges), (anchor_kind, 0, tree.anchor.length)]
-    kinds += [("state", 0, state.length) for state in tree.checkpoints.values()]
-    blocks = [Block(*kind, nbytes) for kind, nbytes in zip(kinds, sizes, strict=True)]
+    kinds = {CELLS: "kv", STATE: "state", WHOLE: f"anchor of {sequences}"}
+    sizes = sizes or [estimated_bytes(file, part, stop - start) for part, _, start, stop in parts]
+    blocks = [Block(kinds[part], start, stop, nbytes) for (part, _, start, stop), nbytes in zip(parts, sizes, strict=True)]
 
     assemblers: list[Callable[[], NDArray[Any]]] = []
     embeddings, image_width = tree.image_inputs.embeddings, 0
-    for start, stop in block_ranges(tree.capacity):
-        numbers = [tree.tokens[position + 1].number for position in range(start, stop)]
+    for start, stop in block_ranges(len(line)):
+        numbers = [tree.tokens[row].number for row in line[start:stop]]
         inputs = [tree.inputs[number] for number in numbers]
         blocks.append(Block("inputs", start, stop, len(inputs) * inputs[0].nbytes))
         assemblers.append(partial(np.stack, inputs))
@@ -47,14 +57,14 @@ def archived_tree(tree: StateTree, sizes: Sequence[int], block_tokens: int) -> A
             assemblers.append(partial(_with_offsets, rows))
     fields = {
         PARENT_BLOCKS: len(assemblers),
-        "anchor": tree.anchor.length,
-        "checkpoints": [[kind.name, state.length] for kind, state in tree.checkpoints.items()],
-        "sequences": tree.saved_sequences,
+        "anchor": anchor.length,
+        "checkpoints": [[kind.name, state.length] for kind, state in checkpoints.items()],
+        "sequences": sequences,
         "images": [astuple(image) for image in tree.image_inputs.images],
         "image_width": image_width,
     }
-    shortest = min(state.length for state in tree.states)
-    return Archived(SavedPrefix(tree.capacity, tuple(blocks), shortest, is_divisible=False, fields=fields), assemblers)
+    shortest = min(state.length for state in (anchor, *checkpoints.values()))
+    return Archived(SavedPrefix(len(line), tuple(blocks), shortest, is_divisible=False, fields=fields), assemblers, parts)
 
 
 def restored_tree(saved: SavedPrefix, parent_blocks: Sequence[Bytes], input_width: int | None) -> StateTree:

@@ -84,7 +84,7 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
         tree = state_tree(own.branches)
         if row not in tree.tokens:
             return
-        self._swap_out_prefixes()
+        self._swap_out_prefixes(may_drop=False)
         tree.replay(tree.tokens[row], rows)
         none = np.empty(0, np.int64)
         empty_frame = SessionFrame(TreeRows(own, none, none, none, (), none, None, ()), own, none, ends=self.ends)
@@ -127,8 +127,21 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
         kv_cache.branches = restored_tree(saved, parent_blocks, None if self.starts else self.hidden_size)
         return kv_cache
 
-    def _blocks_of(self, kv_cache: LlamaSessionCache) -> Archived | None:
-        return archived_tree(state_tree(kv_cache.branches), kv_cache.block_sizes, self._state_block_tokens)
+    def archived(self, kv_cache: LlamaSessionCache, line: Sequence[int]) -> Archived | None:
+        tree = state_tree(kv_cache.branches)
+        if not self._file.family.can_restore or line[-1] not in tree.tokens:
+            return None
+        if kv_cache.stored is None:
+            return archived_tree(self._file, tree, line, self._state_block_tokens, self._context_sequences)
+        whole = range(1, tree.capacity + 1)
+        return archived_tree(self._file, tree, whole, self._state_block_tokens, tree.saved_sequences, kv_cache.block_sizes)
+
+    def settle_for_copy(self, kv_cache: LlamaSessionCache) -> Sequence[int]:
+        if len(self._sequences.unused(2)) < 2:  # Without its drafts, the session leaves that many of its own.
+            tree = state_tree(kv_cache.branches)
+            tree.drop_drafts(tree.drafts)
+        super().settle_for_copy(kv_cache)
+        return self._sequences.unused(2)
 
     def _save_prefix(self, kv_cache: LlamaSessionCache, number: int) -> int:
         kv_cache.block_sizes = self._save(state_tree(kv_cache.branches), number)

@@ -98,7 +98,7 @@ def answers(library: Library) -> dict[str, RequestHandler]:
         TimePlainPasses.KIND: span.time_plain_passes,
         Slide.KIND: span.slide,
         UseThreads.KIND: span.use_threads,
-        **SavedPrefixes(span.cache_and_spare).answers(),
+        **SavedPrefixes(span.cache_and_spare, lambda: span.window).answers(),
         "head support": span.check_head_support,
         **dict.fromkeys(("head decode", "head copy", "head release"), span.run_head),
     }
@@ -152,8 +152,8 @@ class _Span:
             raise UnsupportedModel("this architecture keeps a recurrent state whose rollback is untested; choose another")
         self._width: int = request.width or self._calls.llama_model_n_embd(self._model)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(self._model))
-        self._window: int = self._calls.llama_model_n_swa(self._model)
-        return Message("loaded", {"window": self._window, "has_indexer": self._has_indexer(), "free": self._free_bytes()})
+        self.window: int = self._calls.llama_model_n_swa(self._model)
+        return Message("loaded", {"window": self.window, "has_indexer": self._has_indexer(), "free": self._free_bytes()})
 
     def resize(self, message: Message) -> Message:
         """Reallocate the KV cache, freeing the old one first so that both need not fit in memory."""

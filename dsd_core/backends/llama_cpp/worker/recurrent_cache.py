@@ -4,7 +4,9 @@ from collections.abc import Sequence
 from functools import partial
 
 from dsd_core.backends.llama_cpp.ipc.requests import RestoreStates, SaveStates
+from dsd_core.backends.llama_cpp.worker.cell_blocks import restore_cells, save_cells
 from dsd_core.backends.llama_cpp.worker.kv_cache import PARTIAL_ONLY, KvCache, State
+from dsd_core.model.prefix_archive import block_ranges
 
 
 class SeparateCaches(KvCache):
@@ -24,14 +26,8 @@ def save_states(cache: KvCache, request: SaveStates) -> list[State]:
     if not request.states:
         return []
     (anchor, length), *checkpoints = request.states
-    saved = []
-    if request.block_tokens:
-        scratch, empty = request.unused
-        for start in range(0, length, request.block_tokens):
-            cache.copy(anchor, scratch, start, start + request.block_tokens)
-            cache.copy(empty, scratch, 0, -1)  # A copy adds cells, but replaces the recurrent state.
-            saved.append(cache.save_sequence(scratch))
-            cache.remove(scratch, 0)
+    ranges = block_ranges(length, request.block_tokens) if request.block_tokens else []
+    saved = save_cells(cache, anchor, ranges, request.unused) if ranges else []
     saved.append(cache.save_sequence(anchor, PARTIAL_ONLY if request.block_tokens else 0))
     return saved + [cache.save_sequence(sequence, PARTIAL_ONLY) for sequence, _ in checkpoints]
 
@@ -40,12 +36,8 @@ def restore_states(cache: KvCache, saved: Sequence[State], request: RestoreState
     """Load the result of `save_states` into empty sequences."""
     (anchor, cells), *checkpoints = request.states
     blocks = -(-cells // request.block_tokens) if request.block_tokens else 0
-    for block in saved[:blocks]:
-        scratch = request.unused[0]
-        if not cache.write(request.block_tokens, partial(cache.restore_sequence, scratch, block)):
-            raise MemoryError("the KV cache has no free cells for a saved session")
-        cache.copy(scratch, anchor, 0, -1)
-        cache.remove(scratch, 0)
+    if blocks:
+        restore_cells(cache, saved[:blocks], request.block_tokens, [anchor], -1, request.unused[0])
     restore_anchor = partial(cache.restore_sequence, anchor, saved[blocks], PARTIAL_ONLY if blocks else 0)
     if not cache.write(0 if blocks else cells, restore_anchor):
         raise MemoryError("the KV cache has no free cells for a saved session")

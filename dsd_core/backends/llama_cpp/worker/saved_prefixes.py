@@ -1,31 +1,39 @@
 """The prefixes that the worker holds in host memory as blocks, and their way to and from files (`../requests.py`)."""
 
 from collections.abc import Callable
+from dataclasses import astuple
 from functools import partial
+from itertools import groupby
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.ipc.requests import (
+    CELLS,
+    STATE,
     Free,
     PollBlocks,
     ReadBlocks,
     RestoreStates,
+    SaveBlocks,
     SaveStates,
     SwapIn,
     SwapOut,
     WriteBlocks,
 )
-from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
+from dsd_core.backends.llama_cpp.worker.cell_blocks import restore_cells, save_cells
+from dsd_core.backends.llama_cpp.worker.kv_cache import PARTIAL_ONLY, KvCache, State
 from dsd_core.backends.llama_cpp.worker.recurrent_cache import restore_states, save_states
 from dsd_core.model.block_files import Background, BlockFile, read_blocks, write_blocks
+from dsd_core.model.prefix_archive import block_ranges
 
 
 class SavedPrefixes:
     """Saved prefixes by their ids. `cache` returns the current KV cache, and a sequence of it that belongs to no session."""
 
-    def __init__(self, cache: Callable[[], tuple[KvCache, int]]) -> None:
+    def __init__(self, cache: Callable[[], tuple[KvCache, int]], window: Callable[[], int]) -> None:
         self._cache = cache
+        self._window = window
         self._blocks: dict[int, list[State]] = {}
-        self._writing: dict[int, Background[list[str]]] = {}
+        self._writing: dict[int, Background[list[BlockFile]]] = {}
         self._reading: dict[int, Background[list[State]]] = {}
 
     def answers(self) -> dict[str, RequestHandler]:
@@ -34,6 +42,7 @@ class SavedPrefixes:
             SwapIn.KIND: self._swap_in,
             SaveStates.KIND: self._save_states,
             RestoreStates.KIND: self._restore_states,
+            SaveBlocks.KIND: self._save_blocks,
             Free.KIND: self._free,
             WriteBlocks.KIND: self._write,
             ReadBlocks.KIND: self._read,
@@ -42,22 +51,25 @@ class SavedPrefixes:
 
     def _swap_out(self, message: Message) -> Message:
         request, (cache, spare) = SwapOut.of(message), self._cache()
-        blocks = []
-        for start in range(0, request.length, request.block_tokens):
-            cache.copy(request.sequence, spare, start, start + request.block_tokens)
-            blocks.append(cache.save_sequence(spare))
-            cache.remove(spare, 0)
-        return self._store(request.number, blocks)
+        ranges = block_ranges(request.length, request.block_tokens)
+        return self._store(request.number, save_cells(cache, request.sequence, ranges, [spare], self._window()))
 
     def _swap_in(self, message: Message) -> Message:
         request, (cache, spare) = SwapIn.of(message), self._cache()
-        for block in self._blocks[request.number][: -(-request.length // request.block_tokens)]:
-            if not cache.write(min(request.block_tokens, request.length), partial(cache.restore_sequence, spare, block)):
-                raise MemoryError("the KV cache has no free cells for a swapped-out prefix")
-            for sequence in request.sequences:
-                cache.copy(spare, sequence, 0, request.length)
-            cache.remove(spare, 0)
+        blocks = self._blocks[request.number][: -(-request.length // request.block_tokens)]
+        restore_cells(cache, blocks, request.block_tokens, request.sequences, request.length, spare)
         return Message("done")
+
+    def _save_blocks(self, message: Message) -> Message:
+        request, (cache, spare) = SaveBlocks.of(message), self._cache()
+        blocks = []
+        for (part, sequence), alike in groupby(request.parts, key=lambda each: (each[0], each[1])):
+            ranges = [(start, stop) for *_, start, stop in alike]
+            if part == CELLS:
+                blocks += save_cells(cache, sequence, ranges, request.unused or [spare], self._window())
+            else:
+                blocks += [cache.save_sequence(sequence, PARTIAL_ONLY if part == STATE else 0) for _ in ranges]
+        return self._store(request.number, blocks)
 
     def _save_states(self, message: Message) -> Message:
         request = SaveStates.of(message)
@@ -81,7 +93,7 @@ class SavedPrefixes:
     def _write(self, message: Message) -> Message:
         request = WriteBlocks.of(message)
         blocks = [(path, self._blocks[request.number][index]) for index, path in request.paths]
-        self._writing[request.number] = Background(partial(write_blocks, blocks))
+        self._writing[request.job] = Background(partial(write_blocks, blocks))
         return Message("done")
 
     def _read(self, message: Message) -> Message:
@@ -92,9 +104,10 @@ class SavedPrefixes:
     def _poll(self, message: Message) -> Message:
         number = PollBlocks.of(message).number
         if number not in self._reading:
-            return Message("polled", {"digests": self._writing[number].poll()})
+            files = self._writing[number].poll()
+            return Message("polled", {"files": None if files is None else [astuple(file) for file in files]})
         if (blocks := self._reading[number].poll()) is None:
-            return Message("polled", {"digests": None})
+            return Message("polled", {"files": None})
         del self._reading[number]
         self._blocks[number] = blocks
-        return Message("polled", {"digests": []})
+        return Message("polled", {"files": []})

@@ -8,7 +8,6 @@ import pytest
 
 from dsd_core.backends.llama_cpp import sliding_window
 from dsd_core.errors import InvalidWeights, OutOfCapacity
-from dsd_core.model.block_files import BlockFile
 from dsd_core.model.memory_options import MemoryOptions
 from tests.core.backends.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, write_model
 
@@ -23,14 +22,13 @@ def result_of(poll):
 
 
 def through_disk(archive, kv_cache, length, folder):
-    """Write a cached prefix, free it, and return its description and files."""
+    """Write a cached prefix, and return its description and files."""
     folder.mkdir()
-    export = archive.export(kv_cache, length)
-    paths = {index: str(folder / str(index)) for index in range(len(export.saved.blocks))}
-    digests = result_of(export.write(paths))
-    export.close()
-    blocks = enumerate(export.saved.blocks)
-    return export.saved, [BlockFile(paths[index], block.nbytes, digests[index]) for index, block in blocks]
+    line = range(1, length + 1)
+    saved = archive.describe(kv_cache, line)
+    files = result_of(archive.write(kv_cache, line, {block: str(folder / str(block.start)) for block in saved.blocks}))
+    assert all(file.nbytes <= block.nbytes for file, block in zip(files, saved.blocks, strict=True))
+    return saved, files
 
 
 def compute(chain, kv_caches, start, stop):
@@ -55,6 +53,7 @@ def test_a_loaded_prefix_gives_the_same_logits(family, options, tmp_path, monkey
             last = compute(chain, kv_caches, start, start + 100)
         for span, kv_cache in zip(chain.spans, kv_caches, strict=True):
             span.keep(kv_cache, range(1, LENGTH + 1))
+        assert archives[1].move_to_host(kv_caches[1])
         saved = [through_disk(archives[index], kv_caches[index], LENGTH, tmp_path / str(index)) for index in range(2)]
 
     with closing(Chain(model, 2, **options)) as chain:

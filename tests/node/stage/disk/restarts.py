@@ -1,12 +1,25 @@
 """Swarms with a prefix cache on disk, which a test starts again and again on the same data directories."""
 
-from contextlib import asynccontextmanager
+import asyncio
+import shutil
+from contextlib import asynccontextmanager, suppress
 
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.network.transport import Secure
+from dsd_core.tasks import cancel_all
+from dsd_node.stage.disk.entry import decode
 from dsd_node.stage.disk.store import DIRECTORY
-from tests.conftest import InProcessSwarm
+from tests.conftest import InProcessSwarm, eventually
+
+
+def longest_entry(folder, node):
+    """Return the tokens of a node's longest prefix on the disk."""
+    lengths = [0]
+    for path in folder.glob(f"node-{node}/{DIRECTORY}/*.prefix"):
+        with suppress(FileNotFoundError):
+            lengths.append(len(decode(path.read_bytes()).text))
+    return max(lengths)
 
 
 class Machines:
@@ -21,17 +34,30 @@ class Machines:
     @asynccontextmanager
     async def running(self, budget=1 << 30, **client_options):
         """Start all nodes and the client, and yield the client. The swarm is `self.swarm` meanwhile."""
-        self.swarm = InProcessSwarm()
+        self.swarm, ticks = InProcessSwarm(), []
         try:
             for number, layers in enumerate(self._spans):
                 data_dir = self._folder / f"node-{number}"
-                transport, disk_cache = Secure.from_data_dir(data_dir), (data_dir, budget)
-                await self.swarm.start(self.model, layers, transport=transport, keep_seconds=600.0, disk_cache=disk_cache)
+                settings = {"transport": Secure.from_data_dir(data_dir), "disk_cache": (data_dir, budget)}
+                node = await self.swarm.start(self.model, layers, keep_seconds=600.0, **settings)
+                ticks.append(asyncio.create_task(node.service.close_idle(every=0.05)))
             options = {"data_dir": self._folder / "client", "audit": None} | client_options
             async with Client(self.swarm.addresses, str(self.model), "none", **options) as client:
                 yield client
         finally:
+            await cancel_all(ticks)
             await self.swarm.stop()
+
+    async def until_saved(self, tokens):
+        """Wait until every node has an entry of at least this many tokens."""
+        await eventually(lambda: all(longest_entry(self._folder, node) >= tokens for node in range(len(self._spans))), 60.0)
+
+    def after_a_power_cut(self):
+        """Return machines with what is on the disks now."""
+        folder = self._folder / "power-cut"
+        for directory in (*self._folder.glob("node-*"), self._folder / "client"):
+            shutil.copytree(directory, folder / directory.name)
+        return Machines(self.model, self._spans, folder)
 
     async def evict(self):
         """Evict every prefix from memory, and wait until it is written."""

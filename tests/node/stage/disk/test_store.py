@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
-from dsd_core.errors import InvalidWeights
+from dsd_core.errors import InvalidWeights, StorageFull
 from dsd_core.model.block_files import Background, read_blocks, write_blocks
 from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.stage.disk import entry as entries
@@ -35,12 +35,12 @@ def save(store, tokens, caller="a", *, commits=True):
     pending = store.begin(caller, HashedTokens(np.array(tokens)), SavedPrefix(len(tokens), blocks))
     if pending is None:
         return 0
-    data = [(path, np.full(blocks[index].nbytes, index, np.uint8)) for index, path in pending.paths.items()]
+    data = [(path, np.full(block.nbytes, blocks.index(block), np.uint8)) for block, path in pending.paths.items()]
     writing = Background(lambda: write_blocks(data))
-    while (digests := writing.poll()) is None:
+    while (files := writing.poll()) is None:
         time.sleep(0.001)
     if commits:
-        store.commit(pending, dict(zip(pending.paths, digests, strict=True)))
+        store.commit(pending, files)
     return len(data)
 
 
@@ -94,7 +94,19 @@ def test_of_a_prefix_beyond_the_budget_the_beginning_is_saved(tmp_path):
 def test_nothing_is_written_to_a_nearly_full_disk(tmp_path, monkeypatch):
     store = PrefixStore(tmp_path, 1 << 30, "span")
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=1 << 30))
-    assert save(store, text(300)) == used_bytes(tmp_path) == 0
+    with pytest.raises(StorageFull, match="nearly full"):
+        save(store, text(300))
+    assert used_bytes(tmp_path) == 0
+
+
+def test_a_failed_entry_leaves_the_one_that_it_would_have_replaced(tmp_path, monkeypatch):
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    save(store, text(300))
+    with monkeypatch.context() as patch:
+        patch.setattr("dsd_node.stage.disk.store.encode", lambda _: sys.exit("a power cut"))
+        with pytest.raises(SystemExit):
+            save(store, text(600))
+    assert found(PrefixStore(tmp_path, 1 << 30, "span"), text(600)) == 256
 
 
 def test_a_start_deletes_expired_entries_and_what_a_kill_has_left(tmp_path):

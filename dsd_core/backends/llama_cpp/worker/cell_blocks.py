@@ -1,0 +1,69 @@
+"""Copies a sequence's keys and values between the KV cache and blocks in host memory.
+
+llama.cpp makes two copies per layer for each piece, and each waits for the GPU. So neighbouring blocks are copied as one piece,
+and split or joined in host memory.
+"""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from dsd_core.backends.llama_cpp.worker import serialised_cells
+from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
+
+MAX_PIECE_TOKENS = 1024
+"""The most tokens of one copy. A piece is briefly in host memory twice."""
+
+Ranges = Sequence[tuple[int, int]]
+
+
+def save_cells(cache: KvCache, sequence: int, ranges: Ranges, unused: Sequence[int], window: int = 0) -> list[State]:
+    """Serialise the cells of each range of positions. `unused` has an empty sequence, and a second on a recurrent span."""
+    scratch, *empty = unused
+
+    def save(start: int, stop: int) -> State:
+        cache.copy(sequence, scratch, start, stop)
+        if empty:
+            cache.copy(empty[0], scratch, 0, -1)  # A copy adds cells, but replaces the recurrent state.
+        state = cache.save_sequence(scratch)
+        cache.remove(scratch, 0)
+        return state
+
+    blocks = []
+    # llama.cpp does not save the cells outside the last token's sliding window.
+    for piece in _pieces(ranges, min(window or MAX_PIECE_TOKENS, MAX_PIECE_TOKENS)):
+        cells = serialised_cells.parse(save(piece[0][0], piece[-1][1])) if len(piece) > 1 else None
+        blocks += (cells and serialised_cells.split(cells, piece)) or [save(start, stop) for start, stop in piece]
+    return blocks
+
+
+def restore_cells(
+    cache: KvCache, blocks: Sequence[State], block_tokens: int, sequences: Sequence[int], stop: int, scratch: int
+) -> None:
+    """Add the cells of the leading blocks of a prefix to each of `sequences`, up to position `stop` (-1 for all)."""
+
+    def restore(state: State, tokens: int) -> bool:
+        if not cache.write(tokens, partial(cache.restore_sequence, scratch, state)):
+            return False
+        for sequence in sequences:
+            cache.copy(scratch, sequence, 0, stop)
+        cache.remove(scratch, 0)
+        return True
+
+    step = max(1, MAX_PIECE_TOKENS // block_tokens)
+    for piece in (blocks[first : first + step] for first in range(0, len(blocks), step)):
+        joined = serialised_cells.join(piece) if len(piece) > 1 else None
+        is_restored = joined is not None and restore(joined, len(piece) * block_tokens)
+        if not (is_restored or all(restore(block, block_tokens) for block in piece)):
+            raise MemoryError("the KV cache has no free cells for a saved prefix")
+
+
+def _pieces(ranges: Ranges, max_tokens: int) -> Iterator[Ranges]:
+    """Group ranges that follow each other."""
+    piece: list[tuple[int, int]] = []
+    for start, stop in ranges:
+        if piece and (start != piece[-1][1] or stop - piece[0][0] > max_tokens):
+            yield piece
+            piece = []
+        piece.append((start, stop))
+    if piece:
+        yield piece

@@ -33,7 +33,7 @@ from dsd_core.backends.llama_cpp.kv_cache.archive import Archived, LlamaArchive,
 from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass, Planner, SequenceAllocator
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
-from dsd_core.backends.llama_cpp.passes.batch_frames import BatchFrames, PassTooLarge, with_retries
+from dsd_core.backends.llama_cpp.passes.batch_frames import BatchFrames, with_retries
 from dsd_core.backends.llama_cpp.passes.forward_pass import run_pass
 from dsd_core.backends.llama_cpp.passes.image_passes import MAX_NON_CAUSAL_ROWS, image_support, plan_passes
 from dsd_core.backends.llama_cpp.passes.pass_limit import PassLimit
@@ -273,7 +273,7 @@ class LlamaSpan(SwappingSpan):
                 try:
                     self._run(planned, frames.running)
                 except (OutOfCapacity, PeerLost) as error:  # CUDA aborts the process if a kernel's scratch memory runs out
-                    self._on_failed_pass(planned, frames.running, error)
+                    frames.on_failed_pass(planned, error, can_shrink=self._pass_limit.shrink(len(planned.rows)))
                     raise
                 if results := frames.pop_results():
                     yield results
@@ -281,17 +281,6 @@ class LlamaSpan(SwappingSpan):
                 yield results
         finally:
             frames.close()
-
-    def _on_failed_pass(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame], error: DsdError) -> None:
-        """Make later passes smaller. Raises PassTooLarge if the worker lives, so that the batch is computed again."""
-        can_shrink = self._pass_limit.shrink(len(planned.rows))
-        if isinstance(error, PeerLost):
-            return
-        for frame in frames.values():  # The worker has not read their sampling histories.
-            self._sampling.release(frame.kv_cache)
-        # The planner takes the rows that the pass should have recomputed to be cached.
-        damaged = {row.branches for row in planned.rows if row.index is None}
-        raise PassTooLarge(str(error), can_shrink, [frames[tree].kv_cache for tree in damaged]) from None
 
     def _begin(self, rows: TreeRows, *, samples: bool) -> SessionFrame | DsdError:
         """Free pruned tokens and validate the new rows. Return the frame to compute, or the error."""
@@ -356,8 +345,8 @@ class LlamaSpan(SwappingSpan):
 
     def swap_out(self, kv_cache: LlamaSessionCache) -> bool:
         """Swap a cached prefix out of the KV cache, where it slows all sessions. Return False if host memory is short."""
-        if kv_cache.stored is not None or not fits_in_host_memory(kv_cache.nbytes):
-            return kv_cache.stored is not None
+        if not fits_in_host_memory(kv_cache.nbytes):
+            return False
         number = self.new_number()
         nbytes = self._save_prefix(kv_cache, number)
         self._kv_caches.remove(kv_cache)
@@ -443,9 +432,8 @@ class LlamaSpan(SwappingSpan):
         self._sequences.grow(sequences)
 
     def _has_room(self, tokens: int, sessions: int) -> bool:
-        cells, sequences = self._needs(tokens, sessions)
-        is_large_enough = cells <= self._cells and sequences <= self._sequences.count
-        return is_large_enough and len(self._kv_caches) + sessions <= self._max_sessions
+        (cells, sequences), total = self._needs(tokens, sessions), len(self._kv_caches) + sessions
+        return cells <= self._cells and sequences <= self._sequences.count and total <= self._max_sessions
 
     def _needs(self, tokens: int, sessions: int) -> tuple[int, int]:
         """Return the cells and sequences needed after adding `tokens` tokens and `sessions` sessions."""

@@ -197,7 +197,9 @@ class DiskPrefixCache:
     async def _write(self, prefix: CachedPrefix) -> bool:
         """Write what the disk lacks of a prefix. Return False if it changed meanwhile, so that another attempt may succeed."""
         saved = await self._scheduler.run(partial(self._archive.describe, prefix.kv_cache, prefix.line))
-        pending = saved and await asyncio.to_thread(self._store.begin, _hash_of(prefix.caller), prefix.text, saved)
+        if saved is None:
+            return True
+        pending = await asyncio.to_thread(self._store.begin, _hash_of(prefix.caller), prefix.text, saved)
         if pending is None:
             return True
         files: list[BlockFile] = []

@@ -25,6 +25,7 @@ from dsd_core.errors import StorageFull
 from dsd_core.model.block_files import BlockFile, write_error
 from dsd_core.model.prefix_archive import Block, SavedPrefix
 from dsd_core.network import private_file
+from dsd_core.retention.deletion import Kind, delete
 from dsd_node.stage.disk.entry import Entry, StoredBlock, block_names, decode, encode
 
 log = logging.getLogger(__name__)
@@ -122,7 +123,7 @@ class PrefixStore:
             self._users.update(set(names))
             needed = _entry_bytes(entry) + sum(_on_disk(fitting.blocks[index].nbytes) for index in new.values())
             if not self._make_room(needed, self._superseded_by(entry)):
-                self._release_blocks(entry)
+                _delete(self._release_blocks(entry), "no prefix uses it")
                 raise StorageFull(f"the disk of {self._directory} is nearly full; make room, or set --prefix-cache-disk 0")
             return PendingWrite(entry, {fitting.blocks[index]: str(self._path(name, BLOCK)) for name, index in new.items()})
 
@@ -149,13 +150,12 @@ class PrefixStore:
             self._blocks.update((file.name, file) for file in files)
             self._entries = [*(other for other in self._entries if other not in superseded), entry]
             for older in superseded:
-                if older.name != entry.name:
-                    _unlink(self._path(older.name, ENTRY))
-                self._release_blocks(older)
+                own = [self._path(older.name, ENTRY)] * (older.name != entry.name)
+                _delete([*own, *self._release_blocks(older)], "a longer prefix has replaced it")
 
     def abort(self, pending: PendingWrite) -> None:
         with self._lock:
-            self._release_blocks(pending.entry)
+            _delete(self._release_blocks(pending.entry), "its prefix was not saved")
 
     def discard(self, entry: Entry) -> None:
         """Delete an entry that has failed to load, and the others that share its blocks, any of which may be damaged."""
@@ -163,13 +163,13 @@ class PrefixStore:
         with self._lock:
             for other in self._entries:
                 if not names.isdisjoint(file.name for file in other.files):
-                    self._remove(other)
+                    self._remove(other, "the prefix is damaged")
 
     def expire(self) -> None:
         with self._lock:
             for entry in self._entries:
                 if abs(time.time() - entry.used_at) > MAX_AGE_SECONDS:
-                    self._remove(entry)
+                    self._remove(entry, "the prefix has expired")
 
     def _scan(self) -> None:
         for path in self._directory.glob(f"*{ENTRY}"):
@@ -182,9 +182,7 @@ class PrefixStore:
                     self._blocks.update((file.name, file) for file in entry.files)
                     self._users.update({file.name for file in entry.files})
         known = {entry.name + ENTRY for entry in self._entries} | {name + BLOCK for name in self._blocks}
-        for path in self._directory.iterdir():
-            if path.name not in known and _is_ours(path):
-                _unlink(path)
+        _delete([path for path in self._directory.iterdir() if path.name not in known], "no intact prefix uses it")
 
     def _is_present(self, file: StoredBlock) -> bool:
         return self._path(file.name, BLOCK).stat().st_size == file.nbytes
@@ -215,21 +213,24 @@ class PrefixStore:
             held = Counter[str]()
             for entry in self._entries:
                 held[entry.caller] += sum(file.nbytes // self._users[file.name] for file in entry.files)
-            self._remove(max(self._entries, key=lambda entry: (entry in first, held[entry.caller], -entry.used_at)))
+            evicted = max(self._entries, key=lambda entry: (entry in first, held[entry.caller], -entry.used_at))
+            self._remove(evicted, "the prefix cache is full")
         return self.nbytes + nbytes <= limit
 
-    def _remove(self, entry: Entry) -> None:
+    def _remove(self, entry: Entry, reason: str) -> None:
         self._entries = [other for other in self._entries if other is not entry]
-        _unlink(self._path(entry.name, ENTRY))
-        self._release_blocks(entry)
+        _delete([self._path(entry.name, ENTRY), *self._release_blocks(entry)], reason)
 
-    def _release_blocks(self, entry: Entry) -> None:
+    def _release_blocks(self, entry: Entry) -> list[Path]:
+        """Return the files of an entry's blocks that no other entry uses."""
+        unused = []
         for name in {file.name for file in entry.files}:
             self._users[name] -= 1
             if not self._users[name]:
                 del self._users[name]
                 self._blocks.pop(name, None)
-                _unlink(self._path(name, BLOCK))
+                unused.append(self._path(name, BLOCK))
+        return unused
 
     def _touch(self, entry: Entry) -> None:
         entry.used_at = time.time()
@@ -243,8 +244,7 @@ class PrefixStore:
 def delete_all(data_dir: Path) -> None:
     """Delete the prefixes that an earlier run has left in a data directory."""
     with suppress(OSError):
-        for path in filter(_is_ours, (data_dir / DIRECTORY).iterdir()):
-            _unlink(path)
+        _delete(list((data_dir / DIRECTORY).iterdir()), "the prefix cache on disk is off")
 
 
 def _sync_directory(directory: Path) -> None:
@@ -268,11 +268,6 @@ def _serves_as(longer: SavedPrefix, shorter: SavedPrefix) -> bool:
     return longer.min_length <= shorter.min_length if longer.is_divisible else longer.length == shorter.length
 
 
-def _is_ours(path: Path) -> bool:
-    """Return whether the cache has written this file. The directory may be a link to one that holds others."""
-    return path.suffix in (ENTRY, BLOCK) or path.name.startswith(atomic_file.DRAFT_PREFIX)
-
-
 def _on_disk(nbytes: int) -> int:
     return -(-nbytes // FILE_SYSTEM_BLOCK) * FILE_SYSTEM_BLOCK
 
@@ -281,8 +276,8 @@ def _entry_bytes(entry: Entry) -> int:
     return _on_disk(4 * len(entry.text) + ENTRY_BYTES_PER_BLOCK * (2 + len(entry.files)))
 
 
-def _unlink(path: Path) -> None:
+def _delete(paths: Collection[Path], reason: str) -> None:
     try:
-        path.unlink(missing_ok=True)
-    except OSError as error:
-        log.warning("cannot delete %s: %s", path, error.strerror)
+        delete(paths, Kind.PREFIX, reason)
+    except OSError as error:  # The next start deletes what is left.
+        log.warning("cannot delete %s: %s", error.filename, error.strerror)

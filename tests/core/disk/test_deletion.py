@@ -17,7 +17,6 @@ EXEMPT = {
     "dsd_launcher/service/installation.py": (2, "the two files of a service, when the user uninstalls it"),
     "dsd_node/gpu_setup/archives.py": (1, "a file of the build that is being unpacked"),
     "dsd_node/gpu_setup/install.py": (1, "the archive that the same call has downloaded"),
-    "dsd_node/stage/disk/store.py": (1, "cached prefixes"),
 }
 """By file: the number of deletions that concern no stored data, and what they delete."""
 

@@ -1,9 +1,13 @@
 """The prefix cache on disk with recurrent states."""
 
+from contextlib import AsyncExitStack
+
 import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp.span import LlamaSpan
+from dsd_node.stage.calibration import calibrate
+from dsd_node.stage.disk import cache
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.node.stage.disk.restarts import Machines
 
@@ -11,8 +15,9 @@ FAMILIES = ("qwen35", "nemotron_h", "lfm2", "mamba2", "kimi-linear", "glm5-next"
 TEXT = np.random.default_rng(0).integers(32, 127, 720).tolist()
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-async def test_a_hybrid_continues_from_the_disk_without_a_replay_and_writes_only_new_blocks(family, tmp_path, monkeypatch):
+@pytest.fixture
+def positions(monkeypatch):
+    """The position of every row that is computed."""
     positions, run = [], LlamaSpan._run
 
     def recorded(span, planned, frames):
@@ -20,6 +25,11 @@ async def test_a_hybrid_continues_from_the_disk_without_a_replay_and_writes_only
         run(span, planned, frames)
 
     monkeypatch.setattr(LlamaSpan, "_run", recorded)
+    return positions
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+async def test_a_hybrid_continues_from_the_disk_without_a_replay_and_writes_only_new_blocks(family, tmp_path, positions):
     with tiny_hybrid(family, tmp_path) as model:
         machines = Machines(model, model.halves, tmp_path)
         await machines.ask(TEXT[:600])
@@ -32,3 +42,38 @@ async def test_a_hybrid_continues_from_the_disk_without_a_replay_and_writes_only
     assert np.median(errors) < 0.02, errors
     assert (result.stats.cached_tokens, first_computed) == ((576, 576) if can_restore else (0, 0))
     assert all(path.stat().st_mtime_ns == mtime for path, mtime in written_at.items() if path.exists())
+
+
+@pytest.mark.parametrize("is_open", [False, True], ids=["closed", "open"])
+@pytest.mark.parametrize("family", FAMILIES[:-1])
+async def test_a_hybrid_in_use_outlasts_a_power_cut(family, is_open, tmp_path, positions, monkeypatch):
+    monkeypatch.setattr(cache, "SAVE_AFTER_SECONDS", 0.1)
+    with tiny_hybrid(family, tmp_path) as model:
+        machines = Machines(model, [range(model.source.shape.num_layers)] if is_open else model.halves, tmp_path)
+        async with machines.running() as client, AsyncExitStack() as session:
+            conversation = await session.enter_async_context(client.conversation(positions=720))
+            async for _ in conversation.ask(TEXT[:600], max_new_tokens=4):
+                pass
+            if not is_open:
+                await session.aclose()
+            await machines.until_saved(599)
+            restarted = machines.after_a_power_cut()
+        positions.clear()
+        result = await restarted.ask(TEXT)
+        assert (result.stats.cached_tokens, min(positions)) == (576, 576)
+        assert np.median(model.log_prob_errors(TEXT, result)) < 0.02
+
+
+async def test_a_state_that_cannot_be_restored_outlasts_a_pause(tmp_path, positions, monkeypatch):
+    monkeypatch.setattr(cache, "SAVE_AFTER_SECONDS", 0.0)
+    with tiny_hybrid("qwen4exp", tmp_path) as model:
+        machines = Machines(model, model.halves, tmp_path)
+        async with machines.running() as client:
+            await client.generate(TEXT[:600], max_new_tokens=4)
+            for node in machines.swarm.nodes:
+                await node.engine.canary()
+                await calibrate(node.engine)
+            positions.clear()
+            result = await client.generate(TEXT, max_new_tokens=4, logprobs=1)
+        assert (result.stats.cached_tokens, min(positions)) == (576, 576)
+        assert np.median(model.log_prob_errors(TEXT, result)) < 0.02

@@ -128,7 +128,7 @@ class LlamaArchive:
         return poll
 
     def move_to_host(self, kv_cache: SessionKvCache) -> bool:
-        return kv_cache.closed or self._span.swap_out(require_open(kv_cache))
+        return kv_cache.closed or (own := require_open(kv_cache)).stored is not None or self._span.swap_out(own)
 
     def read(self, saved: SavedPrefix, files: Sequence[BlockFile]) -> Poll[SessionKvCache]:
         number, worker, first = self._span.new_number(), self._worker(), len(files) - saved.fields.get(PARENT_BLOCKS, 0)

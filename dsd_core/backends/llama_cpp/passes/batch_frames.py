@@ -4,11 +4,11 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
 from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
-from dsd_core.backends.llama_cpp.kv_cache.sequences import Planner
+from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass, Planner
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
 from dsd_core.backends.llama_cpp.passes.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame
-from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, UnsupportedModel
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, UnsupportedModel
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 
 Results = Sequence[Output | DsdError]
@@ -45,6 +45,16 @@ class BatchFrames:
         for _ in results:
             self._frames.popleft()
         return results
+
+    def on_failed_pass(self, planned: Pass, error: DsdError, *, can_shrink: bool) -> None:
+        """Raise PassTooLarge if the worker lives, so that the batch is computed again."""
+        if isinstance(error, PeerLost):
+            return
+        for frame in self.running.values():  # The worker has not read their sampling histories.
+            self._sampling.release(frame.kv_cache)
+        # The planner takes the rows that the pass should have recomputed to be cached.
+        damaged = {row.branches for row in planned.rows if row.index is None}
+        raise PassTooLarge(str(error), can_shrink, [self.running[tree].kv_cache for tree in damaged]) from None
 
     def close(self) -> None:
         """Discard the frames that are left over."""

@@ -13,6 +13,7 @@ The form is llama.cpp's own and may change. What does not match it exactly is no
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import product
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +24,8 @@ from dsd_core.model.host_memory import private_block
 PREAMBLE_BYTES = (0, 8)
 """Newer releases start with a magic number and the sequence's id."""
 CELL_BYTES = range(12, 36, 4)
+TENSOR_HEADER_BYTES = (8, 16)
+"""Newer releases have two more numbers before the first tensor."""
 TENSOR_TYPES = (0, 1, 8, 30)
 """F32, F16, Q8_0 and BF16."""
 MAX_LAYERS = 1024
@@ -97,15 +100,15 @@ def _parse_cache(state: State, at: int) -> tuple[int, Cells] | None:
     streams, count = _numbers(state, at, "<II") or (0, 0)
     if streams != 1 or not count:
         return None
-    for cell_bytes in CELL_BYTES:
+    for cell_bytes, header_bytes in product(CELL_BYTES, TENSOR_HEADER_BYTES):
         end = at + 8 + count * cell_bytes
         is_transposed, layers = _numbers(state, end, "<II") or (1, 0)
         if is_transposed or not 0 < layers <= MAX_LAYERS:
             continue
         cells = state[at + 8 : end].reshape(count, cell_bytes)
         fields = cells.view("<i4")
-        parts: list[bytes | Rows | None] = [state[at : at + 4].tobytes(), None, cells, state[end : end + 8].tobytes()]
-        end, tensors = end + 8, 0
+        parts: list[bytes | Rows | None] = [state[at : at + 4].tobytes(), None, cells, state[end:][:header_bytes].tobytes()]
+        end, tensors = end + header_bytes, 0
         while tensors < 2 * layers:
             kind, row_bytes = _numbers(state, end, "<iQ") or (-1, 0)
             if kind not in TENSOR_TYPES or not 0 < count * row_bytes <= len(state) - end - 12:

@@ -1,14 +1,17 @@
 """Measure the prefix cache on disk, on two nodes with one thread each.
 
-    python -m benchmarks disk_prefixes [--model NAME] [--only restart|stream|loop] [--tokens N] [--deterministic]
+    python -m benchmarks disk_prefixes [--model NAME] [--only restart|stream|loop|kill|idle] [--tokens N] [--deterministic]
 
 restart   TTFT of a cached prompt after both nodes and the client have restarted, relative to its cold prefill
 stream    TPOT of a stream during which another prompt is evicted and written, relative to one during which it is not cached
 loop      the bytes written over a tool loop whose prefix is evicted after every step, relative to its final KV cache
+kill      the share of a third turn's prompt that is cached after `kill -9` of both nodes, a minute after the second
+idle      the KV cache that llama.cpp copies in five idle minutes, from when the last turn is on the disk
 """
 
 import argparse
 import asyncio
+import os
 import tempfile
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -18,15 +21,19 @@ from statistics import median
 import numpy as np
 
 from benchmarks.option_types import positive
-from dsd_client import Client
+from benchmarks.serving import counting_node
+from dsd_client import Client, Result
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.find import find_model
+from dsd_node.stage.disk.cache import SAVE_AFTER_SECONDS
 from dsd_node.stage.disk.entry import decode
 from dsd_node.stage.disk.store import DIRECTORY, ENTRY
 
 NODES = 2
 EVICTION_SECONDS = 1
 """The lifetime of a prefix in memory, where a measurement needs evictions."""
+MESSAGE_TOKENS = 24
+"""The length of a later message of a conversation."""
 REWRITTEN_TOKENS = 4
 """The end of each prompt of the tool loop that the next one changes, as a chat template does."""
 
@@ -40,6 +47,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     add("--steps", type=positive, default=20, metavar="N", help="of the tool loop (%(default)s)")
     add("--repeats", type=positive, default=3, metavar="N", help="streams of each kind (%(default)s)")
     add("--stream-tokens", type=positive, default=64, metavar="N", help="of a stream, to outlast the write (%(default)s)")
+    add("--minute", type=float, default=60.0, metavar="S", help="the length of a minute of waiting (%(default)s)")
     add("--deterministic", action="store_true", help="the nodes' flag, with which a long prefill takes several times as long")
     given = parser.parse_args(arguments)
     for name, measure in MEASUREMENTS.items():
@@ -54,7 +62,8 @@ async def _nodes(given: argparse.Namespace, folder: Path, lifetime_seconds: int)
     common = ["--peer-share", "1", "--prefix-cache-disk", "20", *["--deterministic"] * given.deterministic]
     common += ["--prefix-cache-minutes", str(lifetime_seconds / 60)]
     options = [["--data-dir", str(folder / f"node-{number}"), *common] for number in range(NODES)]
-    async with LocalSwarm(model, spans(find_model(model).shape.num_layers, NODES), threads=1, options=options) as swarm:
+    layers = spans(find_model(model).shape.num_layers, NODES)
+    async with LocalSwarm(model, layers, threads=1, options=options, program=counting_node.__name__) as swarm:
         yield swarm
 
 
@@ -123,7 +132,48 @@ async def _loop(given: argparse.Namespace, folder: Path) -> str:
     return f"loop: {total / 1e6:.1f} MB written for a final KV cache of {final / 1e6:.1f} MB, ratio {total / final:.2f}"
 
 
-MEASUREMENTS = {"restart": _restart, "stream": _stream, "loop": _loop}
+async def _turn(client: Client, given: argparse.Namespace, history: list[int], tokens: int) -> Result:
+    """Add a message of `tokens` tokens and its answer to a conversation."""
+    history += _text(tokens, seed=len(history))
+    result = await client.generate(history, max_new_tokens=given.stream_tokens // 4)
+    history += result.token_ids
+    return result
+
+
+async def _kill(given: argparse.Namespace, folder: Path) -> str:
+    history: list[int] = []
+    async with _nodes(given, folder, 1800) as swarm, _client(swarm, given.model, folder) as client:
+        for tokens in (given.tokens, MESSAGE_TOKENS):
+            await _turn(client, given, history, tokens)
+        await asyncio.sleep(given.minute)
+        for node in swarm.nodes:
+            node.process.kill()
+    async with _nodes(given, folder, 1800) as swarm, _client(swarm, given.model, folder) as client:
+        stats = (await _turn(client, given, history, MESSAGE_TOKENS)).stats
+    share = stats.cached_tokens / stats.prompt_tokens
+    return f"kill: {stats.cached_tokens} of {stats.prompt_tokens} prompt tokens cached, ratio {share:.2f}"
+
+
+def _copies(swarm: LocalSwarm) -> list[int]:
+    """Return the bytes that have left the KV cache in each of the nodes' copies so far."""
+    logs = (os.pread(node.log.fileno(), os.fstat(node.log.fileno()).st_size, 0).decode() for node in swarm.nodes)
+    return [int(line.split()[-1]) for log in logs for line in log.splitlines() if line.startswith(counting_node.MARK)]
+
+
+async def _idle(given: argparse.Namespace, folder: Path) -> str:
+    async with _nodes(given, folder, 1800) as swarm, _client(swarm, given.model, folder) as client:
+        await _turn(client, given, [], given.tokens)
+        await asyncio.sleep(3 * SAVE_AFTER_SECONDS)
+        await _written(folder, {})
+        before = _copies(swarm)
+        await asyncio.sleep(5 * given.minute)
+        after = _copies(swarm)
+    idle = f"{sum(after) - sum(before)} bytes in {len(after) - len(before)} copies"
+    stored = sum(_files(folder).values())
+    return f"idle: {idle}; before, {sum(before) / 1e6:.1f} MB were copied to write {stored / 1e6:.1f} MB to the disk"
+
+
+MEASUREMENTS = {"restart": _restart, "stream": _stream, "loop": _loop, "kill": _kill, "idle": _idle}
 
 if __name__ == "__main__":
     asyncio.run(main())

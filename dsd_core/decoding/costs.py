@@ -76,12 +76,16 @@ class PipelineCosts:
     def with_transfer(self, time: ComputeTime, rows: int, round_trip: float) -> ComputeTime:
         """Count slow links as stages of a frame's `time`: like a stage, a link is busy for longer with every row.
 
-        They get no more than the measured `round_trip` leaves, which corrects an underestimated bandwidth.
+        The links take what their senders report or what was advertised, whichever is longer, so that a link which slows down
+        is not mistaken for latency. They get no more than the measured `round_trip` leaves, which corrects an underestimated
+        bandwidth.
         """
-        transfer = min(self.transfer_seconds(rows), max(0.0, round_trip - time.total - (self.network_seconds or 0.0)))
-        for seconds in self.link_row_seconds:
-            time = time.plus(transfer * seconds / self.transfer_seconds(1))
-        return time
+        advertised = self.transfer_seconds(rows), rows * max(self.link_row_seconds, default=0.0)
+        total, slowest = max(advertised, (time.transfer, time.slowest_transfer))
+        if not total:
+            return time
+        transfer = min(total, max(0.0, round_trip - time.total - (self.network_seconds or 0.0)))
+        return ComputeTime(time.total + transfer, max(time.slowest, slowest * transfer / total), time.other_sessions)
 
 
 UNKNOWN_COSTS = PipelineCosts()

@@ -97,9 +97,17 @@ class ComputeTime:
     slowest: float = 0.0
     other_sessions: int = 0
     """The most other sessions that shared the frame's pass, or waited for it, at any one stage."""
+    transfer: float = 0.0
+    """The seconds for which the frame occupied the links between stages, as their senders estimate it. Not part of `total`."""
+    slowest_transfer: float = 0.0
 
     def plus(self, seconds: float, other_sessions: int = 0) -> "ComputeTime":
-        return ComputeTime(self.total + seconds, max(self.slowest, seconds), max(self.other_sessions, other_sessions))
+        slowest, others = max(self.slowest, seconds), max(self.other_sessions, other_sessions)
+        return ComputeTime(self.total + seconds, slowest, others, self.transfer, self.slowest_transfer)
+
+    def plus_transfer(self, seconds: float) -> "ComputeTime":
+        slowest = max(self.slowest_transfer, seconds)
+        return ComputeTime(self.total, self.slowest, self.other_sessions, self.transfer + seconds, slowest)
 
 
 NO_TIME = ComputeTime()

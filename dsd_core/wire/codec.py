@@ -74,6 +74,8 @@ def frame_to_wire(
         compute_micros=_micros(time.total),
         slowest_micros=_micros(time.slowest),
         other_sessions=time.other_sessions,
+        transfer_micros=_micros(time.transfer),
+        slowest_transfer_micros=_micros(time.slowest_transfer),
         draining=draining,
     )
 
@@ -106,7 +108,8 @@ def time_from_wire(message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) 
     """Decode a message's compute times. Raises ProtocolError if the slowest stage exceeds the total."""
     if message.slowest_micros > message.compute_micros:
         raise ProtocolError(f"one stage claims {message.slowest_micros} of {message.compute_micros} microseconds in all")
-    return ComputeTime(message.compute_micros / 1e6, message.slowest_micros / 1e6, message.other_sessions)
+    transfer = message.transfer_micros / 1e6, min(message.slowest_transfer_micros, message.transfer_micros) / 1e6
+    return ComputeTime(message.compute_micros / 1e6, message.slowest_micros / 1e6, message.other_sessions, *transfer)
 
 
 def verdicts_to_wire(
@@ -121,6 +124,8 @@ def verdicts_to_wire(
         compute_micros=_micros(time.total),
         slowest_micros=_micros(time.slowest),
         other_sessions=time.other_sessions,
+        transfer_micros=_micros(time.transfer),
+        slowest_transfer_micros=_micros(time.slowest_transfer),
         draining=draining,
     )
 

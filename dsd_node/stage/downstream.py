@@ -44,6 +44,11 @@ class Downstream:
             self._using.callback(self._leave, stage)
             self._open_flow()  # Its connections are made during the first pass.
 
+    def transfer_seconds(self, nbytes: int) -> float:
+        """Return how long so many bytes occupy the link, or 0 if it has never been full."""
+        rate = self._flow[0].schedule.window.rate if self._flow else None
+        return nbytes / rate if rate else 0.0
+
     async def until_turn(self) -> None:
         """Wait until a frame of drafts would leave at once. Until then, its rejected rows can still be dropped."""
         if self._flow is not None:

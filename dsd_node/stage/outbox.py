@@ -128,12 +128,13 @@ class Outbox:
         computed = outgoing.computed
         assert computed.hidden is not None, "a stage with a successor returns hidden states"
         hidden = await encode_hidden(computed.hidden.only(rows), self._activations)
-        self._metrics.on_sent(len(hidden.data))  # payload only: sizing the message costs as much as serializing it
-        message = frame_to_wire(frame, outgoing.spent, hidden, draining=outgoing.draining)
-        if computed.taps is not None:
-            taps = await encode_hidden(computed.taps.only(rows), tap_format(self._activations))
+        taps = None if computed.taps is None else await encode_hidden(computed.taps.only(rows), tap_format(self._activations))
+        nbytes = len(hidden.data) + (len(taps.data) if taps else 0)  # Sizing the message costs as much as serializing it.
+        self._metrics.on_sent(nbytes)
+        spent = outgoing.spent.plus_transfer(self._downstream.transfer_seconds(nbytes))
+        message = frame_to_wire(frame, spent, hidden, draining=outgoing.draining)
+        if taps is not None:
             message.taps.CopyFrom(taps)
-            self._metrics.on_sent(len(taps.data))
         if not frame.nodes[-1].wants_verdict:
             message.ready_rows = computed.hidden.rows - 1 - rows[-1]
             message.later_rows = message.ready_rows + outgoing.later_rows

@@ -29,8 +29,10 @@ RECHECK_SECONDS = 60.0
 MAX_LINKS = 32
 """The most links that are remembered. Clients name the next stages, so their connections need a bound."""
 PROBE_FRAME_BYTES, MAX_PROBE_BYTES = 64 << 10, 8 << 20
-PROBE_WARM_UP_SECONDS, PROBE_SECONDS = 0.6, 0.8
-"""The time that a probe allows for handshakes and slow start, and the time for which it then measures."""
+MIN_WARM_UP_SECONDS, MAX_WARM_UP_SECONDS = 0.6, 2.0
+"""The time that a probe allows for handshakes and slow start. It ends between these once the link has been full."""
+PROBE_SECONDS = 0.8
+"""The time for which a probe measures after its warm-up."""
 MAX_PROBE_SECONDS = 10.0
 
 
@@ -87,7 +89,7 @@ class Uplink:
 
         Padding counts as a prompt, so it delays no drafts. The connections stay open for the first session.
         """
-        shared = await self._channels.shortest(paths, peer)
+        shared = await self._channels.shortest(paths, peer, is_patient=True)
         stage = self.to(shared, paths, peer)
         stage.sessions += 1
         try:
@@ -159,7 +161,8 @@ async def _send_padding(link: StripedLink) -> float:
         while flow.delivered_bytes < MAX_PROBE_BYTES:
             await link.until_turn(flow, is_prompt=True)
             now = time.perf_counter()
-            if now - began < PROBE_WARM_UP_SECONDS and flow.delivered_bytes < MAX_PROBE_BYTES / 2:
+            warm_up = MIN_WARM_UP_SECONDS if link.schedule.window.rate else MAX_WARM_UP_SECONDS
+            if now - began < warm_up and flow.delivered_bytes < MAX_PROBE_BYTES / 2:
                 since, before = now, flow.delivered_bytes
             elif now - since >= PROBE_SECONDS and flow.delivered_bytes > before:
                 break

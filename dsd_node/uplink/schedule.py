@@ -110,8 +110,7 @@ class Schedule:
 
     def take(self, now: float, other_window: int = 0) -> list[tuple[Connection, Flow, Piece]]:
         """Return the pieces that leave now, each with its connection."""
-        window = self.window
-        patience = OVERDUE_ROUND_TRIPS * max(window.smoothed_seconds, window.base_seconds + window.target_seconds)
+        patience = OVERDUE_ROUND_TRIPS * self.window.expected_seconds
         for connection in self.connections:
             if connection.is_usable and connection.sent and now - connection.sent[0].at > patience:
                 self._write_off(connection)

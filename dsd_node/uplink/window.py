@@ -38,7 +38,7 @@ class CongestionWindow:
 
     def __init__(self, round_trip: float) -> None:
         self.nbytes = FIRST_WINDOW_BYTES
-        self.smoothed_seconds = round_trip
+        self._smoothed_seconds = self._latest_seconds = round_trip
         self.rate: float | None = None
         """The bytes per second when the link was last full, or None if it never was."""
         self._epoch = -1
@@ -55,6 +55,11 @@ class CongestionWindow:
     def target_seconds(self) -> float:
         return max(TARGET_SECONDS, TARGET_SHARE * self.base_seconds)
 
+    @property
+    def expected_seconds(self) -> float:
+        """A cautious estimate of the present round trip, which keeps up with a queue that is growing."""
+        return max(self._smoothed_seconds, self._latest_seconds, self.base_seconds + self.target_seconds)
+
     def is_draining(self, now: float) -> bool:
         """Return whether prompts pause, so that the queue empties and the base round trip is seen. All links pause together."""
         return now % EPOCH_SECONDS < 2 * self.target_seconds
@@ -64,7 +69,8 @@ class CongestionWindow:
         if (epoch := int(now // EPOCH_SECONDS)) != self._epoch:
             self._epoch, self._least_seconds = epoch, [self._least_seconds[1], seconds]
         self._least_seconds[1] = min(self._least_seconds[1], seconds)
-        self.smoothed_seconds += SMOOTHING * (seconds - self.smoothed_seconds)
+        self._smoothed_seconds += SMOOTHING * (seconds - self._smoothed_seconds)
+        self._latest_seconds = seconds
         base, target, current = self.base_seconds, self.target_seconds, self._round
         growth = MAX_GROWTH if seconds - base < target / 4 else (base + target) / seconds
         if not current.samples:

@@ -73,7 +73,8 @@ class Estimates:
                 advertised=True,
                 shared=self._shared,
             )
-            self._slowest_share = max(curve.seconds(1) for curve in curves) / self.target.seconds(1)
+            slowest = max([*(curve.seconds(1) for curve in curves), *costs.link_row_seconds])
+            self._slowest_share = slowest / self.target.seconds(1)
             self._network, self.known = LowQuantile(costs.network_seconds or 0.0), costs.network_seconds is not None
         elif not self.known:
             self.target = CostModel(self.target.seconds, shared=self._shared)

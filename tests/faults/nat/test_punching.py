@@ -1,6 +1,7 @@
 """Two stages and a client, each behind a router of its own, with 25 ms between any two homes."""
 
 import json
+import math
 import re
 import subprocess
 import time
@@ -9,6 +10,8 @@ from dataclasses import dataclass
 import pytest
 
 from benchmarks.emulation.internet import Nat
+from dsd_core.network.punching.history import FIRST_RETRY_SECONDS
+from dsd_node.uplink.striped_link import CONNECTIONS
 from tests.faults.nat.programs import MODEL, ROOT, Program, wait_until
 
 LONG_PROMPT = [5 + index % 300 for index in range(2000)]
@@ -71,7 +74,7 @@ def connections(source, target):
 
 def filter_output(source, target, rule):
     chain = f"chain output {{ type filter hook output priority filter; ip daddr {target.host.public_ip} {rule}; }}"
-    run(source, "nft", f"table inet faults {{ {chain}; }}")
+    run(source, "nft", f"table inet faults {{ set attempts {{ type inet_service; flags dynamic; }}; {chain}; }}")
 
 
 def test_the_relay_carries_next_to_none_of_the_hidden_states(internet, programs):
@@ -82,6 +85,7 @@ def test_the_relay_carries_next_to_none_of_the_hidden_states(internet, programs)
     direct = connections(pipeline.first, pipeline.last)
     print(f"bytes on each direct connection: {direct}")
     assert sum(direct) > HIDDEN_STATE_BYTES
+    assert len(direct) == CONNECTIONS + 1, "each parallel connection has its own hole, and so has the heartbeat"
     assert connections(pipeline.client, pipeline.first)
     assert connections(pipeline.client, pipeline.last)
 
@@ -112,28 +116,32 @@ def test_an_answer_survives_a_broken_direct_path_which_then_returns(internet, pr
 
 
 def test_behind_a_symmetric_nat_traffic_spreads_over_the_relays_and_status_names_them(internet, programs):
-    pipeline = start_pipeline(internet, programs, Nat.SYMMETRIC, relays=2, relay_options=("--relay-bandwidth", "2"))
+    pipeline = start_pipeline(internet, programs, Nat.SYMMETRIC, relays=2, relay_options=("--relay-bandwidth", "0.7"))
     wait_until(lambda: pipeline.status(programs).count("forwards to 2 nodes") == 2)
-    filter_output(pipeline.first, pipeline.last, "tcp flags syn ct state new ct status != confirmed counter")
+    filter_output(pipeline.first, pipeline.last, "add @attempts { tcp sport }")
     began_at = time.monotonic()
     pipeline.client.complete(2)
     shares = pipeline.relayed_shares()
     assert sum(shares) > 1
     assert min(shares) > 0.25
 
-    wait_until(lambda: len(json.loads(pipeline.status(programs, "--json"))["saturated_relays"]) == 2)
+    time.sleep(3)  # Gossip has to spread the relays' records.
     table = pipeline.status(programs)
     print(table)
+    assert [relay["megabits"] for relay in json.loads(pipeline.status(programs, "--json"))["saturated_relays"]] == [0.7, 0.7]
     assert re.search(r"\n +to .*: relayed\n", table)
     for relay in pipeline.relays:
-        assert f"relay {relay.ready['address']} is saturated at 2 Mbit/s; raise its --relay-bandwidth" in table
+        advice = f"relay {relay.ready['address']} is saturated at 0.7 Mbit/s; raise its --relay-bandwidth"
+        assert advice in " ".join(table.split())
 
     requests = 0
     while time.monotonic() - began_at < 35 or requests < 10:
         requests += bool(pipeline.client.complete(2))
-    attempts = int(re.search(r"packets (\d+)", run(pipeline.first, "nft", "list table inet faults"))[1])
-    print(f"{attempts} attempts to punch for {requests} requests in {time.monotonic() - began_at:.0f} s")
-    assert 1 <= attempts <= 5
+    ports = run(pipeline.first, "nft", "list set inet faults attempts").partition("elements")[2]
+    attempts = len(re.findall(r"\d+", ports))
+    seconds = time.monotonic() - began_at
+    print(f"{attempts} attempts to punch for {requests} short requests, in {seconds:.0f} s")
+    assert 1 <= attempts <= 1 + math.log2(1 + seconds / FIRST_RETRY_SECONDS)
 
 
 @pytest.mark.parametrize("released", [BEFORE_PUNCHING], indirect=True)

@@ -52,8 +52,8 @@ def test_relay_options_are_parsed_and_invalid_ones_refused():
 
 @pytest.mark.parametrize(
     ("connection", "is_saturated"),
-    [(("a", 10_000, 1e-4), True), (("a", 10_000, 0.0125), False), (("a", 1_000_000, 5), False)],
-    ids=["all that it can get", "four fifths", "bursts of a second"],
+    [(("a", 10_000, 1e-4), True), (("a", 10_000, 0.0125), False), (("a", 1e6, 1.5), True), (("a", 1e6, 5), False)],
+    ids=["all that it can get", "steady four fifths", "frequent bursts", "rare bursts"],
 )
 def test_only_sustained_traffic_at_the_cap_saturates_it(connection, is_saturated):
     simulate(bandwidth := Bandwidth(8), [connection])

@@ -42,7 +42,7 @@ types: $(INSTALLED)
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
 
-GROUPS := core grammars sessions commands failover load audits gguf nat clients agents web openapi releases benchmarks install windows home weights images
+GROUPS := core grammars sessions commands failover load audits gguf nat clients agents web openapi releases benchmarks install windows home weights images week
 FAULTS := $(addprefix faults-,$(GROUPS))
 .PHONY: $(FAULTS)
 SIZE = faults
@@ -50,9 +50,9 @@ SIZE = faults
 # Two workers, since some tests assert how soon a failure is noticed. More where most of the time is spent on timeouts.
 $(FAULTS): WORKERS = 2
 faults-failover: WORKERS = 3
-faults-nat: WORKERS = 4
+faults-nat faults-week: WORKERS = 4
 # One file has most of their tests.
-faults-failover faults-audits faults-openapi faults-releases: PYTEST += --dist load --maxschedchunk 1
+faults-failover faults-audits faults-openapi faults-releases faults-week: PYTEST += --dist load --maxschedchunk 1
 $(FAULTS): faults-%: $(INSTALLED) $(FETCHED)
 	DSD_TEST_SIZE=$(SIZE) $(PYTEST) -o faulthandler_timeout=1800 --tier=$*
 

@@ -16,14 +16,14 @@ import pytest
 TESTS = Path(__file__).parent
 GROUPS = (
     "core", "grammars", "sessions", "commands", "failover", "load", "audits", "gguf", "nat",
-    "clients", "agents", "web", "openapi", "releases", "benchmarks", "install", "windows", "home", "weights", "images",
+    "clients", "agents", "web", "openapi", "releases", "benchmarks", "install", "windows", "home", "weights", "images", "week",
 )  # fmt: skip
 FOLDER_MARKERS = {
     **{f"core/{name}": pytest.mark.quick for name in ("activations", "cli", "decoding", "membership", "pipelines", "wire")},
     **dict.fromkeys(("client/chat", "client/terminal", "test_layers.py"), pytest.mark.quick),
     **{
         f"faults/{group}": pytest.mark.faults(group)
-        for group in ("gguf", "nat", "install", "windows", "home", "weights", "images")
+        for group in ("gguf", "nat", "install", "windows", "home", "weights", "images", "week")
     },
 }
 SLOW_FILES = {TESTS / "end_to_end" / name for name in ("test_mixed_releases.py", "test_failover.py")}

@@ -1,0 +1,28 @@
+"""No wait runs into its deadline while all machines are healthy. `expiries.py` counts those that do."""
+
+import json
+
+MIN_SECONDS = 1.0
+"""Shorter waits pace the work, like a batch's window. No user sits through them."""
+BY_DESIGN = {}
+"""The waits whose normal end is their deadline, each with the reason."""
+
+
+class Deadlines:
+    def __init__(self, household):
+        self._household = household
+        self._seen = dict.fromkeys(household.pcs, 0)
+
+    def violations(self):
+        for pc in self._household.pcs:
+            lines = pc.expiries.read_text().split("\n")[self._seen[pc] : -1]
+            self._seen[pc] += len(lines)
+            for expiry in map(json.loads, lines):
+                wait, began_at, ended_at = expiry["wait"], expiry["began_at"], expiry["ended_at"]
+                if ended_at - began_at < MIN_SECONDS or wait in BY_DESIGN:
+                    continue
+                absences = self._household.absences
+                if any(other is not pc and left < ended_at and began_at < back for other, left, back in absences):
+                    self._household.counts[f"deadlines expired while a machine was away: {wait}"] += 1
+                else:
+                    yield f"on {pc}, {wait} ran into its deadline after {ended_at - began_at:.0f} s, with all machines healthy"

@@ -1,0 +1,55 @@
+"""The user switches, removes and replaces models."""
+
+from tests.faults.week.household import OWN, Violation
+from tests.faults.week.model import Model
+from tests.faults.week.pc import OFF, ON
+from tests.faults.week.steps.power import down, start
+from tests.faults.week.steps.step import step
+
+USAGE_ERROR, NOT_FOUND = 2, 5
+
+
+def other_models(household):
+    is_possible = household.founder.power == ON and household.can_answer and household.has_room
+    return [(name,) for name in household.models if is_possible and name != household.model.name]
+
+
+@step(weight=1.2, choices=other_models)
+def use(household, random, name):
+    household.run(household.founder, "use", household.argument_for(name))
+    household.model = household.models[name]
+
+
+def removable(household):
+    return [(pc, name) for pc in household.pcs for name in (*household.models, "my-finetune")]
+
+
+@step(weight=2.5, choices=removable)
+def rm(household, random, pc, name):
+    """It may be refused. The checks see whether it has deleted too much."""
+    done = pc.dsd("rm", household.argument_for(name) if name in household.models else name)
+    is_served = name == household.model.name and pc.power != OFF
+    if done.returncode == 0:
+        household.happened.removed.append((pc, name))
+    elif done.returncode not in (NOT_FOUND, *[USAGE_ERROR] * is_served) or done.stderr.count("\n") != 1:
+        raise Violation(f"`dsd rm` of {name} on {pc} exits with {done.returncode}: {done.stderr.strip()}")
+
+
+def can_replace(household):
+    is_idle = household.model.name != OWN
+    return [()] if is_idle or (household.running == household.pcs and household.has_room) else []
+
+
+@step(weight=0.8, choices=can_replace)
+def replace_file(household, random):
+    """Save a fine-tune under the name of the user's model. A file has to stay unchanged while it is served."""
+    is_served = household.model.name == OWN
+    for pc in household.pcs[::-1] if is_served else ():
+        down(household, random, pc)
+    household.models[OWN] = Model(OWN, household.models[OWN].edition + 1)
+    household.models[OWN].write(household.own_file)
+    household.keep(household.own_file)
+    if is_served:
+        household.model = household.models[OWN]
+        for pc in household.pcs:
+            start(household, pc)

@@ -1,0 +1,30 @@
+"""Random weeks of two and of three machines, and what their checks rest on."""
+
+from contextlib import closing
+
+import pytest
+
+from tests.faults.week.checks.answers import LETTERS, NEAR_TIE
+from tests.faults.week.model import LAYERS, Model, prompt_of
+from tests.faults.week.week import Week
+from tests.scale import count
+
+
+@pytest.mark.parametrize("seed", range(count(2, 4, 12)))
+def test_a_random_week_loses_nothing_and_waits_for_nothing(seed, tmp_path):
+    with closing(Week(tmp_path, seed)) as week:
+        for report in week.live(week.random_steps(count(40, 200, 500))):
+            pytest.fail(report, pytrace=False)
+    assert week.household.counts["turns cached"] > 0
+
+
+def test_every_layer_affects_the_answers():
+    prompt = prompt_of([{"role": "user", "content": "the quick brown fox jumps over the lazy dog " * 4}])
+    model = Model("first")
+    logits = model.logits(prompt)[:, LETTERS]
+    for layer in range(LAYERS):
+        damaged = Model("first")
+        damaged.tensors[f"blk.{layer}.attn_v"] = Model("first", edition=1).tensors[f"blk.{layer}.attn_v"]
+        choices = damaged.logits(prompt)[:, LETTERS].argmax(axis=1)
+        is_noticed = logits.max(axis=1) - logits[range(len(prompt)), choices] > NEAR_TIE
+        assert is_noticed.mean() > 0.05, layer

@@ -51,9 +51,14 @@ class NodeStatus:
     async def retry(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
         """Run one step of the start. With --wait, repeat it while it fails for a reason that may pass."""
         try:
-            return await (waiting.retry(attempt, self.report_waiting) if self._waits else attempt())
+            return await (waiting.retry(attempt, self._on_failed_attempt) if self._waits else attempt())
         finally:
             self._lacks_hub, self.progress = False, (0, 0)
+
+    def _on_failed_attempt(self, reason: Reason, message: str) -> None:
+        if self.abandoned_layers is not None:  # A load that gets nothing reports no progress either.
+            raise LoadAbandoned
+        self.report_waiting(reason, message)
 
     def report_listening(self, address: Address, peer: PeerId, token: JoinToken) -> None:
         self._events.emit("listening", address=str(address), peer_id=peer, join=token.encode())

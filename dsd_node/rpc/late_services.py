@@ -1,6 +1,6 @@
 """Registration of gRPC services on a running server, once the node has loaded its layers."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import grpc
@@ -26,6 +26,8 @@ class LateServices(grpc.GenericRpcHandler):
         self._handlers: list[grpc.GenericRpcHandler] = []
         self.is_moving = False
         """While true, no session can start. Clients take the refusal for that of a loading node, and wait."""
+        self.is_outdated: Callable[[], bool] = lambda: False
+        """Whether the loaded weights may have been replaced elsewhere in the pipeline. It has the same effect."""
 
     def remove_awaited(self) -> None:
         """Remove the awaited services, so that others can take their place."""
@@ -42,7 +44,7 @@ class LateServices(grpc.GenericRpcHandler):
         """Ignore this duplicate registration by generated code, which is only usable before a server starts."""
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any] | None":
-        if self.is_moving and handler_call_details.method in _STARTING_CALLS:
+        if handler_call_details.method in _STARTING_CALLS and (self.is_moving or self.is_outdated()):
             return grpc.stream_stream_rpc_method_handler(_refuse)
         handlers = (handler.service(handler_call_details) for handler in self._handlers)
         found = next((handler for handler in handlers if handler is not None), None)

@@ -54,6 +54,8 @@ class WeightSharing:
         self._is_on = is_wanted and config.role is Role.TARGET
         self._data_dir = config.data_dir
         self._is_busy = is_busy
+        self.is_outdated: Callable[[], bool] = lambda: False
+        """Whether the founder may have replaced the weights that this node has from it. Set if the node then renews them."""
         self._was_busy, self._checked_at = False, -math.inf
         self._loop = asyncio.get_running_loop()
         # Saved peers were named by nobody, so none of them stands in for a founder.
@@ -77,6 +79,7 @@ class WeightSharing:
         return self.drafter.is_fetching or time.monotonic() - self._service.read_at < TRANSFER_GAP_SECONDS
 
     def add_to(self, services: LateServices) -> None:
+        services.is_outdated = lambda: self.is_outdated()
         weights_pb2_grpc.add_WeightServiceServicer_to_server(self._service, services)  # type: ignore[arg-type]
 
     @asynccontextmanager

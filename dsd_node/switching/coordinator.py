@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from dsd_core.backends.capabilities import gguf_architecture
+from dsd_core.backends.shared_models import is_local_file
 from dsd_core.errors import DsdError, OutOfCapacity, StorageFull, UsageError
 from dsd_core.hub.names import is_commit
 from dsd_core.membership.orders import Order, OrderedModel
@@ -147,6 +148,10 @@ class Coordinator:
         self._caveat = ""
         self._say(Step.CHECKING, "reading the model")
         plan = await asyncio.to_thread(self._resolve, name)
+        served = self._current.plan.source
+        if self._current.holds(plan.source.shape) and is_local_file(served) and plan.source.weights_id != served.weights_id:
+            remedy = "stop this machine, and start it with that model"
+            raise UsageError(f"{name} differs too little from the file that is served for a switch; {remedy}")
         self._resolved = plan, self._current.plan
         if (architecture := gguf_architecture(plan.source)) and not architecture.is_listed:
             self._caveat = f" ({architecture.name} is untested, so one machine must hold all of it)"

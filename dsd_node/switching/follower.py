@@ -10,8 +10,8 @@ from functools import partial
 from dsd_core.errors import DsdError
 from dsd_core.membership.orders import OrderedModel, SwitchInfo
 from dsd_core.pipelines.partition.members import Speed
-from dsd_core.pipelines.switch.switch_follower import Actions, Failure, Offer, Situation, SwitchFollower
-from dsd_core.tasks import cancel_all
+from dsd_core.pipelines.switch.switch_follower import OUTAGE_RETRY_ROUNDS, Actions, Failure, Offer, Situation, SwitchFollower
+from dsd_core.tasks import cancel_all, first_of
 from dsd_core.waiting import reason_to_wait
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
@@ -50,13 +50,18 @@ class Follower:
         current: CurrentModel,
         loader: SpanLoader,
         resolve: Callable[[OrderedModel], ServingPlan],
+        newer_root: Callable[[], str | None],
     ) -> None:
+        """`newer_root` returns the root with which the founder has replaced that of the present weights, if any."""
         self._choice = choice
         self._gossiper = gossiper
         self._book = book
         self._current = current
         self._loader = loader
         self._resolve = resolve
+        self._newer_root = newer_root
+        self._renewed = "", -math.inf
+        """The root that this node has last tried to renew its weights with, and when."""
         self._decisions = SwitchFollower(choice.peer)
         self._preparation: _Preparation | None = None
         self._failure: Failure | None = None
@@ -75,7 +80,26 @@ class Follower:
         return bool(self._answer.span) and not self._answer.is_ready
 
     async def next_move(self) -> Move:
-        """Wait until the node should load a span of another model, and return it."""
+        """Wait until the node should load a span of another model or of a replaced file, and return it."""
+        return await first_of(self._next_switch(), self._next_renewal())
+
+    async def _next_renewal(self) -> Move:
+        while True:
+            root, order, (tried, tried_at) = self._newer_root(), self._book.latest(), self._renewed
+            is_due = root != tried or self._rounds() >= tried_at + OUTAGE_RETRY_ROUNDS
+            if root and is_due and order and self._current.holds(order.wanted):
+                log.info("the founder's file of %s has changed, so its layers are fetched again", order.wanted.name)
+                try:
+                    plan = await asyncio.to_thread(self._resolve, replace(order.wanted, weights_root=root))
+                except DsdError as error:
+                    log.warning("the founder's changed file cannot be opened yet: %s", error)
+                    self._renewed = root, self._rounds()
+                else:
+                    self._renewed = root, self._rounds()
+                    return Move(replace(plan, speed=self._current.plan.speed), self._current.layers, Cause.SWITCH)
+            await asyncio.sleep(self._choice.round_seconds)
+
+    async def _next_switch(self) -> Move:
         while self._due is None or self._current.holds(self._due.plan.source.shape):
             self._is_due.clear()
             await self._is_due.wait()

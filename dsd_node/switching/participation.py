@@ -20,6 +20,7 @@ from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.coordinator import Coordinator
 from dsd_node.switching.follower import Follower
 from dsd_node.switching.order_book import OrderBook
+from dsd_node.switching.replaced_file import newer_root
 
 Planner = Callable[[str | OrderedModel], ServingPlan]
 """A function that finds a model and plans it for this machine. It is called in a worker thread."""
@@ -33,6 +34,7 @@ class Participation:
     ) -> None:
         assert seeds.secret, "only a private swarm has a founder"
         self._book = OrderBook(membership.gossiper, seeds.secret, config.data_dir)
+        self._secret = seeds.secret
         self.follower: Follower | None = None
         self._config = config
         self._membership = membership
@@ -79,6 +81,11 @@ class Participation:
             )
             jobs.append(coordinator.run(self._config.data_dir))
         if self._follows:
-            self.follower = Follower(choice, self._membership.gossiper, self._book, current, loader, plan_later)
+
+            def newer() -> str | None:
+                return newer_root(current.plan.source, choice.known_records, self._secret)
+
+            self._sharing.is_outdated = lambda: newer() is not None
+            self.follower = Follower(choice, self._membership.gossiper, self._book, current, loader, plan_later, newer)
             jobs.append(self.follower.run())
         return jobs

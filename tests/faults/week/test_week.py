@@ -28,3 +28,10 @@ def test_every_layer_affects_the_answers():
         choices = damaged.logits(prompt)[:, LETTERS].argmax(axis=1)
         is_noticed = logits.max(axis=1) - logits[range(len(prompt)), choices] > NEAR_TIE
         assert is_noticed.mean() > 0.05, layer
+
+
+@pytest.mark.parametrize("stopped", ["desk", "desk laptop"])
+def test_a_file_that_the_founder_replaces_reaches_the_other_machine(stopped, tmp_path):
+    with closing(Week(tmp_path, seed=0)) as week:
+        for report in week.live(["use own", "chat desk", f"replace_file {stopped}", "chat desk", "chat laptop"]):
+            pytest.fail(report, pytrace=False)

@@ -36,20 +36,19 @@ def rm(household, random, pc, name):
 
 
 def can_replace(household):
-    is_idle = household.model.name != OWN
-    return [()] if is_idle or (household.running == household.pcs and household.has_room) else []
+    if household.model.name != OWN:
+        return [()]
+    return [(household.founder,), tuple(household.pcs)] if household.running == household.pcs and household.has_room else []
 
 
 @step(weight=0.8, choices=can_replace)
-def replace_file(household, random):
-    """Save a fine-tune under the name of the user's model. A file has to stay unchanged while it is served."""
-    is_served = household.model.name == OWN
-    for pc in household.pcs[::-1] if is_served else ():
+def replace_file(household, random, *stopped):
+    """Save a fine-tune under the name of the user's model. If that is served, at least the founder is stopped."""
+    for pc in reversed(stopped):
         down(household, random, pc)
     household.models[OWN] = Model(OWN, household.models[OWN].edition + 1)
     household.models[OWN].write(household.own_file)
     household.keep(household.own_file)
-    if is_served:
-        household.model = household.models[OWN]
-        for pc in household.pcs:
-            start(household, pc)
+    household.model = household.models[household.model.name]
+    for pc in stopped:
+        start(household, pc)

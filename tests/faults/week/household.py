@@ -35,7 +35,8 @@ class Reply:
     conversation: Conversation
     prompt: list
     message: dict
-    usage: dict | None
+    usage: dict | None = None
+    at: float = 0.0
 
 
 @dataclass
@@ -45,11 +46,10 @@ class Happenings:
     replies: list = field(default_factory=list)
     removed: list = field(default_factory=list)
     """Each machine and model's name for which `dsd rm` has succeeded."""
-    killed_at: float | None = None
-    starved: list = field(default_factory=list)
-    """The machines that have had no free memory."""
-    restarted: list = field(default_factory=list)
-    """The machines on which the user has started a node."""
+    lost_memory: list = field(default_factory=list)
+    """The time and the cause of each event that may take the KV caches in a machine's memory."""
+    is_starved: bool = False
+    """Whether a machine has had no free memory."""
 
 
 class Household:
@@ -70,7 +70,8 @@ class Household:
         """The SHA-256 of each of the user's files, by its path."""
         self.conversations = []
         self.day = 0
-        self.asked_at = -math.inf
+        self.requests = []
+        """When each request began and ended."""
         self.absences = []
         """Each machine that the user has taken away, from when and until when it was back."""
         self.happened = Happenings()

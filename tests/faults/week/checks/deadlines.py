@@ -4,7 +4,7 @@ import json
 
 MIN_SECONDS = 1.0
 """Shorter waits pace the work, like a batch's window. No user sits through them."""
-BY_DESIGN = {}
+BY_DESIGN = {"CompletionGroup._next_event": "it times the keep-alive comments of a response"}
 """The waits whose normal end is their deadline, each with the reason."""
 
 
@@ -22,7 +22,8 @@ class Deadlines:
                 if ended_at - began_at < MIN_SECONDS or wait in BY_DESIGN:
                     continue
                 absences = self._household.absences
-                if any(other is not pc and left < ended_at and began_at < back for other, left, back in absences):
-                    self._household.counts[f"deadlines expired while a machine was away: {wait}"] += 1
+                is_away = any(other is not pc and left < ended_at and began_at < back for other, left, back in absences)
+                if is_away or self._household.happened.is_starved:
+                    self._household.counts[f"deadlines expired with a machine away or without memory: {wait}"] += 1
                 else:
                     yield f"on {pc}, {wait} ran into its deadline after {ended_at - began_at:.0f} s, with all machines healthy"

@@ -1,8 +1,8 @@
 """A conversation is still cached, unless a reason from the manual applies."""
 
-import time
 from collections import defaultdict
 from dataclasses import dataclass
+from itertools import pairwise
 
 BLOCK_TOKENS = 128
 """The disk cache keeps whole blocks."""
@@ -36,7 +36,8 @@ class PrefixCache:
         for reply in happened.replies:
             if reply.usage is None:
                 continue
-            turn = Turn(reply.prompt, household.model, household.placement, household.day, time.monotonic())
+            turn = Turn(reply.prompt, household.model, household.placement, household.day, reply.at)
+            turn.excuse = "no memory" if happened.is_starved else ""
             last, self._last[reply.conversation] = self._last.get(reply.conversation), turn
             cached, models = reply.usage["prompt_tokens_details"]["cached_tokens"], self._models[reply.conversation]
             is_new_to_model = turn.model not in models
@@ -51,15 +52,16 @@ class PrefixCache:
                 household.counts[f"turns not cached: {excuse}"] += 1
             else:
                 yield f"a conversation on {reply.conversation.pc} has {cached} of its {len(last.prompt)} earlier tokens cached"
-        self._excuse_losses()
 
     def _excuse_losses(self):
-        household, happened = self._household, self._household.happened
-        for turn in self._last.values():
-            if happened.killed_at and happened.killed_at - household.asked_at < SAVED_AFTER_SECONDS:
-                turn.excuse = "a kill before the swarm was idle"
-            if happened.starved:
-                turn.excuse = "no memory"
+        """Excuse the turns that were only in memory: those since the swarm was last idle."""
+        for lost_at, cause in self._household.happened.lost_memory:
+            earlier = [(began_at, ended_at) for began_at, ended_at in self._household.requests if began_at < lost_at]
+            gaps = pairwise([*earlier, (lost_at, lost_at)])
+            saved_until = max((idle for (_, idle), (busy, _) in gaps if busy - idle >= SAVED_AFTER_SECONDS), default=0.0)
+            for turn in self._last.values():
+                if turn.at > saved_until:
+                    turn.excuse = f"{cause} before the swarm was idle"
 
     def _excuse(self, last, turn):
         if last.model is not turn.model:

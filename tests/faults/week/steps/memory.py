@@ -1,5 +1,7 @@
 """Machines lend their memory to other programs."""
 
+import time
+
 from tests.faults.week.household import Violation
 from tests.faults.week.pc import PLENTY_KIB
 from tests.faults.week.steps.step import step
@@ -32,7 +34,8 @@ def scarce_memory(household, random, pc):
     """A game takes the memory, and somebody asks meanwhile. The request may be refused, with the cause."""
     if pc.unloads:
         idle_unload(household, random, pc)
-    household.happened.starved.append(pc)
+    household.happened.is_starved = True
+    household.happened.lost_memory.append((time.monotonic(), "no memory"))
     pc.set_free_memory(SCARCE_KIB)
     conversation = conversation_on(household, random, pc, [])
     conversation.messages.append({"role": "user", "content": words(random, 20)})

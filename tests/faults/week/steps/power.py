@@ -20,7 +20,6 @@ def can_leave(household):
 def start(household, pc, *arguments):
     pc.host.configure("link set wan up", "route replace default via 192.168.1.1")
     pc.launcher, pc.power = pc.up("--no-browser", *arguments), ON
-    household.happened.restarted.append(pc)
 
 
 @step(weight=0, choices=lambda household: [])
@@ -55,12 +54,13 @@ def kill(household, random, pc):
     household.leaves(pc, OFF)
     pc.host.configure("link set wan down")
     pc.launcher.kill()
-    household.happened.killed_at = time.monotonic()
+    household.happened.lost_memory.append((time.monotonic(), "a kill"))
 
 
 @step(weight=0.7, choices=can_leave)
 def kill_when_idle(household, random, pc):
-    time.sleep(max(0.0, household.asked_at + SAVED_AFTER_SECONDS - time.monotonic()))
+    if household.requests:
+        time.sleep(max(0.0, household.requests[-1][1] + SAVED_AFTER_SECONDS - time.monotonic()))
     kill(household, random, pc)
 
 
@@ -79,4 +79,3 @@ def pause(household, random, pc):
 def resume(household, random, pc):
     household.run(pc, "resume")
     pc.power = ON
-    household.happened.restarted.append(pc)

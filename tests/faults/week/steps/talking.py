@@ -44,13 +44,14 @@ def ask(household, conversation, *, calls=False):
         body |= {"tools": conversation.tools, "tool_choice": "required" if calls else "none"}
     if calls:
         body["logit_bias"] = CLOSING
+    began_at = time.monotonic()
     status, response = conversation.pc.request("/v1/chat/completions", body)
-    household.asked_at = time.monotonic()
+    household.requests.append((began_at, time.monotonic()))
     if status != 200:
         return f"{status} {response['error']['message']}"
     message = {key: value for key, value in response["choices"][0]["message"].items() if value}
     prompt = prompt_of(conversation.messages, conversation.tools)
-    household.happened.replies.append(Reply(conversation, prompt, message, response["usage"]))
+    household.happened.replies.append(Reply(conversation, prompt, message, response["usage"], household.requests[-1][1]))
     conversation.messages.append(message)
     return None
 
@@ -94,5 +95,7 @@ def chat_in_terminal(household, random, pc):
     """A new client also runs the daily sweep, if that is due."""
     conversation = Conversation(pc, [{"role": "user", "content": words(random, 20)}])
     options = ("--temperature", "0", "--max-new-tokens", str(ANSWER_TOKENS))
+    began_at = time.monotonic()
     text = household.run(pc, "chat", *options, conversation.messages[0]["content"])
-    household.happened.replies.append(Reply(conversation, prompt_of(conversation.messages), {"content": text.strip()}, None))
+    household.requests.append((began_at, time.monotonic()))
+    household.happened.replies.append(Reply(conversation, prompt_of(conversation.messages), {"content": text.strip()}))

@@ -117,7 +117,7 @@ cli.command_class = GroupedCommand
     type=click.FloatRange(0, 1 << 20),
     default=0,
     metavar="GIB",
-    help="Keep cached prefixes on the disk too, in at most this many GiB, so that they outlast a restart. GGUF only.",
+    help="Keep cached prefixes on the disk too, in at most this many GiB, so that they outlast a restart or a power cut.",
 )
 @click.option(
     "--idle-unload",

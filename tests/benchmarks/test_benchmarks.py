@@ -111,8 +111,10 @@ async def test_streams_benchmark_reports_each_concurrency_level(capsys: pytest.C
 async def test_disk_prefixes_benchmark_finds_its_prompt_after_a_restart(capsys, monkeypatch) -> None:
     # The toy model prefills its whole context so fast that a new client would not ask the nodes first.
     monkeypatch.setattr("dsd_client.session.lane_source.CACHE_LOOKUP_MIN_TOKENS", 256)
-    sizes = ["--tokens", "400", "--steps", "2", "--repeats", "1", "--stream-tokens", "8"]
+    sizes = ["--tokens", "400", "--steps", "2", "--repeats", "1", "--stream-tokens", "8", "--minute", "7"]
     await disk_prefixes.main(["--model", f"{embedded.TARGET_NAME}:Q8_0", "--deterministic", *sizes])
-    restart, stream, loop = capsys.readouterr().out.splitlines()
+    restart, stream, loop, kill, idle = capsys.readouterr().out.splitlines()
+    assert float(kill.rpartition("ratio ")[2]) >= 0.8
+    assert idle.startswith("idle: 0 bytes in 0 copies")
     assert restart.endswith("399 of 400 tokens cached; the same text")
     assert all(float(line.rpartition("ratio ")[2]) > 0 for line in (stream, loop))

@@ -1,5 +1,6 @@
 """A conversation stays in llama.cpp's KV cache during a pause, and reaches the disk from there."""
 
+import asyncio
 import os
 import signal
 from collections import Counter
@@ -24,7 +25,7 @@ def machines(target, tmp_path, monkeypatch):
     return Machines(target, [range(4)], tmp_path)
 
 
-async def test_canaries_and_calibration_copy_nothing_but_notice_a_dead_worker(machines, monkeypatch):
+async def test_canaries_and_calibration_copy_nothing_but_notice_a_frozen_worker(machines, monkeypatch):
     monkeypatch.setattr(cache, "SAVE_AFTER_SECONDS", 0.1)
     requests, ask = Counter(), WorkerProcess.ask
 
@@ -42,9 +43,14 @@ async def test_canaries_and_calibration_copy_nothing_but_notice_a_dead_worker(ma
         await calibrate(scheduler)
         assert (await client.generate([*PROMPT, 9], max_new_tokens=1)).stats.cached_tokens == len(PROMPT)
         assert not requests.keys() & {"swap out", "swap in", "resize", "read blocks"}
-        os.kill(scheduler.span._worker.pid, signal.SIGKILL)
+        worker = scheduler.span._worker.pid
+        os.kill(worker, signal.SIGSTOP)
+        canary = asyncio.create_task(scheduler.canary())
+        _, late = await asyncio.wait([canary], timeout=0.3)
+        os.kill(worker, signal.SIGKILL)
+        assert late
         with pytest.raises(DsdError):
-            await scheduler.canary()
+            await canary
 
 
 @pytest.mark.parametrize("displaced_by", ["a pass", "a larger KV cache", "an eviction"])

@@ -129,7 +129,9 @@ def test_no_change_to_an_entry_goes_unnoticed():
         assert [entries.decode(changed) for changed in (flipped, content[:at], content + flipped[:at] + b"0")] == [None] * 3
 
 
-def test_a_cache_of_format_1_is_read_and_verified(tmp_path):
+@pytest.mark.parametrize("free_bytes", [None, 0], ids=["read", "mapped"])
+def test_a_cache_of_format_1_is_read_and_verified(tmp_path, free_bytes, monkeypatch):
+    monkeypatch.setattr("dsd_core.model.block_files.available_bytes", lambda: free_bytes)
     shutil.copytree(FROZEN, tmp_path / DIRECTORY, copy_function=shutil.copyfile)
     store = PrefixStore(tmp_path, 1 << 30, "span")
     entry, length = store.match("a", PrefixHashes.of(text(130)))

@@ -12,8 +12,8 @@ from dsd_core.cli.command import TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
     "overhead": ("thin", "relay", "home_start", "hub_start", "installed_size", "windows"),
-    "speculation": ("simulated", "ablation"),
-    "placement": ("homes", "settling", "staying"),
+    "speculation": ("ablation",),
+    "placement": ("homes", "settling", "staying", "returning", "distant_homes"),
     "papers": ("law", "table1", "communication"),
     "acceptance": ("margins", "activations", "rotated_error"),
     "drafts": ("drafters", "heads", "record", "fit_ranking"),

@@ -55,7 +55,6 @@ from dsd_node.rpc.stage import StageService
 from dsd_node.rpc.unloaded_stage import UnloadedStage
 from dsd_node.span_loader import Load, SpanLoader
 from dsd_node.span_services import Loaded, SpanServices
-from dsd_node.stage.bandwidth import successors_of
 from dsd_node.stage.calibration import recalibrate_when_idle
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.swarm_presence import SwarmPresence
@@ -289,7 +288,7 @@ class Node:
                 loaded.service.trim_heap(),
                 self._admission.watch_bans(),
                 loaded.health.watch(),
-                self._measure_links(loaded),
+                self._presence.measure_links(loaded),
                 watch_dropped_relays(loaded.service.channels, self._presence.records, every=1.0),
                 recalibrate_when_idle(scheduler),
                 self._presence.watch(),
@@ -353,11 +352,6 @@ class Node:
             write_last_layers(data_dir, source.shape.manifest_hash, self._current.layers)
         if self._late.is_moving or self._current.has_switched:
             write_pin(data_dir, source.name, source.revision)
-
-    async def _measure_links(self, loaded: Loaded) -> None:
-        layers, model, service = loaded.scheduler.span.layers, loaded.plan.source.shape, loaded.service
-        if not loaded.scheduler.span.ends:
-            await service.links.run(lambda: successors_of(layers, model, self._presence.records()), service.is_idle)
 
     # -- move ----------------------------------------------------------------------------------------------------------
 

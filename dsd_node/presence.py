@@ -84,6 +84,10 @@ class Presence:
         """Announce that this node is serving, and return its join token."""
         return JoinToken(((self.endpoints.addresses[0], self._peer),))
 
+    async def measure_links(self, loaded: Loaded) -> None:
+        """Keep the bandwidths of the stage's links current, until cancelled."""
+        await loaded.service.links.run(dict, loaded.service.is_idle)
+
     def keep_place(self) -> None:
         """Go on announcing the span as it is now, although it is about to be unloaded."""
 

@@ -42,6 +42,7 @@ from dsd_node.placement.model_choice import choose_model
 from dsd_node.placement.moves import Mover
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.speed_test import measure_speed
+from dsd_node.placement.traffic_report import TrafficReport
 from dsd_node.presence import Presence
 from dsd_node.reachability.monitor import ReachabilityMonitor
 from dsd_node.relay.server import Relay
@@ -90,6 +91,8 @@ class SwarmPresence(Presence):
         self._membership = membership = SwarmMembership(transport, seeds, config.data_dir, config.round_seconds)
         self._choice = LayerChoice(transport.peer_id, membership.gossiper, config.round_seconds)
         self._report = MachineReport(config, status, membership.gossiper, is_private=seeds.secret is not None)
+        self._traffic = TrafficReport(config, transport, membership.gossiper, self._choice)
+        admission.on_session = self._traffic.on_session
         self.sharing = WeightSharing(config, transport, seeds, self.records, is_busy)
         self._switching = Participation(config, seeds, transport.identity, membership, self.sharing) if seeds.secret else None
         self._activations: ActivationsChoice | None = None
@@ -138,6 +141,7 @@ class SwarmPresence(Presence):
         self._reachability = ReachabilityMonitor(config, transport, membership, port, relay, relayed)
         self._membership_task = asyncio.create_task(self._stay_in_swarm())
         cleanup.push_async_callback(cancel_all, [self._membership_task, asyncio.create_task(self._report.run())])
+        cleanup.push_async_callback(self._traffic.close)
         address = self.endpoints.addresses[0]
         self._status.report_listening(address, transport.peer_id, membership.token(address))
         watch = UsefulnessWatch(config, self._seeds.peers, transport, membership, self._status)
@@ -178,10 +182,16 @@ class SwarmPresence(Presence):
         membership.gossiper.activations = self._advertised_activations
         self._report.use(plan.runtime.gpus, plan.memory)  # Peers compare their GPUs while they claim layers.
         claim = partial(self._claim, plan)
+        self._traffic.begin(plan.source.shape)
         if config.layers is not None:
             layers = parse_layers(config.layers)
         else:
-            plan = await asyncio.to_thread(self._measured, plan, is_alone=not plan.members(records))
+            is_alone = not plan.members(records)
+            plan = await asyncio.to_thread(self._measured, plan, is_alone=is_alone)
+            if plan.last_layers is None:
+                if is_alone and self._seeds.secret:
+                    self._traffic.use.presume_user()
+                await self._traffic.wait_for_survey()
             layers = await self._choice.settle(plan, claim)
         membership.model = plan.source.name
         self._choice.announce(partial(claim, layers), **plan.sizes())
@@ -234,6 +244,10 @@ class SwarmPresence(Presence):
         self._choice.announce(own_record, next_span=None, is_ready=False)
         self._serving_record = own_record
         return self._membership.token(addresses[0])
+
+    async def measure_links(self, loaded: Loaded) -> None:
+        if self._config.role is Role.TARGET:
+            await self._traffic.while_serving(loaded)
 
     def keep_place(self) -> None:
         if self._serving_record:

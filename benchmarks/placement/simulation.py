@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise, permutations
+from statistics import median
 
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
@@ -15,12 +16,15 @@ from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed, Probation
 from dsd_core.pipelines.partition.rebalancing import Rebalancer
 from dsd_core.pipelines.partition.splits import STAGE_SECONDS
+from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
 
 CLAIM_ROUNDS, MAX_CLAIMS = 3, 8
 LOAD_ROUNDS = 3
 """The time to drain, to load from the disk and to calibrate."""
 MAX_GOSSIP_ROUNDS = 2
 MIN_CONTEXT, MAX_CONTEXT = 4096, 131_072
+USUAL_ROW_SECONDS = 0.002
+"""What a node assumes of its uplink before it has measured it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +52,18 @@ class Computer:
     is_earlier_release: bool = False
     load_rounds: float = LOAD_ROUNDS
     """The time that its first load takes."""
+    place: complex = 0j
+    """Where its home is. The distance between two is their one-way delay in seconds; machines at one place share a LAN."""
+    row_seconds: float = USUAL_ROW_SECONDS
+    """The time that its uplink takes for one row of hidden states."""
+    has_user: bool = False
+    takes_head: bool = False
+    """If it is alone and too small for the model, it takes the last layers, as a node with a GPU does."""
+    reports_traffic: bool = True
+    """If false, it is of a release that plans without links and caches."""
+
+    def round_trip(self, other: "Computer") -> float:
+        return 0.0 if other is self else self.link_seconds + other.link_seconds + 2 * abs(self.place - other.place)
 
     def estimate(self, size: ModelSize, span: range) -> SpanEstimate | None:
         nbytes = size.span_bytes(span)
@@ -82,6 +98,8 @@ class SimulatedNode:
     serves_since: float = math.inf
     probation: Probation = field(default_factory=partial(Probation, is_returning=False))
     fetched_layers: int = 0
+    link_errors: dict[str, float] = field(default_factory=dict)
+    """For some peers, the factor by which its last measurement misses the time of a row."""
 
 
 class Home:
@@ -98,18 +116,25 @@ class Home:
         self.unserved_rounds = 0
         self._delays = random.Random(seed)
 
-    def join(self, computer: Computer, earlier: SimulatedNode | None = None) -> SimulatedNode:
+    def join(
+        self, computer: Computer, earlier: SimulatedNode | None = None, link_errors: dict[str, float] | None = None
+    ) -> SimulatedNode:
         """Start a node. `earlier` is the same machine before a restart, which has left its disk and its last span."""
         last = earlier.record.span if earlier else None
         speed = computer.speed.scaled(computer.estimate_error)
         reach = b"" if computer.is_fixed_to else reach_of(self.size, computer.memory)
         rebalancer = Rebalancer(computer.name, planner_of(self.size, computer.memory), last)
         record = SpanHolder(computer.name, range(0), speed, reach, is_serving=False)
+        if computer.reports_traffic and not computer.is_earlier_release:
+            record = replace(record, usual_row_seconds=USUAL_ROW_SECONDS, has_user=computer.has_user)
         if reach and not computer.is_earlier_release:
             profile = profile_of(partial(computer.estimate, self.size), reach)
             record = replace(record, profile=profile, gpu=computer.gpu, is_provisional=True, layer_bytes=self._layer_bytes)
         node = self.nodes[computer.name] = SimulatedNode(computer, rebalancer, record, frozenset(self.nodes))
-        node.record = replace(record, span=computer.is_fixed_to or rebalancer.first_span(self._view(node), node.elders))
+        node.link_errors = link_errors or {}
+        if any(other.computer.place != computer.place for other in self.nodes.values()):
+            self._measure_links(node)  # A node does so before its first claim if it has distant peers.
+        node.record = replace(node.record, span=computer.is_fixed_to or self._first_span(node))
         node.busy_until, self.changed_at = self.now + CLAIM_ROUNDS, self.now
         if earlier:
             node.on_disk, node.probation = earlier.on_disk, Probation(is_returning=node.record.span == last)
@@ -149,11 +174,20 @@ class Home:
         computers = {name: node.computer for name, node in self.nodes.items()}
         return min((true_seconds(computers, stages) for stages in self.pipelines()), default=math.inf)
 
+    def _first_span(self, node: SimulatedNode) -> range:
+        return node.rebalancer.first_span(self._view(node), node.elders, node.computer.takes_head)
+
+    def _measure_links(self, node: SimulatedNode) -> None:
+        computer, others = node.computer, [other.computer for other in self.nodes.values() if other is not node]
+        node.record = replace(node.record, round_trips={other.name: computer.round_trip(other) for other in others})
+        distant = [other.name for other in others if other.place != computer.place]
+        if distant and node.record.usual_row_seconds:
+            rows = {name: computer.row_seconds * node.link_errors.get(name, 1.0) for name in distant}
+            node.record = replace(node.record, row_seconds=rows, usual_row_seconds=median(rows.values()))
+
     def _advance(self, node: SimulatedNode) -> None:
         computer, is_done = node.computer, self.now >= node.busy_until
-        round_trips = {name: computer.link_seconds + other.computer.link_seconds for name, other in self.nodes.items()}
-        del round_trips[computer.name]
-        node.record = replace(node.record, round_trips=round_trips)
+        self._measure_links(node)
         if node.claims_left:
             if is_done:
                 self._revise_claim(node)
@@ -176,7 +210,7 @@ class Home:
             self._rebalance(node)
 
     def _revise_claim(self, node: SimulatedNode) -> None:
-        span = node.computer.is_fixed_to or node.rebalancer.first_span(self._view(node), node.elders)
+        span = node.computer.is_fixed_to or self._first_span(node)
         node.claims_left = 0 if span == node.record.span else node.claims_left - 1
         node.record = replace(node.record, span=span)
         loading = _download_rounds(node, span) + node.computer.load_rounds
@@ -222,11 +256,18 @@ def _download_rounds(node: SimulatedNode, span: range) -> float:
 
 
 def true_seconds(computers: Mapping[str, Computer], stages: Mapping[str, range]) -> float:
-    """Return the time per token of a pipeline, for a client on its first machine."""
+    """Return the time per token of a pipeline."""
     num_layers, order = max(span.stop for span in stages.values()), [computers[name] for name in stages]
     compute = sum(computers[name].speed.seconds(span, num_layers) + STAGE_SECONDS for name, span in stages.items())
-    ring = pairwise([*order, order[0]])
-    return compute + sum((one.link_seconds + other.link_seconds) / 2 for one, other in ring if one is not other)
+    return compute + _network_seconds(order, list(computers.values()))
+
+
+def _network_seconds(order: Sequence[Computer], everyone: Sequence[Computer]) -> float:
+    """Return a round's time on the network, as the mean over the users. Without any, the client is on the first stage."""
+    users = [each for each in everyone if each.has_user] or order[:1]
+    ends = sum(user.round_trip(order[0]) + user.round_trip(order[-1]) for user in users) / len(users)
+    sending = sum(one.row_seconds for one, other in pairwise(order) if one.place != other.place)
+    return (ends + sum(one.round_trip(other) for one, other in pairwise(order))) / 2 + ROWS_PER_ROUND * sending
 
 
 def best_seconds(size: ModelSize, computers: Sequence[Computer]) -> float:
@@ -248,6 +289,5 @@ def best_seconds(size: ModelSize, computers: Sequence[Computer]) -> float:
                 if span.start in before:
                     seconds = before[span.start] + last.speed.seconds(span, count) + STAGE_SECONDS
                     after[span.stop] = min(seconds, after.get(span.stop, math.inf))
-            network = sum(each.link_seconds for each in order) if stages > 1 else 0.0
-            best = min(best, after.get(count, math.inf) + network)
+            best = min(best, after.get(count, math.inf) + _network_seconds(order, computers))
     return best

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 
 from dsd_core.address import Address
@@ -109,6 +109,11 @@ class Gossiper:
     def departed(self) -> list[Departure]:
         """The same members, with times on this machine's clock."""
         return [Departure(last.signed.record, time.time() - last.age_seconds) for last in self.last_records]
+
+    @property
+    def round_trips(self) -> Mapping[Handle, float]:
+        """The round-trip time to each peer that this node has called, in seconds."""
+        return self._round_trips.seconds()
 
     @property
     def has_arrivals(self) -> bool:

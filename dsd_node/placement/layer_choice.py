@@ -11,6 +11,7 @@ from typing import Any
 
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role
+from dsd_core.membership.traffic import Traffic
 from dsd_core.pipelines.switch.switching import form_pipeline
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.own_record import OwnRecord
@@ -34,6 +35,7 @@ class LayerChoice:
         self._gossiper = gossiper
         self.round_seconds = round_seconds
         self.placement = PlacementInfo()
+        self._traffic: Traffic | None = None
         self._own_record: Callable[[], OwnRecord] | None = None
 
     @property
@@ -59,12 +61,18 @@ class LayerChoice:
     def announce(self, own_record: Callable[[], OwnRecord], **changes: Any) -> None:
         """Publish `own_record` from now on, with `placement` added. `changes` are new values for fields of that."""
         self._own_record, self.placement = own_record, replace(self.placement, **changes)
-        self._gossiper.announce(lambda: replace(own_record(), placement=self.placement))
+        self._gossiper.announce(lambda: replace(own_record(), placement=replace(self.placement, traffic=self._traffic)))
 
     def advertise(self, **changes: Any) -> None:
         """Set fields of `placement`, and publish the record again if that changes it."""
         if replace(self.placement, **changes) != self.placement:
             self.placement = replace(self.placement, **changes)
+            self.republish()
+
+    def report(self, traffic: Traffic) -> None:
+        """Add `traffic` to the placement of this and all later plans, and publish the record again if that changes it."""
+        if traffic != self._traffic:
+            self._traffic = traffic
             self.republish()
 
     def republish(self) -> None:
@@ -91,7 +99,8 @@ class LayerChoice:
         """
         self.placement = replace(await asyncio.to_thread(plan.offer), **plan.sizes())
         elders = frozenset(record.peer for record in self.records)
-        layers = await asyncio.to_thread(plan.layers, self.peer, self.records, elders)
+        links = self._traffic, self._gossiper.round_trips
+        layers = await asyncio.to_thread(plan.layers, self.peer, self.records, elders, *links)
         clock = asyncio.get_running_loop().time
         began, claims = clock(), 1
         self.announce(partial(claim, layers))

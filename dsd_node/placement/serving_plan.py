@@ -1,6 +1,6 @@
 """Selection of the model and the layers that a node serves, from its memory budget and the swarm's needs."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Protocol
@@ -8,11 +8,12 @@ from typing import Any, Protocol
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
 from dsd_core.backends.siblings import drafter_bytes
-from dsd_core.membership.ids import PeerId
+from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
+from dsd_core.membership.traffic import Traffic
 from dsd_core.model.interface import Model, Runtime, Span
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.pipelines.memory.layout import MemoryLayout
@@ -103,11 +104,23 @@ class ServingPlan:
         return replace(self, runtime=runtime, memory=memory)
 
     def layers(
-        self, peer: PeerId, records: Iterable[PeerRecord] = (), elders: frozenset[PeerId] = frozenset()
+        self,
+        peer: PeerId,
+        records: Iterable[PeerRecord] = (),
+        elders: frozenset[PeerId] = frozenset(),
+        traffic: Traffic | None = None,
+        round_trips: Mapping[Handle, float] | None = None,
     ) -> range:
-        """Return the span that `peer` should load, given the swarm's `records`. Raises OutOfCapacity if no layer fits."""
+        """Return the span that `peer` should load, given the swarm's `records`. Raises OutOfCapacity if no layer fits.
+
+        `traffic` and `round_trips` describe its links while it has no record. Without them, its uplink counts as the slowest.
+        """
         members = {member.peer: member for member in self.members(records)}
-        claimed = members.pop(peer, None) or SpanHolder(peer, range(0), Speed(0.0), is_serving=False)
+        if (claimed := members.pop(peer, None)) is None:
+            ids = {handle_of(PeerId(each)): each for each in members}
+            measured = {ids[handle]: seconds for handle, seconds in (round_trips or {}).items() if handle in ids}
+            traffic = traffic or Traffic({}, max((each.usual_row_seconds for each in members.values()), default=0.0))
+            claimed = SpanHolder(peer, range(0), Speed(0.0), is_serving=False, round_trips=measured).carrying(traffic, ids)
         offer = self.offer()
         members[peer] = replace(
             claimed,

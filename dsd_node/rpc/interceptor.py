@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 from dsd_core.errors import DsdError, ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.banned_peers import BannedPeers
+from dsd_core.network.origins import Origin, origin_of
 from dsd_core.network.status import abort
 from dsd_core.network.transport import Transport
 from dsd_node.limits.quotas import Quotas
@@ -43,13 +44,15 @@ class Admission(grpc.aio.ServerInterceptor):
         self._quotas = quotas
         self._banned = banned
         self._metrics = metrics or Metrics()
+        self.on_session: Callable[[Origin], None] | None = None
+        """Called with the source of every session that has opened."""
         self._calls: defaultdict[PeerId, set[asyncio.Task[Any]]] = defaultdict(set)
 
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: grpc.HandlerCallDetails
     ) -> Any:
         handler = await continuation(handler_call_details)
-        return None if handler is None else self._guarded(handler)
+        return None if handler is None else self._guarded(handler, handler_call_details.method.endswith("/OpenSession"))
 
     async def watch_bans(self, *, every: float = 1.0) -> None:
         """Periodically cancel the running RPCs of newly banned peers, whose streams could otherwise last for hours."""
@@ -59,7 +62,7 @@ class Admission(grpc.aio.ServerInterceptor):
                 for call in self._calls[peer]:
                     call.cancel()
 
-    def _guarded(self, handler: Any) -> Any:
+    def _guarded(self, handler: Any, opens_session: bool) -> Any:
         inner = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
         parse, serialize = self._parser(handler.request_deserializer), self._serializer(handler.response_serializer)
 
@@ -71,7 +74,10 @@ class Admission(grpc.aio.ServerInterceptor):
 
         async def call(request: Any, context: Any) -> Any:
             async with self._metered(context), self._admitted(context, streams=streams):
-                return await inner(parsed(request), context)
+                response = await inner(parsed(request), context)
+                if opens_session and self.on_session:
+                    self.on_session(origin_of(context.peer()))
+                return response
 
         async def generate(request: Any, context: Any) -> AsyncIterator[Any]:
             async with self._metered(context), self._admitted(context, streams=streams):

@@ -8,6 +8,7 @@ import grpc.aio
 
 from dsd_core.errors import Refused
 from dsd_core.network.status import LOADING, ONLY_RELAYS
+from dsd_core.wire.v1 import stage_pb2
 
 STAGE_SERVICE = "/dsd.v1.StageService/"
 DRAFT_SERVICE = "/dsd.v1.DraftService/"
@@ -45,11 +46,11 @@ class LateServices(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any] | None":
         if handler_call_details.method in _STARTING_CALLS and (self.is_moving or self.is_outdated()):
-            return grpc.stream_stream_rpc_method_handler(_refuse)
+            return _while_loading(handler_call_details.method)
         handlers = (handler.service(handler_call_details) for handler in self._handlers)
         found = next((handler for handler in handlers if handler is not None), None)
         if found is None and handler_call_details.method.startswith(self._awaited):
-            return grpc.stream_stream_rpc_method_handler(_refuse)
+            return _while_loading(handler_call_details.method)
         if found is None and DRAFT_SERVICE in self._awaited and handler_call_details.method.startswith(STAGE_SERVICE):
             # A caller would take an unimplemented method for a sign of another release.
             return grpc.stream_stream_rpc_method_handler(_refuse_as_drafter)
@@ -65,6 +66,19 @@ class NoModel(grpc.GenericRpcHandler):
 
     async def _refuse(self, requests: Any, context: Any) -> None:
         raise Refused(f"{ONLY_RELAYS}; start nodes with a model that join it")
+
+
+def _while_loading(method: str) -> "grpc.RpcMethodHandler[Any, Any]":
+    if method == f"{STAGE_SERVICE}Describe":
+        return grpc.unary_unary_rpc_method_handler(_answer_probe, stage_pb2.DescribeRequest.FromString)
+    return grpc.stream_stream_rpc_method_handler(_refuse)
+
+
+async def _answer_probe(request: stage_pb2.DescribeRequest, context: Any) -> bytes:
+    """Let peers measure their bandwidth to this node, so that they can plan with it before they download their layers."""
+    if not request.padding:
+        await _refuse(request, context)
+    return b""
 
 
 async def _refuse(requests: Any, context: Any) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.placement import homes, settling, staying
+from benchmarks.placement import distant_homes, homes, returning, settling, staying
 from tests.faults.home.machines import MEMORY_GIB, MODEL
 
 pytestmark = pytest.mark.faults("benchmarks")
@@ -27,3 +27,15 @@ async def test_settling_benchmark_reaches_the_expected_split_without_failed_requ
 async def test_staying_benchmark_counts_no_move_of_equal_machines(capsys):
     await staying.main(["--models", "dsd-embedded-drafter:F16", MODEL, "--memory", MEMORY_GIB, "--seconds=70", "--busy=1"])
     assert rows_of(capsys.readouterr().out) == [["0:4 4:8", "0:4 4:8", "0"]]
+
+
+async def test_returning_benchmark_counts_no_move_after_a_restart(capsys):
+    model = ["--model", MODEL, "--memory", MEMORY_GIB, "--sessions=4"]
+    await returning.main([*model, "--homes=1", "--absences=2", "--watch-seconds=5", "--last-watch-seconds=5", "--busy=1"])
+    assert rows_of(capsys.readouterr().out)[-1] == ["all", "1", "0"]
+
+
+async def test_distant_homes_benchmark_reports_both_ways_of_planning(capsys):
+    await distant_homes.main(["--swarms=2", "--waver-rounds=120"])
+    ignored, known = rows_of(capsys.readouterr().out)
+    assert (ignored[0], known[0], known[-1]) == ("ignored", "known", "0")

@@ -4,12 +4,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
+from dsd_core.membership.ids import Handle
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import PeerRecord, State
+from dsd_core.membership.traffic import Traffic
 from dsd_core.pipelines.memory.tiers import layer_units
 from dsd_core.pipelines.needs import DEFAULT_LAYER_SECONDS
 from dsd_core.pipelines.partition.flow import HeldSpan
+from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
 
 MIN_LAYER_SECONDS, MAX_LAYER_SECONDS = 1e-6, 60.0
 """Advertised compute times are clamped to these. No real layer is outside them."""
@@ -62,6 +65,20 @@ class SpanHolder:
     """The mean size of a layer's weights."""
     bytes_per_second: float = DEFAULT_BYTES_PER_SECOND
     """The rate at which the node would download layers."""
+    row_seconds: Mapping[str, float] = field(default_factory=dict, hash=False)
+    """The time to send one row of hidden states to each distant member."""
+    usual_row_seconds: float = 0.0
+    """The same for a distant member that is not listed; 0 from releases that advertise no traffic."""
+    cache_seconds: float = 0.0
+    """The time to prefill again what the node has cached, all of which a move loses."""
+    has_user: bool = False
+    user_seconds: float | None = None
+    """The mean one-way delay to the members that have users; None on a LAN. `hops.with_traffic` sets it."""
+
+    @property
+    def send_seconds(self) -> float:
+        """The time per round that the node's uplink is busy unless it is the last stage; 0 on a LAN."""
+        return ROWS_PER_ROUND * self.usual_row_seconds * bool(self.row_seconds)
 
     @property
     def target(self) -> range:
@@ -73,7 +90,16 @@ class SpanHolder:
         return replace(self, span=span, reach=b"", next_span=None)
 
     def holding(self, span: range, num_layers: int) -> HeldSpan:
-        return HeldSpan(span, 1 / self.speed.seconds(span, num_layers, self.profile))
+        seconds = self.speed.seconds(span, num_layers, self.profile)
+        return HeldSpan(span, 1 / max(seconds, self.send_seconds * (span.stop < num_layers)))
+
+    def carrying(self, traffic: Traffic | None, peers: Mapping[Handle, str]) -> "SpanHolder":
+        """Return the member with its advertised `traffic`. `peers` are the ids of all members."""
+        if traffic is None:
+            return self
+        row_seconds = {peers[handle]: seconds for handle, seconds in traffic.row_seconds.items() if handle in peers}
+        usual, cache = traffic.usual_row_seconds, traffic.cache_seconds
+        return replace(self, row_seconds=row_seconds, usual_row_seconds=usual, cache_seconds=cache, has_user=traffic.has_user)
 
 
 def members_of(records: Iterable[PeerRecord]) -> list[SpanHolder]:
@@ -101,7 +127,7 @@ def members_of(records: Iterable[PeerRecord]) -> list[SpanHolder]:
             is_leaving=record.placement.is_leaving,
             layer_bytes=record.placement.model_bytes / record.holding.num_layers,
             bytes_per_second=_download_rate(record),
-        )
+        ).carrying(record.placement.traffic, peers)
         for record in records
     ]
 

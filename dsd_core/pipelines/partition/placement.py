@@ -1,7 +1,8 @@
 """Layer placement: a machine loads as many layers as fit, where the swarm needs them most.
 
 A session enters a stage at its first layer and leaves after its last. A swarm is therefore a graph over layer boundaries, in
-which a stage that serves [a, b) is an edge from a to b, with its frames per second as the capacity:
+which a stage that serves [a, b) is an edge from a to b, with the frames per second that it can compute and
+send on as the capacity:
 
     throughput    the maximum flow from boundary 0 to the last boundary
     bottleneck    the fewest new layers that would increase the flow. The flow is zero while any layer is uncovered,
@@ -31,9 +32,12 @@ class Resources:
     planner: MemoryPlanner
     layer_seconds: float
     """The compute time per frame and layer, in seconds."""
+    send_seconds: float = 0.0
+    """The time per frame that its uplink is busy, unless it holds the last layer."""
 
     def holding(self, span: range) -> HeldSpan:
-        return HeldSpan(span, 1 / (self.layer_seconds * len(span)))
+        sending = self.send_seconds * (span.stop < self.planner.num_layers)
+        return HeldSpan(span, 1 / max(self.layer_seconds * len(span), sending))
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,18 +82,18 @@ def choose_span(machine: Resources, held: Sequence[HeldSpan]) -> range:
     return min(list(_adjacent_spans(completable, num_layers, held)) or completable, key=rank)
 
 
-def better_span(machine: Resources, current: HeldSpan, others: Sequence[HeldSpan]) -> range | None:
+def better_span(machine: Resources, current: HeldSpan, others: Sequence[HeldSpan], margin: float = 1.0) -> range | None:
     """Return the span that a serving machine should switch to, or None if it should keep its current one.
 
-    A move must leave fewer layers uncovered or raise throughput by the factor MIN_REBALANCE_GAIN,
-    so an undisturbed swarm converges.
+    A move must leave fewer layers uncovered or raise throughput by the factor MIN_REBALANCE_GAIN times `margin`, so an
+    undisturbed swarm converges.
     """
     span, num_layers = choose_span(machine, others), machine.planner.num_layers
     stay, move = [*others, current], [*others, machine.holding(span)]
     uncovered, uncovered_then = (uncovered_layers(num_layers, held, machine.planner.allowed) for held in (stay, move))
     if uncovered or uncovered_then:
         return span if uncovered_then < uncovered else None
-    gains = throughput(num_layers, move) >= MIN_REBALANCE_GAIN * throughput(num_layers, stay)
+    gains = throughput(num_layers, move) >= margin * MIN_REBALANCE_GAIN * throughput(num_layers, stay)
     return span if gains else None
 
 

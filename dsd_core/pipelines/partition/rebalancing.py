@@ -13,10 +13,11 @@ most throughput (placement.py).
 
 import hashlib
 import math
-from collections.abc import Sequence, Set
+from collections.abc import Hashable, Sequence, Set
 from dataclasses import dataclass, replace
 
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
+from dsd_core.pipelines.partition.hops import LINK_NOISE, with_traffic
 from dsd_core.pipelines.partition.members import SpanHolder, may_be_equal, without_speed_noise
 from dsd_core.pipelines.partition.placement import (
     LayerClaim,
@@ -28,14 +29,14 @@ from dsd_core.pipelines.partition.placement import (
 )
 from dsd_core.pipelines.partition.recent_minimum import RecentMinimum
 from dsd_core.pipelines.partition.reliability import Reliability
-from dsd_core.pipelines.partition.split_choice import AGREEMENT_MARGIN, AGREEMENT_SLACK, SplitChoice
+from dsd_core.pipelines.partition.split_choice import AGREEMENT_MARGIN, AGREEMENT_SLACK, PAYBACK_SECONDS, SplitChoice
 from dsd_core.pipelines.partition.splits import MAX_SMALL_SWARM, Bounds, Split, SplitSearch
 
 PROPOSAL_ROUNDS = 6.0
 """How long a faster split must persist before a node proposes it."""
 SLOWDOWN_ROUNDS = 300.0
 """How long a peer or a link must be slow before that counts, and how long a faster split must persist if it only shifts layers
-between machines that may be equal."""
+between machines that may be equal, or that are distant from each other."""
 REPAIR_ROUNDS = 30.0
 """How long nodes wait for a lost stage to return if the model is not served without it. Clients wait for 60 s by default."""
 AWAY_ROUNDS = 300.0
@@ -90,7 +91,7 @@ class Rebalancer:
         self._search = SplitSearch(self._num_layers, planner.refused)
         self._choice = SplitChoice(self._num_layers, planner.refused)
         self._reliability = Reliability(peer)
-        self._minima: dict[tuple[str, str | range], RecentMinimum] = {}
+        self._minima: dict[tuple[str, Hashable], RecentMinimum] = {}
         self._planned: tuple[object, _Outlook] = None, _Outlook()
         """The inputs and results of the last `_plan`. Most rounds change nothing."""
         self._needed_at: dict[str, float] = {}
@@ -117,7 +118,8 @@ class Rebalancer:
             return last  # One fresh speed test cannot be weighed against the timings of nodes that have served for long.
         if len(members) <= MAX_SMALL_SWARM:
             remembering = replace(me, span=me.span or last or range(0))
-            split = self._choice.choose(without_speed_noise([remembering if each is me else each for each in members]))
+            planned = with_traffic([remembering if each is me else each for each in members])
+            split = self._choice.choose(without_speed_noise(planned))
             if wanted := (split and split.spans.get(self._peer)) or last:
                 return wanted
         if len(members) == 1 and (wanted := self._end_span(me.reach, with_head=on_gpu)):
@@ -134,7 +136,7 @@ class Rebalancer:
         outlook, guessed = _Outlook(), set[str]()
         if len(members) <= MAX_SMALL_SWARM:
             self._reliability.observe(members, now)
-            measured = self._without_brief_slowdowns(members, now)
+            measured = with_traffic(self._without_brief_slowdowns(members, now))
             members = without_speed_noise(measured)
             guessed = {each.peer for each, was in zip(members, measured, strict=True) if each.speed != was.speed}
             outlook = self._plan(members, now)
@@ -166,8 +168,9 @@ class Rebalancer:
         weighed = {*(outlook.serving or split).spans, *self._needed_at, *(guessed & split.spans.keys())}
         is_unsure = any(each.is_provisional for each in members if each.peer in weighed)
         is_reshuffle = outlook.serving is not None and outlook.serving.spans.keys() == split.spans.keys()
-        is_among_equals = is_reshuffle and may_be_equal([each for each in members if each.peer in split.spans])
-        evidence = math.inf if is_unsure else SLOWDOWN_ROUNDS if is_among_equals else PROPOSAL_ROUNDS
+        stages = [each for each in members if each.peer in split.spans]
+        may_be_noise = is_reshuffle and (may_be_equal(stages) or any(each.row_seconds for each in stages))
+        evidence = math.inf if is_unsure else SLOWDOWN_ROUNDS if may_be_noise else PROPOSAL_ROUNDS
         return self._speed_up(me, members, split, now, evidence)
 
     # -- the four reasons to move --------------------------------------------------------------------------------------
@@ -246,7 +249,8 @@ class Rebalancer:
         if is_due and me.is_serving:
             others = [each.holding(each.target, self._num_layers) for each in members if each is not me]
             machine = self._machine(me)
-            found = better_span(machine, machine.holding(me.span), others)
+            noise = LINK_NOISE if any(each.row_seconds for each in members) else 1.0
+            found = better_span(machine, machine.holding(me.span), others, noise * (1 + me.cache_seconds / PAYBACK_SECONDS))
             self._checked_at, self._checks = now, (self._checks[1], found)
         before, found = self._checks
         if found is None or found != before:
@@ -266,7 +270,7 @@ class Rebalancer:
         return max((span for span in spans if len(span) <= reach[span.start]), key=len, default=None)
 
     def _machine(self, me: SpanHolder) -> Resources:
-        return Resources(me.peer, self._planner, me.speed.layer_seconds)
+        return Resources(me.peer, self._planner, me.speed.layer_seconds, me.send_seconds)
 
     # -- the split -----------------------------------------------------------------------------------------------------
 
@@ -302,10 +306,10 @@ class Rebalancer:
     # -- history -------------------------------------------------------------------------------------------------------
 
     def _without_brief_slowdowns(self, members: Sequence[SpanHolder], now: float) -> list[SpanHolder]:
-        """Replace round-trip times, and the compute times of serving nodes, with their recent minima."""
+        """Replace the times of links, and the compute times of serving nodes, with their recent minima."""
         earlier, self._minima = self._minima, {}
 
-        def least(peer: str, what: str | range, seconds: float) -> float:
+        def least(peer: str, what: Hashable, seconds: float) -> float:
             minimum = self._minima[peer, what] = earlier.get((peer, what)) or RecentMinimum(SLOWDOWN_ROUNDS)
             return minimum.add(seconds, now)
 
@@ -315,7 +319,8 @@ class Rebalancer:
             if member.is_serving:
                 speed = speed.scaled(least(member.peer, member.span, speed.layer_seconds) / speed.layer_seconds)
             round_trips = {other: least(member.peer, other, seconds) for other, seconds in member.round_trips.items()}
-            steady.append(replace(member, speed=speed, round_trips=round_trips))
+            row_seconds = {other: least(member.peer, (other, "row"), seconds) for other, seconds in member.row_seconds.items()}
+            steady.append(replace(member, speed=speed, round_trips=round_trips, row_seconds=row_seconds))
         return steady
 
     def _note_desertions(self, members: Sequence[SpanHolder], now: float) -> None:

@@ -35,7 +35,7 @@ def _missing_layers(members: Sequence[SpanHolder], num_layers: int) -> int:
     if len(members) > MAX_SMALL_SWARM:
         return uncovered_layers(num_layers, [member.holding(member.span, num_layers) for member in members])
     # If only one further machine takes time, the fastest split gives it the fewest layers.
-    instant = [replace(member, speed=Speed(0.0), round_trips={}, profile=None) for member in members]
+    instant = [replace(member, speed=Speed(0.0), round_trips={}, row_seconds={}, profile=None) for member in members]
     further = SpanHolder("", range(0), Speed(1.0), bytes([num_layers] * num_layers))
     split = SplitSearch(num_layers).fastest([*instant, further])
     assert split is not None, "the further machine can serve the whole model"

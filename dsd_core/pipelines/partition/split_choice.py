@@ -2,7 +2,8 @@
 
     ideal    among the splits of about equal speed, the one with the longest context
     stay     the present spans are kept if they are nearly as good
-    pay      otherwise each fetched layer and each reload is priced, so that only moves that pay for themselves remain
+    pay      otherwise each fetched layer, each reload and each lost prefix cache is priced, so that only moves that pay
+             for themselves remain
     agree    the claims and proposals of peers are adopted if they are nearly as good, since views differ a little
 
 The result depends only on the members' records, so all nodes find the same.
@@ -15,6 +16,7 @@ import numpy as np
 
 from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
 from dsd_core.pipelines.memory.tiers import layer_units, span_tables
+from dsd_core.pipelines.partition.hops import transfer_noise
 from dsd_core.pipelines.partition.members import SpanHolder
 from dsd_core.pipelines.partition.splits import Bounds, Prices, Split, SplitSearch
 
@@ -33,7 +35,7 @@ AGREEMENT_MARGIN, AGREEMENT_SLACK = 1.04, 1.1
 """The factors within which a peer's choice is adopted: for the time per token, and for the context and the slowest stage."""
 
 PAYBACK_SECONDS = 3600.0
-"""A move must save, in this much decoding, the time that its downloads and reloads take."""
+"""A move must save, in this much decoding, the time of its downloads, its reloads and the prefills that it causes."""
 MIN_DOWNLOAD_SHARE = 0.02
 """The least price of downloading a whole model, as a share of the time per token. It decides between nearly equal splits."""
 RELOAD_SECONDS, LOAD_BYTES_PER_SECOND = 5.0, 500e6
@@ -61,16 +63,16 @@ class SplitChoice:
         limit = max(MIN_SPEEDUP * best.seconds, best.seconds + MIN_GAIN_SECONDS, AGREEMENT_MARGIN * ideal.seconds)
         pinned = [each.pinned(each.span) for each in members]
         present = self._search.fastest(pinned, needed)
-        if present and present.seconds <= limit:
+        if present and _best_case(present, best) <= limit:
             return present
         # Without this hysteresis, noise around TARGET_SLOWDOWN would trade context for speed and back.
         long = self._search.fastest(pinned, Bounds(target)) if best.context < target else None
-        if long and long.seconds <= MIN_SPEEDUP * TARGET_SLOWDOWN * best.seconds:
+        if long and _best_case(long, best) <= MIN_SPEEDUP * TARGET_SLOWDOWN * best.seconds:
             return long
 
         prices = [self._prices(each, best.seconds) for each in members]
         split = self._search.fastest(members, needed, prices) or ideal
-        if present and present.seconds <= AGREEMENT_MARGIN * split.seconds:
+        if present and _best_case(present, split) <= AGREEMENT_MARGIN * split.seconds:
             return present
         bounds = Bounds()
         if weighs_context:
@@ -147,10 +149,15 @@ class SplitChoice:
         return min(TARGET_CONTEXT, max((point.context for point in points), default=math.inf))
 
     def _prices(self, member: SpanHolder, token_seconds: float) -> Prices:
-        """Spread the time that `member` needs to fetch and to load layers over PAYBACK_SECONDS of decoding."""
+        """Spread the time that `member` needs to fetch, to load and to refill its cache over PAYBACK_SECONDS of decoding."""
         if not member.span:
             return Prices()  # It will fetch some layers in any case, if only as a spare.
         least = MIN_DOWNLOAD_SHARE / self._num_layers
         fetch_seconds = member.layer_bytes / member.bytes_per_second
-        reload_seconds = RELOAD_SECONDS + len(member.span) * member.layer_bytes / LOAD_BYTES_PER_SECOND
+        reload_seconds = RELOAD_SECONDS + len(member.span) * member.layer_bytes / LOAD_BYTES_PER_SECOND + member.cache_seconds
         return Prices(*(token_seconds * max(least, seconds / PAYBACK_SECONDS) for seconds in (fetch_seconds, reload_seconds)))
+
+
+def _best_case(present: Split, other: Split) -> float:
+    """Return the time per token of `present` if its links only seem slower than those of `other`, as far as they may."""
+    return present.seconds - transfer_noise(present.transfer_seconds, other.transfer_seconds)

@@ -1,34 +1,27 @@
 """The split of a model over a few machines that gives a lone request the lowest time per token.
 
-    time per token = each stage's compute time + STAGE_SECONDS per stage + half a round trip for each hop
+    time per token = each stage's compute time + STAGE_SECONDS per stage + the hops (hops.py)
 
-The hops form a ring, because the verdict returns to a client that is assumed to be near the first stage. Dynamic programming
-over (first stage, set of stages, last stage, layer boundary) finds the exact optimum, in time exponential in the machines.
+Dynamic programming over (first stage, set of stages, last stage, layer boundary) finds the exact optimum, in time exponential
+in the machines.
 """
 
 import math
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
-from statistics import median
 
 import numpy as np
-from numpy.typing import NDArray
 
 from dsd_core.pipelines.memory.tiers import span_tables
+from dsd_core.pipelines.partition.hops import WAY_IN_WEIGHT, Hops, Seconds
 from dsd_core.pipelines.partition.members import SpanHolder
 
 MAX_SMALL_SWARM = 8
 """The most nodes for which splits are searched. A larger swarm has many requests at a time, and maximises throughput."""
 STAGE_SECONDS = 0.0005
 """The time that a stage adds to a round besides its forward pass: decoding, scheduling and encoding the frame."""
-LAN_RTT_SECONDS = 0.002
-"""The assumed round-trip time while no node has measured any."""
-LOADING_RTT_SECONDS = 0.05
-"""The part of a round trip to a joining node that may be due to its start and its download, and so does not count."""
 EVEN_SHARE = 1e-4
 """The weight of a stage's time multiplied by its share of the layers. It only picks the most even of equally fast splits."""
-
-Seconds = NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +35,8 @@ class Split:
     """The tokens that one session may use; infinite if no stage says."""
     slowest_stage_seconds: float = 0.0
     """One token's time in the slowest stage, which limits the rate of a prefill."""
+    transfer_seconds: tuple[float, ...] = ()
+    """The part of `seconds` that each hop between stages spends on sending hidden states."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,21 +87,25 @@ class SplitSearch:
         `prices`, one for each member, favour splits that change little. They are not part of the result's time. With
         `in_order`, the stages are all the members, in their order.
         """
-        hops = _hop_seconds(members)
+        network = Hops.among(members)
+        hops, closing = network.delays + network.transfers, network.closing + WAY_IN_WEIGHT * network.way_in
         if in_order:
-            hops = np.where(np.roll(np.eye(len(members), dtype=bool), 1, axis=1), hops, math.inf)
+            is_next = np.roll(np.eye(len(members), dtype=bool), 1, axis=1)
+            hops, closing = np.where(is_next, hops, math.inf), np.where(is_next, closing, math.inf)
         prices = prices or [Prices()] * len(members)
         stages = [self._stage_costs(member, bounds, price) for member, price in zip(members, prices, strict=True)]
         cost, path = math.inf, list[tuple[int, range]]()
         for first in range(1 if in_order else len(members)):
-            cost, path = self._fastest_from(first, stages, hops, cost) or (cost, path)
+            cost, path = self._fastest_from(first, stages, hops, closing[:, first], cost) or (cost, path)
         if not path:
             return None
         order, count = [index for index, _ in path], self._num_layers
         compute = [members[index].speed.seconds(span, count, members[index].profile) for index, span in path]
-        seconds = sum(compute) + STAGE_SECONDS * len(path) + hops[order, np.roll(order, -1)].sum()
+        seconds = sum(compute) + STAGE_SECONDS * len(path) + hops[order[:-1], order[1:]].sum()
+        seconds += network.closing[order[-1], order[0]]
         context = min(span_tables(members[index].profile, count)[1][span.start, span.stop] for index, span in path)
-        return Split({members[index].peer: span for index, span in path}, float(seconds), float(context), max(compute))
+        spans, transfers = {members[index].peer: span for index, span in path}, network.transfers[order[:-1], order[1:]]
+        return Split(spans, float(seconds), float(context), max(compute), tuple(transfers.tolist()))
 
     def _stage_costs(self, member: SpanHolder, bounds: Bounds, prices: Prices) -> Seconds:
         """Return the member's cost for each span, shape [first layer, end layer]; infinite for those that it cannot serve."""
@@ -127,7 +126,7 @@ class SplitSearch:
         return np.where(fits, compute + STAGE_SECONDS + change + unevenness, math.inf)
 
     def _fastest_from(
-        self, first: int, stages: Sequence[Seconds], hops: Seconds, best: float
+        self, first: int, stages: Sequence[Seconds], hops: Seconds, closing: Seconds, best: float
     ) -> tuple[float, list[tuple[int, range]]] | None:
         """Return the cost and the (member, span) pairs of the best pipeline from member `first`, if it beats `best`."""
         # For a set of stages as a bit mask, and the last of them: the lowest cost up to each layer boundary.
@@ -136,7 +135,7 @@ class SplitSearch:
         for used in range(1 << len(stages)):  # A set comes after all of its subsets.
             endings = costs.get(used, {})
             for last, cost in endings.items():
-                if (total := cost[-1] + hops[last, first]) < best:
+                if (total := cost[-1] + closing[last]) < best:
                     best, ending = total, (used, last)
             if not endings:
                 continue
@@ -157,18 +156,3 @@ class SplitSearch:
             path.append((last, range(start, stop)))
             last, stop = before, start
         return best, [(first, range(stop)), *reversed(path)]
-
-
-def _hop_seconds(members: Sequence[SpanHolder]) -> Seconds:
-    """Return one-way delays, shape [sender, receiver]. Of two measurements the lower counts: load only adds time."""
-    measured = [seconds for member in members for seconds in member.round_trips.values()]
-    usual = median(measured) if measured else LAN_RTT_SECONDS
-    hops = np.zeros((len(members), len(members)))
-    for row, one in enumerate(members):
-        for column, other in enumerate(members[:row]):
-            claims = [seconds for seconds in (one.round_trips.get(other.peer), other.round_trips.get(one.peer)) if seconds]
-            round_trip = min(claims, default=usual)
-            if not all(each.is_serving or each.is_ready for each in (one, other)):
-                round_trip = max(LAN_RTT_SECONDS, round_trip - LOADING_RTT_SECONDS)
-            hops[row, column] = hops[column, row] = round_trip / 2
-    return hops

@@ -45,6 +45,8 @@ def prospective_members(records: Sequence[PeerRecord], order: Order, num_layers:
             offer = PlacementInfo(answer.layer_seconds or DEFAULT_LAYER_SECONDS, answer.head_seconds, answer.reach)
             # The speed is scaled from that of the present model, and is as reliable.
             offer = replace(offer, profile=answer.profile, is_provisional=record.placement.is_provisional)
+            if traffic := record.placement.traffic:  # The present model's rows still say which links are slow.
+                offer = replace(offer, traffic=replace(traffic, cache_seconds=0.0))
             holding = replace(record.holding, span=answer.span)
             prospects.append(replace(record, state=State.JOINING, holding=holding, placement=offer))
     return members_of(prospects)

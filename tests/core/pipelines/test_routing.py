@@ -141,3 +141,17 @@ def test_the_chosen_pipeline_matches_an_exhaustive_search(swarm: tuple[dict[int,
     assert found in chains
     soonest = min(traversal_seconds(peers, spans, links) for peers in chains)
     assert traversal_seconds(found, spans, links) == pytest.approx(soonest)
+
+
+def test_a_slow_uplink_is_used_as_the_last_stage_only() -> None:
+    spans = offers(slow_first=range(3), fast_first=range(3), slow_last=range(3, 6), far_last=range(3, 6))
+    round_trips = {"slow_first": 0.02, "fast_first": 0.05, "slow_last": 0.02, "far_last": 0.05}
+    rows = {(sender, receiver): 0.009 for sender in ("slow_first", "slow_last") for receiver in spans}
+    assert fastest_pipeline(spans, LAYERS, Links(round_trips, row_seconds=rows)) == ("fast_first", "slow_last")
+
+
+def test_the_users_own_machine_goes_first_and_is_followed_by_its_neighbour() -> None:
+    spans = offers(other=range(3), own=range(3), far=range(3, 6), near=range(3, 6))
+    stated = {("own", "near"): 0.02, ("own", "far"): 0.09, ("other", "near"): 0.02, ("other", "far"): 0.02}
+    links = Links({"own": 0.0002, "other": 0.03, "near": 0.04, "far": 0.04}, stated)
+    assert fastest_pipeline(spans, LAYERS, links) == ("own", "near")

@@ -11,7 +11,7 @@ from importlib import import_module
 from dsd_core.cli.command import TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
-    "overhead": ("thin", "relay", "home_start", "hub_start", "installed_size", "windows"),
+    "overhead": ("row_coding", "thin", "relay", "home_start", "hub_start", "installed_size", "windows"),
     "speculation": ("ablation",),
     "placement": ("homes", "settling", "staying", "returning", "distant_homes"),
     "papers": ("law", "table1", "communication"),

@@ -20,6 +20,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks.acceptance.activations import FRAME_ROWS, pipeline_logits
 from benchmarks.real_models.model_files import model_file
 from dsd_core.activations import rotated
+from dsd_core.activations.choice import coarsest_format, weight_bits
 from dsd_core.backends.find import find_model
 from dsd_core.decoding.choice.audit import CHECKED_CANDIDATES
 from dsd_core.wire.activations import Activations
@@ -28,7 +29,7 @@ MODELS = ("allenai/OLMo-2-0425-1B-Instruct", "ibm-granite/granite-3.1-1b-a400m-i
 ROOT = Path(__file__).parents[2]
 TEXTS = (ROOT / "docs" / "TRUST.md", ROOT / "dsd_core" / "decoding" / "session.py")
 CONTEXT_TOKENS = 500
-WEIGHTS = "Q4_K_M"
+WEIGHTS, STAGES = "Q4_K_M", 4
 
 
 class Variant(NamedTuple):
@@ -120,11 +121,12 @@ def report(name: str, errors: Mapping[str, Errors]) -> str:
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", action="append", help="A checkpoint on the hub [default: three small ones].")
-    parser.add_argument("--variant", action="append", type=Variant.parse, help="Bits and stages [default: 4:2, 4:4 and 5:4].")
+    parser.add_argument("--variant", action="append", type=Variant.parse, help="Bits and stages [default: the floor on 4].")
     parser.add_argument("--tokens", type=int, default=4000, help="Positions to compare.")
     parser.add_argument("--directory", type=Path, default=Path("gguf"), help="Where the GGUF files are, or are made.")
     given = parser.parse_args(arguments)
+    chosen = Variant(coarsest_format(weight_bits(WEIGHTS), hops=STAGES - 1).rotated_bits, STAGES)
     for name in given.model or MODELS:
         publisher, _, model = name.partition("/")
         quantised = model_file(given.directory, f"{model}-{WEIGHTS}", publisher)
-        measure(name, quantised, given.variant or [Variant(4, 2), Variant(4, 4), Variant(5, 4)], given.tokens)
+        measure(name, quantised, given.variant or [chosen], given.tokens)

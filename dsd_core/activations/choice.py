@@ -22,8 +22,8 @@ LINK_SHARE = 0.5
 """The part of a row's compute time that its transfer may take. The rest is for other sessions, and for a wrong estimate."""
 MIN_ROW_SECONDS = 1e-4
 """The transfer time of a row below which a link counts as free."""
-HOPS_PER_BIT = 4
-"""The errors of the hops add up, and each further bit divides a hop's error by about this."""
+BASE_HOPS, HOPS_PER_BIT = 2, 4
+"""The slow hops that may have as few bits as the weights. Their errors add up, and each further bit divides them by about 4."""
 
 _QUANTISED = re.compile(r"(?:I?Q|TQ|MXFP|NVFP)([1-8])(?:_\w+)?")
 
@@ -37,14 +37,14 @@ def weight_bits(quantisation: str) -> int:
 def coarsest_format(bits_per_weight: int, hops: int) -> Activations:
     """Return the floor for a pipeline with `hops` slow links, whose error stays well below that of the weights' rounding.
 
-    One hop gets as many bits as the weights have (`python -m benchmarks rotated_error`). 8-bit weights count as 7, since
-    their error is still many times that of `rot8`. Weights that are not quantised have no error to hide behind.
+    `python -m benchmarks rotated_error` measures both. 8-bit weights count as 7, since their error is still many times that of
+    `rot8`. Weights that are not quantised have no error to hide behind.
     """
     if not bits_per_weight:
         return Activations.FP32
-    bits = min(bits_per_weight, 7)
-    while hops > 1:
-        bits, hops = bits + 1, math.ceil(hops / HOPS_PER_BIT)
+    bits, max_hops = min(bits_per_weight, 7), BASE_HOPS
+    while hops > max_hops:
+        bits, max_hops = bits + 1, max_hops * HOPS_PER_BIT
     return next((each for each in reversed(LADDER) if each.rotated_bits >= bits), Activations.BF16)
 
 

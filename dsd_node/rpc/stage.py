@@ -81,7 +81,6 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         is_deterministic: bool = False,
     ) -> None:
         """Create the service. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
-        self.links = BandwidthMeter(transport)
         self._activations, self._platform = activations, platform
         self._is_deterministic = is_deterministic
         self._source = source
@@ -92,6 +91,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._metrics = metrics or Metrics()
         self._channels = SharedChannels(transport)
         self.uplink = Uplink(transport, self._channels)
+        self.links = BandwidthMeter(transport, self.uplink)
         self._is_closed = False
         self._grammars = Grammars(source.tokenizer, scheduler.span.vocab_size)
         self._sessions: dict[bytes, ServedSession] = {}

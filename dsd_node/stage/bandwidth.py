@@ -1,6 +1,7 @@
-"""Measures the bandwidth from this stage to the stages that may follow it, by timing padded Describe calls.
+"""Measures the bandwidth from this stage to the stages that may follow it.
 
-Frames cannot be timed instead: a write ends when the kernel has buffered it, and a busy receiver looks like a slow link.
+A long link is filled with padding over the connections that its frames would use, and frames that fill it keep that figure
+current. A LAN, or a link to an older stage, has one connection and no acknowledgements, so padded Describe calls are timed.
 """
 
 import asyncio
@@ -21,9 +22,11 @@ from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Transport
+from dsd_core.tasks import first_of
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.bandwidth import MAX_LINKS
 from dsd_core.wire.v1 import stage_pb2
+from dsd_node.uplink.links import Uplink
 
 log = logging.getLogger(__name__)
 
@@ -31,10 +34,12 @@ PROBE_BYTES = (16 << 10, 64 << 10, 256 << 10, 1 << 20)
 MIN_PROBE_SECONDS = 0.1
 """Probes grow until one takes this much longer than an empty call, and at least one round trip longer."""
 CALL_SECONDS = 10.0
-POLL_SECONDS = 1.0
+POLL_SECONDS = 0.25
 """The interval between checks for a link that is due. One link is measured at a time, since they share the uplink."""
 USED_REFRESH_SECONDS, REFRESH_SECONDS = 300.0, 3600.0
 """The interval between measurements of a link that has carried a session since the last one, and of any other link."""
+RETRY_SECONDS = 5.0
+"""The pause after a measurement that has given way to a request."""
 MAX_BUSY_SECONDS = 60.0
 """How long the first measurement of a link waits for the stage to be idle. Later ones wait without a limit."""
 
@@ -45,10 +50,13 @@ class _Link:
     known_since: float
     used_at: float = -math.inf
     probed_at: float = -math.inf
+    interrupted_at: float = -math.inf
     bandwidth: float | None = None
 
     def is_due(self, now: float, *, is_idle: bool) -> bool:
         if not is_idle and (self.bandwidth is not None or now - self.known_since < MAX_BUSY_SECONDS):
+            return False
+        if now - self.interrupted_at < RETRY_SECONDS:
             return False
         is_wanted = self.used_at > self.probed_at or self.bandwidth is None
         return now - self.probed_at >= (USED_REFRESH_SECONDS if is_wanted else REFRESH_SECONDS)
@@ -57,14 +65,17 @@ class _Link:
 class BandwidthMeter:
     """Keeps the bandwidth of up to MAX_LINKS outgoing links current while `run` is active."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, uplink: Uplink | None = None) -> None:
+        """Create a meter. Without the `uplink` that carries the stage's frames, it measures single connections."""
         self._transport = transport
+        self._uplink = uplink
         self._links: dict[PeerId, _Link] = {}
 
     @property
     def bandwidths(self) -> dict[PeerId, float]:
         """The measured bytes per second to each peer."""
-        return {peer: link.bandwidth for peer, link in self._links.items() if link.bandwidth is not None}
+        live = {peer: self._uplink.bandwidth(peer) for peer in self._links} if self._uplink else {}
+        return {peer: rate for peer, link in self._links.items() if (rate := live.get(peer) or link.bandwidth)}
 
     def on_session(self, paths: Paths, peer: PeerId) -> None:
         """Note a session's downstream stage. It may take the place of a link that has not been probed or used lately."""
@@ -83,7 +94,7 @@ class BandwidthMeter:
             now = time.monotonic()
             self._follow(successors(), now)
             if due := [(peer, link) for peer, link in self._links.items() if link.is_due(now, is_idle=is_idle())]:
-                await self._probe(*due[0])
+                await self._probe(*due[0], is_idle)
 
     def _follow(self, successors: Mapping[PeerId, Paths], now: float) -> None:
         for peer, link in list(self._links.items()):
@@ -95,14 +106,29 @@ class BandwidthMeter:
                 if link.paths != paths:  # Another path, such as a direct one in place of a relay.
                     link.paths, link.used_at = paths, now
 
-    async def _probe(self, peer: PeerId, link: _Link) -> None:
-        link.probed_at = time.monotonic()
+    async def _probe(self, peer: PeerId, link: _Link, is_idle: Callable[[], bool]) -> None:
+        """Measure a link. On an idle stage, give way to a request, which would be slowed and would spoil the figure."""
+        began, measuring = time.monotonic(), self._measure(link.paths, peer)
         try:
-            link.bandwidth = await measure_bandwidth(self._transport, link.paths, peer)
+            bandwidth = await (first_of(measuring, _until_busy(is_idle)) if is_idle() else measuring)
         except DsdError as error:
+            link.probed_at = began
             log.debug("cannot measure the bandwidth to %s: %s", peer, error)
-        else:
-            log.debug("the link to %s carries %.1f Mbit/s", peer, link.bandwidth * 8e-6)
+            return
+        if bandwidth is None:
+            link.interrupted_at = time.monotonic()
+            return
+        link.probed_at, link.bandwidth = began, bandwidth
+        log.debug("the link to %s carries %.1f Mbit/s", peer, bandwidth * 8e-6)
+
+    async def _measure(self, paths: Paths, peer: PeerId) -> float | None:
+        striped = await self._uplink.probe(paths, peer) if self._uplink else None
+        return striped or await measure_bandwidth(self._transport, paths, peer)
+
+
+async def _until_busy(is_idle: Callable[[], bool]) -> None:
+    while is_idle():  # noqa: ASYNC110
+        await asyncio.sleep(POLL_SECONDS / 5)
 
 
 def successors_of(layers: range, model: ModelIdentity, records: Iterable[PeerRecord]) -> dict[PeerId, Paths]:
@@ -119,7 +145,7 @@ async def measure_bandwidth(transport: Transport, paths: Paths, peer: PeerId) ->
     """Return the bytes per second to a stage. A new connection is used, so that no frame queues behind a probe."""
     channels = SharedChannels(transport)
     try:
-        with await channels.shortest(paths, peer) as channel, errors_of(f"the stage at {paths[0]}"):
+        with await channels.shortest(paths, peer, is_patient=True) as channel, errors_of(f"the stage at {paths[0]}"):
             return await estimate_bandwidth(partial(_time_call, channel))
     finally:
         await channels.close()
@@ -136,10 +162,10 @@ async def _time_call(channel: grpc.aio.Channel, nbytes: int) -> float:
 
 async def estimate_bandwidth(time_call: Callable[[int], Awaitable[float]]) -> float:
     """Estimate bytes per second from the round trips of growing requests."""
-    round_trip = min([await time_call(0) for _ in range(3)])
+    round_trip = min([await time_call(1) for _ in range(3)])  # A loading node answers only padded calls.
     for nbytes in PROBE_BYTES:
         # The first call of each size also has to open TCP's congestion window.
         seconds = min([await time_call(nbytes) for _ in range(2)]) - round_trip
         if seconds >= max(MIN_PROBE_SECONDS, round_trip):
             break
-    return nbytes / max(seconds, 1e-4)
+    return (nbytes - 1) / max(seconds, 1e-4)

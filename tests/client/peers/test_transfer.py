@@ -7,13 +7,14 @@ import pytest
 from benchmarks.emulation.cpu_world import curve
 from dsd_client.peers.pipeline_choice import links_of
 from dsd_client.peers.pipeline_costs import pipeline_costs
-from dsd_client.peers.transfer import activations_of
+from dsd_client.peers.transfer import activations_of, coarsest_possible, hop_formats, image_format
+from dsd_core.address import Address
 from dsd_core.decoding.choice.audit import tolerance_nats
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.plan import best_blocking
 from dsd_core.decoding.round_clock import MAX_TRANSFER_SECONDS, RoundClock
-from dsd_core.membership.ids import public_bytes_of
+from dsd_core.membership.ids import handle_of, public_bytes_of
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.routes.routing import fastest_pipeline
 from dsd_core.wire.activations import Activations, activations_to_wire
@@ -85,9 +86,65 @@ def test_the_controller_drafts_less_on_a_slow_link():
     assert lengths[1] <= 1 < 3 <= lengths[0]
 
 
-@pytest.mark.parametrize(("finer", "coarser"), [("fp32", "bf16"), ("bf16", "int8")])
+@pytest.mark.parametrize(("finer", "coarser"), [("fp32", "bf16"), ("bf16", "int8"), ("rot8", "rot6"), ("rot5", "rot4")])
 def test_one_link_with_a_coarser_format_widens_the_audit_tolerance(finer, coarser):
     def tolerance(*activations):
         return tolerance_nats(["float32"], SamplingParams(), activations)
 
     assert tolerance(finer, finer) < tolerance(finer, coarser) == tolerance(coarser, coarser)
+
+
+def following(count, round_trip=0.05, host="203.0.113.1", between=None):
+    """Return stages with Q4 weights that have measured no bandwidth. `between` is the RTT that they advertise, if any."""
+    stages = [wide_stage(range(index, index + 1)) for index in range(count)]
+    round_trips = {} if between is None else {handle_of(each.peer): between for each in stages}
+    for each in stages:
+        each.description.MergeFrom(stage_pb2.DescribeResponse(protocol_version=7, follows_link=True, weight_bits=4))
+    return [
+        replace(each, address=Address(host, port), round_trip=round_trip, record=replace(each.record, round_trips=round_trips))
+        for port, each in enumerate(stages, start=1)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("swarm", "expected"),
+    [
+        ({}, "rot4"),
+        ({"round_trip": 0.001, "between": 0.05}, "rot4"),
+        ({"between": 0.001}, "fp32"),
+        ({"round_trip": 0.002}, "fp32"),
+        ({"host": "127.0.0.1", "between": 0.05}, "fp32"),
+    ],
+    ids=["homes", "homes by their own RTT", "a distant LAN", "this LAN", "one busy machine"],
+)
+def test_the_first_request_gets_its_format_from_the_round_trip(swarm, expected):
+    assert hop_formats(following(2, **swarm)) == (expected,)
+
+
+def test_more_slow_hops_raise_the_floor_and_fast_ones_do_not():
+    stages = following(4)
+    assert hop_formats(stages) == ("rot5",) * 3
+    stages[1].description.downstream_peers.append(public_bytes_of(stages[2].peer))
+    stages[1].description.downstream_bandwidths.append(100 * TEN_MBITS)
+    assert hop_formats(stages) == ("rot4", "fp32", "rot4")
+
+
+def test_a_stage_cannot_lower_the_floor_of_the_others():
+    stages = following(2)
+    stages[0].description.weight_bits = 8
+    assert hop_formats(stages) == ("rot8",)
+
+
+def test_audits_allow_for_a_prefix_that_was_cached_while_the_link_was_slow():
+    stages = following(2, between=0.001)
+    assert (hop_formats(stages), coarsest_possible(stages), coarsest_possible(stages[:1])) == (("fp32",), "rot4", "fp32")
+
+
+def test_an_older_stage_gets_no_rotated_code_even_if_it_is_fixed():
+    stages = [wide_stage(range(index, index + 1), "rot8") for index in range(2)]
+    stages[0].description.protocol_version, stages[1].description.protocol_version = 7, 6
+    assert hop_formats(stages) == ("fp32",)
+
+
+def test_image_embeddings_are_coded_only_for_a_distant_first_stage():
+    assert [image_format(following(2, round_trip)) for round_trip in (0.05, 0.001)] == ["rot8", "fp32"]

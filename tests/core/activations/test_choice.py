@@ -41,7 +41,7 @@ def test_no_format_is_chosen_that_padding_makes_larger_than_a_precise_one():
 @pytest.mark.parametrize(
     ("quantisation", "hops", "expected"),
     [
-        ("Q4_K_M", 1, "rot4"), ("Q4_K_M", 2, "rot5"), ("Q4_K_M", 4, "rot5"), ("Q4_K_M", 9, "rot6"), ("MXFP4", 1, "rot4"),
+        ("Q4_K_M", 2, "rot4"), ("Q4_K_M", 3, "rot5"), ("Q4_K_M", 8, "rot5"), ("Q4_K_M", 9, "rot6"), ("MXFP4", 1, "rot4"),
         ("IQ2_XS", 9, "rot4"), ("Q5_K_M", 1, "rot5"), ("Q6_K", 1, "rot6"), ("Q6_K", 3, "rot8"), ("Q8_0", 3, "rot8"),
         ("Q8_0", 9, "bf16"), ("F32", 1, "fp32"), ("F16", 1, "fp32"), ("BF16", 1, "fp32"), ("", 1, "fp32"), ("new", 1, "fp32"),
     ],

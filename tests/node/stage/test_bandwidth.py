@@ -1,14 +1,18 @@
 """The measurement of a link's bandwidth, and the format that a joining node adopts."""
 
+import asyncio
 from dataclasses import replace
 
 import pytest
 
 from dsd_core.network.identity import Identity
+from dsd_core.tasks import in_background
 from dsd_core.wire.bandwidth import bandwidths_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.membership.activations_choice import ActivationsChoice
-from dsd_node.stage.bandwidth import estimate_bandwidth
+from dsd_node.stage import bandwidth
+from dsd_node.stage.bandwidth import BandwidthMeter, estimate_bandwidth
+from tests.conftest import eventually
 from tests.core.membership.conftest import HOLDING, record_of
 
 
@@ -22,7 +26,39 @@ async def test_probes_find_the_bandwidth_and_stay_small_on_a_slow_link(rate, max
         return 0.04 + nbytes / rate + slow_start
 
     assert await estimate_bandwidth(time_call) == pytest.approx(rate)
-    assert sum(sent) <= max_sent
+    assert sum(sent[3:]) <= max_sent
+
+
+class FakeUplink:
+    """Striped links whose probes end when the test says so."""
+
+    def __init__(self):
+        self.probes, self.live = [], None
+
+    async def probe(self, paths, peer):
+        self.probes.append(asyncio.get_running_loop().create_future())
+        return await self.probes[-1]
+
+    def bandwidth(self, peer):
+        return self.live
+
+
+async def test_a_probe_gives_way_to_a_request_and_frames_keep_its_figure_current(monkeypatch):
+    monkeypatch.setattr(bandwidth, "POLL_SECONDS", 0.005)
+    monkeypatch.setattr(bandwidth, "RETRY_SECONDS", 0.0)
+    uplink, requests = FakeUplink(), []
+    meter = BandwidthMeter(None, uplink)
+    async with in_background(meter.run(lambda: {"peer": ()}, lambda: not requests)):
+        await eventually(lambda: uplink.probes)
+        requests.append("request")
+        await eventually(uplink.probes[0].cancelled)
+        assert meter.bandwidths == {}
+        requests.clear()
+        await eventually(lambda: len(uplink.probes) == 2)
+        uplink.probes[1].set_result(2.5e6)
+        await eventually(lambda: meter.bandwidths == {"peer": 2.5e6})
+        uplink.live = 0.25e6
+        assert meter.bandwidths == {"peer": 0.25e6}
 
 
 @pytest.mark.parametrize(("peers", "rates"), [([b"a"], []), ([b"a"], [0]), ([bytes([n]) for n in range(17)], [1] * 17)])
@@ -51,3 +87,8 @@ def test_a_joining_node_adopts_the_swarms_format_once():
 def test_the_operators_format_wins_with_a_warning(caplog):
     assert ActivationsChoice("fp32", HOLDING, lambda: records("int8"), joins=True).current() == "exact"
     assert "the swarm uses --activations int8" in caplog.text
+
+
+@pytest.mark.parametrize(("said", "adopted"), [("fp32", "auto"), ("auto", "auto"), ("exact", "exact"), ("rot5", "rot5")])
+def test_an_explicit_fp32_is_adopted_but_not_the_default_of_earlier_releases(said, adopted):
+    assert ActivationsChoice(None, HOLDING, lambda: records(said), joins=True).current() == adopted

@@ -44,8 +44,8 @@ OTHER_USERS_TOKENS = 16_000
 """A prompt that outlasts the stream beside it, so that the links never drain meanwhile."""
 HEAD_START_SECONDS = 1.0
 """The time in which the other user's prompt fills the pipeline."""
-RELAYED_SHARE = 1.5
-"""A first home that relays sends each hidden state twice, and the second home once."""
+RELAYED_SHARE = 0.5
+"""The first home receives this share of what the second sends only if it relays."""
 
 
 @dataclass(slots=True)
@@ -121,7 +121,7 @@ async def _measure_busy(run: Run, given: argparse.Namespace) -> None:
 def _record(run: Run, path: str, part: str, request: Request) -> None:
     run.requests[part].append(request)
     tpot = "" if part == "prefill" else f", TPOT {request.tpot_ms:.1f} ms, accepted {acceptance([request]):.2f}"
-    sent = " + ".join(f"{each / 1e6:.1f}" for each in request.sent_bytes)
+    sent = " + ".join(f"{each.sent_bytes / 1e6:.1f}" for each in request.traffic)
     print(f"{part}, {path}: TTFT {request.ttft_seconds:.2f} s{tpot}, {_formats([request])}, sent {sent} MB", file=sys.stderr)
 
 
@@ -134,7 +134,7 @@ def _tables(runs: Mapping[str, Run], setting: Setting, given: argparse.Namespace
         for path, tpot in tpots.items():
             requests = runs[path].requests["decode"]
             rates = f"{acceptance(requests):.2f}", f"{first_choices_right(requests):.2f}"
-            sent = sum(request.sent_bytes[1] for request in requests) / total(requests, "new_tokens") / 1e3
+            sent = sum(request.traffic[1].sent_bytes for request in requests) / total(requests, "new_tokens") / 1e3
             tables[-1].add_row(path, f"{tpot:.1f}", *_ratios(tpots, path), *rates, f"{sent:.0f}", *_conditions(requests))
     if ttfts := {path: _ttft_seconds(run.requests["prefill"]) for path, run in runs.items() if run.requests["prefill"]}:
         columns = "TTFT, s", "over unlimited", "over direct", "fastest", "slowest", "bits per value, with headers"
@@ -143,7 +143,7 @@ def _tables(runs: Mapping[str, Run], setting: Setting, given: argparse.Namespace
             requests = runs[path].requests["prefill"]
             extremes = (f"{extreme(request.ttft_seconds for request in requests):.2f}" for extreme in (min, max))
             values = total(requests, "prompt_tokens") * (given.width or PROFILES[setting.profile].width)
-            bits = 8 * sum(request.sent_bytes[1] for request in requests) / values
+            bits = 8 * sum(request.traffic[1].sent_bytes for request in requests) / values
             tables[-1].add_row(path, f"{ttft:.2f}", *_ratios(ttfts, path), *extremes, f"{bits:.1f}", *_conditions(requests))
     if DIRECT in runs and (busy := runs[DIRECT].requests["busy"]):
         columns = "TPOT, ms", "over alone", "TTFT, s", "TTFT alone, s", "accepted", "the prefill's tokens/s"
@@ -166,8 +166,8 @@ def _ratios(figures: Mapping[str, float], path: str) -> list[str]:
 
 
 def _conditions(requests: Sequence[Request]) -> tuple[str, str, str]:
-    """Return the formats of the hidden states, the path between the other homes as the uplinks show it, and the overrun."""
-    relayed = sum(request.sent_bytes[0] > RELAYED_SHARE * request.sent_bytes[1] for request in requests)
+    """Return the formats of the hidden states, the path between the other homes as the packets show it, and the overrun."""
+    relayed = sum(request.traffic[0].received_bytes > RELAYED_SHARE * request.traffic[1].sent_bytes for request in requests)
     path = f"relayed in {relayed} of {len(requests)}" if relayed else "direct"
     pieces = [piece for request in requests for piece in (*request.prefill, *request.decode)]
     return _formats(requests), path, f"{overrun(pieces):.2f}"

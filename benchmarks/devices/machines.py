@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.devices.device_time import Gpus, PassLog
-from benchmarks.emulation.internet import Host, Internet, Nat, Uplink, unavailable
+from benchmarks.emulation.internet import Host, Internet, Nat, Traffic, Uplink, unavailable
 from dsd_core.cli.child_process import SUPERVISED_VARIABLE, stop_child
 from dsd_core.errors import DsdError, UsageError
 
@@ -85,9 +85,9 @@ class Machines:
     log: PassLog
 
     @property
-    def sent_bytes(self) -> list[int]:
-        """What each machine's uplink has carried so far."""
-        return [machine.host.traffic.sent_bytes for machine in self.all]
+    def traffic(self) -> list[Traffic]:
+        """What each machine has sent and received so far."""
+        return [machine.host.traffic for machine in self.all]
 
 
 @contextmanager

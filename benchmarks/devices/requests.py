@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from benchmarks.devices.device_time import Piece
+from benchmarks.emulation.internet import Traffic
 from dsd_core.errors import DsdError
 
 PREFIX_TOKENS = 4
@@ -22,16 +23,16 @@ class Request:
     log_probs: Sequence[float | None]
     prefill: Sequence[Piece]
     decode: Sequence[Piece]
-    sent_bytes: Sequence[int]
-    """What each machine's uplink carried meanwhile."""
+    traffic: Sequence[Traffic]
+    """What each machine sent and received meanwhile."""
 
     @classmethod
-    def of(cls, reply: Mapping[str, Any], pieces: Sequence[Piece], sent_bytes: Sequence[int]) -> "Request":
+    def of(cls, reply: Mapping[str, Any], pieces: Sequence[Piece], traffic: Sequence[Traffic]) -> "Request":
         """Read a reply of user_process.py."""
         first_token_at = reply["started"] + reply["stats"]["seconds_to_first_token"]
         prefill = [piece for piece in pieces if piece.started < first_token_at]
         decode = [piece for piece in pieces if piece.started >= first_token_at]
-        return cls(reply["stats"], [entry["log_prob"] for entry in reply.get("logprobs", ())], prefill, decode, sent_bytes)
+        return cls(reply["stats"], [entry["log_prob"] for entry in reply.get("logprobs", ())], prefill, decode, traffic)
 
     @property
     def ttft_seconds(self) -> float:

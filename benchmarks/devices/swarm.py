@@ -35,7 +35,7 @@ class User:
 
         Each request has a caller of its own by default, so that it gains nothing from the caches of an earlier one.
         """
-        number, sent_before = next(self._numbers), self._machines.sent_bytes
+        number, traffic_before = next(self._numbers), self._machines.traffic
         asked = {"number": number, "prompt": prompt, "max_new_tokens": tokens, "caller": str(number), **options}
         self._program.write_line(json.dumps(asked))
         try:
@@ -46,10 +46,10 @@ class User:
             raise
         if "error" in reply:
             raise DsdError(reply["error"])
-        sent = [now - before for now, before in zip(self._machines.sent_bytes, sent_before, strict=True)]
+        traffic = [now.since(before) for now, before in zip(self._machines.traffic, traffic_before, strict=True)]
         pieces = self._machines.log.since(reply["started"])
         require_emulation(pieces)
-        return Request.of(reply, pieces, sent)
+        return Request.of(reply, pieces, traffic)
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@
  *
  *     add NAMESPACE IP                                      open the TUN device `wan` there; answers the host's index
  *     set INDEX DELAY JITTER BITS_PER_SECOND LOSS QUEUE     set the host's uplink; times in seconds, and 0 bits for no limit
- *     count INDEX                                           answers the bytes sent, the packets lost, and the packets dropped
+ *     count INDEX                                           answers the bytes sent and received, and the packets lost and dropped
  *
  * The end of input ends the program. A packet for an unknown address is discarded, so nothing leaves the machine.
  */
@@ -43,7 +43,7 @@ struct host {
     double busy_until, last_due, jitter, jitter_until;
     struct packet *in_flight;
     unsigned head, tail;
-    long sent_bytes, lost_packets, dropped_packets;
+    long sent_bytes, received_bytes, lost_packets, dropped_packets;
 };
 
 static struct host hosts[MAX_HOSTS];
@@ -93,9 +93,11 @@ static double deliver(struct host *from, double t) {
     for (; from->head != from->tail; from->head++) {
         struct packet *packet = &from->in_flight[from->head % MAX_PACKETS_IN_FLIGHT];
         if (packet->due > t) return packet->due;
-        for (struct host *to = hosts; to < hosts + count; to++)
-            if (!memcmp(&to->ip, packet->bytes + DESTINATION_OFFSET, 4) && write(to->tun, packet->bytes, packet->length) < 0)
-                from->dropped_packets++;
+        for (struct host *to = hosts; to < hosts + count; to++) {
+            if (memcmp(&to->ip, packet->bytes + DESTINATION_OFFSET, 4)) continue;
+            if (write(to->tun, packet->bytes, packet->length) < 0) from->dropped_packets++;
+            else to->received_bytes += packet->length;
+        }
         free(packet->bytes);
     }
     return INFINITY;
@@ -112,7 +114,8 @@ static void obey(const char *line) {
         struct host *h = &hosts[index];
         printf("%d\n", sscanf(line + read, "%lf %lf %lf %lf %lf", &h->delay, &h->mean_jitter, &h->bits_per_second, &h->loss, &h->queue));
     } else if (sscanf(line, "count %d", &index) == 1 && index >= 0 && index < count) {
-        printf("%ld %ld %ld\n", hosts[index].sent_bytes, hosts[index].lost_packets, hosts[index].dropped_packets);
+        struct host *h = &hosts[index];
+        printf("%ld %ld %ld %ld\n", h->sent_bytes, h->received_bytes, h->lost_packets, h->dropped_packets);
     } else {
         fprintf(stderr, "cannot obey: %s", line);
         exit(1);

@@ -18,7 +18,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from enum import Enum
 from pathlib import Path
 
@@ -64,11 +64,15 @@ class Nat(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """The totals of an uplink. Bytes include IP and TCP headers. Packets are lost at random, and dropped by a full queue."""
+    """The totals of a host. Bytes include IP and TCP headers. Packets are lost at random, and dropped by a full queue."""
 
     sent_bytes: int
+    received_bytes: int
     lost_packets: int
     dropped_packets: int
+
+    def since(self, earlier: "Traffic") -> "Traffic":
+        return Traffic(*(now - before for now, before in zip(astuple(self), astuple(earlier), strict=True)))
 
 
 @dataclass(frozen=True, slots=True)

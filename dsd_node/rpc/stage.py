@@ -112,6 +112,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         """The sessions that have been admitted, and are waiting for their KV cache."""
 
     async def Describe(self, request: stage_pb2.DescribeRequest, context: Context) -> stage_pb2.DescribeResponse:
+        if self._draining and self.is_reloading:
+            raise Refused(f"{LOADING}; try again in a moment")
         VERSIONS.agree(versions_from_wire(request.protocol_version, request.oldest_protocol_version), peer="the caller")
         return self.describe(self._transport.caller(context), request.cpu_salt)
 

@@ -59,8 +59,8 @@ class Downstream:
     async def send(self, frame: stage_pb2.Frame, *, is_prompt: bool = False) -> None:
         """Send a frame, or raise the error that ended the stream. `watch_writes` enforces the deadline."""
         stage = self._stage
-        if stage and stage.first_check and stage.is_undecided and frame.ByteSize() > MAX_UNDECIDED_BYTES:
-            await asyncio.wait([stage.first_check])
+        if stage and stage.check and stage.is_undecided and frame.ByteSize() > MAX_UNDECIDED_BYTES:
+            await asyncio.wait([stage.check])
         self._open_flow()
         if self._flow is None:
             return await self._write(stage_pb2.StreamFramesRequest(frame=frame))

@@ -2,12 +2,11 @@
 
 import asyncio
 import logging
-import math
 import time
 from dataclasses import dataclass
 from functools import partial
 
-from dsd_core.errors import DsdError, TimedOut
+from dsd_core.errors import DsdError, PeerLost, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.paths import RACE_SECONDS, Paths, parallel_paths
 from dsd_core.network.shared_channels import SharedChannel, SharedChannels
@@ -25,7 +24,7 @@ NEAR_SECONDS = 0.008
 MIN_PINGS, MIN_PING_SECONDS = 3, 0.1
 """The evidence that a link is long. A busy processor delays single pings on a LAN too."""
 RECHECK_SECONDS = 60.0
-"""How long it is remembered that a link is short, or that its peer takes no pieces."""
+"""How long it is remembered that a link is short."""
 MAX_LINKS = 32
 """The most links that are remembered. Clients name the next stages, so their connections need a bound."""
 PROBE_FRAME_BYTES, MAX_PROBE_BYTES = 64 << 10, 8 << 20
@@ -44,13 +43,20 @@ class NextStage:
     peer: PeerId
     striped: StripedLink | None = None
     """None while frames go on each session's own stream."""
-    first_check: asyncio.Task[None] | None = None
-    checked_at: float = -math.inf
+    check: asyncio.Task[None] | None = None
+    """The latest measurement of the round trip."""
+    near_at: float | None = None
+    """When the link was found to be short, if that was the latest result."""
     sessions: int = 0
 
     @property
+    def is_checking(self) -> bool:
+        return self.check is not None and not self.check.done()
+
+    @property
     def is_undecided(self) -> bool:
-        return self.first_check is not None and not self.first_check.done()
+        """Whether large frames should wait for the running measurement. A LAN's frames never wait for a repeated one."""
+        return self.is_checking and self.near_at is None
 
 
 class Uplink:
@@ -62,21 +68,23 @@ class Uplink:
         self._stages: dict[SharedChannel, NextStage] = {}
         """The least recently used first."""
         self._checks, self._closing = TaskSet(), TaskSet()
+        self._is_closed = False
 
     def to(self, shared: SharedChannel, paths: Paths, peer: PeerId) -> NextStage:
         """Return the link on a channel, and measure it in the background if that is due. Count its use in `sessions`."""
         stage = self._stages.pop(shared, None) or NextStage(paths, peer)
         self._evict()
-        if len(self._stages) >= MAX_LINKS:
+        if self._is_closed or len(self._stages) >= MAX_LINKS:
             return stage
         self._stages[shared] = stage
-        if stage.striped and not stage.sessions and stage.striped.schedule.window.base_seconds < NEAR_SECONDS:
-            self._closing.start(stage.striped.close())
+        link = stage.striped
+        if link and not stage.sessions and (link.is_refused or link.schedule.window.base_seconds < NEAR_SECONDS):
+            self._closing.start(link.close())
             stage.striped = None
-        if stage.striped is None and time.perf_counter() - stage.checked_at > RECHECK_SECONDS:
-            stage.checked_at = time.perf_counter()
-            check = self._checks.start(self._check(shared, stage))
-            stage.first_check = stage.first_check or check
+        # A refusal is not remembered, since an older stage gives the same one as a stage that is loading.
+        is_due = stage.near_at is None or time.perf_counter() - stage.near_at > RECHECK_SECONDS
+        if stage.striped is None and is_due and not stage.is_checking:
+            stage.check = self._checks.start(self._check(shared, stage))
         return stage
 
     def bandwidth(self, peer: PeerId) -> float | None:
@@ -95,8 +103,8 @@ class Uplink:
         try:
             with shared:
                 async with asyncio.timeout(MAX_PROBE_SECONDS):
-                    if stage.first_check is not None:
-                        await asyncio.wait([stage.first_check])
+                    if stage.check is not None:
+                        await asyncio.wait([stage.check])
                     return await _send_padding(stage.striped) if stage.striped else None
         except TimeoutError:
             raise TimedOut(f"the stage at {shared.address} did not answer in time; it may be overloaded") from None
@@ -104,13 +112,14 @@ class Uplink:
             stage.sessions -= 1
 
     async def close(self) -> None:
+        self._is_closed = True
         await cancel_all(list(self._checks))
         stages, self._stages = self._stages, {}
         await asyncio.gather(*self._closing, *(stage.striped.close() for stage in stages.values() if stage.striped))
 
     def _evict(self) -> None:
         for shared, stage in list(self._stages.items()):
-            if not stage.sessions and not stage.is_undecided and (shared.is_closed or len(self._stages) >= MAX_LINKS):
+            if not stage.sessions and not stage.is_checking and (shared.is_closed or len(self._stages) >= MAX_LINKS):
                 del self._stages[shared]
                 if stage.striped is not None:
                     self._closing.start(stage.striped.close())
@@ -125,7 +134,8 @@ class Uplink:
         except DsdError as error:  # An older stage refuses the call.
             log.debug("frames to %s go on one connection: %s", shared.address, error)
             return
-        if round_trip >= NEAR_SECONDS and self._stages.get(shared) is stage:
+        stage.near_at = time.perf_counter() if round_trip < NEAR_SECONDS else None
+        if stage.near_at is None:
             stage.striped = StripedLink(shared, partial(self._dial, shared, stage), round_trip, self._largest_prompt_window)
 
     def _dial(self, shared: SharedChannel, stage: NextStage) -> list[SharedChannel]:
@@ -143,7 +153,7 @@ async def _least_round_trip(shared: SharedChannel) -> float:
                 began = time.perf_counter()
                 await call.write(stage_pb2.StreamPiecesRequest())
                 if await anext(answers, None) is None:
-                    return 0.0
+                    raise PeerLost(f"the stage at {shared.address} ended the call")
                 times.append(time.perf_counter() - began)
                 if times[-1] < NEAR_SECONDS:
                     break

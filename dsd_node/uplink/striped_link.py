@@ -9,7 +9,7 @@ from contextlib import suppress
 import grpc
 import grpc.aio
 
-from dsd_core.errors import DsdError, PeerLost, ProtocolError, TimedOut
+from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.network.channels import settled
 from dsd_core.network.paths import RACE_SECONDS
 from dsd_core.network.shared_channels import SharedChannel
@@ -41,6 +41,8 @@ class StripedLink:
     ) -> None:
         """`shared` is the first connection, and `dial` makes all the others. For `other_window`, see `Schedule`."""
         self.schedule = Schedule(CONNECTIONS, round_trip)
+        self.is_refused = False
+        """Whether the other side has refused the streams since its last acknowledgement. It may now run an older release."""
         self._shared = shared
         self._dial = dial
         self._other_window = other_window
@@ -153,6 +155,7 @@ class StripedLink:
                     if shared.is_connected:
                         await self._stream(connection, channel)
             except DsdError as error:
+                self.is_refused |= isinstance(error, Refused | ProtocolError)
                 log.debug("a connection for hidden states broke: %s", error)
             await asyncio.sleep(REDIAL_SECONDS)
 
@@ -168,7 +171,7 @@ class StripedLink:
             async for answer in call:
                 if not connection.sent:
                     raise ProtocolError("the next stage acknowledged a piece that was not sent")
-                self._heard_at = time.perf_counter()
+                self._heard_at, self.is_refused = time.perf_counter(), False
                 self.schedule.on_acknowledged(connection, answer.limit, self._heard_at)
                 self._send_due()
 

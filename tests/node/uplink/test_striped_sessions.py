@@ -98,14 +98,34 @@ async def test_a_lan_keeps_one_connection(two_stages, target, monkeypatch):
         assert link.dialled == 2
 
 
-async def test_a_stage_that_refuses_pieces_gets_whole_frames(target, monkeypatch):
-    async def refuse(self, requests, context):
-        raise Refused("an earlier release lacks this call")
+async def test_a_stage_gets_whole_frames_only_while_it_refuses_pieces(target, monkeypatch):
+    """It refuses like an older release, or like a stage that is loading its layers."""
+    stream_pieces, refuses = StageService.StreamPieces, True
 
-    monkeypatch.setattr(StageService, "StreamPieces", refuse)
-    async with swarm_of(target, 2) as swarm, distant(swarm) as (nodes, _), open_raw(nodes) as session:
-        target.greedy(PROMPT, 4).assert_same(await session.greedy(PROMPT, 4))
-        assert next_stage(nodes[0]).striped is None
+    async def stream_or_refuse(self, requests, context):
+        if refuses:
+            raise Refused("this node is still loading its layers")
+        async for answer in stream_pieces(self, requests, context):
+            yield answer
+
+    async def is_striped_after_an_answer():
+        async with open_raw(nodes) as session:
+            await eventually(lambda: not next_stage(nodes[0]).is_checking)
+            target.greedy(PROMPT, 2).assert_same(await session.greedy(PROMPT, 2))
+        await swarm.is_free()
+        return next_stage(nodes[0]).striped is not None
+
+    monkeypatch.setattr(StageService, "StreamPieces", stream_or_refuse)
+    async with swarm_of(target, 2) as swarm, distant(swarm) as (nodes, _):
+        assert not await is_striped_after_an_answer()
+        refuses = False
+        assert await is_striped_after_an_answer()
+        refuses = True
+        async with open_raw(nodes) as session:
+            await eventually(lambda: next_stage(nodes[0]).striped.is_refused)
+            for node in swarm.nodes:
+                await close_session(node, session.session_id)
+        assert not await is_striped_after_an_answer()
 
 
 @pytest.mark.parametrize("fault", ["reset", "silence"])

@@ -9,7 +9,9 @@ from tests.faults.week.pc import OFF
 from tests.faults.week.steps.step import step
 
 ANSWER_TOKENS, CALL_TOKENS = 12, 120
-MAX_PROMPT_TOKENS = 560
+SYSTEM_TOKENS = 520
+"""A gateway that has restarted may prefill a shorter prompt without a lookup (COMMANDS.md, "Prefix caching")."""
+MAX_PROMPT_TOKENS = 730
 """A conversation that has grown beyond this is left for a new one."""
 SHELF = {"type": "object", "properties": {"shelf": {"enum": list(ascii_lowercase)}}, "required": ["shelf"]}
 TOOLS = [{"type": "function", "function": {"name": "look", "parameters": SHELF | {"additionalProperties": False}}}]
@@ -27,13 +29,13 @@ def words(random, letters):
 
 
 def conversation_on(household, random, pc, tools):
-    """Return the machine's conversation with these tools. A new one starts with more than a block of the disk cache."""
+    """Return the machine's conversation with these tools, or a new one."""
     for conversation in reversed(household.conversations):
         if (conversation.pc, conversation.tools) == (pc, tools):
             if len(prompt_of(conversation.messages, tools)) <= MAX_PROMPT_TOKENS:
                 return conversation
             household.conversations.remove(conversation)
-    household.conversations.append(Conversation(pc, [{"role": "system", "content": words(random, 270)}], tools))
+    household.conversations.append(Conversation(pc, [{"role": "system", "content": words(random, SYSTEM_TOKENS)}], tools))
     return household.conversations[-1]
 
 

@@ -26,7 +26,7 @@ FOLDER_MARKERS = {
         for group in ("gguf", "nat", "install", "windows", "home", "weights", "images", "week")
     },
 }
-SLOW_FILES = {TESTS / "end_to_end" / name for name in ("test_mixed_releases.py", "test_failover.py")}
+SLOW_FILES = {TESTS / "end_to_end" / name for name in ("test_mixed_releases.py", "test_failover.py", "test_short_week.py")}
 """Files with one long test, which an order by the number of tests would run last."""
 NOT_APPLICABLE = "not applicable: "
 """The start of a skip reason that a fault group accepts: nothing that could be installed would make the test run."""

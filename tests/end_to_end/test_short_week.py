@@ -1,0 +1,20 @@
+"""A short, fixed week of two machines under `dsd up`. tests/faults/week has its steps and checks, and the long ones."""
+
+from contextlib import closing
+
+import pytest
+
+from tests.faults.week.week import Week
+
+STEPS = (
+    "chat desk", "tool_loop laptop", "idle_unload laptop", "rm laptop first", "chat desk", "fill_disk desk",
+    "kill_when_idle desk", "day_passes", "up desk", "chat desk",
+)  # fmt: skip
+
+
+@pytest.mark.scaled("week")
+def test_a_short_week_loses_nothing_and_waits_for_nothing(tmp_path):
+    with closing(Week(tmp_path, seed=0)) as week:
+        for report in week.live(STEPS):
+            pytest.fail(report, pytrace=False)
+    assert week.household.counts["turns cached"] == 3

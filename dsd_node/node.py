@@ -250,7 +250,7 @@ class Node:
         machine = self._name or f"the node at {self._presence.endpoints.addresses[0]}"
         message = f"{machine} cannot load the layers that it had unloaded while idle: {cause}; {advice or 'ask again'}"
         log.warning("%s", message)
-        unloaded.stage.refuse(message)
+        unloaded.stage.refusal = message
         if self._current.layers != unloaded.wake.layers or self._current.plan is not unloaded.wake.plan:  # It moved meanwhile.
             self._presence.go_back(self._current, unloaded.wake, error)
 
@@ -337,6 +337,7 @@ class Node:
         stop = stop_signal()
         async with in_background(self._presence.watch()), in_background(self._admission.watch_bans()):
             change = await first_of(stop.wait(), self._next_change(unloaded.costs), unloaded.stage.is_wanted.wait())
+            unloaded.stage.refusal = ""
             if isinstance(change, Move):
                 self._begin(change)
             elif stop.is_set() or isinstance(change, Leave):

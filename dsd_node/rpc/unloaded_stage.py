@@ -34,15 +34,14 @@ class UnloadedStage:
         """Set by the first request for a session."""
         self._description = description
         self._uses_cpu = uses_cpu
-        self._refusal, self._refuses_until = "", -math.inf
-
-    def refuse(self, message: str) -> None:
-        """Fail the requests that wait for this wake. A later one wakes the node again."""
-        self._refusal, self._refuses_until = message, time.monotonic() + REFUSAL_SECONDS
+        self.refusal = ""
+        """Why the last wake has failed. After `add_to`, the requests that waited for it get this, and later ones wake again."""
+        self._added_at = -math.inf
 
     async def add_to(self, late: LateServices) -> None:
         """Register the two calls that start a session. `late` refuses the others like a loading node."""
         self.is_wanted.clear()
+        self._added_at = time.monotonic()
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Describe": grpc.unary_unary_rpc_method_handler(
                 self._describe, stage_pb2.DescribeRequest.FromString, stage_pb2.DescribeResponse.SerializeToString
@@ -64,7 +63,7 @@ class UnloadedStage:
         return description
 
     async def _wake(self, request: stage_pb2.OpenSessionRequest, context: Context) -> None:
-        if time.monotonic() < self._refuses_until:
-            raise Refused(self._refusal)  # Clients would take OutOfCapacity for a limit of the context, and remember it.
+        if self.refusal and time.monotonic() < self._added_at + REFUSAL_SECONDS:
+            raise Refused(self.refusal)  # Clients would take OutOfCapacity for a limit of the context, and remember it.
         self.is_wanted.set()
         raise Refused(_TRY_AGAIN)

@@ -3,6 +3,7 @@
 import asyncio
 import os
 
+import grpc.aio
 import pytest
 
 from dsd_client import Client
@@ -11,10 +12,12 @@ from dsd_core.disk import sweeping
 from dsd_core.disk.stored_models import remove_model, root, stored_models
 from dsd_core.errors import OutOfCapacity, Refused, StorageFull, UsageError
 from dsd_core.gguf import span_files
+from dsd_core.network.status import LOADING
 from dsd_node import control, node
 from dsd_node.rpc.unloaded_stage import REFUSAL_SECONDS
 from dsd_node.switching.requests import Step
-from tests.conftest import eventually
+from tests.conftest import LAYERS, eventually
+from tests.node.conftest import open_raw
 from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SMALL, started
 
 __all__ = ["started"]
@@ -137,3 +140,12 @@ async def test_an_unloaded_node_without_memory_survives_a_switch(started, failur
         failures.clear()
         assert await swarm.answer(SMALL) == expected
         await eventually(lambda: in_use() == {SMALL})
+
+
+async def test_a_session_that_races_a_reload_is_told_to_wait(new_swarm, target):
+    stage = await new_swarm.start(target, range(LAYERS))
+    stage.service.is_reloading = True
+    await stage.service.drain()
+    with pytest.raises(grpc.aio.AioRpcError, match=LOADING):
+        async with open_raw([stage], capacity=16):
+            pass

@@ -33,7 +33,7 @@ class Kind(Enum):
         rf"|commits/([0-9a-f]{{40}}|[^/]+@[^/]+)/(.+/)?([^/]+\.(json|beginning)|{_DRAFT})"
     )
     EARLIER_PROJECTOR = rf"shared/({_HASH}\.gguf|{_DRAFT})|projectors/edge\d+-[0-9a-f]{{32}}/{_SPAN_FILE}"
-    PREFIX = rf"[^/]+\.(prefix|block)|{_DRAFT}"
+    PREFIX = rf"[0-9a-f]{{32}}\.(prefix|block)|{_DRAFT}"
     SAVED_CHAT = r"\d{4}-\d\d-\d\d-\d{6}-[0-9a-f]{4}\.json"
     GPU_BUILD = r"[^/]+-[^/]+-[0-9a-f]{8}(\.old)*"
 

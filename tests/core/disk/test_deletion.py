@@ -45,12 +45,13 @@ def test_a_planted_deletion_is_found(source):
 
 def test_a_deletion_is_logged_once_and_skips_foreign_and_missing_files(tmp_path, caplog):
     caplog.set_level("INFO", "dsd_core.retention")
-    for name, content in (("a.prefix", "x"), ("b.block", "xyz"), ("notes.txt", "mine")):
+    entry, block, gone = f"{'a' * 32}.prefix", f"{'b' * 32}.block", f"{'c' * 32}.block"
+    for name, content in ((entry, "x"), (block, "xyz"), ("genesis.block", "mine"), ("notes.txt", "mine")):
         (tmp_path / name).write_text(content)
-    delete([*tmp_path.iterdir(), tmp_path / "gone.block"], Kind.PREFIX, "it has expired")
-    assert [path.name for path in tmp_path.iterdir()] == ["notes.txt"]
+    delete([*tmp_path.iterdir(), tmp_path / gone], Kind.PREFIX, "it has expired")
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["genesis.block", "notes.txt"]
     [line] = caplog.messages
-    assert line.startswith(f"deleted {tmp_path / 'b.block'} and 1 more file (")
+    assert line.startswith(f"deleted {tmp_path / block} and 1 more file (")
     assert line.endswith("): it has expired")
 
 

@@ -33,12 +33,22 @@ class Pipeline:
     client: Program
 
     def relayed_shares(self):
-        """Prefill a long prompt, and return the bytes that each relay sent meanwhile, relative to the hidden states."""
-        before = [relay.host.traffic.sent_bytes for relay in self.relays]
-        assert self.client.complete(2, LONG_PROMPT)["reroutes"] == 0
+        """Prefill a long prompt, and return the bytes that each relay sent for it, relative to the hidden states.
+
+        Gossip goes on meanwhile, for however long the prefill takes, so the bytes of an idle relay are taken off.
+        """
+        idle, idle_seconds = self._relayed_during(lambda: time.sleep(5))
+        results = []
+        sent, seconds = self._relayed_during(lambda: results.append(self.client.complete(2, LONG_PROMPT)))
+        assert results[0]["reroutes"] == 0
+        print(f"for {HIDDEN_STATE_BYTES} bytes of states, the relays sent {sent} in {seconds:.1f} s; idle, {idle} in 5 s")
+        return [(busy - quiet * seconds / idle_seconds) / HIDDEN_STATE_BYTES for busy, quiet in zip(sent, idle, strict=True)]
+
+    def _relayed_during(self, work):
+        began_at, before = time.monotonic(), [relay.host.traffic.sent_bytes for relay in self.relays]
+        work()
         sent = [relay.host.traffic.sent_bytes - earlier for relay, earlier in zip(self.relays, before, strict=True)]
-        print(f"the relays sent {sent} bytes, for {HIDDEN_STATE_BYTES} of hidden states")
-        return [nbytes / HIDDEN_STATE_BYTES for nbytes in sent]
+        return sent, time.monotonic() - began_at
 
     def punch(self):
         """Send short requests until the first stage has a direct path to the last."""

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.drafts import drafters
-from benchmarks.overhead import relay
+from benchmarks.overhead import relay, row_coding
 from benchmarks.papers import communication, law, table1
 from benchmarks.serving import disk_prefixes, fairness, memory, oversized, streams
 from dsd_core import embedded
@@ -118,3 +118,8 @@ async def test_disk_prefixes_benchmark_finds_its_prompt_after_a_restart(capsys, 
     assert idle.startswith("idle: 0 bytes in 0 copies")
     assert restart.endswith("399 of 400 tokens cached; the same text")
     assert all(float(line.rpartition("ratio ")[2]) > 0 for line in (stream, loop))
+
+
+async def test_row_coding_benchmark_reports_every_format(capsys: pytest.CaptureFixture[str]) -> None:
+    await row_coding.main(["--width", "256", "--repeats", "1"])
+    assert table_rows(capsys.readouterr().out)["rot4"][0] == 136

@@ -70,11 +70,13 @@ async def test_a_swarm_measures_its_link_and_gives_the_same_text_in_every_mode(t
     assert texts[0] == texts[1] == texts[2]
 
 
-@pytest.mark.parametrize("released", ["4dd0394", "a4d195b"], indirect=True)
+@pytest.mark.parametrize(
+    ("released", "activations"), [("4dd0394", "int8"), ("a4d195b", "int8"), ("5111c3e3", "rot4")], indirect=["released"]
+)
 @pytest.mark.parametrize("is_new_first", [True, False], ids=["released last stage", "released first stage"])
-def test_a_stage_older_than_compression_gets_uncompressed_activations(released, tmp_path, is_new_first):
+def test_a_stage_older_than_a_format_gets_uncompressed_activations(released, activations, tmp_path, is_new_first):
     def start(is_new, *options):
-        flags = ("--activations", "int8") if is_new else ()
+        flags = ("--activations", activations) if is_new else ()
         return node(ROOT if is_new else released, tmp_path / str(is_new), *flags, *options)
 
     with node(released, tmp_path / "whole") as whole:

@@ -64,10 +64,11 @@ cutoffs, 99.99 % were within 0.08, and the largest gap was 0.33. None differed i
 2,048 choices of SmolLM2-1.7B (Q4_K_M), 202 differed; the largest gap was 0.86, and the gap between two likely tokens moved
 by up to 1.5. The rest is headroom for other machines and larger models.
 """
-ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "rot8": 0.5, "int8": 2.0, "rot6": 2.0, "rot5": 2.5, "rot4": 3.0}
+ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "rot8": 0.5, "int8": 2.0, "rot6": 2.0, "rot5": 2.5, "rot4": 4.0}
 """The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`).
 
 Each exceeds the largest change in the gap between two likely tokens of SmolLM2-1.7B on four stages, though for bf16 barely.
+For rot5 and rot4 that is of `python -m benchmarks rotated_error`; those of rot6 and rot8 are extrapolated from them.
 """
 
 

@@ -7,6 +7,7 @@ import pytest
 from dsd_client import Client
 from dsd_client.commands.bench import Bench, bench
 from dsd_client.commands.options import GenerationOptions
+from dsd_core.activations.formats import Activations
 from dsd_core.errors import DsdError
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.stage import session as stage_session
@@ -88,3 +89,12 @@ async def test_bench_compares_with_and_without_the_head(stages, headed, capsys):
     assert "head" in figures["blocking"]["drafts"]
     assert "head" not in figures["no head"]["drafts"]
     assert set(figures["head alone"]["drafts"]) <= {"head"}
+
+
+async def test_a_head_drafts_from_rotated_taps(stages, headed, drafted, monkeypatch):
+    for node in stages.nodes:
+        monkeypatch.setattr(node.service, "_activations", lambda: Activations.ROT8)
+    async with Client(stages.addresses, str(headed), audit=None) as coded:
+        result = await coded.generate(PROMPT, max_new_tokens=16, **FIXED)
+    assert (result.stats.activations, result.stats.reroutes) == (("rot8", "rot8"), 0)
+    assert drafted

@@ -18,7 +18,7 @@ GROUPS = {
     "acceptance": ("margins", "activations", "rotated_error"),
     "drafts": ("drafters", "heads", "record", "fit_ranking"),
     "images": ("images",),
-    "serving": ("fairness", "disk_prefixes", "streams", "oversized", "memory", "big_moe", "passes", "switch"),
+    "serving": ("fairness", "disk_prefixes", "streams", "prefill_passes", "memory", "big_moe", "passes", "switch"),
 }
 MODULES = {
     "devices": "benchmarks.devices",

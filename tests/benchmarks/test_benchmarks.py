@@ -9,7 +9,7 @@ import pytest
 from benchmarks.drafts import drafters
 from benchmarks.overhead import relay, row_coding
 from benchmarks.papers import communication, law, table1
-from benchmarks.serving import disk_prefixes, fairness, memory, oversized, streams
+from benchmarks.serving import disk_prefixes, fairness, memory, prefill_passes, streams
 from dsd_core import embedded
 
 pytestmark = pytest.mark.faults("benchmarks")
@@ -36,13 +36,10 @@ async def test_relay_benchmark_reports_a_ratio_to_plain_copying_and_idle_memory(
     assert rows["added by 12 idle nodes, MB"][0] > 0
 
 
-@pytest.mark.usefixtures("smollm2")
-async def test_oversized_benchmark_reports_every_request_form(capsys: pytest.CaptureFixture[str]) -> None:
-    await oversized.main(["--repeats", "1", "--vocabularies", "byte-fallback"])
-    rows = table_rows(capsys.readouterr().out)
-    forms = ("one message", "4,000 messages", "100,000 messages", "raw prompt")
-    assert list(rows) == [f"byte-fallback, {form}" for form in forms]
-    assert all(figure > 0 for row in rows.values() for figure in row)
+async def test_prefill_passes_benchmark_has_a_row_for_every_device(capsys: pytest.CaptureFixture[str]) -> None:
+    await prefill_passes.main(["--tokens", "2000"])
+    printed = capsys.readouterr().out
+    assert all(device in printed for device in prefill_passes.DEVICES)
 
 
 async def test_law_benchmark_predicts_linear_and_streaming_modes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -96,7 +96,8 @@ def measure(name: str, quantised: Path, variants: Sequence[Variant], tokens: int
     tokenizer = AutoTokenizer.from_pretrained(name)
     model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32).eval()
     texts = [torch.tensor(tokenizer.encode(text.read_text("utf-8"))[: tokens // len(TEXTS)]) for text in TEXTS]
-    contexts = [context for both in zip(*(text.split(CONTEXT_TOKENS) for text in texts), strict=True) for context in both]
+    pieces = [torch.split(text, CONTEXT_TOKENS) for text in texts]
+    contexts = [context for both in zip(*pieces, strict=True) for context in both]
     errors = {label: Errors() for label in (WEIGHTS, *map(str, variants))}
     source = find_model(str(quantised))
     with closing(source.runtime("cpu").load(range(source.shape.num_layers))) as span:

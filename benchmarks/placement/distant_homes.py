@@ -74,7 +74,8 @@ def simulate(seed: int, waver_rounds: int = 0, *, knows_links: bool = True) -> O
         home.join(computer, link_errors=link_errors())
     home.run(SETTLE_ROUNDS)
     by_name = dict(zip(names, computers, strict=True))
-    order = list(min(home.pipelines(), key=lambda stages: true_seconds(by_name, stages)))
+    fastest = min(home.pipelines(), key=lambda stages: true_seconds(by_name, stages))
+    order = list(fastest)
     ratio, moves = home.seconds_per_token() / best_seconds(SIZE, computers), sum(node.moves for node in home.nodes.values())
     for _ in range(waver_rounds // MEASURE_ROUNDS):
         for node in home.nodes.values():

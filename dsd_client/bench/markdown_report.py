@@ -6,7 +6,7 @@ from dsd_client.bench.comparison import OFF, Comparison
 from dsd_client.bench.report import times
 from dsd_client.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, SwarmFacts, public_drafter_name
 from dsd_client.bench.timed_run import Ending, Prefill, TimedRun
-from dsd_client.peers.transfer import AMPLE_BANDWIDTH
+from dsd_core.activations.choice import AMPLE_BANDWIDTH
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.costs import CostCurve
 from dsd_core.sizes import format_bytes

@@ -81,7 +81,7 @@ def row_seconds(sender: Stage, receiver: Stage, activations: Activations, extra_
 def slow_links(stages: Sequence[Stage]) -> dict[tuple[Stage, Stage], float]:
     """Return the seconds per row for each slow link between consecutive spans, in the format that its two ends agree on."""
     pairs = ((one, other) for one in stages for other in stages if one.description.end_layer == other.description.first_layer)
-    return {pair: seconds for pair in pairs if (seconds := row_seconds(*pair, *hop_formats(pair)))}
+    return {pair: seconds for pair in pairs if (seconds := row_seconds(*pair, hop_formats(pair)[0]))}
 
 
 def _measured_bandwidth(sender: Stage, receiver: Stage) -> float | None:

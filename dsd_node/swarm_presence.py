@@ -247,7 +247,7 @@ class SwarmPresence(Presence):
 
     async def measure_links(self, loaded: Loaded) -> None:
         if self._config.role is Role.TARGET:
-            await self._traffic.while_serving(loaded)
+            await self._traffic.while_serving(loaded.plan.source.shape, loaded.scheduler, loaded.service)
 
     def keep_place(self) -> None:
         if self._serving_record:

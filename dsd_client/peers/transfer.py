@@ -74,8 +74,10 @@ def row_seconds(sender: Stage, receiver: Stage, activations: Activations, extra_
     bandwidth = _measured_bandwidth(sender, receiver)
     if bandwidth is None:
         bandwidth = likely_bandwidth(None, _round_trip(sender, receiver)) if follows_links((sender, receiver)) else math.inf
+    if bandwidth >= AMPLE_BANDWIDTH:
+        return 0.0
     seconds = (activations.row_bytes(_width(sender), sender.dtype) + extra_bytes) / bandwidth
-    return seconds if bandwidth < AMPLE_BANDWIDTH and seconds >= MIN_ROW_SECONDS else 0.0
+    return seconds if seconds >= MIN_ROW_SECONDS else 0.0
 
 
 def slow_links(stages: Sequence[Stage]) -> dict[tuple[Stage, Stage], float]:

@@ -103,8 +103,14 @@ def served_as(name: str, served: Sequence[SwarmModel]) -> SwarmModel | None:
 
 def root_of(model: Model) -> str:
     """Return the root of a model that was opened from peers, or ""."""
+    file = peer_file_of(model)
+    return file.model.root if file else ""
+
+
+def peer_file_of(model: Model) -> PeerFile | None:
+    """Return the first file of a model that was opened from peers, or None."""
     file = model.weights.file if isinstance(model, GgufModel) else None
-    return file.model.root if isinstance(file, PeerFile) else ""
+    return file if isinstance(file, PeerFile) else None
 
 
 def can_share(model: Model) -> bool:

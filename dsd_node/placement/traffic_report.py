@@ -23,8 +23,9 @@ from dsd_node.node_config import NodeConfig
 from dsd_node.placement.distant_links import DistantLink, DistantLinks
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.local_use import LocalUse
-from dsd_node.span_services import Loaded
+from dsd_node.rpc.stage import StageService
 from dsd_node.stage.bandwidth import BandwidthMeter, successors_of
+from dsd_node.stage.scheduler import Scheduler
 
 SURVEY_ROUNDS = 15.0
 """The longest that a node with distant peers puts off its first claim, in order to measure its links. Changing the order of the
@@ -75,13 +76,13 @@ class TrafficReport:
                 while self._links.is_unsurveyed:  # noqa: ASYNC110 - it changes once per round
                     await asyncio.sleep(self._choice.round_seconds / 4)
 
-    async def while_serving(self, loaded: Loaded) -> None:
+    async def while_serving(self, shape: ModelShape, scheduler: Scheduler, service: StageService) -> None:
         """Measure with the stage's own meter, so that probes never share the uplink, until cancelled."""
         await self.close()
-        shape, span, service = loaded.plan.source.shape, loaded.scheduler.span, loaded.service
+        span = scheduler.span
 
         def update() -> None:
-            curve = loaded.scheduler.costs.curve()
+            curve = scheduler.costs.curve()
             row_seconds = curve.seconds(PASS_ROWS) / PASS_ROWS if curve else 0.0
             self._observe(shape, service.links)
             self._choice.report(self._traffic(shape, span.hidden_size, row_seconds, service.cached_tokens, sends=not span.ends))

@@ -6,17 +6,16 @@ hash list changes.
 
 from collections.abc import Sequence
 
-from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.shared_models import peer_file_of
 from dsd_core.membership.record import PeerRecord
 from dsd_core.model.interface import Model
-from dsd_core.sharing.peer_files import PeerFile
 from dsd_core.sharing.peer_weights import vouched_for
 
 
 def newer_root(model: Model, records: Sequence[PeerRecord], secret: bytes) -> str | None:
     """Return the root that has replaced that of `model`, "" while the founder hashes its file, or None if it is current."""
-    file = model.weights.file if isinstance(model, GgufModel) else None
-    if not isinstance(file, PeerFile) or file.listed.origin:  # The list of a hub model grows, but its weights stay.
+    file = peer_file_of(model)
+    if file is None or file.listed.origin:  # The list of a hub model grows, but its weights stay.
         return None
     info = vouched_for(model.shape, records, secret, None)
     if not info.root:

@@ -63,7 +63,8 @@ class Node:
 
     async def traffic(self):
         self.choice.report = (reported := asyncio.Queue()).put_nowait
-        async with in_background(self.report.while_serving(self._loaded)):
+        loaded = self._loaded
+        async with in_background(self.report.while_serving(loaded.plan.source.shape, loaded.scheduler, loaded.service)):
             return await reported.get()
 
 

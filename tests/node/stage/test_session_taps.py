@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dsd_core.activations.formats import Activations
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame, FrameRow, HeadInfo
 from dsd_core.errors import ProtocolError
 from dsd_core.model.interface import Taps
@@ -22,35 +23,36 @@ def span(start, stop, head=None, width=4):
     return SimpleNamespace(layers=layers, ends=stop == LAYERS, draft_head=head, hidden_size=width, states=DType.FLOAT32)
 
 
-def read(stage, *, depth=3, taps=TAPS, frame_depth=None, tensor=None):
+async def read(stage, *, depth=3, taps=TAPS, frame_depth=None, tensor=None):
     session = SessionTaps.of(stage_pb2.OpenSessionRequest(head_depth=depth, taps=taps), stage, LAYERS)
-    frame, found = session.read(Frame(ROWS, 1, frame_depth), stage_pb2.Frame(taps=tensor and hidden_to_wire(tensor)), stage)
+    message = stage_pb2.Frame(taps=tensor and hidden_to_wire(tensor))
+    frame, found = await session.read(Frame(ROWS, 1, frame_depth), message, stage, Activations.FP32)
     return found and (frame.head_depth, found)
 
 
-def test_a_frame_is_tapped_only_if_its_session_and_the_frame_ask_for_it():
-    assert read(span(0, 3), frame_depth=5) == (5, Taps(TAPS))
-    assert read(span(0, 3), frame_depth=0) is None
-    assert read(span(0, 3), frame_depth=5, depth=0) is None
-    assert read(span(0, 3), frame_depth=5, taps=()) is None
-    assert read(span(0, 3), depth=2**32 - 1) == (MAX_HEAD_DEPTH, Taps(TAPS))
+async def test_a_frame_is_tapped_only_if_its_session_and_the_frame_ask_for_it():
+    assert await read(span(0, 3), frame_depth=5) == (5, Taps(TAPS))
+    assert await read(span(0, 3), frame_depth=0) is None
+    assert await read(span(0, 3), frame_depth=5, depth=0) is None
+    assert await read(span(0, 3), frame_depth=5, taps=()) is None
+    assert await read(span(0, 3), depth=2**32 - 1) == (MAX_HEAD_DEPTH, Taps(TAPS))
 
 
-def test_a_request_for_another_head_is_ignored():
-    assert read(span(0, 8, EAGLE3)) == (3, Taps(TAPS))
-    assert read(span(0, 8, EAGLE3), taps=(2, 4, 6)) is read(span(0, 8, MTP)) is read(span(0, 8)) is None
+async def test_a_request_for_another_head_is_ignored():
+    assert await read(span(0, 8, EAGLE3)) == (3, Taps(TAPS))
+    assert await read(span(0, 8, EAGLE3), taps=(2, 4, 6)) is await read(span(0, 8, MTP)) is await read(span(0, 8)) is None
 
 
-def test_behind_an_older_stage_only_mtp_drafts():
-    assert read(span(3, 8, MTP), taps=()) == (3, Taps((LAYERS,)))
-    assert read(span(3, 8, EAGLE3)) is None
+async def test_behind_an_older_stage_only_mtp_drafts():
+    assert await read(span(3, 8, MTP), taps=()) == (3, Taps((LAYERS,)))
+    assert await read(span(3, 8, EAGLE3)) is None
 
 
-def test_incoming_taps_must_have_the_agreed_shape():
+async def test_incoming_taps_must_have_the_agreed_shape():
     tensor = HiddenStates(DType.BFLOAT16, 2, 8, bytes(32))
-    assert read(span(5, 8, EAGLE3), tensor=tensor) == (3, Taps(TAPS, tensor))
+    assert await read(span(5, 8, EAGLE3), tensor=tensor) == (3, Taps(TAPS, tensor))
     for wrong in ((DType.FLOAT16, 2, 8, bytes(32)), (DType.BFLOAT16, 1, 16, bytes(32)), (DType.BFLOAT16, 2, 8, bytes(1 << 20))):
         with pytest.raises(ProtocolError):
-            read(span(5, 8, EAGLE3), tensor=HiddenStates(*wrong))
+            await read(span(5, 8, EAGLE3), tensor=HiddenStates(*wrong))
     with pytest.raises(ProtocolError, match="taps at most 8 layers from 1 to 7"):
-        read(span(0, 3), taps=range(1, 10))
+        await read(span(0, 3), taps=range(1, 10))

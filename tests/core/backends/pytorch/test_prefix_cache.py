@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp import span as llama_span
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
 from dsd_core.backends.llama_cpp.planning import offload
 from dsd_core.backends.pytorch import kv_cache
 from dsd_core.backends.pytorch.span import Span as TorchSpan
 from dsd_core.errors import OutOfCapacity
+from dsd_core.model import block_files
 from dsd_core.model.interface import SessionKvCache, Span, TreeRows, compute_alone
 from tests.core.backends.llama_cpp import tiny_models
 from tests.core.backends.pytorch.conftest import LAYERS, Tiny
@@ -238,7 +238,7 @@ def test_out_of_memory_on_resume_grow_or_copy_leaves_sessions_intact(span: Span,
     kept.keep()
     capacities, sizes = [60, kept.memory.capacity], [session.memory.nbytes, kept.memory.nbytes]
     with monkeypatch.context() as patch:
-        for module in (kv_cache, llama_span, offload):
+        for module in (kv_cache, block_files, offload):
             patch.setattr(module, "available_bytes", lambda *_: 1 << 20)
         for attempt in refused(span, session.memory, kept.memory):
             with pytest.raises(OutOfCapacity):

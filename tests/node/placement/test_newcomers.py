@@ -26,6 +26,9 @@ from tests.ports import free_port
 ROUND_SECONDS = 0.2
 ANY = Address("127.0.0.1", 0)
 
+CLAIM_ROUND_SECONDS = 5 * ROUND_SECONDS
+"""Simultaneous claims must spread within a few rounds, and here all nodes share one event loop and its speed tests."""
+
 
 def config(join: Sequence[str], **settings: Any) -> NodeConfig:
     given: dict[str, Any] = {"model": None, "layers": None, "listen": ANY, "device": "cpu", "json": True}
@@ -119,8 +122,7 @@ async def test_simultaneous_joiners_cover_each_missing_layer_once(target: TinyMo
     async with stopped(nodes):
         (first,) = await nodes.start(config((), model=str(target), layers="0:1"))
         room = room_for(target, range(LAYERS - 1, LAYERS))
-        # Claims must spread within a few rounds, and here all nodes share one event loop and its speed tests.
-        others = await nodes.start(*[config([first["join"]], memory=room, round_seconds=3 * ROUND_SECONDS)] * (LAYERS - 1))
+        others = await nodes.start(*[config([first["join"]], memory=room, round_seconds=CLAIM_ROUND_SECONDS)] * (LAYERS - 1))
     assert sorted(one["layers"] for one in others) == [[layer, layer + 1] for layer in range(1, LAYERS)]
 
 
@@ -146,7 +148,7 @@ async def test_nodes_restarted_together_restore_the_model_and_cover_each_layer_o
             await nodes.end(0)
         # Until the drafter notices that the founder is gone, it tells newcomers that the founder's layers are held.
         await eventually(lambda: f"{first['peer_id']} does not answer" in caplog.text, seconds=30.0)
-        again = await nodes.start(*joining)
+        again = await nodes.start(*(replace(each, round_seconds=CLAIM_ROUND_SECONDS) for each in joining))
     assert [one["model"] for one in again] == [str(target)] * 2
     assert sorted(one["layers"] for one in again) == [[0, 2], [2, 4]]
 

@@ -234,6 +234,7 @@ class Client:
                 target=self._target,
                 swarm=self._swarm,
                 thread=self._thread,
+                keep=self._keeps,
                 lasting=self._memory_of_answers,
             )
             self._drafter = await asyncio.to_thread(self._load_drafter, self._drafts)

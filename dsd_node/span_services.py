@@ -76,7 +76,10 @@ class SpanServices:
         health = HealthService(scheduler, self.is_reachable)
         cleanup.push_async_callback(health.drain)
         if self.config.role is Role.DRAFTER:
-            drafts = await asyncio.to_thread(DraftService, plan.source, scheduler, transport, self.quotas, self.metrics)
+            drafts = await asyncio.to_thread(
+                DraftService, plan.source, scheduler, transport, self.quotas, self.metrics,
+                keeps_prefixes=bool(self.config.keep_seconds),
+            )  # fmt: skip
             drafter_pb2_grpc.add_DraftServiceServicer_to_server(drafts, self.late)  # type: ignore[arg-type]
         else:
             # LateServices implements the two server methods that this calls.

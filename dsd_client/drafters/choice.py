@@ -24,8 +24,12 @@ def choose_drafter(
     thread: ComputeThread,
     *,
     lasting: bool,
+    keep: bool = True,
 ) -> DrafterSource | None:
-    """Load the drafter that `Client` documents for this value. A `lasting` draft cache outlives a conversation."""
+    """Load the drafter that `Client` documents for this value. A `lasting` draft cache outlives a conversation.
+
+    `keep` lets drafter nodes cache prefixes.
+    """
     name, colon, quantisation = target.name.partition(":")
     if isinstance(drafter, str) and drafter.startswith(FETCHED):
         fetched = FetchedDrafter.decode(drafter)
@@ -49,7 +53,7 @@ def choose_drafter(
     drafts: DrafterSource
     if drafter == "swarm":
         peers = partial(swarm.drafters, vocabulary_hash(target.tokenizer))
-        drafts = SwarmSource(peers, NgramSource(thread), target.shape.vocab_size)
+        drafts = SwarmSource(peers, NgramSource(thread), target.shape.vocab_size, keep=keep, exclusion_of=swarm.ban_error)
     else:
         drafts = load_drafter(drafter, target.tokenizer, target.shape.vocab_size, thread)
     if kind in ("ngram", embedded.DRAFTER_NAME):

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import dsd_core
 from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
+from dsd_client.drafters.remote import SwarmSource
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.cache_file import MAX_DRAFT_CACHE_BYTES, from_bytes
@@ -80,7 +81,7 @@ class RecallSource:
     async def open(self, rule: ChoiceRule, capacity: int) -> "RecallDrafter":
         cache = self._caches.of(self._caller)
         beside: SessionDrafter | None
-        if isinstance(self.beside, DraftModelSource) and self._caches.lasting:
+        if isinstance(self.beside, DraftModelSource | SwarmSource) and self._caches.lasting:
             beside = await self.beside.open(rule, capacity, self._caller)
         else:
             beside = await self.beside.open(rule, capacity) if self.beside is not None else None

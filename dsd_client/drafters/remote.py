@@ -1,7 +1,10 @@
 """Remote drafting on a peer of the swarm, with a fallback to n-gram lookup if the peer stalls, misbehaves or leaves."""
 
 import asyncio
+import hashlib
+import hmac
 import logging
+import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import ExitStack, aclosing, suppress
 from functools import partial
@@ -36,6 +39,9 @@ INITIAL_KV_TOKENS = 2048
 FULL = 7 / 8
 """The fraction of a draft session's KV capacity that the context may fill before it is enlarged. The rest is for drafts."""
 
+Exclusion = Callable[[DrafterPeer], DsdError | None]
+"""Returns the reason if a peer has been revoked or banned. A conversation may stay open for hours."""
+
 
 class RemoteDrafter:
     """One session on a drafter peer. It must be closed, and cannot be reused after a failure."""
@@ -50,10 +56,15 @@ class RemoteDrafter:
         self._stub = draft_stub(self._using.enter_context(peer.channel))
         self._call = self._stub.StreamDrafts()
 
-    async def open(self, rule: ChoiceRule, capacity: int) -> Self:
-        """Open the session for up to `capacity` tokens and return it. On failure, close it and raise the peer's error."""
+    async def open(self, rule: ChoiceRule, capacity: int, caller_tag: bytes = b"") -> Self:
+        """Open the session for up to `capacity` tokens and return it. On failure, close it and raise the peer's error.
+
+        With a `caller_tag`, the peer continues the prefix that it has cached under that tag, and caches this one.
+        """
         self._max_capacity = capacity
-        self._opening = drafter_pb2.OpenDrafts(capacity=min(capacity, INITIAL_KV_TOKENS), sampling=rule_to_wire(rule))
+        self._opening = drafter_pb2.OpenDrafts(
+            capacity=min(capacity, INITIAL_KV_TOKENS), sampling=rule_to_wire(rule), caller_tag=caller_tag
+        )
         try:
             await self._exchange(drafter_pb2.StreamDraftsRequest(open=self._opening), OPEN_SECONDS)
         except BaseException:
@@ -89,7 +100,7 @@ class RemoteDrafter:
         self._using.close()
 
     async def _open_again(self, capacity: int) -> None:
-        """Move to a larger session, which prefills again.
+        """Move to a larger session, which prefills again unless the peer caches the prefix.
 
         The old one is closed first, or both would count against the quota.
         """
@@ -128,9 +139,14 @@ class SwarmDrafter:
     device = ""
 
     def __init__(
-        self, find: Callable[[], Awaitable[RemoteDrafter]], fallback: SessionDrafter, blame: Callable[[PeerName], None]
+        self,
+        find: Callable[[], Awaitable[RemoteDrafter]],
+        fallback: SessionDrafter,
+        blame: Callable[[PeerName], None],
+        exclusion_of: Exclusion = lambda _: None,
     ) -> None:
         """Start the search. `find` opens a session or raises DsdError, and `blame` is called with a peer that fails later."""
+        self._exclusion_of = exclusion_of
         self.name = f"{fallback.name}: searching for a drafter peer"
         self._fallback = fallback
         self._blame = blame
@@ -154,6 +170,8 @@ class SwarmDrafter:
                 self._leave()
                 self._start_search()
             await self.opened()
+            if self._remote is not None and (exclusion := self._exclusion_of(self._remote.peer)):
+                self._give_up(exclusion)
             if self._remote is not None:
                 try:
                     return await self._remote.propose(contexts, steps=steps, candidates=candidates, least=least)
@@ -203,20 +221,34 @@ class SwarmSource:
     """A source of remote drafters that picks the first responding peer that has not failed recently."""
 
     def __init__(
-        self, find: Callable[[], AsyncGenerator[DrafterPeer, None]], fallback: NgramSource, vocab_size: int
+        self,
+        find: Callable[[], AsyncGenerator[DrafterPeer, None]],
+        fallback: NgramSource,
+        vocab_size: int,
+        *,
+        keep: bool = True,
+        exclusion_of: Exclusion = lambda _: None,
     ) -> None:
-        """Create a source from `find`, which yields the available drafter peers in the order in which they respond."""
+        """Create a source from `find`, which yields the available drafter peers in the order in which they respond.
+
+        Without `keep`, no peer is asked to cache a prefix.
+        """
+        self._exclusion_of = exclusion_of
+        self._tag_secret = secrets.token_bytes(32) if keep else None
         self._find = find
         self._fallback = fallback
         self._vocab_size = vocab_size
         self._failed: dict[PeerName, float] = {}
         """The time of each peer's most recent failure."""
 
-    async def open(self, rule: ChoiceRule, capacity: int) -> SwarmDrafter:
-        fallback = await self._fallback.open(rule, capacity)
-        return SwarmDrafter(partial(self._opened, rule, capacity), fallback, self._blame)
+    async def open(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> SwarmDrafter:
+        """Open a session's drafter. With a `caller`, it continues that caller's cached prefix, and leaves its own."""
+        fallback, tag = await self._fallback.open(rule, capacity), b""
+        if caller is not None and self._tag_secret:
+            tag = hmac.digest(self._tag_secret, caller.encode(), hashlib.sha256)
+        return SwarmDrafter(partial(self._opened, rule, capacity, tag), fallback, self._blame, self._exclusion_of)
 
-    async def _opened(self, rule: ChoiceRule, capacity: int) -> RemoteDrafter:
+    async def _opened(self, rule: ChoiceRule, capacity: int, caller_tag: bytes) -> RemoteDrafter:
         """Open a session on the first peer that accepts it. If none does, raise the last peer's error."""
         last_failure: DsdError = NoPeers("no peer of the swarm drafts for this model")
         try:
@@ -224,7 +256,7 @@ class SwarmSource:
             async with aclosing(self._candidates()) as peers, asyncio.timeout(SEARCH_SECONDS):
                 async for peer in peers:
                     try:
-                        return await RemoteDrafter(peer, self._vocab_size).open(rule, capacity)
+                        return await RemoteDrafter(peer, self._vocab_size).open(rule, capacity, caller_tag)
                     except DsdError as failure:
                         self._blame(peer.name)
                         last_failure = failure

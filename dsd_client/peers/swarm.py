@@ -313,9 +313,9 @@ class Swarm:
         """Return the last listed record of a peer, whichever model it holds."""
         return self._dialler.record_of(peer)
 
-    def ban_error(self, stage: Stage) -> DsdError | None:
-        """Return the error that excludes a banned, revoked or untrusted stage, or None if it may be used."""
-        return self._excluded.error_for(stage.peer, stage.address)
+    def ban_error(self, stage: Stage | DrafterPeer) -> DsdError | None:
+        """Return the error that excludes a banned, revoked or untrusted stage or drafter, or None if it may be used."""
+        return self._excluded.error_for(stage.peer, stage.address) if stage.peer else None
 
     def exclusion_of(self, stages: Sequence[Stage]) -> DsdError | None:
         """Return why a pipeline in use is now excluded, if it is. This also asks for the revocations, for the next call."""

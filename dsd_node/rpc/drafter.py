@@ -15,6 +15,7 @@ from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
 from dsd_core.errors import ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.drafter import ModelDrafter
+from dsd_core.model.drafter_memory import DrafterMemory
 from dsd_core.model.interface import Model
 from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.network.transport import Transport
@@ -32,6 +33,7 @@ log = logging.getLogger(__name__)
 
 MAX_BRANCHES = 1024
 """The maximum number of tokens beyond the context length that a session may reserve for branches of the draft tree."""
+MAX_CALLER_TAG_BYTES = 32
 
 
 Context: TypeAlias = Any
@@ -48,6 +50,8 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         transport: Transport,
         quotas: Quotas,
         metrics: Metrics | None = None,
+        *,
+        keeps_prefixes: bool = True,
     ) -> None:
         self._source = source
         self._scheduler = scheduler
@@ -55,6 +59,8 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         self._quotas = quotas
         self._metrics = metrics or Metrics()
         self._sharpness = Sharpness()
+        self._memory = DrafterMemory(scheduler.span, quotas.total_bytes)
+        self._keeps_prefixes = keeps_prefixes
         tokenizer = source.tokenizer()
         self._vocabulary = bytes.fromhex(vocabulary_hash(tokenizer))
         self._unpadded_size = max(tokenizer.get_vocab().values()) + 1
@@ -108,10 +114,13 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         capacity, limit = request.capacity, self._source.shape.max_positions + MAX_BRANCHES
         if not 0 < capacity <= limit:
             raise Refused(f"the drafter supports 1 to {limit} tokens, not {capacity}; ask for fewer")
+        if len(request.caller_tag) > MAX_CALLER_TAG_BYTES:
+            raise ProtocolError(f"a caller tag has at most {MAX_CALLER_TAG_BYTES} bytes, not {len(request.caller_tag)}")
+        caller = f"{owner}:{request.caller_tag.hex()}" if request.caller_tag and self._keeps_prefixes else None
         session_id = secrets.token_bytes(SESSION_ID_BYTES)
         self._quotas.open_session(session_id, owner, self._scheduler.span.kv_bytes(capacity))
         try:
-            drafter = await self._scheduler.run(lambda: self._drafter(rule, capacity))
+            drafter = await self._scheduler.run(lambda: self._drafter(rule, capacity, caller))
             log.info("drafting session %s opened: %d tokens", session_id.hex()[:8], capacity)
             try:
                 yield drafter
@@ -121,10 +130,16 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
             self._quotas.close_session(session_id)
             log.info("drafting session %s closed", session_id.hex()[:8])
 
-    def _drafter(self, rule: ChoiceRule, capacity: int) -> Drafter:
-        positions = self._source.shape.max_positions
+    def _drafter(self, rule: ChoiceRule, capacity: int, caller: str | None) -> Drafter:
         model = ModelDrafter(
-            self._scheduler.span, rule, capacity, positions=positions, sharpness=self._sharpness, vocab_size=self._unpadded_size
+            self._scheduler.span,
+            rule,
+            capacity,
+            positions=self._source.shape.max_positions,
+            sharpness=self._sharpness,
+            vocab_size=self._unpadded_size,
+            memory=self._memory,
+            caller=caller,
         )
         return MultiStep(WithNgrams(model))
 

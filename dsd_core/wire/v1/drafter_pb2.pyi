@@ -102,10 +102,13 @@ class OpenDrafts(google.protobuf.message.Message):
     CAPACITY_FIELD_NUMBER: builtins.int
     SAMPLING_FIELD_NUMBER: builtins.int
     IDLE_SECONDS_FIELD_NUMBER: builtins.int
+    CALLER_TAG_FIELD_NUMBER: builtins.int
     capacity: builtins.int
     """KV cache tokens to reserve, across all branches."""
     idle_seconds: builtins.int
     """The session is closed after this long without a request."""
+    caller_tag: builtins.bytes
+    """If set, the session continues a prefix that this client left under the same tag, and leaves its own. Up to 32 bytes."""
     @property
     def sampling(self) -> dsd_core.wire.v1.stage_pb2.Sampling:
         """The target's sampling settings. Sharing its noise raises the acceptance rate."""
@@ -116,9 +119,10 @@ class OpenDrafts(google.protobuf.message.Message):
         capacity: builtins.int = ...,
         sampling: dsd_core.wire.v1.stage_pb2.Sampling | None = ...,
         idle_seconds: builtins.int = ...,
+        caller_tag: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["capacity", b"capacity", "idle_seconds", b"idle_seconds", "sampling", b"sampling"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["caller_tag", b"caller_tag", "capacity", b"capacity", "idle_seconds", b"idle_seconds", "sampling", b"sampling"]) -> None: ...
 
 global___OpenDrafts = OpenDrafts
 

@@ -58,7 +58,7 @@ class DraftServiceServicer(object):
 
     def StreamDrafts(self, request_iterator, context):
         """One session, opened by the first message. Each request gets one response, in order. The session's KV
-        cache is freed when the stream ends.
+        cache is freed when the stream ends, unless it has a caller tag.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

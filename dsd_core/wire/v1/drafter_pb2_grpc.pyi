@@ -35,7 +35,7 @@ class DraftServiceStub:
         dsd_core.wire.v1.drafter_pb2.StreamDraftsResponse,
     ]
     """One session, opened by the first message. Each request gets one response, in order. The session's KV
-    cache is freed when the stream ends.
+    cache is freed when the stream ends, unless it has a caller tag.
     """
 
 class DraftServiceAsyncStub:
@@ -50,7 +50,7 @@ class DraftServiceAsyncStub:
         dsd_core.wire.v1.drafter_pb2.StreamDraftsResponse,
     ]
     """One session, opened by the first message. Each request gets one response, in order. The session's KV
-    cache is freed when the stream ends.
+    cache is freed when the stream ends, unless it has a caller tag.
     """
 
 class DraftServiceServicer(metaclass=abc.ABCMeta):
@@ -69,7 +69,7 @@ class DraftServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[dsd_core.wire.v1.drafter_pb2.StreamDraftsResponse], collections.abc.AsyncIterator[dsd_core.wire.v1.drafter_pb2.StreamDraftsResponse]]:
         """One session, opened by the first message. Each request gets one response, in order. The session's KV
-        cache is freed when the stream ends.
+        cache is freed when the stream ends, unless it has a caller tag.
         """
 
 def add_DraftServiceServicer_to_server(servicer: DraftServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

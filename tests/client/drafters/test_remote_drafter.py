@@ -18,8 +18,10 @@ from dsd_core.address import Address
 from dsd_core.backends.pytorch.span import Span
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.drafter import ModelDrafter
 from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.network import shared_channels
+from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.shared_channels import SharedChannel
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1.drafter_pb2 import DraftContexts, StreamDraftsResponse
@@ -388,3 +390,43 @@ async def test_an_abandoned_request_does_not_count_as_a_peer_failure(
         assert isinstance(drafters, SwarmSource)
         assert not drafters._failed
     assert not [record for record in caplog.records if "drafter" in record.getMessage() and record.levelname == "WARNING"]
+
+
+@pytest.mark.parametrize(
+    ("caller", "keep", "is_cached"), [("ann", True, True), ("bob", True, False), ("ann", False, False)], ids=str
+)
+async def test_a_drafter_node_prefills_only_the_new_tokens_of_the_same_caller(
+    start_drafter, two_stages, target, drafter, monkeypatch, caller, keep, is_cached
+):
+    node, rows, forward = await start_drafter(drafter), [], ModelDrafter._forward
+
+    def counted(self, frame, placement):
+        rows.append(len(frame.nodes))
+        forward(self, frame, placement)
+
+    monkeypatch.setattr(ModelDrafter, "_forward", counted)
+    prompt = [5 + index % 40 for index in range(150)]
+    async with Client([*two_stages.addresses, node.address], str(target), "swarm", keep=keep) as client:
+        first = await client.generate(prompt, max_new_tokens=4, caller="ann", **BLOCKING)
+        await eventually(lambda: node.sessions == 0)
+        rows.clear()
+        longer = [*prompt, *first.token_ids, 7, 8, 9]
+        second = await client.generate(longer, max_new_tokens=4, caller=caller, **BLOCKING)
+    target.greedy(longer, 4).assert_same(second.token_ids)
+    assert second.stats.drafter == f"the drafter at {node.address}"
+    assert rows
+    assert (sum(rows) < len(prompt) / 3) is is_cached
+
+
+async def test_a_drafter_that_is_banned_in_mid_conversation_sees_no_further_token(script, two_stages, target, monkeypatch):
+    node = await script(lambda asked: StreamDraftsResponse(runs=[0] * len(asked.tail_lengths)))
+    async with (
+        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        client.conversation(positions=100, **BLOCKING) as talk,
+    ):
+        _ = [chunk async for chunk in talk.ask([5, 6, 7], max_new_tokens=4)]
+        asked = len(node.service.asked)
+        monkeypatch.setattr(BannedPeers, "__contains__", lambda _, peer: peer == node.peer)
+        _ = [chunk async for chunk in talk.ask([8, 9], max_new_tokens=4)]
+    assert len(node.service.asked) == asked > 0
+    assert "is banned here" in talk.result.stats.drafter

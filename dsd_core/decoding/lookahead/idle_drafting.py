@@ -37,7 +37,20 @@ class IdleDrafting(Lookahead):
 
     def applies(self, view: View) -> bool:
         """Whether a draft model shares a stage's GPU, and its drafts pay."""
-        return self._estimates.shares_gpu and view.asks and not view.is_prompt and self._rounds.rounds.lookahead > 0
+        if view.is_prompt:
+            return self._follows_prefill(view)
+        return self._estimates.shares_gpu and view.asks and self._rounds.rounds.lookahead > 0
+
+    def awaits_prefill(self, view: View) -> bool:
+        """Whether the drafter's GPU has yet to finish its stage's part of the prompt."""
+        return view.is_prompt and self._follows_prefill(view) and (not view.tip_sent or view.now < self._prefilled_at(view))
+
+    def _follows_prefill(self, view: View) -> bool:
+        """The GPU of a later stage is idle when the prompt leaves, and so its drafter prefills at once."""
+        return self._estimates.costs.drafter_stage == 0 and view.asks and len(view.lanes) == 1
+
+    def _prefilled_at(self, view: View) -> float:
+        return self._rounds.in_flight.stages[view.lanes[0].id].free_at
 
     def take_branches(self) -> int:
         """Return the number of branches of the request that has just ended."""
@@ -46,6 +59,8 @@ class IdleDrafting(Lookahead):
 
     def moves(self, view: View) -> Sequence[Move]:
         self.wake_at, rounds = None, self._rounds
+        if view.is_prompt:
+            return self._prefill_in_turn(view)
         if view.tip_sent:
             return self._draft_while_idle(view)
         least = min(HOLD_FACTOR * rounds.rounds.min_probability, 1.0)  # A tip without drafts always gets one.
@@ -58,6 +73,15 @@ class IdleDrafting(Lookahead):
                 return proposals
             return [rounds.verify(view), *proposals]
         return [rounds.verify(view), *self._draft_while_idle(view)]
+
+    def _prefill_in_turn(self, view: View) -> list[Move]:
+        """Send the prompt, and let the drafter prefill it while the later stages finish theirs."""
+        moves: list[Move] = [] if view.tip_sent else [self._rounds.verify(view)]
+        if view.now < self._prefilled_at(view):
+            self.wake_at = self._prefilled_at(view)
+        elif not view.drafting and (leaves := self._leaves(view, min(view.deepest, view.tree.tip.position + 1), 1.0, 1.0)):
+            moves.append(self._propose(view, leaves, MAX_IDLE_LEVELS, 0.0))
+        return moves
 
     def _draft_while_idle(self, view: View) -> list[Propose]:
         if view.drafting or self._rounds.measured.other_sessions > MAX_OTHER_SESSIONS:

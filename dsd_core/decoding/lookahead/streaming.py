@@ -72,7 +72,7 @@ class Streaming(Lookahead):
         self._leaves = self._leaves if view.drafting else []
         self._fallback.observe(view)
         self._choose_mode(view)
-        if not self._is_pipelined:
+        if not self._is_pipelined or self._idle.awaits_prefill(view):
             policy = self._idle if self._idle.applies(view) else self._fallback
             moves = policy.moves(view)
             self._queue, self.wake_at = None, policy.wake_at

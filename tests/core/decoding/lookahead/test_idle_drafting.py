@@ -46,3 +46,13 @@ def test_the_default_keeps_up_with_off_and_blocking(shares, rate):
     gpus = Gpus(PROFILES["dense"], shares)
     default, off, blocking = (answered(policy, gpus, rate)[1] for policy in (Streaming(), Plain(), OneAtATime()))
     assert 0.97 * default <= min(off, blocking)
+
+
+@pytest.mark.parametrize("delay", [0, 19], ids=["LAN", "distant"])
+def test_the_drafter_prefills_after_the_stage_on_its_gpu_and_before_the_first_token(delay):
+    world, rows = GpuWorld(Streaming(), acceptance(0.8), Gpus(PROFILES["dense"], delay=delay)), 32
+    asked_at, draft = [], world._draft
+    world._draft = lambda request: (asked_at.append(world.now), draft(request))
+    world.run(8, prompt=(RIGHT,) * rows)
+    first_stages_pass = PROFILES["dense"].target[rows] / 2 / 1000
+    assert first_stages_pass <= asked_at[0] < world.committed_at[0]

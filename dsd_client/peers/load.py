@@ -45,8 +45,10 @@ class SwarmLoad:
         requests = max(0, said.sessions + said.waiting - own_then) + own_now
         if not requests:
             return StageLoad()
-        is_full = stage.description.has_queue and said.sessions > 0 and (said.waiting > 0 or said.free_tokens < tokens)
-        running = min(requests, said.sessions) if is_full else requests
+        # Requests have come and gone since the probe, so whether the stage was full then does not say whether it is now.
+        slots = said.sessions + (0 if said.waiting else said.free_tokens // max(1, tokens))
+        is_full = stage.description.has_queue and 0 < slots <= requests
+        running = slots if is_full else requests
         return StageLoad(running, requests - running, said.prefill_rows, is_full)
 
     def delay_seconds(self, stages: Sequence[Stage], tokens: int) -> float:

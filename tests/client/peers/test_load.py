@@ -74,3 +74,14 @@ async def test_a_conversation_returns_to_a_busy_replica_only_for_a_long_prefix(c
     known, stages = {(busy.name,): cached_tokens}, {each.name: each for each in (idle, busy)}
     chosen = cache_aware_pipeline((idle,), known, stages, lambda pipeline: load.delay_seconds(pipeline, TOKENS))
     assert chosen == ((busy,) if returns else (idle,))
+
+
+async def test_own_requests_since_the_probe_fill_and_free_a_replica():
+    load, busy = SwarmLoad(), replica(sessions=4, free_tokens=0)
+    done = load.add([busy])
+    was_full = replace(busy, described_at=asyncio.get_running_loop().time())
+    await asyncio.sleep(0.002)
+    done()
+    load.add([had_space := replica(sessions=3, free_tokens=TOKENS)])
+    assert (load.of(was_full, TOKENS).is_full, load.of(had_space, TOKENS).is_full) == (False, True)
+    assert {choose(load, [had_space, was_full]) for _ in range(30)} == {was_full}

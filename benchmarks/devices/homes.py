@@ -25,7 +25,7 @@ from rich.table import Table
 
 from benchmarks.baselines.llama_rpc import RpcDrafts
 from benchmarks.devices import settings
-from benchmarks.devices.decode import PROMPT_TOKENS, WARM_UP_TOKENS
+from benchmarks.devices.decode import PLAIN_TOKENS, PROMPT_TOKENS, WARM_UP_TOKENS
 from benchmarks.devices.machines import emulated_machines
 from benchmarks.devices.profiles import LINKS, PROFILES
 from benchmarks.devices.requests import Request, acceptance, first_choices_right, overrun, random_prompt, total
@@ -68,7 +68,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--tokens", type=positive, default=96, metavar="N", help="of each completion (%(default)s)")
     add("--prompt-tokens", type=positive, default=2000, metavar="N", help="of each long prompt (%(default)s)")
     settings.add_rpc_option(parser)
-    add("--rpc-drafts", type=list_of(RpcDrafts.parse), default="2,4,6", metavar="K[@P],...", help=RpcDrafts.__doc__)
+    add("--rpc-drafts", type=list_of(RpcDrafts.parse), default="1,2,4", metavar="K[@P],...", help=RpcDrafts.__doc__)
     settings.add_model_options(parser)
     return parser
 
@@ -192,12 +192,13 @@ async def _rpc_table(direct: Run | None, setting: Setting, given: argparse.Names
     dsd = direct.requests if direct else {}
     async with rpc_machines(given.rpc, str(pair.target), gpus, MACHINES, setting.uplink) as rpc:
         if "decode" in given.parts:
-            contest = DraftContest(rpc, pair.drafter, given.rpc_drafts, finalists=1)
+            contest, plain = DraftContest(rpc, pair.drafter, given.rpc_drafts, finalists=1), []
             for number in range(1, given.repeats + 1):
                 await contest.run(random_prompt(number, PROMPT_TOKENS), given.tokens)
-            drafts, tpots = contest.best
-            speed = f"{median(tpots) / _tpot_ms(dsd['decode']):.2f}" if dsd else "-"
-            table.add_row(f"TPOT with {drafts}, ms", f"{median(tpots):.1f}", speed)
+                plain.append(1000 * (await rpc.ask(random_prompt(number, PROMPT_TOKENS), PLAIN_TOKENS)).tpot_seconds)
+            for drafts, tpots in (("no drafts", plain), contest.best):
+                speed = f"{median(tpots) / _tpot_ms(dsd['decode']):.2f}" if dsd else "-"
+                table.add_row(f"TPOT with {drafts}, ms", f"{median(tpots):.1f}", speed)
         if "prefill" in given.parts:
             ttft = (await rpc.ask(random_prompt(1, given.prompt_tokens), 2)).ttft_seconds
             table.add_row("TTFT, s", f"{ttft:.1f}", f"{ttft / _ttft_seconds(dsd['prefill']):.2f}" if dsd else "-")

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from string import ascii_lowercase
 
 from tests.faults.week.household import Conversation, Reply, Violation
-from tests.faults.week.model import prompt_of
+from tests.faults.week.model import Model, prompt_of
 from tests.faults.week.pc import OFF
 from tests.faults.week.steps.step import step
 
@@ -105,11 +105,21 @@ def many_at_once(household, random, pc):
 
 
 @step(weight=1.5, choices=gateways)
-def chat_in_terminal(household, random, pc):
+def chat_in_terminal(household, random, pc, *options):
     """A new client also runs the daily sweep, if that is due."""
     conversation = Conversation(pc, [{"role": "user", "content": words(random, 20)}])
-    options = ("--temperature", "0", "--max-new-tokens", str(ANSWER_TOKENS))
+    options += ("--temperature", "0", "--max-new-tokens", str(ANSWER_TOKENS))
     began_at = time.monotonic()
     text = household.run(pc, "chat", *options, conversation.messages[0]["content"])
     household.requests.append((began_at, time.monotonic()))
     household.happened.replies.append(Reply(conversation, prompt_of(conversation.messages), {"content": text.strip()}))
+
+
+@step(weight=0.8, choices=lambda household: [(pc,) for (pc,) in gateways(household) if not pc.is_disk_tight])
+def chat_with_drafter(household, random, pc):
+    """The draft model is a file of the user's, and computes beside the machine's stage."""
+    path = pc.disk / "drafter.gguf"
+    if not path.exists():
+        Model("drafter").write(path)
+        household.keep(path)
+    chat_in_terminal(household, random, pc, "--drafter", str(path), "--speculation", "blocking", "--lookahead", "3")

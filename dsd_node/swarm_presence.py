@@ -187,6 +187,7 @@ class SwarmPresence(Presence):
         membership.gossiper.activations = self._advertised_activations
         self._report.use(plan.runtime.gpus, plan.memory)  # Peers compare their GPUs while they claim layers.
         claim = partial(self._claim, plan)
+        self._traffic.follow(plan)
         self._traffic.begin(plan.source.shape)
         if config.layers is not None:
             layers = parse_layers(config.layers)
@@ -250,6 +251,7 @@ class SwarmPresence(Presence):
 
     async def measure_links(self, loaded: Loaded) -> None:
         if self._config.role is Role.TARGET:
+            self._traffic.follow(loaded.plan)
             await self._traffic.while_serving(loaded.plan.source.shape, loaded.scheduler, loaded.service)
 
     def keep_place(self) -> None:

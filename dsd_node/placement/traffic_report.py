@@ -23,6 +23,7 @@ from dsd_node.node_config import NodeConfig
 from dsd_node.placement.distant_links import DistantLink, DistantLinks
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.local_use import LocalUse
+from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.rpc.stage import StageService
 from dsd_node.stage.bandwidth import BandwidthMeter, successors_of
 from dsd_node.stage.scheduler import Scheduler
@@ -43,6 +44,7 @@ class TrafficReport:
         self._gossiper = gossiper
         self._choice = choice
         self._links = DistantLinks(handle_of(transport.peer_id))
+        self._plans_gpu_drafter = False
         self._while_loading: list[asyncio.Task[None]] = []
 
     def on_session(self, origin: Origin) -> None:
@@ -52,6 +54,10 @@ class TrafficReport:
         is_own = any(address.host == origin.host for record in records for address in record.addresses)
         if host and (is_own or host.is_loopback or any(host in each.interface.network for each in self._transport.links.own)):
             self.use.count_session()
+
+    def follow(self, plan: ServingPlan) -> None:
+        """Note whether `plan` leaves a part of the GPU to a draft model."""
+        self._plans_gpu_drafter = bool(plan.drafter_bytes and plan.runtime.gpus)
 
     def begin(self, shape: ModelShape) -> None:
         """Measure and report in the background, until the node serves."""
@@ -134,4 +140,5 @@ class TrafficReport:
         cache_seconds = cached_tokens * max(compute_seconds, usual if sends and links else 0.0)
         # A power of two changes seldom, and tells peers little about the conversations.
         rounded = 2.0 ** round(math.log2(cache_seconds)) if cache_seconds >= 1 else 0.0
-        return Traffic(dict(sorted(rows.items())), usual, rounded, self.use.has_user)
+        has_user = self.use.has_user
+        return Traffic(dict(sorted(rows.items())), usual, rounded, has_user, has_user and self._plans_gpu_drafter)

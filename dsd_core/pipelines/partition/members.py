@@ -73,6 +73,8 @@ class SpanHolder:
     cache_seconds: float = 0.0
     """The time to prefill again what the node has cached, all of which a move loses."""
     has_user: bool = False
+    shares_gpu: bool = False
+    """A user's draft model computes on the node's GPU."""
     user_seconds: float | None = None
     """The mean one-way delay to the members that have users; None on a LAN. `hops.with_traffic` sets it."""
 
@@ -103,8 +105,14 @@ class SpanHolder:
         if traffic is None:
             return self
         row_seconds = {peers[handle]: seconds for handle, seconds in traffic.row_seconds.items() if handle in peers}
-        usual, cache = traffic.usual_row_seconds, traffic.cache_seconds
-        return replace(self, row_seconds=row_seconds, usual_row_seconds=usual, cache_seconds=cache, has_user=traffic.has_user)
+        return replace(
+            self,
+            row_seconds=row_seconds,
+            usual_row_seconds=traffic.usual_row_seconds,
+            cache_seconds=traffic.cache_seconds,
+            has_user=traffic.has_user,
+            shares_gpu=traffic.shares_gpu,
+        )
 
 
 def members_of(records: Iterable[PeerRecord]) -> list[SpanHolder]:

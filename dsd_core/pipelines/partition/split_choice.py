@@ -19,7 +19,7 @@ from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
 from dsd_core.pipelines.memory.tiers import layer_units, span_tables
 from dsd_core.pipelines.partition.hops import transfer_noise
 from dsd_core.pipelines.partition.members import SpanHolder
-from dsd_core.pipelines.partition.splits import STAGE_SECONDS, Bounds, Prices, Split, SplitSearch
+from dsd_core.pipelines.partition.splits import DRAFT_SHARE, STAGE_SECONDS, Bounds, Prices, Split, SplitSearch
 
 ABOUT_EQUAL = 1.05
 """Splits within this factor of the fastest count as equally fast."""
@@ -121,7 +121,9 @@ class SplitChoice:
         if len(stages) == 1 or len({(stage.speed, stage.gpu) for stage in stages}) > 1:
             return split
         context = max(split.context / AGREEMENT_SLACK, min(split.context, target))
-        even = self._search.fastest(stages, Bounds(context, layers=-(-self._num_layers // len(stages))), in_order=in_order)
+        drafters = sum(stage.shares_gpu for stage in stages) % len(stages)  # If all draft, none takes over layers.
+        layers = math.ceil(self._num_layers * (1 + DRAFT_SHARE * drafters) / len(stages))
+        even = self._search.fastest(stages, Bounds(context, layers=layers), in_order=in_order)
         return even if even and even.seconds <= EVEN_SLOWDOWN * best.seconds else split
 
     def _with_best_cuts(self, members: Sequence[SpanHolder], split: Split, target: float) -> Split:

@@ -376,6 +376,7 @@ class Traffic(google.protobuf.message.Message):
     USUAL_ROW_MICROS_FIELD_NUMBER: builtins.int
     CACHE_SECONDS_FIELD_NUMBER: builtins.int
     HAS_USER_FIELD_NUMBER: builtins.int
+    SHARES_GPU_FIELD_NUMBER: builtins.int
     peers: builtins.bytes
     """The distant peers: the first 10 bytes of each key, concatenated."""
     usual_row_micros: builtins.int
@@ -383,6 +384,8 @@ class Traffic(google.protobuf.message.Message):
     """How long the peer would take to prefill its cached conversations again, rounded to a power of two."""
     has_user: builtins.bool
     """Requests regularly come from the peer's own machine or LAN."""
+    shares_gpu: builtins.bool
+    """That user's draft model computes on the peer's GPU."""
     @property
     def row_micros(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The time to send one row of hidden states to each of them, and to any other distant peer. The last is never zero."""
@@ -395,8 +398,9 @@ class Traffic(google.protobuf.message.Message):
         usual_row_micros: builtins.int = ...,
         cache_seconds: builtins.int = ...,
         has_user: builtins.bool = ...,
+        shares_gpu: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cache_seconds", b"cache_seconds", "has_user", b"has_user", "peers", b"peers", "row_micros", b"row_micros", "usual_row_micros", b"usual_row_micros"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cache_seconds", b"cache_seconds", "has_user", b"has_user", "peers", b"peers", "row_micros", b"row_micros", "shares_gpu", b"shares_gpu", "usual_row_micros", b"usual_row_micros"]) -> None: ...
 
 global___Traffic = Traffic
 

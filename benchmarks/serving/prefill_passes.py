@@ -93,7 +93,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     table = Table("device", *columns, title=f"A prompt of {tokens:,} tokens on simulated devices, without / with")
     for name, device in DEVICES.items():
         tried, in_turns = prefill_alone(device, calibrated(device), tokens), prefill_beside_decoding(device, tokens)
-        with patch.object(chunk_sizes, "MAX_TRIAL_SHARE", 0.0):
+        with patch.multiple(chunk_sizes, MAX_FIRST_TRIAL_SHARE=0.0, MAX_TRIAL_SHARE=0.0):
             untried = prefill_alone(device, calibrated(device), tokens)
         with patch.object(chunk_sizes, "turn_rows", lambda *_: 0):
             interleaved = prefill_beside_decoding(device, tokens)

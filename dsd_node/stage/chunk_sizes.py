@@ -26,8 +26,9 @@ MIN_PIPELINED_ROWS = 128
 
 For 350 tokens on four stages, TTFT was 146 ms with one chunk, 118 to 126 ms with chunks of 128, and 140 ms with chunks of 64.
 """
-MAX_TRIAL_SHARE = 0.05
-"""The most that a large pass may add to a prompt's TTFT if it is only tried, to learn the fixed cost."""
+MAX_FIRST_TRIAL_SHARE, MAX_TRIAL_SHARE = 0.3, 0.05
+"""The most that a large pass may add to a prompt's TTFT if it is only tried: to learn the fixed cost, and to confirm it. A stage
+that never learns of an upload prefills every prompt seven times too slowly."""
 PREFILL_BUDGET_RATIO = 2.5
 """The duration of a prefill pass while other sessions decode, in decode passes. A token waits for one such pass per stage."""
 MIN_BUDGET_SECONDS = 0.01
@@ -117,7 +118,8 @@ def _without_decoding(costs: PrefillCosts, load: PassDemands) -> int:
     rows = max(1, max(efficient, int(CHUNK_SECONDS / costs.mean_row_seconds)) // TILE_ROWS) * TILE_ROWS
     if load.route.later_stages and load.prompt_rows:
         rows = min(rows, max(MIN_PIPELINED_ROWS, _pipelined_rows(costs, load)))
-    if not load.is_shared and load.route.later_stages * costs.trial_rows < MAX_TRIAL_SHARE * load.prompt_rows:
+    trial_share = MAX_TRIAL_SHARE if costs.is_fitted else MAX_FIRST_TRIAL_SHARE
+    if not load.is_shared and load.route.later_stages * costs.trial_rows < trial_share * load.prompt_rows:
         rows = max(rows, costs.trial_rows)
     limit = MAX_SHARED_CHUNK_SECONDS if load.is_shared or not load.prompt_rows else MAX_CHUNK_SECONDS
     return min(rows, max(MIN_BUDGET_ROWS, _rows_within(costs, max(limit, MIN_LARGE_PASS * costs.fixed_seconds))))

@@ -67,6 +67,11 @@ class PrefillCosts:
         return self.fixed_seconds + rows * self.row_seconds
 
     @property
+    def is_fitted(self) -> bool:
+        """Whether passes of two sizes have told the fixed cost from the cost per row."""
+        return self._fitted_row_seconds > 0
+
+    @property
     def trial_rows(self) -> int:
         """The size of pass to try next so as to learn the fixed cost, or 0 if there is none."""
         confirmed = [sample.rows for sample in self._samples.values() if sample.count > 1]

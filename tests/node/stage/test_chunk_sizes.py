@@ -112,3 +112,13 @@ def test_large_passes_take_turns_with_decoding_only_where_small_ones_would_starv
     assert bool(turn_rows(costs, load)) == takes_turns
     rows = prefill_budget(costs, load)
     assert rows == 4096 if takes_turns else device(rows) < 4.5 * device(1)
+
+
+@pytest.mark.parametrize("stages", [2, 3])
+def test_a_first_stage_that_was_never_probed_learns_of_its_upload_from_one_prompt(stages):
+    def stage(rows):
+        return host_experts(rows) / stages
+
+    costs, load = calibrated(stage, probes=()), PassDemands(4096, prompt_rows=2000, route=Route(stages - 1, stages))
+    prefill(costs, stage, load)
+    assert len(prefill(costs, stage, load)) <= 2

@@ -12,6 +12,7 @@ from dsd_core.membership.record import Role
 from dsd_core.model.interface import Span
 from dsd_core.model.platform_info import describe_platform
 from dsd_core.network.transport import Secure, Transport
+from dsd_core.tasks import cancel_all
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.v1 import drafter_pb2_grpc, stage_pb2_grpc
 from dsd_node.kv_capacity import require_usable_kv_cache, warn_of_short_context
@@ -77,9 +78,9 @@ class SpanServices:
         cleanup.push_async_callback(health.drain)
         if self.config.role is Role.DRAFTER:
             drafts = await asyncio.to_thread(
-                DraftService, plan.source, scheduler, transport, self.quotas, self.metrics,
-                keeps_prefixes=bool(self.config.keep_seconds),
-            )  # fmt: skip
+                DraftService, plan.source, scheduler, transport, self.quotas, self.metrics, keep_seconds=self.config.keep_seconds
+            )
+            cleanup.push_async_callback(cancel_all, [asyncio.create_task(drafts.expire_prefixes())])
             drafter_pb2_grpc.add_DraftServiceServicer_to_server(drafts, self.late)  # type: ignore[arg-type]
         else:
             # LateServices implements the two server methods that this calls.

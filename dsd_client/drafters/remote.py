@@ -15,7 +15,7 @@ from dsd_client.peers.contact import PeerName
 from dsd_client.peers.drafter_peer import OPEN_SECONDS, DrafterPeer
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
-from dsd_core.errors import DsdError, NoPeers, PeerLost, TimedOut
+from dsd_core.errors import DsdError, NoPeers, PeerLost, Refused, TimedOut
 from dsd_core.network.status import errors_of
 from dsd_core.network.stubs import draft_stub
 from dsd_core.wire.codec import rule_to_wire
@@ -171,7 +171,7 @@ class SwarmDrafter:
                 self._start_search()
             await self.opened()
             if self._remote is not None and (exclusion := self._exclusion_of(self._remote.peer)):
-                self._give_up(exclusion)
+                self._give_up(Refused(str(exclusion).partition(";")[0]))  # Its advice concerns stages.
             if self._remote is not None:
                 try:
                     return await self._remote.propose(contexts, steps=steps, candidates=candidates, least=least)

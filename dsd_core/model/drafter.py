@@ -64,7 +64,6 @@ class ModelDrafter:
         self._tree = DraftTree(capacity, self._positions)
         self._kv_cache: SessionKvCache | None = None
         self._memory = memory or DrafterMemory(span)
-        self._memory.sessions.add(self)
 
     @property
     def nbytes(self) -> int:
@@ -109,6 +108,7 @@ class ModelDrafter:
 
     def _follow(self, trunk: Sequence[TokenId]) -> None:
         """Give the window over `trunk` its KV cache. If another program has taken the memory, settle for a smaller window."""
+        self._memory.sessions.add(self)  # Not sooner: a session whose opening is cancelled is never closed.
         while True:
             limit = min(self._max_tokens, self._memory.max_tokens(self))
             try:

@@ -1,8 +1,9 @@
 """The KV cache memory of one draft model: a limit in bytes that its sessions share, and each caller's cached prefixes."""
 
 import sys
+import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import Protocol
 
@@ -45,6 +46,7 @@ class DraftPrefix:
     window: ContextWindow
     tokens: Sequence[TokenId]
     kv_cache: SessionKvCache
+    kept_at: float = field(default_factory=time.monotonic)
 
 
 class DrafterMemory:
@@ -81,6 +83,11 @@ class DrafterMemory:
         self._prefixes = [each for each in (*self._prefixes, prefix) if not each.kv_cache.closed]
         budget = self._host_budget()
         while len(self._prefixes) > MAX_PREFIXES or self._earlier_bytes > budget:
+            self._drop(self._prefixes[0])
+
+    def expire(self, seconds: float) -> None:
+        """Drop the prefixes that are older than `seconds`."""
+        while self._prefixes and time.monotonic() - self._prefixes[0].kept_at > seconds:
             self._drop(self._prefixes[0])
 
     def best_prefix(self, caller: str | None, text: Sequence[TokenId]) -> DraftPrefix | None:

@@ -5,14 +5,14 @@ import logging
 import secrets
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeAlias
 
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Drafter
 from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
-from dsd_core.errors import ProtocolError, Refused, TimedOut
+from dsd_core.errors import DsdError, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.drafter import ModelDrafter
 from dsd_core.model.drafter_memory import DrafterMemory
@@ -34,6 +34,8 @@ log = logging.getLogger(__name__)
 MAX_BRANCHES = 1024
 """The maximum number of tokens beyond the context length that a session may reserve for branches of the draft tree."""
 MAX_CALLER_TAG_BYTES = 32
+EXPIRY_CHECKS = 30
+"""How often prefixes are checked for their age within their lifetime."""
 
 
 Context: TypeAlias = Any
@@ -51,7 +53,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         quotas: Quotas,
         metrics: Metrics | None = None,
         *,
-        keeps_prefixes: bool = True,
+        keep_seconds: float = 0.0,
     ) -> None:
         self._source = source
         self._scheduler = scheduler
@@ -60,11 +62,19 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         self._metrics = metrics or Metrics()
         self._sharpness = Sharpness()
         self._memory = DrafterMemory(scheduler.span, quotas.total_bytes)
-        self._keeps_prefixes = keeps_prefixes
+        self._keep_seconds = keep_seconds
         tokenizer = source.tokenizer()
         self._vocabulary = bytes.fromhex(vocabulary_hash(tokenizer))
         self._unpadded_size = max(tokenizer.get_vocab().values()) + 1
         """The vocabulary size without padding ids. Those are never drafted, because the target model may have fewer."""
+
+    async def expire_prefixes(self) -> None:
+        """Drop cached prefixes as they reach the node's time limit, until cancelled."""
+        pause = self._keep_seconds / EXPIRY_CHECKS
+        while self._keep_seconds:
+            await asyncio.sleep(pause)
+            with suppress(DsdError):  # The health service reports a broken backend.
+                await self._scheduler.run(lambda: self._memory.expire(self._keep_seconds - pause))
 
     async def DescribeDrafter(
         self, request: drafter_pb2.DescribeDrafterRequest, context: Context
@@ -116,7 +126,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
             raise Refused(f"the drafter supports 1 to {limit} tokens, not {capacity}; ask for fewer")
         if len(request.caller_tag) > MAX_CALLER_TAG_BYTES:
             raise ProtocolError(f"a caller tag has at most {MAX_CALLER_TAG_BYTES} bytes, not {len(request.caller_tag)}")
-        caller = f"{owner}:{request.caller_tag.hex()}" if request.caller_tag and self._keeps_prefixes else None
+        caller = f"{owner}:{request.caller_tag.hex()}" if request.caller_tag and self._keep_seconds else None
         session_id = secrets.token_bytes(SESSION_ID_BYTES)
         self._quotas.open_session(session_id, owner, self._scheduler.span.kv_bytes(capacity))
         try:

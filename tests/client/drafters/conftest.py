@@ -102,7 +102,7 @@ async def start_drafter() -> AsyncIterator[Callable[..., Awaitable[DrafterNode]]
             transport, engine = Secure.from_data_dir(None), WatchedEngine(model.runtime().load(range(LAYERS)))
             quotas = Quotas(limits or Limits(kv_budget_bytes(engine.span, model.source)))
             admission = Admission(transport, quotas, BannedPeers(None))
-            service = DraftService(model.source, engine, transport, quotas)
+            service = DraftService(model.source, engine, transport, quotas, keep_seconds=60.0)
             node = await listening(service, transport, quotas, interceptors=[admission])
             stack.callback(engine.close)
             stack.push_async_callback(node.kill)

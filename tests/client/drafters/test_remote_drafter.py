@@ -24,6 +24,7 @@ from dsd_core.network import shared_channels
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.shared_channels import SharedChannel
 from dsd_core.network.transport import Secure
+from dsd_core.tasks import in_background
 from dsd_core.wire.v1.drafter_pb2 import DraftContexts, StreamDraftsResponse
 from dsd_node.limits.quotas import Limits
 from dsd_node.rpc import drafter as draft_service
@@ -430,3 +431,13 @@ async def test_a_drafter_that_is_banned_in_mid_conversation_sees_no_further_toke
         _ = [chunk async for chunk in talk.ask([8, 9], max_new_tokens=4)]
     assert len(node.service.asked) == asked > 0
     assert "is banned here" in talk.result.stats.drafter
+
+
+async def test_a_drafter_node_drops_a_prefix_at_its_time_limit(start_drafter, two_stages, target, drafter):
+    node = await start_drafter(drafter)
+    await answer(two_stages, target, node)
+    await eventually(lambda: node.service._memory._prefixes)
+    [prefix], node.service._keep_seconds = node.service._memory._prefixes, 0.05
+    async with in_background(node.service.expire_prefixes()):
+        await eventually(lambda: prefix.kv_cache.closed)
+    assert not node.service._memory._prefixes

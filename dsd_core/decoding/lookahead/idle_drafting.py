@@ -37,17 +37,15 @@ class IdleDrafting(Lookahead):
 
     def applies(self, view: View) -> bool:
         """Whether a draft model shares a stage's GPU, and its drafts pay."""
-        if view.is_prompt:
-            return self._follows_prefill(view)
-        return self._estimates.shares_gpu and view.asks and self._rounds.rounds.lookahead > 0
+        pays = self._estimates.shares_gpu and view.asks and self._rounds.rounds.lookahead > 0
+        if not pays or not view.is_prompt:
+            return pays
+        # The GPU of a later stage is idle when the prompt leaves, and so its drafter prefills at once.
+        return self._estimates.costs.drafter_stage == 0 and len(view.lanes) == 1
 
     def awaits_prefill(self, view: View) -> bool:
         """Whether the drafter's GPU has yet to finish its stage's part of the prompt."""
-        return view.is_prompt and self._follows_prefill(view) and (not view.tip_sent or view.now < self._prefilled_at(view))
-
-    def _follows_prefill(self, view: View) -> bool:
-        """The GPU of a later stage is idle when the prompt leaves, and so its drafter prefills at once."""
-        return self._estimates.costs.drafter_stage == 0 and view.asks and len(view.lanes) == 1
+        return view.is_prompt and self.applies(view) and (not view.tip_sent or view.now < self._prefilled_at(view))
 
     def _prefilled_at(self, view: View) -> float:
         return self._rounds.in_flight.stages[view.lanes[0].id].free_at
@@ -79,8 +77,10 @@ class IdleDrafting(Lookahead):
         moves: list[Move] = [] if view.tip_sent else [self._rounds.verify(view)]
         if view.now < self._prefilled_at(view):
             self.wake_at = self._prefilled_at(view)
-        elif not view.drafting and (leaves := self._leaves(view, min(view.deepest, view.tree.tip.position + 1), 1.0, 1.0)):
-            moves.append(self._propose(view, leaves, MAX_IDLE_LEVELS, 0.0))
+        elif not view.drafting:
+            deepest = min(view.deepest, view.last_forced_token().position + 1)
+            if leaves := self._leaves(view, deepest, MIN_PROBABILITY, MIN_PROBABILITY):
+                moves.append(self._propose(view, leaves, MAX_IDLE_LEVELS, 0.0))
         return moves
 
     def _draft_while_idle(self, view: View) -> list[Propose]:

@@ -44,7 +44,7 @@ class TrafficReport:
         self._gossiper = gossiper
         self._choice = choice
         self._links = DistantLinks(handle_of(transport.peer_id))
-        self._plans_gpu_drafter = False
+        self._plans_gpu_drafter = self._has_served = self._has_served_itself = False
         self._while_loading: list[asyncio.Task[None]] = []
 
     def on_session(self, origin: Origin) -> None:
@@ -52,6 +52,8 @@ class TrafficReport:
         host = ip_address(origin.host.partition("%")[0]) if not origin.relay else None
         records = (record for record in self._choice.all_records if record.peer == self._choice.peer)
         is_own = any(address.host == origin.host for record in records for address in record.addresses)
+        self._has_served = True
+        self._has_served_itself |= host is not None and (is_own or host.is_loopback)
         if host and (is_own or host.is_loopback or any(host in each.interface.network for each in self._transport.links.own)):
             self.use.count_session()
 
@@ -140,5 +142,6 @@ class TrafficReport:
         cache_seconds = cached_tokens * max(compute_seconds, usual if sends and links else 0.0)
         # A power of two changes seldom, and tells peers little about the conversations.
         rounded = 2.0 ** round(math.log2(cache_seconds)) if cache_seconds >= 1 else 0.0
-        has_user = self.use.has_user
-        return Traffic(dict(sorted(rows.items())), usual, rounded, has_user, has_user and self._plans_gpu_drafter)
+        # A user elsewhere on the LAN drafts on another GPU. Before the first session, any user is taken to sit here.
+        is_user_here = self.use.has_user and (self._has_served_itself or not self._has_served)
+        return Traffic(dict(sorted(rows.items())), usual, rounded, self.use.has_user, is_user_here and self._plans_gpu_drafter)

@@ -121,8 +121,8 @@ class SplitChoice:
         if len(stages) == 1 or len({(stage.speed, stage.gpu) for stage in stages}) > 1:
             return split
         context = max(split.context / AGREEMENT_SLACK, min(split.context, target))
-        drafters = sum(stage.shares_gpu for stage in stages) % len(stages)  # If all draft, none takes over layers.
-        layers = math.ceil(self._num_layers * (1 + DRAFT_SHARE * drafters) / len(stages))
+        do_only_some_draft = len({stage.shares_gpu for stage in stages}) > 1
+        layers = math.ceil(self._num_layers * (1 + DRAFT_SHARE * do_only_some_draft) / len(stages))
         even = self._search.fastest(stages, Bounds(context, layers=layers), in_order=in_order)
         return even if even and even.seconds <= EVEN_SLOWDOWN * best.seconds else split
 

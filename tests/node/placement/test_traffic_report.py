@@ -123,3 +123,12 @@ async def test_a_gpu_is_shared_if_it_has_a_drafter_and_a_user(has_user, drafter_
     if has_user:
         node.report.use.presume_user()
     assert (await node.traffic()).shares_gpu is shares
+
+
+@pytest.mark.parametrize(("host", "shares"), [("127.0.0.1", True), ("192.168.1.3", False)])
+async def test_a_user_at_another_machine_does_not_share_the_gpu(host, shares):
+    node = Node([peer_at("127.0.0.1")])
+    node.report.follow(SimpleNamespace(drafter_bytes=900, runtime=SimpleNamespace(gpus=("gpu",))))
+    node.report.use.presume_user()
+    node.report.on_session(Origin(host))
+    assert (await node.traffic()).shares_gpu is shares

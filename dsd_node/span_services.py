@@ -77,9 +77,8 @@ class SpanServices:
         health = HealthService(scheduler, self.is_reachable)
         cleanup.push_async_callback(health.drain)
         if self.config.role is Role.DRAFTER:
-            drafts = await asyncio.to_thread(
-                DraftService, plan.source, scheduler, transport, self.quotas, self.metrics, keep_seconds=self.config.keep_seconds
-            )
+            parts = plan.source, scheduler, transport, self.quotas, self.metrics
+            drafts = await asyncio.to_thread(DraftService, *parts, keep_seconds=self.config.keep_seconds)
             cleanup.push_async_callback(cancel_all, [asyncio.create_task(drafts.expire_prefixes())])
             drafter_pb2_grpc.add_DraftServiceServicer_to_server(drafts, self.late)  # type: ignore[arg-type]
         else:

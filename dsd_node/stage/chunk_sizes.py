@@ -27,8 +27,8 @@ MIN_PIPELINED_ROWS = 128
 For 350 tokens on four stages, TTFT was 146 ms with one chunk, 118 to 126 ms with chunks of 128, and 140 ms with chunks of 64.
 """
 MAX_FIRST_TRIAL_SHARE, MAX_TRIAL_SHARE = 0.3, 0.05
-"""The most that a large pass may add to a prompt's TTFT if it is only tried: to learn the fixed cost, and to confirm it. A stage
-that never learns of an upload prefills every prompt seven times too slowly."""
+"""The most that a large pass may add to a prompt's TTFT if it is only tried: to learn the fixed cost, and to confirm it. A
+stage that never learns of an upload prefills every prompt seven times too slowly."""
 PREFILL_BUDGET_RATIO = 2.5
 """The duration of a prefill pass while other sessions decode, in decode passes. A token waits for one such pass per stage."""
 MIN_BUDGET_SECONDS = 0.01

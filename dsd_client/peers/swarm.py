@@ -349,6 +349,8 @@ class Swarm:
             if not wait or not self._dialler.answered or clock() + PAUSE_SECONDS > until:
                 break
             if not is_logged:
+                if not self._seeds.code and isinstance(error := await self._error_of_all(), Refused):
+                    raise error
                 log.info("the swarm does not say yet which model it serves; waiting for that, %.0f s at most", CHOOSING_SECONDS)
                 is_logged = True
             await asyncio.sleep(PAUSE_SECONDS)
@@ -379,11 +381,17 @@ class Swarm:
             return found
         await self._revocations.explain_silence()
         self._require_peers()
-        errors = await asyncio.gather(*map(self._error_at, self._dialler.known(self._directory.candidates)))
-        if errors and all(errors):
-            forged = (error for error in errors if error and FORGED.partition(";")[0] in str(error))  # Waiting cannot help.
-            raise next(forged, None) or min(filter(None, errors), key=lambda error: isinstance(error, Refused))
+        if error := await self._error_of_all():
+            raise error
         return PeerList()
+
+    async def _error_of_all(self) -> DsdError | None:
+        """Return why no known peer lists the swarm, or None if one does. It is Refused only if waiting cannot help."""
+        errors = await asyncio.gather(*map(self._error_at, self._dialler.known(self._directory.candidates)))
+        if not errors or not all(errors):
+            return None
+        forged = (error for error in errors if error and FORGED.partition(";")[0] in str(error))
+        return next(forged, None) or min(filter(None, errors), key=lambda error: isinstance(error, Refused))
 
     async def follow(self) -> SwarmListing:
         """List the nodes, or a sample of a large swarm, and ask them in later calls too, so that the list outlasts the seeds.

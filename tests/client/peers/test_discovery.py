@@ -407,6 +407,14 @@ async def test_a_private_swarm_serves_clients_with_its_join_token(members: Membe
     assert await answer(target, (), tmp_path) == expected
 
 
+async def test_a_client_without_a_model_or_a_token_does_not_wait_for_a_private_swarm(members, caplog):
+    first = await members.start(range(LAYERS), private=True)
+    with caplog.at_level(logging.INFO), pytest.raises(Refused, match="this swarm is private"):
+        async with Client([str(first.address)]):
+            pass
+    assert "does not say yet" not in caplog.text
+
+
 def test_join_tokens_of_different_swarms_are_refused(target: TinyModel) -> None:
     public = JoinToken(((Address("127.0.0.1", 1), Secure.from_data_dir(None).peer_id),)).encode()
     private = JoinToken(((Address("127.0.0.1", 1), Secure.from_data_dir(None).peer_id),), b"swarm", b"s" * 32).encode()

@@ -362,7 +362,8 @@ class Conversation:
                         raise
                     is_first = pause == RETRY_SECONDS and not self._links  # Generation is stalled.
                     log.log(logging.WARNING if is_first else logging.DEBUG, "waiting for other peers: %s", error)
-                    self._last_failure = error
+                    if not lane_lost.is_set():  # Otherwise the search has avoided that lane, and would hide why it failed.
+                        self._last_failure = error
                 pause = RETRY_SECONDS if await _wait_for_event(lane_lost, pause) else min(2 * pause, MAX_RETRY_SECONDS)
                 await self._answering.wait()
 

@@ -3,6 +3,7 @@
 import signal
 import time
 
+from dsd_core.network.shared_channels import DIRECT_RETRY_SECONDS
 from tests.faults.nat.network import NAT_TIMEOUT_SECONDS
 from tests.faults.nat.relayed_swarm import MAX_STALL_SECONDS, assert_survives, start_swarm
 
@@ -15,7 +16,13 @@ def test_idle_connections_outlast_the_nat_timeout(internet, programs):
         listed = swarm.client.host.run("ss", "--no-header", "--tcp", "--numeric", "state", "established")
         return {tuple(line.split()[2:]) for line in listed.splitlines()}
 
-    before = connections()
+    before = set()
+    for _ in range(5):  # Direct paths are punched in the background of the first requests.
+        time.sleep(DIRECT_RETRY_SECONDS)
+        swarm.client.complete(16)
+        earlier, before = before, connections()
+        if before == earlier:
+            break
     time.sleep(1.5 * NAT_TIMEOUT_SECONDS)
     result = swarm.client.complete(16)
     assert (result["tokens"], result["reroutes"]) == (expected, 0)

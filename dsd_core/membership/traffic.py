@@ -22,4 +22,4 @@ class Traffic:
     has_user: bool = False
     """Requests regularly come from the peer's own machine or LAN."""
     shares_gpu: bool = False
-    """That user's draft model computes on the peer's GPU."""
+    """A local user's draft model computes on the peer's GPU."""

@@ -4,7 +4,7 @@ import logging
 import os
 from pathlib import Path
 
-from huggingface_hub import constants, errors, hf_hub_download
+from huggingface_hub import constants, errors
 
 from dsd_core.errors import StorageFull
 from dsd_core.hub.repository import one_line
@@ -24,6 +24,8 @@ def download(repository_id: str, file: str, revision: str | None) -> Path:
     After a possible Xet failure, this and all later downloads use plain HTTP, which serves every file too. Xet errors have no
     class of their own, so any unrecognised error counts as one.
     """
+    from huggingface_hub import hf_hub_download  # Slow to import, and a stored model does not need it.
+
     for name, limit in XET_LIMITS.items():
         os.environ.setdefault(name, limit)
     try:

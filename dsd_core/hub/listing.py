@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Self
 from urllib.parse import quote
 
-from huggingface_hub import HfApi, constants, errors
+from huggingface_hub import constants, errors
 from huggingface_hub.utils import build_hf_headers, get_session, hf_raise_for_status  # type: ignore[attr-defined]
 
 from dsd_core.hub.cache import download_directory, recall, remember
@@ -80,6 +80,8 @@ class Listing:
 
     @classmethod
     def _request(cls, repository_id: str, revision: str, timeout: float) -> Self:
+        from huggingface_hub import HfApi  # Slow to import, and a stored model does not need it.
+
         try:
             info = HfApi().model_info(repository_id, revision=revision, files_metadata=True, timeout=timeout)
         except (json.JSONDecodeError, UnicodeDecodeError, TypeError, KeyError) as error:  # such as a captive portal's page

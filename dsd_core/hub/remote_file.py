@@ -4,7 +4,7 @@ import contextlib
 import sys
 from collections.abc import Iterator
 
-from huggingface_hub import constants, hf_hub_url
+from huggingface_hub import constants
 from huggingface_hub.utils import build_hf_headers, get_session, hf_raise_for_status  # type: ignore[attr-defined]
 
 from dsd_core.errors import ModelNotFound
@@ -110,6 +110,8 @@ class _Download:
     """One streamed request for the bytes `position:end` of a file."""
 
     def __init__(self, files: Listing, name: str, position: int, end: int) -> None:
+        from huggingface_hub import hf_hub_url  # Slow to import, and a stored model does not need it.
+
         self.position = position
         self.end = end
         self._left = b""

@@ -3,6 +3,8 @@
 import os
 import shutil
 import socket
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -275,8 +277,15 @@ def test_a_full_disk_is_not_reported_as_a_hub_failure(hub: Hub, monkeypatch: pyt
 
     source = resolve(MODEL)
     with monkeypatch.context() as patch:
-        patch.setattr("dsd_core.hub.download.hf_hub_download", no_room)
+        patch.setattr("huggingface_hub.hf_hub_download", no_room)
         with pytest.raises(StorageFull, match=f"no space for model-.*safetensors of {MODEL} in .*; free disk") as refused:
             Span.load(source, range(1, 2))
         assert "\n" not in str(refused.value)
     Span.load(source, range(1, 2))
+
+
+def test_opening_a_stored_model_imports_no_download_client() -> None:
+    """A node and its gateway would each wait for those imports at every start."""
+    slow = {"huggingface_hub.hf_api", "huggingface_hub.file_download"}
+    program = f"import sys, dsd_core.gguf.hub; print({slow} & set(sys.modules))"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"

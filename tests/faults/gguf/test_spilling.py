@@ -110,7 +110,8 @@ def test_a_load_that_runs_out_of_gpu_memory_ends_on_a_smaller_plan(untimed, monk
     monkeypatch.setenv("GGML_VK_FORCE_MAX_BUFFER_SIZE", "4096")
     [layout] = layouts_with_the_cpus_logits(TOY, "auto", None)
     assert layout.device == "cpu"
-    assert all("trying a smaller plan: " in line for line in caplog.messages)
+    [of_llama_cpp] = [line for line in caplog.messages if "trying a smaller plan: " not in line]
+    assert of_llama_cpp.startswith("llama.cpp warns: ggml_vulkan: Failed to allocate pinned memory")
     assert "0:8 on cpu" in caplog.messages[-1]
 
 

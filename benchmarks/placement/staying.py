@@ -59,7 +59,9 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 def _pin(home: Path, cores: list[int]) -> None:
     """Pin every thread of the `dsd up` of `home`, and of its descendants. Later ones inherit that."""
-    up = next(child for child in psutil.Process().children() if f"--data-dir={home}" in child.cmdline())
+    # Unlike `cmdline`, `as_dict` does not raise for a child that has ended and is not reaped yet.
+    commands = {child: child.as_dict(["cmdline"], ad_value=[])["cmdline"] for child in psutil.Process().children()}
+    up = next(child for child, command in commands.items() if f"--data-dir={home}" in command)
     for process in (up, *up.children(recursive=True)):
         with suppress(psutil.NoSuchProcess):
             for pid in [thread.id for thread in process.threads()] if sys.platform == "linux" else [process.pid]:

@@ -114,6 +114,8 @@ class WeightSharing:
 
     def find_served(self, wanted: SwarmModel, root: str = "") -> Model:
         """Find a model of the swarm. `root` is from the founder's order, if that has one. Raises DsdError."""
+        if root:  # The list of a hub model grows with the founder's layers, and nobody offers the ordered one any more.
+            root = self._models.peers.vouched_for(wanted, 0.0).root or root
         return self._adopt(self._copy.checked(self._models.find_served(wanted, root), root, may_replace=True))
 
     def offer(self, model: Model) -> None:

@@ -321,12 +321,23 @@ async def test_the_hub_is_preferred_to_a_peer_outside_the_lan(swarm, hub, monkey
     assert founder.tap.sent == 0
 
 
+def away(*_, **__):
+    raise ModelUnavailable("the hub cannot be reached; check the network")
+
+
+async def test_a_joiner_gets_the_layers_that_the_founder_has_stored_since_its_order(swarm, hub, monkeypatch):
+    founder = await swarm.found(small_hub.REPOSITORY, name=small_hub.REPOSITORY)
+    ordered_root = await founder.offer()
+    expected = await founder.span(range(4))
+    assert await founder.offer() != ordered_root
+    monkeypatch.setattr("dsd_core.backends.shared_models.find_wanted", away)
+    joiner = await swarm.add()
+    joiner.model = await joiner.run(joiner.sharing.find_served, swarm.wanted, ordered_root)
+    assert await joiner.span(range(4)) == expected
+
+
 async def test_without_the_hub_a_joiner_needs_a_founder_that_has_all_layers(swarm, hub, monkeypatch):
     founder = await hub_founder(swarm, range(3))
-
-    def away(*_, **__):
-        raise ModelUnavailable("the hub cannot be reached; check the network")
-
     monkeypatch.setattr("dsd_core.backends.shared_models.find_wanted", away)
     with pytest.raises(ModelUnavailable):
         await swarm.join()

@@ -17,6 +17,7 @@ from dsd_core.hub.names import announced_name
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import Capacity, Role, State
 from dsd_core.network.http_server import listen
+from dsd_core.network.identity import Identity
 from dsd_core.tasks import in_background
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.swarm_membership import SwarmMembership
@@ -27,6 +28,7 @@ from tests.conftest import LAYERS, build_model, build_tokenizer, eventually, sav
 
 __all__ = ["members"]
 
+FOUNDER = Identity.ephemeral().peer_id
 HELLO = [{"role": "user", "content": "hello"}]
 REQUESTS = {
     "/v1/chat/completions": {"messages": HELLO, "max_tokens": 2},
@@ -66,7 +68,7 @@ class Nodes:
 
     def give_order(self, name):
         ordered = OrderedModel(name, self.models[name].source.manifest_hash)
-        self.order = Order("founder", b"", self.order.sequence + 1 if self.order else 1, ordered)
+        self.order = Order(FOUNDER, b"", self.order.sequence + 1 if self.order else 1, ordered)
 
     def announce(self, node_of, holding_of, state):
         node = self.by_model[node_of]

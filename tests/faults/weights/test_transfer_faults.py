@@ -110,7 +110,8 @@ def die_after(machine, nbytes):
 
     async def die(reply):
         if machine.tap.sent >= nbytes:
-            stopping.append(asyncio.create_task(machine.server.stop(None)))
+            if not stopping:  # Several reads are in flight.
+                stopping.append(asyncio.create_task(machine.server.stop(None)))
             await asyncio.Event().wait()
 
     machine.tap.tamper = die

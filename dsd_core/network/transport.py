@@ -2,6 +2,7 @@
 
 import hashlib
 import logging
+from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -113,6 +114,7 @@ class Secure:
     def channel(self, address: Address, peer: PeerId) -> grpc.aio.Channel:
         credentials = channel_credentials(self.identity, peer)
         if metadata := self.access.metadata_for(peer):
+            _keep_event_engine()
             shown = grpc.metadata_call_credentials(ProofInEachCall(metadata))
             credentials = grpc.composite_channel_credentials(credentials, shown)
         options: dict[str, int | str] = dict([*self._options, *CHANNEL_OPTIONS])
@@ -126,6 +128,16 @@ class Secure:
         if self.access.is_private:
             self.access.require_caller(peer, dict(context.invocation_metadata() or ()), right)
         return peer
+
+
+@cache
+def _keep_event_engine() -> grpc.Channel:
+    """Return a channel that never connects and is never closed, so that no other is the last user of gRPC's threads.
+
+    Closing the last channel waits for those threads without releasing the GIL, which they need for a credentials plugin. The
+    process would then hang for good (https://github.com/grpc/grpc/pull/42247).
+    """
+    return grpc.insecure_channel("127.0.0.1:0")
 
 
 PLAINTEXT_PEER_ID = peer_id_of(hashlib.sha256(b"dsd: everybody in the clear").digest())

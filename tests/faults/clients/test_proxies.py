@@ -160,8 +160,8 @@ async def test_the_example_does_not_expose_a_gateway_without_a_key(example, serv
 async def test_the_example_streams_unbuffered_and_passes_a_disconnect_on(example, keyed_gateway, tmp_path, monkeypatch):
     stream, cancelled = Gateway.stream, asyncio.Event()
 
-    async def stall_after_one_event(*arguments):
-        async with aclosing(stream(*arguments)) as events:
+    async def stall_after_one_event(*arguments, **options):
+        async with aclosing(stream(*arguments, **options)) as events:
             try:
                 yield await anext(events)
                 await asyncio.Event().wait()

@@ -70,8 +70,8 @@ class Commands:
             os.kill(pid, signal.SIGKILL)
 
 
-def ended(process: subprocess.Popen[str]) -> Ended:
-    out, err = process.communicate(timeout=SECONDS)
+def ended(process: subprocess.Popen[str], seconds: float = SECONDS) -> Ended:
+    out, err = process.communicate(timeout=seconds)
     return Ended(process.returncode, out, err)
 
 

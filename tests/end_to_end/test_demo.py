@@ -51,7 +51,7 @@ def test_the_demo_answers_and_compares(commands: Commands) -> None:
 
 @pytest.mark.faults("benchmarks")
 def test_the_demo_compares_with_a_chat_model_too(commands: Commands, smollm2: str) -> None:
-    found = commands.run("dsd-client", "demo")
+    found = ended(commands.start("dsd-client", "demo"), 2 * SECONDS)  # It runs two swarms in turn.
     assert found.code == 0, found
     chat, _ = compared(found.out)
     assert "SmolLM2: " in found.out

@@ -22,6 +22,12 @@ def longest_entry(folder, node):
     return max(lengths)
 
 
+def _copy_unless_deleted(source, destination):
+    """A running node deletes the prefix that it has just replaced, perhaps after its directory was listed."""
+    with suppress(FileNotFoundError):
+        shutil.copy2(source, destination)
+
+
 class Machines:
     """The data directories of one node for each range of layers, and of a client."""
 
@@ -56,7 +62,7 @@ class Machines:
         """Return machines with what is on the disks now."""
         folder = self._folder / "power-cut"
         for directory in (*self._folder.glob("node-*"), self._folder / "client"):
-            shutil.copytree(directory, folder / directory.name)
+            shutil.copytree(directory, folder / directory.name, copy_function=_copy_unless_deleted)
         return Machines(self.model, self._spans, folder)
 
     async def evict(self):

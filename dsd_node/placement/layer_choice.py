@@ -23,7 +23,7 @@ MAX_CLAIMS = 8
 """The maximum number of attempts to claim a span without a conflict. After that a joining node loads its last choice, even if
 this duplicates layers."""
 MAX_DISPUTES = 3
-"""How often a node checks again while a peer claims the same layers and others are missing."""
+"""How often a node checks again while two nodes claim the same layers and others are missing."""
 ARRIVAL_ROUNDS, NEEDED_ARRIVAL_ROUNDS = 8.0, 120.0
 """How long a node puts off its download for a peer that is starting: if the model can be served without that, and if not. The
 peer may first have to wait for the founder to hash a large file."""
@@ -112,6 +112,7 @@ class LayerChoice:
         self.announce(partial(claim, layers))
         if layers == plan.all_layers and not self._gossiper.has_arrivals:
             return layers  # No other claim can conflict with ours.
+        compared: set[PeerId] = set()
         while claims <= MAX_CLAIMS:
             await self._let_spread()
             if is_new and (arrived := {record.peer for record in self.records} - surveyed):
@@ -119,14 +120,21 @@ class LayerChoice:
                 await self.survey()
                 self.republish()  # The record has the round-trip times.
             is_arriving = self._gossiper.has_arrivals  # Read first, since a peer's first record ends its arrival.
+            present = {record.peer for record in self.records}
             chosen, _ = await self._choose(plan, elders)
-            if chosen != layers:
+            is_complete = form_pipeline(plan.members(self.all_records), len(plan.all_layers))
+            is_needed = is_complete and not form_pipeline(plan.members(self.records), len(plan.all_layers))
+            # Peers that have seen the claim complete a pipeline may be loading their parts. New timings must not undo that.
+            is_relied_on = is_needed and present <= compared
+            compared |= present
+            if chosen != layers and not is_relied_on:
                 layers, claims = chosen, claims + 1
                 self.announce(partial(claim, layers))
                 continue
-            is_complete = form_pipeline(plan.members(self.all_records), len(plan.all_layers))
-            if not is_complete and layers in _open_claims(self.records).values() and disputes < MAX_DISPUTES:
-                disputes += 1  # Each of the two may expect the other to give way, until both have the same records.
+            claimed = [layers, *_open_claims(self.records).values()]
+            if not is_complete and len(set(claimed)) < len(claimed) and disputes < MAX_DISPUTES:
+                # Each of two rivals may expect the other to give way, and the one that does may want this node's layers.
+                disputes += 1
                 continue
             patience = self.round_seconds * (ARRIVAL_ROUNDS if is_complete else NEEDED_ARRIVAL_ROUNDS)
             if not is_arriving or clock() - began > patience:

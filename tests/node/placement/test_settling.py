@@ -3,11 +3,12 @@
 from types import SimpleNamespace
 
 from dsd_core.membership.record import PlacementInfo, State
+from dsd_node.placement import layer_choice
 from dsd_node.placement.layer_choice import LayerChoice
 
 
-def claim_of(peer):
-    return SimpleNamespace(record=SimpleNamespace(peer=peer, state=State.JOINING, holding=SimpleNamespace(span=range(2))))
+def claim_of(peer, span=range(2)):
+    return SimpleNamespace(record=SimpleNamespace(peer=peer, state=State.JOINING, holding=SimpleNamespace(span=span)))
 
 
 async def settled(layers, on_survey=None):
@@ -46,3 +47,43 @@ async def test_the_link_to_a_peer_that_arrives_after_the_first_claim_is_measured
 
     assert await settled(layers, surveys.append) == range(2, 4)
     assert surveys == [[], ["other"]]
+
+
+async def settled_among(monkeypatch, views):
+    """Settle among the peers a and b. Each view is their claims and this node's choice; the last one lasts."""
+
+    def covers(records, num_layers):
+        return {layer for record in records for layer in record.holding.span} == set(range(num_layers))
+
+    def announce(own_record):
+        nonlocal own
+        own = [SimpleNamespace(record=own_record())]
+        gossiper.records = own + [claim_of(peer, span) for peer, span in zip("ab", views[0][0], strict=True)]
+
+    def choose(*_):
+        _, chosen = views.pop(0) if len(views) > 1 else views[0]
+        return chosen
+
+    async def let_spread():
+        announce(lambda: own[0].record)
+
+    monkeypatch.setattr(layer_choice, "form_pipeline", covers)
+    monkeypatch.setattr(layer_choice, "replace", lambda value, **_: value)
+    own, gossiper = [], SimpleNamespace(records=[], round_trips={}, has_arrivals=False, announce=announce)
+    plan = SimpleNamespace(last_layers=None, all_layers=range(3), offer=PlacementInfo, sizes=dict, members=list, layers=choose)
+    choice = LayerChoice("me", gossiper, round_seconds=0.001)
+    choice._let_spread = let_spread
+    return await choice.settle(plan, lambda span: claim_of("me", span).record)
+
+
+FIRST, SECOND, THIRD = range(1), range(1, 2), range(2, 3)
+
+
+async def test_a_node_waits_for_the_dispute_of_two_others_which_may_take_its_layers(monkeypatch):
+    views = [((FIRST, FIRST), THIRD), ((FIRST, FIRST), THIRD), ((FIRST, THIRD), SECOND), ((FIRST, THIRD), SECOND)]
+    assert await settled_among(monkeypatch, views) == SECOND
+
+
+async def test_new_timings_do_not_undo_a_claim_that_completes_the_pipeline(monkeypatch):
+    views = [((FIRST, THIRD), FIRST), ((FIRST, THIRD), SECOND), ((FIRST, THIRD), THIRD)]
+    assert await settled_among(monkeypatch, views) == SECOND

@@ -154,7 +154,7 @@ class _Rules(TaggedRules):
 
     def _text_unlike_a_call(self, form: CallFormat) -> str:
         """Return the terminal of content where calls have no tag. It may be a JSON object with another first key."""
-        starts = " | ".join(map(quoted, ['{"name"', '{"type"', *form.variants.first]))
+        starts = " | ".join(map(quoted, ['{"name"', '{"type"', *form.variants.first, *[form.opens] * form.is_message]))
         return self.terminal(rf'/([^{{\n]|\{{"){ANYTHING}/ & ~(({starts}) /{ANYTHING}/)')
 
     def _syntax(self, form: CallFormat) -> JsonSyntax:

@@ -8,7 +8,7 @@ import hashlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from math import prod
 from typing import Any
 
@@ -109,9 +109,12 @@ class ConvertedFile:
     @property
     def identity(self) -> str:
         """A cache key made of the checkpoint files' identities and a hash of the generated header and RoPE factors."""
+        return "\n".join([self._settings_hash, *sorted(file.identity for file in self.checkpoint_files)])
+
+    @cached_property
+    def _settings_hash(self) -> str:
         computed = [source for source in self._sources.values() if isinstance(source, bytes)]
-        settings = hashlib.sha256(b"".join([self._layout.header, *computed])).hexdigest()
-        return "\n".join([settings, *sorted(file.identity for file in self.checkpoint_files)])
+        return hashlib.sha256(b"".join([self._layout.header, *computed])).hexdigest()
 
     def beginning(self, count: int) -> bytes:
         """Return up to `count` leading bytes of the GGUF header. Tensor data is read with `read`."""

@@ -10,6 +10,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from filelock import FileLock
 
 TORCH = f"torch=={version('torch').partition('+')[0]}"
 """The project's version of torch. The newest one may be a CUDA build of several gigabytes."""
@@ -60,11 +61,12 @@ def cached(install: Callable[[Sequence[str], Path], None], packages: Sequence[st
     key = hashlib.sha256(" ".join([sys.version, sys.prefix, *packages]).encode()).hexdigest()[:12]
     directory = cache.mkdir("clients") / key
     finished = directory / ".installed"
-    if not finished.exists():
-        shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir()
-        install(packages, directory)
-        finished.write_text("\n".join(packages))
+    with FileLock(directory.with_suffix(".lock")):  # Several workers may need the same packages at once.
+        if not finished.exists():
+            shutil.rmtree(directory, ignore_errors=True)
+            directory.mkdir()
+            install(packages, directory)
+            finished.write_text("\n".join(packages))
     return directory
 
 

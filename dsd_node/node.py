@@ -356,7 +356,7 @@ class Node:
         while True:
             await asyncio.sleep(self._config.round_seconds)
             limit = self._current.config.idle_unload_seconds
-            if service.admitted != admitted or not service.is_idle():
+            if service.admitted != admitted or service.has_arrivals or not service.is_idle():
                 busy_at, admitted = clock(), service.admitted
             elif limit is not None and clock() - busy_at >= limit:
                 return self._current.as_move(Cause.IDLE)

@@ -319,6 +319,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         now = asyncio.get_running_loop().time()
         return not any(one.frames_here or now - one.last_frame_at < QUIET_SECONDS for one in self._sessions.values())
 
+    @property
+    def has_arrivals(self) -> bool:
+        """Whether a request is in the queue, or its session is opening."""
+        return bool(self._opening or self._queue.waiting or self._queue.admitted)
+
     async def drain(self) -> None:
         """Refuse new sessions, ask clients to migrate the open ones, and wait until none is active."""
         self._draining = True

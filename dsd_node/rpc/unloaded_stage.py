@@ -33,6 +33,7 @@ class UnloadedStage:
         self.is_wanted = asyncio.Event()
         """Set by the first request for a session."""
         self._description = description
+        description.load.CopyFrom(stage_pb2.Load(free_tokens=description.most_capacity))  # Its sessions end with the span.
         self._device = device
         self._uses_cpu = uses_cpu
         self.refusal = ""
@@ -40,14 +41,15 @@ class UnloadedStage:
         self._added_at = -math.inf
 
     async def add_to(self, late: LateServices) -> None:
-        """Register the two calls that start a session. `late` refuses the others like a loading node."""
+        """Register the calls that start a session. `late` refuses the others like a loading node."""
         self.is_wanted.clear()
         self._added_at = time.monotonic()
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Describe": grpc.unary_unary_rpc_method_handler(
                 self._describe, stage_pb2.DescribeRequest.FromString, stage_pb2.DescribeResponse.SerializeToString
             ),
-            "OpenSession": grpc.unary_unary_rpc_method_handler(self._wake, stage_pb2.OpenSessionRequest.FromString),
+            "QueueSession": grpc.unary_unary_rpc_method_handler(self._wake),
+            "OpenSession": grpc.unary_unary_rpc_method_handler(self._wake),
         }
         health = HealthServicer()
         for service in SERVICES:
@@ -64,7 +66,7 @@ class UnloadedStage:
         description.gpu_tags[:] = gpu_tags(request.cpu_salt, self._device)
         return description
 
-    async def _wake(self, request: stage_pb2.OpenSessionRequest, context: Context) -> None:
+    async def _wake(self, request: bytes, context: Context) -> None:
         if self.refusal and time.monotonic() < self._added_at + REFUSAL_SECONDS:
             raise Refused(self.refusal)  # Clients would take OutOfCapacity for a limit of the context, and remember it.
         self.is_wanted.set()

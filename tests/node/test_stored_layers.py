@@ -2,19 +2,22 @@
 
 import asyncio
 import os
+from types import SimpleNamespace
 
 import grpc.aio
 import pytest
 
 from dsd_client import Client
+from dsd_client.session.lane_source import LaneSource
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.disk import sweeping
 from dsd_core.disk.stored_models import remove_model, root, stored_models
 from dsd_core.errors import OutOfCapacity, Refused, StorageFull, UsageError
 from dsd_core.gguf import span_files
 from dsd_core.network.status import LOADING
+from dsd_core.wire.v1.stage_pb2 import DescribeRequest, DescribeResponse, Load
 from dsd_node import control, node
-from dsd_node.rpc.unloaded_stage import REFUSAL_SECONDS
+from dsd_node.rpc.unloaded_stage import REFUSAL_SECONDS, UnloadedStage
 from dsd_node.switching.requests import Step
 from tests.conftest import LAYERS, eventually
 from tests.node.conftest import open_raw
@@ -114,6 +117,32 @@ async def test_a_wake_without_memory_refuses_the_request_and_a_later_one_works(s
             failures.clear()
             await asyncio.sleep(REFUSAL_SECONDS)
             assert list((await client.generate(PROMPT, max_new_tokens=8)).token_ids) == expected
+
+
+async def test_a_request_that_queues_wakes_an_unloaded_node(started, caplog, monkeypatch):
+    """A client that takes the stage for full joins its queue before it opens a session."""
+    async with started(others=()) as swarm:
+        expected = await swarm.answer(SMALL)
+        await unloaded(swarm, caplog, "desktop")
+        monkeypatch.setattr(LaneSource, "_must_queue", lambda *_: True)
+        async with asyncio.timeout(30):
+            assert await swarm.answer(SMALL) == expected
+
+
+async def test_an_unloaded_stage_does_not_report_the_load_that_it_last_had():
+    description = DescribeResponse(most_capacity=512, load=Load(sessions=1, waiting=2, prefill_rows=300))
+    stage = UnloadedStage(description, "cpu", uses_cpu=False)
+    assert (await stage._describe(DescribeRequest(), None)).load == Load(free_tokens=512)
+
+
+async def test_a_node_stays_loaded_while_a_request_waits_for_its_kv_cache():
+    config = SimpleNamespace(round_seconds=0.001, idle_unload_seconds=0.01)
+    idle = SimpleNamespace(_config=config, _current=SimpleNamespace(config=config, as_move=lambda cause: cause))
+    service = SimpleNamespace(admitted=0, has_arrivals=True, is_idle=lambda: True)
+    unloading = asyncio.create_task(node.Node._until_idle(idle, service))
+    assert not (await asyncio.wait([unloading], timeout=0.2))[0]
+    service.has_arrivals = False
+    assert await unloading is node.Cause.IDLE
 
 
 @pytest.mark.faults("home")

@@ -131,14 +131,14 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         self._quotas.open_session(session_id, owner, self._scheduler.span.kv_bytes(capacity))
         try:
             drafter = await self._scheduler.run(lambda: self._drafter(rule, capacity, caller))
-            log.info("drafting session %s opened: %d tokens", session_id.hex()[:8], capacity)
+            log.info("drafting session %s opened: %d tokens", session_id.hex()[-8:], capacity)
             try:
                 yield drafter
             finally:
                 await self._scheduler.release(drafter)
         finally:
             self._quotas.close_session(session_id)
-            log.info("drafting session %s closed", session_id.hex()[:8])
+            log.info("drafting session %s closed", session_id.hex()[-8:])
 
     def _drafter(self, rule: ChoiceRule, capacity: int, caller: str | None) -> Drafter:
         model = ModelDrafter(

@@ -200,7 +200,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             self.links.on_session(*next_stage)
         self._early_streams.notify_opened(session_id)
         await asyncio.sleep(0)  # A stream that has waited for this goes first.
-        log.info("session %s opened: %d positions, %d bytes", session_id.hex()[:8], kv_cache.capacity, kv_cache.nbytes)
+        log.info("session %s opened: %d positions, %d bytes", session_id.hex()[-8:], kv_cache.capacity, kv_cache.nbytes)
         return stage_pb2.OpenSessionResponse(reserved_bytes=kv_cache.nbytes, kept=claim.cached_tokens)
 
     async def CloseSession(self, request: stage_pb2.CloseSessionRequest, context: Context) -> stage_pb2.CloseSessionResponse:
@@ -550,7 +550,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         if session.has_computed:
             self._quotas.mark_known(session.options.owner)
             self._quotas.mark_known(session.options.upstream)
-        log.info("session %s closed: %s", session_id.hex()[:8], reason)
+        log.info("session %s closed: %s", session_id.hex()[-8:], reason)
         return kept
 
 

@@ -125,7 +125,7 @@ class LayerChoice:
             is_complete = form_pipeline(plan.members(self.all_records), len(plan.all_layers))
             is_needed = is_complete and not form_pipeline(plan.members(self.records), len(plan.all_layers))
             # Peers that have seen the claim complete a pipeline may be loading their parts. New timings must not undo that.
-            is_relied_on = is_needed and present <= compared
+            is_relied_on = is_needed and layers != plan.all_layers and present <= compared
             compared |= present
             if chosen != layers and not is_relied_on:
                 layers, claims = chosen, claims + 1

@@ -87,3 +87,8 @@ async def test_a_node_waits_for_the_dispute_of_two_others_which_may_take_its_lay
 async def test_new_timings_do_not_undo_a_claim_that_completes_the_pipeline(monkeypatch):
     views = [((FIRST, THIRD), FIRST), ((FIRST, THIRD), SECOND), ((FIRST, THIRD), THIRD)]
     assert await settled_among(monkeypatch, views) == SECOND
+
+
+async def test_a_claim_of_the_whole_model_still_gives_way_to_a_split(monkeypatch):
+    views = [((SECOND, THIRD), SECOND), ((SECOND, THIRD), range(3)), ((SECOND, THIRD), FIRST)]
+    assert await settled_among(monkeypatch, views) == FIRST

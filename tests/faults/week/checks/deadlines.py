@@ -22,7 +22,10 @@ class Deadlines:
             self._seen[pc] += len(lines)
             for expiry in map(json.loads, lines):
                 wait, began_at, ended_at = expiry["wait"], expiry["began_at"], expiry["ended_at"]
-                if ended_at - began_at < MIN_SECONDS or wait in BY_DESIGN:
+                if ended_at - began_at < MIN_SECONDS:
+                    continue
+                if wait in BY_DESIGN:
+                    self._household.counts[f"deadlines expired by design: {wait}"] += 1
                     continue
                 absences = self._household.absences
                 is_away = any(other is not pc and left < ended_at and began_at < back for other, left, back in absences)

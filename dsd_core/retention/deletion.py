@@ -61,11 +61,11 @@ def delete(paths: Iterable[Path], kind: Kind, reason: str, *, level: int = loggi
             log.log(level, "deleted %s%s (%s): %s", largest, others, format_bytes(sum(deleted.values())), reason)
 
 
-def delete_folder(folder: Path, kind: Kind, reason: str) -> None:
+def delete_folder(folder: Path, kind: Kind, reason: str, *, level: int = logging.INFO) -> None:
     """Delete a folder with all that is in it, if it is DSD's own and no link. Raises OSError."""
     if kind.owns(folder) and not folder.is_symlink():
         shutil.rmtree(folder)
-        log.info("deleted %s: %s", folder, reason)
+        log.log(level, "deleted %s: %s", folder, reason)
 
 
 def delete_if_empty(folder: Path) -> None:

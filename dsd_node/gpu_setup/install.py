@@ -1,5 +1,6 @@
 """The steps of `dsd-node setup`: choose a backend, download its build, test it, and only then switch to it."""
 
+import logging
 import os
 import secrets
 import shutil
@@ -162,7 +163,8 @@ class Setup:
         finally:
             if gpu_build.read_record() != record:
                 with suppress(OSError):
-                    delete_folder(directory, Kind.GPU_BUILD, "it could not be installed")
+                    # The error that follows is the command's one line.
+                    delete_folder(directory, Kind.GPU_BUILD, "it could not be installed", level=logging.DEBUG)
         click.echo(f"Installed: {outcome.says}. Nodes and clients use it from their next start.")
 
     def _save(self, record: Record) -> None:

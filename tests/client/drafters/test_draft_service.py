@@ -165,13 +165,21 @@ async def test_a_disconnect_frees_the_session_and_its_kv_cache(start_drafter: St
     """The client disconnects while idle, during drafting, and before it reads the response."""
     node = await start_drafter(drafter)
     span, stores = node.service._scheduler.span, []
-    reserve = span.reserve
-    span.reserve = lambda slots: stores.append(reserve(slots)) or stores[-1]
+    reserve, loop, reserved = span.reserve, asyncio.get_running_loop(), asyncio.Event()
+
+    def watched_reserve(slots):
+        stores.append(reserve(slots))
+        loop.call_soon_threadsafe(reserved.set)
+        return stores[-1]
+
+    span.reserve = watched_reserve
     for pause in (0.05, 0.0, 0.002):
+        reserved.clear()
         async with asking(node) as session:
             await session.open()
             assert node.sessions == 1
             await session.call.write(StreamDraftsRequest(contexts=a_question(*[7] * 90)))
+            await asyncio.wait_for(reserved.wait(), SECONDS)  # The KV cache is reserved by the first request.
             await asyncio.sleep(pause)
         await eventually(lambda: node.sessions == 0)
     assert [store.closed for store in stores] == [True] * 3

@@ -8,6 +8,7 @@ seeds, and all three answer. The stages that it would probe are counted, but not
 """
 
 import argparse
+import asyncio
 import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -42,6 +43,8 @@ from dsd_node.membership.peer_service import PeerService
 MODEL = "bartowski/Llama-3.3-70B-Instruct-GGUF:Q4_K_M"
 HOLDING = Holding(MODEL, "ab" * 32, "float32", range(0), 40, 8192, 128_256, 131_072, "cd" * 32)
 CUTS = (0, 10, 20, 30, 40), (0, 8, 19, 31, 40), (0, 12, 21, 29, 40)
+LATE_ANSWER_SECONDS = 0.5
+"""The first step asks every seed but awaits one. The others may still be answering, which must not count for the next."""
 SEEDS = 3
 
 
@@ -87,6 +90,7 @@ async def fetches(members: Members, seeds: Seeds) -> dict[str, tuple[int, int]]:
 
     try:
         await swarm.served_models()
+        await asyncio.sleep(LATE_ANSWER_SECONDS)
         note("finding the model, once", ())
         note("each request", (await swarm.listing_of(cast(ModelShape, HOLDING))).records)
         note("the whole list, from one peer", await unsampled.list_nodes())

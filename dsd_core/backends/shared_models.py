@@ -13,6 +13,7 @@ from dsd_core.backends.find import find_wanted
 from dsd_core.backends.llama_cpp.heads.source import find_head
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.torch_support import TorchMissing
 from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound, ModelUnavailable, NoPeers
 from dsd_core.gguf.draft_heads import HeadPlan, plan_head
 from dsd_core.gguf.local_file import LocalFile
@@ -51,7 +52,8 @@ class PeerModels:
             try:
                 return self.instead_of(error, wanted, wanted.names[0], root)
             except ModelNotFound:
-                with suppress(ModelNotFound):  # It comes last, because opening it imports PyTorch.
+                # The embedded model is only a guess, so its errors say nothing of the swarm's. Opening it imports PyTorch.
+                with suppress(ModelNotFound, TorchMissing):
                     return find_wanted(replace(wanted, names=(embedded.TARGET_NAME,)), or_embedded=False)
                 raise
 

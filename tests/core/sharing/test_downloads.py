@@ -81,6 +81,13 @@ async def test_a_members_root_hash_is_not_trusted_even_if_the_founder_has_none(s
         await swarm.join()
 
 
+async def test_a_joiner_without_pytorch_is_told_why_it_cannot_get_the_model(swarm, model_file, monkeypatch):
+    await swarm.found(model_file, share_weights=False)
+    monkeypatch.setattr("dsd_core.backends.torch_support.find_spec", lambda name: None)
+    with pytest.raises(ModelNotFound, match=r"small\.gguf', which is not available here"):
+        await swarm.join()
+
+
 @pytest.mark.parametrize("opts_in", [None, True])
 async def test_a_public_swarm_shares_only_on_request(tmp_path, model_file, opts_in):
     async with sharing_swarm(tmp_path, is_private=False) as swarm:

@@ -8,7 +8,8 @@ UP_FLAGS = frozenset({
     "--idle-unload", "--hours", "--auto-switch", "--prefix-cache-disk", "--announce", "--trust",
 })  # fmt: skip
 _FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
-_QUOTED_COMMAND = re.compile(r"`[^`]*`")
+_COMMAND = re.compile(r"`[^`]*`|pip install .*")
+"""A quoted command, or an `install_command`, which ends its message."""
 _BETWEEN_REMEDIES = re.compile(r",? or (?=[a-z-])|, (?![^()]*\))")
 
 
@@ -31,9 +32,9 @@ def for_up(message: str) -> str:
 def for_use(message: str) -> str:
     """Do the same for `dsd use`, which has none of the flags, and name their command unless the message does."""
     message = for_up(message)
-    return message if "`" in message else _FLAG.sub(lambda flag: f"`dsd up {flag[0]}`", message)
+    return message if _COMMAND.search(message) else _FLAG.sub(lambda flag: f"`dsd up {flag[0]}`", message)
 
 
 def _flags_in(text: str) -> set[str]:
-    """Return the flags that are not part of a quoted command."""
-    return set(_FLAG.findall(_QUOTED_COMMAND.sub("", text)))
+    """Return the flags that are not part of a command."""
+    return set(_FLAG.findall(_COMMAND.sub("", text)))

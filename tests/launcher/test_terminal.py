@@ -5,6 +5,8 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
+from dsd_core import install_command
+from dsd_core.backends.torch_support import TorchMissing
 from dsd_core.home_files import State
 from dsd_launcher import logs, progress
 from dsd_launcher.__main__ import cli
@@ -34,6 +36,15 @@ DOWN = WELL | {"is_ready": False, "outage": f"{LEFT}; do this", "departed": {"id
 )
 def test_advice_names_only_flags_of_dsd_up(advice, reworded):
     assert for_up(f"it failed; {advice}") == f"it failed; {reworded or advice.removesuffix(', or serve fewer --layers')}"
+
+
+@pytest.mark.parametrize("reword", [for_up, for_use])
+@pytest.mark.parametrize("error", [TorchMissing.for_model, TorchMissing.for_swarm])
+def test_advice_keeps_the_flags_of_an_install_command(monkeypatch, error, reword):
+    monkeypatch.setattr(install_command, "_has_pip", lambda: False)
+    message = str(error("smollm2"))
+    assert "--python" in message
+    assert reword(message) == message
 
 
 def test_the_list_of_flags_is_that_of_the_command():

@@ -25,8 +25,11 @@ def invitation(home: Home, setup: Setup, listen: str | None) -> "Invitation":
         return {"command": "dsd invite NAME --serve", "command_with_host": None}
     if seeds.code is None:
         return {"command": _command(_tokens(home, setup)), "command_with_host": None}
-    code, host = seeds.code.encode(), _host(Address.parse(listen)) if listen else None
-    return {"command": _command([code]), "command_with_host": _command([f"{code}@{host}"]) if host else None}
+    code = seeds.code.encode()
+    # Other networks need the announced address, and this one the local address, since many routers have no NAT loopback.
+    hosts = dict.fromkeys(_host(Address.parse(address)) for address in (setup.options.get("announce"), listen) if address)
+    with_hosts = [f"{code}@{host}" for host in hosts if host]
+    return {"command": _command([code]), "command_with_host": _command(with_hosts) if with_hosts else None}
 
 
 def introduction(home: Home, setup: Setup) -> str:

@@ -189,6 +189,15 @@ def test_the_invitation_names_the_port_only_if_it_is_unusual(tmp_path, listen, j
     assert commands == {"command": f"dsd up --join {CODE}", "command_with_host": f"dsd up --join {join}"}
 
 
+def test_the_invitation_names_the_announced_address_before_the_local_one(tmp_path):
+    setup = after(FOUNDER, announce="home.example.org:4100")
+    command = invitation(Home(tmp_path), setup, "192.168.1.2:4100")["command_with_host"]
+    assert command == f"dsd up --join {CODE}@home.example.org --join {CODE}@192.168.1.2"
+    joined = after(None, None, *command.split()[3::2])
+    assert joined.is_same_swarm(FOUNDER)
+    assert [str(address) for address, _ in joined.seeds.peers] == ["home.example.org:4100", "192.168.1.2:4100"]
+
+
 def test_config_show_hides_a_join_code():
     shown = CliRunner().invoke(client_cli, ["config", "show"], env={"DSD_JOIN": f"{CODE}@attic"}).output
     assert 'join = ["(a join code)"]' in shown

@@ -53,7 +53,7 @@ def test_a_waiter_gets_the_lock_when_its_holder_is_killed_however_late(folder):
 
 def test_a_span_file_is_evicted_only_after_its_last_reader_and_leaves_nothing(folder, monkeypatch):
     monkeypatch.setattr(span_files, "root", lambda: folder)
-    span = folder / "model" / "0-4.gguf"
+    span = folder / f"model-{32 * '0'}" / "0-4.gguf"
     Lease.take(span.with_suffix(".lock"), alone=True).close()
     span.write_bytes(b"GGUF")
     for reader in [Lease.take(span.with_suffix(".served"), alone=False) for _ in range(2)]:

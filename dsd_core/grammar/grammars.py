@@ -33,6 +33,10 @@ class Grammars:
         self._compiled: OrderedDict[Grammar, Matcher] = OrderedDict()
         """Matchers in their initial state, in LRU order. Agents repeat grammars, and audits and other lanes reuse them."""
 
+    def is_compiled(self, grammar: Grammar) -> bool:
+        """Return whether `matcher` returns at once. Otherwise it may take many seconds, above all to load the vocabulary."""
+        return grammar in self._compiled
+
     async def matcher(self, grammar: Grammar) -> Matcher:
         """Return a new matcher for `grammar`. Raises UsageError if it cannot be enforced; tokenizer errors propagate."""
         if grammar not in self._compiled:  # A cached grammar does not wait while another one compiles.

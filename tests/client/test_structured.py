@@ -1,6 +1,7 @@
 """Structured output obeys its schema and is the same for any drafter, pipeline or failover."""
 
 import json
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
@@ -8,8 +9,11 @@ from typing import Any
 import pytest
 
 from dsd_client import Client, FinishReason, SamplingParams
+from dsd_client.session import lane_link
 from dsd_core.errors import Refused, UsageError
+from dsd_core.grammar import grammars
 from dsd_core.wire.v1 import stage_pb2
+from dsd_node.rpc import promised_sessions
 from dsd_node.rpc.stage import StageService
 from dsd_node.stage.session_options import SessionOptions
 from tests.client.conftest import Clients
@@ -52,6 +56,24 @@ async def test_an_answer_obeys_its_schema_and_is_the_same_in_every_mode(
     assert list(said) == list(SCHEMA["properties"])
     assert said["animal"] in SCHEMA["properties"]["animal"]["enum"]
     assert text == json.dumps(said)
+
+
+async def test_a_stage_may_load_its_vocabulary_for_longer_than_a_call_may_take(
+    new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def slowly(*arguments, read=grammars.read_vocabulary, **options):
+        time.sleep(1.2)
+        return read(*arguments, **options)
+
+    for layers in (range(LAYERS // 2), range(LAYERS // 2, LAYERS)):
+        await new_swarm.start(target, layers)
+    monkeypatch.setattr(grammars, "read_vocabulary", slowly)
+    monkeypatch.setattr(promised_sessions, "MAX_OPENING_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(lane_link, "CALL_SECONDS", 0.8)
+    async with Client(new_swarm.addresses, str(target), "none") as client:
+        result = await client.generate(prompt, max_new_tokens=200, schema=SCHEMA)
+    assert list(json.loads(result.text)) == list(SCHEMA["properties"])
+    assert result.stats.reroutes == 0
 
 
 async def test_structured_output_is_unchanged_by_a_failover(

@@ -34,6 +34,8 @@ log = logging.getLogger(__name__)
 GROWTH_TOKENS = 256
 """The headroom in tokens that is added whenever a KV cache grows. With less, a session would grow and possibly wait more often;
 with more, it would hold capacity that others could use."""
+MAX_COPY_ATTEMPTS = 2
+"""A session whose prompt is about to be copied may close first. The second attempt finds that prompt in the prefix cache."""
 MAX_UNWRITTEN_SHARE = 0.5
 """The share of the KV cache budget beyond which evicted prefixes do not wait in host memory for the disk, but are dropped."""
 
@@ -185,22 +187,8 @@ class KvAllocator:
         await self._save_at_risk()
         if context is None:
             return await self._scheduler.reserve(claim.first)
-
-        def copy() -> SessionKvCache:
-            if not context.kv_cache.closed and self._renumberings.get(context.kv_cache, 0) == claim.numbering:
-                line = context.line[: claim.cached_tokens]
-                with suppress(DsdError):
-                    copied = span.copy(context.kv_cache, line, claim.first)
-                    if head := head_of(span):
-                        head.copy(context.kv_cache, copied, len(line))
-                    return copied
-            if claim.wanted.is_expected:
-                raise _prefix_evicted()
-            claim.context, claim.cached_tokens = None, 0
-            return span.reserve(claim.first)
-
-        if not claim.takes_context:  # the prefix may be evicted or changed before the copy runs
-            return await self._scheduler.allocate_with(copy)
+        if not claim.takes_context:
+            return await self._open_copy(claim)
 
         def resume() -> SessionKvCache:
             span.resume(context.kv_cache, claim.cached_tokens, claim.first)
@@ -211,6 +199,32 @@ class KvAllocator:
         except asyncio.CancelledError:
             claim.is_lost = True
             raise
+
+    async def _open_copy(self, claim: KvClaim) -> SessionKvCache:
+        """Copy the claimed prefix, which may be evicted or renumbered before the copy runs. Without it, start empty."""
+        assert claim.wanted.caller is not None, "the session uses the prefix cache"
+        for _ in range(MAX_COPY_ATTEMPTS):
+            with suppress(DsdError):
+                return await self._scheduler.allocate_with(lambda: self._copy(claim))
+            context, read = self.kept.match(claim.wanted.caller, claim.wanted.prefix)
+            if context is None or read < claim.cached_tokens:
+                break
+            claim.context, claim.numbering = context, self._renumberings.get(context.kv_cache, 0)
+        if claim.wanted.is_expected:
+            raise _prefix_evicted()
+        claim.context, claim.cached_tokens = None, 0
+        return await self._scheduler.reserve(claim.first)
+
+    def _copy(self, claim: KvClaim) -> SessionKvCache:
+        """Copy the claimed prefix on the compute thread. Raises DsdError if it has changed, or the copy does not fit."""
+        span, context = self._scheduler.span, claim.context
+        if context is None or context.kv_cache.closed or self._renumberings.get(context.kv_cache, 0) != claim.numbering:
+            raise _prefix_evicted()
+        line = context.line[: claim.cached_tokens]
+        copied = span.copy(context.kv_cache, line, claim.first)
+        if head := head_of(span):
+            head.copy(context.kv_cache, copied, len(line))
+        return copied
 
     def cancel(self, claim: KvClaim) -> None:
         """Put back the cached prefix that a claim has taken. The session's quota is closed separately."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import AsyncExitStack
 
 import pytest
 import pytest_asyncio
@@ -84,6 +85,33 @@ async def test_the_prompt_of_an_open_session_is_shared_with_its_caller_only(cach
                 async for _ in chunks:
                     pass
             assert (second.result.stats.cached_tokens, second.result.token_ids) == (cached, first.result.token_ids)
+
+
+async def test_a_prompt_stays_shared_if_its_session_closes_just_before_the_copy(caching, target, monkeypatch):
+    allocator = caching.nodes[0].service._kv_allocator
+    async with Client(caching.addresses, str(target), "none") as client, AsyncExitStack() as source:
+        first = await source.enter_async_context(client.conversation(positions=300))
+        async for _ in first.ask(PROMPT, max_new_tokens=6):
+            pass
+        expected, allocate, is_claimed = first.result.token_ids, allocator.open, asyncio.Event()
+
+        async def after_the_close(claim):
+            is_claimed.set()
+            await eventually(lambda: len(allocator.kept))
+            return await allocate(claim)
+
+        async def ask_again():
+            async with client.question(PROMPT, max_new_tokens=6, at_once=False) as (chunks, second):
+                async for _ in chunks:
+                    pass
+            return second.result
+
+        monkeypatch.setattr(allocator, "open", after_the_close)
+        again = asyncio.create_task(ask_again())
+        await is_claimed.wait()
+        await source.aclose()
+        result = await again
+    assert (result.stats.cached_tokens, result.stats.lanes, result.token_ids) == (len(PROMPT) - 1, 1, expected)
 
 
 async def test_a_prefill_may_outlast_the_timeout_while_it_advances(caching, target):

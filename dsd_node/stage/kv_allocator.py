@@ -159,8 +159,13 @@ class KvAllocator:
         takes_context = context is not None and context in self.kept and self._may_take(context, read)
         if takes_context and context is not None:
             self.kept.take(context, read)
+            if read < len(context.text):  # The session gives the ids of the discarded tokens to its own.
+                self._note_renumbering(context.kv_cache)
         numbering = self._renumberings.get(context.kv_cache, 0) if context else 0
         return KvClaim(session_id, wanted, first, context, read, takes_context, numbering=numbering, admitted_tokens=tokens)
+
+    def _note_renumbering(self, kv_cache: SessionKvCache) -> None:
+        self._renumberings[kv_cache] = self._renumberings.get(kv_cache, 0) + 1
 
     def _may_take(self, context: CachedPrefix, read: int) -> bool:
         """Return whether a session may take over a cached prefix instead of copying its first `read` tokens.
@@ -301,7 +306,7 @@ class KvAllocator:
             return 0
 
         def keep() -> None:
-            self._renumberings[kv_cache] = self._renumberings.get(kv_cache, 0) + 1
+            self._note_renumbering(kv_cache)
             self._scheduler.span.keep(kv_cache, line)
 
         try:

@@ -114,6 +114,39 @@ async def test_a_prompt_stays_shared_if_its_session_closes_just_before_the_copy(
     assert (result.stats.cached_tokens, result.stats.lanes, result.token_ids) == (len(PROMPT) - 1, 1, expected)
 
 
+async def test_a_planned_copy_never_gets_the_tokens_of_a_session_that_took_its_prefix_over(target, monkeypatch):
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+        allocator = swarm.nodes[0].service._kv_allocator
+        expected = await client.generate(PROMPT, max_new_tokens=8)
+        await eventually(lambda: len(allocator.kept))
+        allocate, is_claimed, is_overwritten = allocator.open, asyncio.Event(), asyncio.Event()
+
+        async def after_the_overwrite(claim):
+            monkeypatch.setattr(allocator, "open", allocate)
+            is_claimed.set()
+            await is_overwritten.wait()
+            return await allocate(claim)
+
+        async def ask_again():
+            async with client.question(PROMPT, max_new_tokens=8, at_once=False) as (chunks, answers):
+                async for _ in chunks:
+                    pass
+            return answers.result
+
+        monkeypatch.setattr(allocator, "open", after_the_overwrite)
+        again = asyncio.create_task(ask_again())
+        await is_claimed.wait()
+        monkeypatch.setattr(allocator, "_may_take", lambda *_: True)  # as when memory is scarce
+        edit = [*PROMPT[:193], 5, 9, 11, 13, 17, 19, 23, 29]
+        async with client.question(edit, max_new_tokens=8, at_once=False) as (chunks, edited):
+            async for _ in chunks:
+                pass
+            is_overwritten.set()
+            result = await again
+    assert 0 < edited.result.stats.cached_tokens <= 193
+    assert result.token_ids == expected.token_ids
+
+
 async def test_a_prefill_may_outlast_the_timeout_while_it_advances(caching, target):
     slow_down(caching.nodes[1], 0.2)
     async with Client(caching.addresses, str(target), "none", timeout=0.7) as client:

@@ -11,6 +11,8 @@ from dsd_core.network.access.control import saved_revocations
 from dsd_core.network.interfaces import local_hosts
 from dsd_core.network.last_swarm import LastSwarm
 from dsd_launcher.home import Home
+from dsd_launcher.saved_setup import chosen
+from dsd_node.__main__ import cli as node_cli
 
 if TYPE_CHECKING:
     from dsd_client.gateway.web.controls import Invitation
@@ -27,7 +29,7 @@ def invitation(home: Home, setup: Setup, listen: str | None) -> "Invitation":
         return {"command": _command(_tokens(home, setup)), "command_with_host": None}
     code = seeds.code.encode()
     # Other networks need the announced address, and this one the local address, since many routers have no NAT loopback.
-    hosts = dict.fromkeys(_host(Address.parse(address)) for address in (setup.options.get("announce"), listen) if address)
+    hosts = dict.fromkeys(_host(Address.parse(address)) for address in (chosen(setup, node_cli, "announce"), listen) if address)
     with_hosts = [f"{code}@{host}" for host in hosts if host]
     return {"command": _command([code]), "command_with_host": _command(with_hosts) if with_hosts else None}
 

@@ -198,6 +198,11 @@ def test_the_invitation_names_the_announced_address_before_the_local_one(tmp_pat
     assert [str(address) for address, _ in joined.seeds.peers] == ["home.example.org:4100", "192.168.1.2:4100"]
 
 
+def test_the_invitation_names_an_address_that_the_environment_announces(tmp_path, monkeypatch):
+    monkeypatch.setenv("DSD_ANNOUNCE", "192.0.2.5:4200")
+    assert invitation(Home(tmp_path), FOUNDER, None)["command_with_host"] == f"dsd up --join {CODE}@192.0.2.5:4200"
+
+
 def test_config_show_hides_a_join_code():
     shown = CliRunner().invoke(client_cli, ["config", "show"], env={"DSD_JOIN": f"{CODE}@attic"}).output
     assert 'join = ["(a join code)"]' in shown

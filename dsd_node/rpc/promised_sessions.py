@@ -1,4 +1,4 @@
-"""Sessions whose OpenSession call is answered before they are open, because of a long pass, a large file or a new grammar.
+"""Sessions whose OpenSession call is answered before they are open, because of a long pass, a large file or a first grammar.
 
 Clients of every release give that call ten seconds, but wait a minute for the first progress of their prompt.
 """

@@ -167,9 +167,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             raise Refused(f"{LOADING}, or has just restarted with other weights; choose a pipeline again")
         opening = Opening(self._kv_request(options, request))
         opener = partial(self._open, session_id, options, opening, next_stage_of(request))
-        must_compile = options.rule and options.rule.grammar and not self._grammars.is_compiled(options.rule.grammar)
+        lacks_vocabulary = options.rule and options.rule.grammar and not self._grammars.has_vocabulary(options.rule.grammar)
         has_long_passes = self._scheduler.prefill_seconds >= MAX_OPENING_WAIT_SECONDS
-        if not (must_compile or has_long_passes or self._on_disk(opening.wanted)):
+        if not (lacks_vocabulary or has_long_passes or self._on_disk(opening.wanted)):
             return await opener()
         if opened := await self._promised.open(session_id, options, opener):
             return opened

@@ -39,13 +39,13 @@ def slow_down(node, seconds):
 
 
 async def give_up_early(client):
-    """Disconnect after two progress reports, and return the first and the last count."""
+    """Disconnect after two whole chunks' progress, and return the first and the last count."""
     counts, enough = [], asyncio.Event()
 
     def report(done, total):
         assert total == len(PROMPT)
         counts.append(done)
-        if len(counts) == 3:
+        if done >= counts[0] + 2 * 16:
             enough.set()
 
     await first_of(client.generate(PROMPT, max_new_tokens=4, on_prefill=report), enough.wait())

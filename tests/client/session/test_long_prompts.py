@@ -38,6 +38,14 @@ def slow_down(node, seconds):
     return passes
 
 
+async def ask_after_lookup(client, max_new_tokens):
+    """Answer PROMPT in a session that first looks it up in the stages' prefix caches."""
+    async with client.question(PROMPT, max_new_tokens=max_new_tokens, at_once=False) as (chunks, answers):
+        async for _ in chunks:
+            pass
+    return answers.result
+
+
 async def give_up_early(client):
     """Disconnect after two whole chunks' progress, and return the first and the last count."""
     counts, enough = [], asyncio.Event()
@@ -100,14 +108,8 @@ async def test_a_prompt_stays_shared_if_its_session_closes_just_before_the_copy(
             await eventually(lambda: len(allocator.kept))
             return await allocate(claim)
 
-        async def ask_again():
-            async with client.question(PROMPT, max_new_tokens=6, at_once=False) as (chunks, second):
-                async for _ in chunks:
-                    pass
-            return second.result
-
         monkeypatch.setattr(allocator, "open", after_the_close)
-        again = asyncio.create_task(ask_again())
+        again = asyncio.create_task(ask_after_lookup(client, 6))
         await is_claimed.wait()
         await source.aclose()
         result = await again
@@ -127,14 +129,8 @@ async def test_a_planned_copy_never_gets_the_tokens_of_a_session_that_took_its_p
             await is_overwritten.wait()
             return await allocate(claim)
 
-        async def ask_again():
-            async with client.question(PROMPT, max_new_tokens=8, at_once=False) as (chunks, answers):
-                async for _ in chunks:
-                    pass
-            return answers.result
-
         monkeypatch.setattr(allocator, "open", after_the_overwrite)
-        again = asyncio.create_task(ask_again())
+        again = asyncio.create_task(ask_after_lookup(client, 8))
         await is_claimed.wait()
         monkeypatch.setattr(allocator, "_may_take", lambda *_: True)  # as when memory is scarce
         edit = [*PROMPT[:193], 5, 9, 11, 13, 17, 19, 23, 29]

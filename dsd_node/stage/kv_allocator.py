@@ -159,12 +159,11 @@ class KvAllocator:
         takes_context = context is not None and context in self.kept and self._may_take(context, read)
         if takes_context and context is not None:
             self.kept.take(context, read)
-            if read < len(context.text):  # The session gives the ids of the discarded tokens to its own.
-                self._note_renumbering(context.kv_cache)
         numbering = self._renumberings.get(context.kv_cache, 0) if context else 0
         return KvClaim(session_id, wanted, first, context, read, takes_context, numbering=numbering, admitted_tokens=tokens)
 
     def _note_renumbering(self, kv_cache: SessionKvCache) -> None:
+        """Invalidate the planned copies. This runs on the compute thread, so that copies queued earlier still succeed."""
         self._renumberings[kv_cache] = self._renumberings.get(kv_cache, 0) + 1
 
     def _may_take(self, context: CachedPrefix, read: int) -> bool:
@@ -196,6 +195,8 @@ class KvAllocator:
             return await self._open_copy(claim)
 
         def resume() -> SessionKvCache:
+            if claim.cached_tokens < len(context.text):  # The session gives the ids of the discarded tokens to its own.
+                self._note_renumbering(context.kv_cache)
             span.resume(context.kv_cache, claim.cached_tokens, claim.first)
             return context.kv_cache
 

@@ -143,6 +143,32 @@ async def test_a_planned_copy_never_gets_the_tokens_of_a_session_that_took_its_p
     assert result.token_ids == expected.token_ids
 
 
+async def test_a_copy_succeeds_if_it_runs_before_another_session_truncates_its_prefix(target, monkeypatch):
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+        allocator = swarm.nodes[0].service._kv_allocator
+        expected = await client.generate(PROMPT, max_new_tokens=8)
+        await eventually(lambda: len(allocator.kept))
+        allocate, claims, is_copied = allocator.open, [], asyncio.Event()
+
+        async def copy_after_both_claims(claim):
+            claims.append(claim)
+            await (is_copied.wait() if claim.takes_context else eventually(lambda: len(claims) == 2))
+            kv_cache = await allocate(claim)
+            is_copied.set()
+            return kv_cache
+
+        monkeypatch.setattr(allocator, "open", copy_after_both_claims)
+        again = asyncio.create_task(ask_after_lookup(client, 8))
+        await eventually(lambda: claims)
+        monkeypatch.setattr(allocator, "_may_take", lambda *_: True)  # as when memory is scarce
+        async with client.question([*PROMPT[:193], 5, 9, 11], max_new_tokens=1, at_once=False) as (chunks, _):
+            async for _ in chunks:
+                pass
+        result = await again
+    assert [claim.takes_context for claim in claims] == [False, True]
+    assert (result.stats.cached_tokens, result.token_ids) == (len(PROMPT) - 1, expected.token_ids)
+
+
 async def test_a_prefill_may_outlast_the_timeout_while_it_advances(caching, target):
     slow_down(caching.nodes[1], 0.2)
     async with Client(caching.addresses, str(target), "none", timeout=0.7) as client:

@@ -33,9 +33,9 @@ class Grammars:
         self._compiled: OrderedDict[Grammar, Matcher] = OrderedDict()
         """Matchers in their initial state, in LRU order. Agents repeat grammars, and audits and other lanes reuse them."""
 
-    def has_vocabulary(self, grammar: Grammar) -> bool:
-        """Return whether the vocabulary for `grammar` is loaded. If not, `matcher` may take far longer than COMPILE_SECONDS."""
-        return grammar.tags_as_text in self._vocabularies
+    def is_compiled(self, grammar: Grammar) -> bool:
+        """Return whether `matcher` returns at once. Otherwise it may first wait for the vocabulary and for other grammars."""
+        return grammar in self._compiled
 
     async def matcher(self, grammar: Grammar) -> Matcher:
         """Return a new matcher for `grammar`. Raises UsageError if it cannot be enforced; tokenizer errors propagate."""

@@ -1,4 +1,4 @@
-"""Sessions whose OpenSession call is answered before they are open, because of a long pass, a large file or a first grammar.
+"""Sessions whose OpenSession call is answered before they are open, because of a long pass, a large file or a new grammar.
 
 Clients of every release give that call ten seconds, but wait a minute for the first progress of their prompt.
 """
@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dsd_core.errors import DsdError, PeerLost, Refused
+from dsd_core.grammar.grammars import COMPILE_SECONDS
 from dsd_core.membership.ids import PeerId
 from dsd_core.tasks import cancel_all
 from dsd_core.wire.v1 import stage_pb2
@@ -17,6 +18,8 @@ from dsd_node.stage.session_options import SessionOptions
 
 MAX_OPENING_WAIT_SECONDS = 3.0
 """How long a caller waits for the real outcome. A refusal for lack of quota comes at once."""
+MAX_COMPILING_WAIT_SECONDS = COMPILE_SECONDS + 1.0
+"""The same if a grammar must be compiled. A client would take a compile timeout after the promise for a lost stage."""
 MAX_PROMISE_SECONDS = 300.0
 """How long a promised session may take to open."""
 
@@ -47,7 +50,9 @@ class PromisedSessions:
         self._on_promise = on_promise
         self._opening: dict[bytes, tuple[SessionOptions, asyncio.Task[stage_pb2.OpenSessionResponse | DsdError]]] = {}
 
-    async def open(self, session_id: bytes, options: SessionOptions, opener: Opener) -> stage_pb2.OpenSessionResponse | None:
+    async def open(
+        self, session_id: bytes, options: SessionOptions, opener: Opener, *, compiles: bool = False
+    ) -> stage_pb2.OpenSessionResponse | None:
         """Run `opener`, and return its result or raise its error. Return None if it goes on in the background."""
         if session_id in self._opening:
             raise Refused("this session id is already in use; generate another")
@@ -66,7 +71,7 @@ class PromisedSessions:
         task.add_done_callback(lambda _: self._opening.pop(session_id))
         self._on_promise(session_id)
         try:
-            await asyncio.wait([task], timeout=MAX_OPENING_WAIT_SECONDS)
+            await asyncio.wait([task], timeout=MAX_COMPILING_WAIT_SECONDS if compiles else MAX_OPENING_WAIT_SECONDS)
         except asyncio.CancelledError:
             task.cancel()
             raise

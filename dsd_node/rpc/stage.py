@@ -167,11 +167,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             raise Refused(f"{LOADING}, or has just restarted with other weights; choose a pipeline again")
         opening = Opening(self._kv_request(options, request))
         opener = partial(self._open, session_id, options, opening, next_stage_of(request))
-        lacks_vocabulary = options.rule and options.rule.grammar and not self._grammars.has_vocabulary(options.rule.grammar)
+        compiles = bool(options.rule and options.rule.grammar and not self._grammars.is_compiled(options.rule.grammar))
         has_long_passes = self._scheduler.prefill_seconds >= MAX_OPENING_WAIT_SECONDS
-        if not (lacks_vocabulary or has_long_passes or self._on_disk(opening.wanted)):
+        if not (compiles or has_long_passes or self._on_disk(opening.wanted)):
             return await opener()
-        if opened := await self._promised.open(session_id, options, opener):
+        if opened := await self._promised.open(session_id, options, opener, compiles=compiles):
             return opened
         cached_tokens = self._on_disk(opening.wanted) or self._match(opening.wanted)[1]
         return stage_pb2.OpenSessionResponse(kept=opening.promise(cached_tokens))

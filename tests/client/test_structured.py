@@ -1,5 +1,6 @@
 """Structured output obeys its schema and is the same for any drafter, pipeline or failover."""
 
+import asyncio
 import json
 import time
 from collections.abc import Awaitable, Callable
@@ -68,12 +69,43 @@ async def test_a_stage_may_load_its_vocabulary_for_longer_than_a_call_may_take(
     for layers in (range(LAYERS // 2), range(LAYERS // 2, LAYERS)):
         await new_swarm.start(target, layers)
     monkeypatch.setattr(grammars, "read_vocabulary", slowly)
-    monkeypatch.setattr(promised_sessions, "MAX_OPENING_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(promised_sessions, "MAX_COMPILING_WAIT_SECONDS", 0.05)
     monkeypatch.setattr(lane_link, "CALL_SECONDS", 0.8)
     async with Client(new_swarm.addresses, str(target), "none") as client:
         result = await client.generate(prompt, max_new_tokens=200, schema=SCHEMA)
     assert list(json.loads(result.text)) == list(SCHEMA["properties"])
     assert result.stats.reroutes == 0
+
+
+async def test_a_grammar_may_wait_for_others_for_longer_than_a_call_may_take(
+    new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = await new_swarm.start(target, range(LAYERS))
+    async with Client(new_swarm.addresses, str(target), "none") as client:
+        await client.generate(prompt, max_new_tokens=1, schema={"type": "boolean"})  # loads the vocabulary
+        monkeypatch.setattr(promised_sessions, "MAX_COMPILING_WAIT_SECONDS", 0.05)
+        monkeypatch.setattr(lane_link, "CALL_SECONDS", 0.8)
+        turn = node.service._grammars._turn
+        await turn.acquire()
+        asyncio.get_running_loop().call_later(1.5, turn.release)
+        result = await client.generate(prompt, max_new_tokens=200, schema=SCHEMA)
+    assert list(json.loads(result.text)) == list(SCHEMA["properties"])
+    assert result.stats.reroutes == 0
+
+
+async def test_a_stages_compile_timeout_is_a_refusal_and_not_a_lost_stage(
+    new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def time_out(_):
+        await asyncio.sleep(0.3)
+        raise UsageError("the schema takes too long to compile; simplify it")
+
+    node = await new_swarm.start(target, range(LAYERS))
+    monkeypatch.setattr(node.service._grammars, "_compile", time_out)
+    monkeypatch.setattr(promised_sessions, "MAX_OPENING_WAIT_SECONDS", 0.05)
+    async with Client(new_swarm.addresses, str(target), "none") as client:
+        with pytest.raises(Refused, match="too long to compile"):
+            await client.generate(prompt, max_new_tokens=8, schema=SCHEMA)
 
 
 async def test_structured_output_is_unchanged_by_a_failover(

@@ -104,7 +104,7 @@ def chosen(setup: Setup, program: click.Group, key: str) -> str | None:
     assert isinstance(program, settings.Program)
     value = setup.options.get(key) or os.environ.get(settings.variable(program.options[key]))
     value = value or settings.read(settings.config_file(), program).get(key)
-    return None if value is None else str(value)
+    return None if value is None else str(value).strip()
 
 
 def rolled_back(refused: Setup, previous: Setup | None) -> Setup:

@@ -198,8 +198,9 @@ def test_the_invitation_names_the_announced_address_before_the_local_one(tmp_pat
     assert [str(address) for address, _ in joined.seeds.peers] == ["home.example.org:4100", "192.168.1.2:4100"]
 
 
-def test_the_invitation_names_an_address_that_the_environment_announces(tmp_path, monkeypatch):
-    monkeypatch.setenv("DSD_ANNOUNCE", "192.0.2.5:4200")
+@pytest.mark.parametrize("value", ["192.0.2.5:4200", " 192.0.2.5:4200\r"])
+def test_the_invitation_names_an_address_that_the_environment_announces(tmp_path, monkeypatch, value):
+    monkeypatch.setenv("DSD_ANNOUNCE", value)
     assert invitation(Home(tmp_path), FOUNDER, None)["command_with_host"] == f"dsd up --join {CODE}@192.0.2.5:4200"
 
 

@@ -223,7 +223,7 @@ async def test_a_stream_shows_its_position_at_a_node(target, path, fields, shown
 
 @pytest.mark.faults("load")
 async def test_a_stream_that_older_nodes_refuse_has_its_status(target, monkeypatch):
-    monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 0.05)
+    monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 1.0)  # after the first refusal, and before the timeout
     for module in (lane_link, lane_source):
         monkeypatch.setattr(module, "have_queues", lambda stages: False)
     async with (

@@ -3,8 +3,9 @@
 import signal
 import time
 
-from dsd_core.network.shared_channels import DIRECT_RETRY_SECONDS
+from dsd_core.network.punching.puncher import STEP_SECONDS
 from tests.faults.nat.network import NAT_TIMEOUT_SECONDS
+from tests.faults.nat.programs import wait_until
 from tests.faults.nat.relayed_swarm import MAX_STALL_SECONDS, assert_survives, start_swarm
 
 
@@ -16,18 +17,15 @@ def test_idle_connections_outlast_the_nat_timeout(internet, programs):
         listed = swarm.client.host.run("ss", "--no-header", "--tcp", "--numeric", "state", "established")
         return {tuple(line.split()[2:]) for line in listed.splitlines()}
 
-    before = set()
-    for _ in range(5):  # Direct paths are punched in the background of the first requests.
-        time.sleep(DIRECT_RETRY_SECONDS)
-        swarm.client.complete(16)
-        earlier, before = before, connections()
-        if before == earlier:
-            break
+    # A request also tries to punch holes. Through these NATs that fails after at most two steps, and its connections end.
+    before = connections()
+    time.sleep(2 * STEP_SECONDS + 1)
+    before &= connections()
     time.sleep(1.5 * NAT_TIMEOUT_SECONDS)
     result = swarm.client.complete(16)
     assert (result["tokens"], result["reroutes"]) == (expected, 0)
     assert len(before) > len(swarm.nodes)
-    assert connections() == before
+    wait_until(lambda: connections() == before)
     assert not any("looking for another relay" in node.log for node in swarm.nodes)
 
 

@@ -8,6 +8,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 from schemathesis.generation import GenerationMode
 from schemathesis.specs.openapi.checks import positive_data_acceptance
 
+from dsd_client.gateway.http.edge import MAX_BODY_BYTES
 from tests.client.gateway.conftest import ServedGateway
 
 OPERATIONS = [
@@ -69,7 +70,11 @@ GATEWAY_DRAWS = pytest.mark.filterwarnings("ignore:Do not use the `random` modul
 
 def fuzz(gateway: ServedGateway, path: str, method: str, mode: GenerationMode, cases: int, model: str = "") -> dict[int, int]:
     """Raises what schemathesis finds wrong. Returns how many responses had each status."""
-    operation = schemathesis.openapi.from_url(f"{gateway.url}/openapi.json")[path][method]
+    schema = schemathesis.openapi.from_url(f"{gateway.url}/openapi.json")
+    # A generated body may exceed the gateway's limit. Schemathesis would take the 413 for an acceptance.
+    rejection = schema.config.checks.negative_data_rejection
+    rejection.expected_statuses = [*rejection.expected_statuses, "413"]
+    operation = schema[path][method]
     statuses: dict[int, int] = {}
 
     @settings(
@@ -94,6 +99,7 @@ def fuzz(gateway: ServedGateway, path: str, method: str, mode: GenerationMode, c
                 case.body = {name: case.body[name] for name in ("model", "stream", *limits)} | PLAIN[path]
         # That top_logprobs needs logprobs, say, or how long a prompt may be, no schema says.
         response = case.call_and_validate(excluded_checks=[positive_data_acceptance])
+        assert response.status_code != 413 or len(response.request.body) > MAX_BODY_BYTES
         statuses[response.status_code] = statuses.get(response.status_code, 0) + 1
 
     ask()

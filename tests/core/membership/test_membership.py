@@ -28,6 +28,7 @@ from dsd_core.membership.events import (
 from dsd_core.membership.ids import Handle, handle_of
 from dsd_core.membership.membership import MAX_OUTSIDERS, Membership, MembershipConfig
 from dsd_core.membership.record import SignedRecord
+from dsd_core.membership.table import MOVE_SECONDS
 from dsd_core.network.identity import Identity
 from tests.core.membership.conftest import signed_by
 
@@ -258,5 +259,31 @@ def test_another_node_using_our_key_is_detected() -> None:
     actions = hear(membership_of(ALICE), signed_by(ME, 9, addresses=elsewhere))
     assert [type(action) for action in actions] == [KeyConflict, Publish]
     assert actions[0] == KeyConflict(elsewhere)
+
+
+def test_copies_that_publish_in_lockstep_are_detected_after_move_seconds() -> None:
+    here, there = (Address("127.0.0.8", 1),), (Address("127.0.0.9", 1),)
+    third = membership_of()
+    copies = {addresses: Membership(ALICE.peer_id, first_of) for addresses in (here, there)}
+
+    def publish(addresses: tuple[Address, ...], sequence: int, now: float) -> None:
+        signed = signed_by(ALICE, sequence, addresses=addresses)
+        copies[addresses].step(Published(signed), now)
+        hear(third, signed, now=now)
+
+    def conflicts(now: float) -> list[Action]:
+        passed_on = third.table[handle_of(ALICE.peer_id)].signed
+        actions = [action for copy in copies.values() for action in hear(copy, passed_on, now=now)]
+        return [action for action in actions if isinstance(action, KeyConflict)]
+
+    publish(here, 1, 0.0)
+    for sequence, now in ((2, 0.0), (4, MOVE_SECONDS / 2)):
+        publish(there, sequence, now)
+        publish(here, sequence + 1, now)
+        # The third node refuses the return to `here`. The record that it keeps is older, so it reveals no conflict.
+        assert conflicts(now) == []
+    publish(there, 6, MOVE_SECONDS)
+    publish(here, 7, MOVE_SECONDS)
+    assert conflicts(MOVE_SECONDS) == [KeyConflict(here)]
 
 

@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 
+from dsd_core.membership.table import MOVE_SECONDS
 from dsd_core.network.identity import Identity
 from tests.faults.nat.network import internet_or_skip
 from tests.faults.nat.programs import Programs, wait_until
@@ -186,7 +187,8 @@ def test_copies_that_join_through_a_third_node_are_named_by_status(host, program
         programs.node(host, "--join", FIRST, "--listen", f"127.0.0.1:{port}", "--data-dir", str(tmp_path / port))
         for port in ("4101", "4102")
     ]
-    wait_until(lambda: any("uses this node's key" in copy.log for copy in copies), seconds=60)
+    # The third node refuses a return to the previous address for MOVE_SECONDS, which can hide the conflict that long.
+    wait_until(lambda: any("uses this node's key" in copy.log for copy in copies), seconds=MOVE_SECONDS + 60)
     wait_until(lambda: "two nodes use this key" in str(status(programs, host, "--join", FIRST)[1]["peers"]), seconds=30)
 
 

@@ -16,6 +16,8 @@ from tests.faults.nat.programs import MODEL, ROOT, Program, wait_until
 
 LONG_PROMPT = [5 + index % 300 for index in range(2000)]
 HIDDEN_STATE_BYTES = len(LONG_PROMPT) * 256 * 4
+MAX_GOSSIP_BYTES = 300_000
+"""A bound on what the relays of an idle swarm send in 5 s."""
 TOKENS = 100
 BEFORE_PUNCHING = "5111c3e3"
 
@@ -37,12 +39,20 @@ class Pipeline:
 
         Gossip goes on meanwhile, for however long the prefill takes, so the bytes of an idle relay are taken off.
         """
-        idle, idle_seconds = self._relayed_during(lambda: time.sleep(5))
+        idle, idle_seconds = self._relayed_while_idle()
         results = []
         sent, seconds = self._relayed_during(lambda: results.append(self.client.complete(2, LONG_PROMPT)))
         assert results[0]["reroutes"] == 0
         print(f"for {HIDDEN_STATE_BYTES} bytes of states, the relays sent {sent} in {seconds:.1f} s; idle, {idle} in 5 s")
         return [(busy - quiet * seconds / idle_seconds) / HIDDEN_STATE_BYTES for busy, quiet in zip(sent, idle, strict=True)]
+
+    def _relayed_while_idle(self):
+        """Measure gossip alone. An idle stage also measures its link once, with megabytes of padding."""
+        for _ in range(6):
+            sent, seconds = self._relayed_during(lambda: time.sleep(5))
+            if sum(sent) < MAX_GOSSIP_BYTES:
+                return sent, seconds
+        raise AssertionError(f"idle relays keep sending {sent} bytes in 5 s")
 
     def _relayed_during(self, work):
         began_at, before = time.monotonic(), [relay.host.traffic.sent_bytes for relay in self.relays]

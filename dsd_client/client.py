@@ -50,12 +50,12 @@ from dsd_client.forks import closed, opened, require_own
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt
 from dsd_client.peers.draft_head import usable_head
-from dsd_client.peers.exclusions import parse_trusted
 from dsd_client.peers.model_choice import find_target, open_served
 from dsd_client.peers.peer_view import PeerView, Survey, survey
 from dsd_client.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.peers.trust_list import trusted_nodes
 from dsd_client.results import Chunk, PromptScores, Result, Token
 from dsd_client.session.auditing import Auditor, pipeline_without
 from dsd_client.session.opening import SessionOpener
@@ -135,7 +135,8 @@ class Client:
     - `keep` enables prefix caching on the stages, so that a caller's next request prefills only its new tokens.
     - `mmproj` names the projector for images: a file, a hub repository, or `"none"`. It defaults to the model's own.
     - `image_max_tokens` limits the tokens of one image. The default is 1,024, or less for a model with very wide rows.
-    - `trust` lists the only nodes that may see prompts, by peer id or by the name of their invitation. None trusts all.
+    - `trust` lists the only nodes that may see prompts, by peer id or by the name of their invitation. It defaults to the
+      list of `dsd up --trust` for its swarm, then $DSD_TRUST, then config.toml. Without any, all nodes are trusted.
 
     All methods raise subclasses of DsdError.
     """
@@ -180,7 +181,7 @@ class Client:
         self._banned = BannedPeers(data_dir)
         self._last = LastSwarm(data_dir)
         self._seeds = self._last.seeds(join)
-        self._trusted = parse_trusted(trust, has_names=self._seeds.anchor is not None)
+        self._trusted = None if insecure_loopback and trust is None else trusted_nodes(trust, self._seeds)
         if self._trusted and insecure_loopback:
             raise UsageError("nodes without TLS have no ids to trust; leave out --trust or --insecure-loopback")
         self._data_dir = data_dir

@@ -108,7 +108,7 @@ async def _show(console: Console, part: _Part, delay_ms: float) -> None:
     async with (
         _links(NODES, delay_ms / 1e3) as options,
         LocalSwarm(model.name, spans(layers, NODES), options=[[*each, *same_text] for each in options]) as swarm,
-        Client(swarm.joins, model.name) as client,
+        Client(swarm.joins, model.name, trust=swarm.peers) as client,
     ):
         for node in swarm.nodes:
             console.print(f"  layers {node.layers.start}:{node.layers.stop}  {node.address}  pid {node.pid}")

@@ -9,11 +9,11 @@ from typing import Any
 
 from rich.console import Console
 
-from dsd_client.peers.exclusions import parse_trusted
 from dsd_client.peers.missing_machines import gone_from
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_view import Survey, survey
 from dsd_client.peers.swarm import Swarm
+from dsd_client.peers.trust_list import trusted_nodes
 from dsd_client.terminal import status_table
 from dsd_core.membership.record import PeerRecord
 from dsd_core.model.interface import Model
@@ -38,7 +38,7 @@ async def status(
     last = LastSwarm(data_dir)
     seeds = last.seeds(join)
     connections = transport(data_dir, insecure_loopback=insecure_loopback, secret=seeds.secret, invitation=seeds.invitation)
-    swarm = Swarm(seeds, connections, last, BannedPeers(data_dir), parse_trusted(trust, has_names=seeds.anchor is not None))
+    swarm = Swarm(seeds, connections, last, BannedPeers(data_dir), trusted_nodes(trust, seeds))
     try:
         source = await find_target(model, swarm)
         found, drafters = await asyncio.gather(survey(swarm, source.shape), swarm.known_drafters())

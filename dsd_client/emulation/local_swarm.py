@@ -11,6 +11,7 @@ from typing import IO
 
 from dsd_core.cli.child_process import start_child, stop_child
 from dsd_core.errors import DsdError, TimedOut
+from dsd_core.network.seeds import Seeds
 from dsd_core.tasks import cancel_all
 
 START_SECONDS = 120.0
@@ -69,6 +70,11 @@ class LocalSwarm:
     def joins(self) -> list[str]:
         """A join token for each node."""
         return [node.join for node in self.nodes]
+
+    @property
+    def peers(self) -> list[str]:
+        """The nodes' ids, for a client's `trust`: the list in the user's settings cannot name them."""
+        return [peer for _, peer in Seeds.parse(self.joins).peers if peer]
 
     async def __aenter__(self) -> "LocalSwarm":
         starts = [asyncio.create_task(self._start(index, span)) for index, span in enumerate(self._spans)]

@@ -100,6 +100,14 @@ def variable(option: click.Option) -> str:
 
 def read(path: Path, program: Program) -> dict[str, Any]:
     """Read the program's table of a config file as click defaults, by key. Raise UsageError if it is invalid."""
+    table, options = read_table(path, program.table), program.options
+    for key in table:
+        _require_known(key, options, f"{path}: [{program.table}] has no option {key!r}")
+    return {key: _value(value, options[key], f"{path}: {key} in [{program.table}]") for key, value in table.items()}
+
+
+def read_table(path: Path, wanted: str) -> dict[str, Any]:
+    """Read one table of a config file, without checking its keys. Raise UsageError if the file is invalid."""
     import tomllib
 
     try:
@@ -110,13 +118,10 @@ def read(path: Path, program: Program) -> dict[str, Any]:
         raise UsageError(f"{path} cannot be read: {error}; repair it, or move it away") from None
     for name in content:
         _require_known(name, TABLES, f"{path} has an unknown table {name!r}")
-    table = content.get(program.table, {})
+    table = content.get(wanted, {})
     if not isinstance(table, dict):
-        raise UsageError(f"{path}: {program.table} is a table; write [{program.table}] on a line of its own")
-    options = program.options
-    for key in table:
-        _require_known(key, options, f"{path}: [{program.table}] has no option {key!r}")
-    return {key: _value(value, options[key], f"{path}: {key} in [{program.table}]") for key, value in table.items()}
+        raise UsageError(f"{path}: {wanted} is a table; write [{wanted}] on a line of its own")
+    return table
 
 
 def _require_known(name: str, known: Mapping[str, Any] | tuple[str, ...], problem: str) -> None:
@@ -129,9 +134,14 @@ def _value(value: Any, option: click.Option, where: str) -> Any:
     if option.is_flag:
         return _require(value, bool, where, "true or false")
     if option.multiple:
-        values = value if isinstance(value, list) else [value]
-        return [_require(each, str | int | float, where, "a string or an array of strings") for each in values]
+        return as_list(value, where)
     return _require(value, str | int | float, where, "a string or a number")
+
+
+def as_list(value: Any, where: str) -> list[str | int | float]:
+    """Return the values of a repeatable option, for which the file has one value or an array."""
+    values = value if isinstance(value, list) else [value]
+    return [_require(each, str | int | float, where, "a string or an array of strings") for each in values]
 
 
 def _require(value: Any, kind: Any, where: str, wanted: str) -> Any:

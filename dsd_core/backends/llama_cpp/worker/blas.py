@@ -1,8 +1,7 @@
 """Keeps llama.cpp's BLAS backend, which the macOS wheel and conda's CPU builds have, away from the LM head.
 
 From 32 rows on, that backend takes every matrix in host memory, expands it to float32, and keeps the largest copy: gigabytes
-for an LM head. It takes even a head that the span does not use, because the span's exit stops only the current backend's
-part of the graph. The layers keep it on a CPU, where it can speed prefill up several times.
+for an LM head. The layers keep it on a CPU, where it can speed prefill up several times.
 """
 
 import ctypes as C

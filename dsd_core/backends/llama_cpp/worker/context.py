@@ -42,6 +42,7 @@ from dsd_core.backends.llama_cpp.worker.batch_invariance import AppendOnlyCache,
 from dsd_core.backends.llama_cpp.worker.blas import restrict_blas
 from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns, queue_directory
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, reason_of
+from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
 from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner
 from dsd_core.backends.llama_cpp.worker.head_context import HeadContext, require_head_support
 from dsd_core.backends.llama_cpp.worker.idle_head import IdleHead
@@ -354,12 +355,12 @@ class _Span:
         """Return a new context whose passes have at most `outputs` marked rows, or None if there is no memory for it."""
         output_bytes = 4 * outputs * (self._vocabulary + self._width)
         try:
-            idle_head = self._idle_head = None if self._ends else IdleHead(self._calls, self._gpus, output_bytes)
+            idle_head = self._idle_head = None if self._ends else IdleHead(self._calls, self._gpus, self._exit, output_bytes)
         except OSError:
             return None
         on_backend = idle_head.on_backend if idle_head else None
         with self._runner.attaching(on_backend), idle_head.creating_context() if idle_head else nullcontext():
-            context: int | None = self._calls.llama_init_from_model(self._model, params)
+            context = create_context(self._calls, self._model, params)
         if idle_head and context is not None:
             idle_head.widen_output()
         return context

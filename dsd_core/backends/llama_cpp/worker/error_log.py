@@ -5,7 +5,7 @@ Its loaders return only NULL, so the log is the one source of their reasons.
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK
@@ -47,10 +47,13 @@ class _Log:
 
     def __init__(self) -> None:
         self.collected: list[str] | None = None
+        self.watcher: Callable[[bytes], None] | None = None
         self.first_error = ""
         self._is_error = False
 
     def __call__(self, level: int, text: bytes, _: None) -> None:
+        if self.watcher is not None:
+            self.watcher(text)
         self._is_error = level == ERROR or (level == CONTINUED and self._is_error)
         if level == WARNING:
             os.write(2, b"%s%s\n" % (WARNING_MARK.encode(), b" ".join(text.split())))
@@ -82,6 +85,16 @@ def collect_errors() -> Iterator[list[str]]:
         yield errors
     finally:
         _log.collected = None
+
+
+@contextmanager
+def watch_log(watcher: Callable[[bytes], None]) -> Iterator[None]:
+    """Call `watcher` with each line of any level that llama.cpp logs inside the `with` block, before llama.cpp goes on."""
+    _log.watcher = watcher
+    try:
+        yield
+    finally:
+        _log.watcher = None
 
 
 def reason_of(errors: Sequence[str]) -> str:

@@ -121,12 +121,9 @@ class GraphRunner:
         """
         self._computes, self._slots = {}, []
         with ExitStack() as undo:
-            for index in range(self._calls.ggml_backend_dev_count()):
-                device = self._calls.ggml_backend_dev_get(index)
-                pointers = (P * (DEVICE_REGISTRY + 1)).from_address(device)
-                if pointers[DEVICE_REGISTRY] != self._calls.ggml_backend_dev_backend_reg(device):
-                    raise _unknown_layout()
-                recorder = self._recorder(_InitBackend(pointers[INIT_BACKEND] or 0), on_backend)
+            for device in known_devices(self._calls):
+                original = _InitBackend(P.from_address(device + INIT_BACKEND * POINTER_BYTES).value or 0)
+                recorder = self._recorder(original, on_backend)
                 undo.enter_context(replaced(device, INIT_BACKEND, recorder))
             yield
         if not all(self._computes.values()):
@@ -161,6 +158,8 @@ class GraphRunner:
         return _InitBackend(record)
 
     def _on_split(self, backend: int, graph: int) -> int:
+        if not Graph.from_address(graph).n_nodes:  # `IdleHead` has emptied it
+            return SUCCESS
         try:
             split = GraphSplit(self._calls, backend, graph, self._computes[backend])
             self._handler(split)
@@ -168,6 +167,16 @@ class GraphRunner:
             self._error = error
             return FAILED
         return split.status
+
+
+def known_devices(calls: Any) -> list[int]:
+    """Return the addresses of all devices. Raises UnsupportedModel if their struct has an unknown layout."""
+    calls.declare(_SIGNATURES)
+    devices = [calls.ggml_backend_dev_get(index) for index in range(calls.ggml_backend_dev_count())]
+    for device in devices:
+        if P.from_address(device + DEVICE_REGISTRY * POINTER_BYTES).value != calls.ggml_backend_dev_backend_reg(device):
+            raise _unknown_layout()
+    return devices
 
 
 @contextmanager

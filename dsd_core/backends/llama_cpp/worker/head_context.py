@@ -21,6 +21,7 @@ from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.native.layouts import Batch
 from dsd_core.backends.llama_cpp.native.library import INSTALL, Library
 from dsd_core.backends.llama_cpp.worker.batch import memory_at
+from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
 from dsd_core.backends.llama_cpp.worker.head_cells import SCRATCH, HeadCells
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache
 from dsd_core.decoding.choice.coupling import indices_of_best
@@ -84,7 +85,7 @@ class HeadContext:
         if self._is_mtp:
             params.ctx_type = MTP_CONTEXT
             getattr(self._calls, SET_STATES)(target, True, False)  # for all rows, not only those with logits
-        self._context = self._calls.llama_init_from_model(self._model, params)
+        self._context = create_context(self._calls, self._model, params)
         self._is_causal = True
         if self._context is not None:
             getattr(self._calls, SET_STATES)(self._context, True, True)

@@ -4,6 +4,9 @@ llama.cpp computes the last layer only for rows that are marked as outputs, and 
 buffer, in its output buffer, and with a copy from one to the other. That is 2.5 GB twice for 4,096 rows of a vocabulary of
 150,000. So the logits are taken out of each graph before it is allocated, and the output buffer is address space that is never
 written.
+
+The final norm and the head may also lie on another device than the span's exit. llama.cpp would copy the hidden states there,
+and wake all CPU threads. So every split after the exit's loses its nodes and its inputs.
 """
 
 import ctypes as C
@@ -12,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from dsd_core.backends.llama_cpp.native.layouts import Tensor
+from dsd_core.backends.llama_cpp.native.layouts import Graph, Tensor
 from dsd_core.backends.llama_cpp.worker.batch import address_of
 from dsd_core.backends.llama_cpp.worker.graph_runner import POINTER_BYTES, P, replaced
 from dsd_core.model.host_memory import private_block, release_pages
@@ -23,6 +26,10 @@ ALLOC_BUFFER = 1
 """A pointer index in the struct ggml_backend_buffer_type."""
 BUFFER_WORDS = 32
 """The words of the struct ggml_backend_buffer that are searched for its size, whose place differs between releases."""
+SPLIT_INPUTS = -8
+"""The offset in bytes of `n_inputs` from `graph` in the struct ggml_backend_sched_split."""
+MAX_SOURCES = 10
+"""The most operands of a graph node."""
 OP_NONE = 0
 LOGITS = b"result_output"
 
@@ -45,14 +52,17 @@ class _Node(Tensor):
 class IdleHead:
     """The hooks of one context, which must not outlive this object."""
 
-    def __init__(self, calls: Any, devices: list[int], output_bytes: int) -> None:
+    def __init__(self, calls: Any, devices: list[int], exit: bytes, output_bytes: int) -> None:
         """`devices` are the handles of the model's GPUs, and `output_bytes` bounds what the largest pass outputs.
 
-        Raises OSError if the system refuses that much address space.
+        `exit` names the last tensor that is needed. Raises OSError if the system refuses that much address space.
         """
         calls.declare(_SIGNATURES)
         self._calls = calls
         self._devices = devices
+        self._exit = exit
+        self._unused_nodes = 0
+        """The address at which the next split's nodes begin if it follows the exit. All are views of one array."""
         self._block = private_block(output_bytes)
         self._address = address_of(self._block)
         self._buffer: int | None = None
@@ -75,7 +85,7 @@ class IdleHead:
     def on_backend(self, backend: int) -> None:
         """Install the hooks in a backend that llama.cpp has just created."""
         for index, prototype, function in (
-            (GRAPH_OPTIMIZE, _Optimize, self._drop_logits),
+            (GRAPH_OPTIMIZE, _Optimize, self._prune),
             (GET_TENSOR_ASYNC, _GetTensor, self._get_tensor),
         ):
             slot = P.from_address(backend + index * POINTER_BYTES)
@@ -100,10 +110,23 @@ class IdleHead:
         self._buffer, self._buffer_bytes = self._calls.ggml_backend_cpu_buffer_from_ptr(self._address, nbytes), nbytes
         return self._buffer
 
-    def _drop_logits(self, original: Any, backend: int, graph: int, params: int | None) -> None:
-        """Turn the logits, and their steps back to the matrix product, into nodes that have data and compute nothing."""
+    def _prune(self, original: Any, backend: int, graph: int, params: int | None) -> None:
+        """Take the unused work out of a split. llama.cpp passes those of each new graph in order, before it allocates them."""
         if original is not None:
             original(backend, graph, params)
+        self._drop_logits(graph)
+        split = Graph.from_address(graph)
+        is_unused = split.nodes == self._unused_nodes
+        has_exited = is_unused or self._calls.ggml_graph_get_tensor(graph, self._exit)
+        self._unused_nodes = split.nodes + split.n_nodes * POINTER_BYTES if has_exited else 0
+        if is_unused:
+            inputs = C.c_uint32.from_address(graph + SPLIT_INPUTS)
+            if inputs.value <= MAX_SOURCES * split.n_nodes:  # A fork may have a pointer there, and then keeps its copies.
+                inputs.value = 0
+            split.n_nodes = 0
+
+    def _drop_logits(self, graph: int) -> None:
+        """Turn the logits, and their steps back to the matrix product, into nodes that have data and compute nothing."""
         if not (address := self._calls.ggml_graph_get_tensor(graph, LOGITS)):
             return
         node = _Node.from_address(address)

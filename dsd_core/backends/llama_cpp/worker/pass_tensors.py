@@ -26,8 +26,6 @@ States = NDArray[np.float32]
 Step = Callable[[int, range], None]
 """An access to a computed tensor, given its address and the rows of the pass that it holds."""
 
-FINAL_NORM = b"result_norm"
-"""The graph tensor before the LM head."""
 POSITIONS = b"inp_pos"
 """The graph's input of RoPE positions. It is found as an operand, since early releases do not name it."""
 
@@ -43,8 +41,9 @@ class PassTensors:
         self._held: dict[bytes, range] = {}
         """The rows that each tensor held when it was last computed."""
         self._required: set[bytes] = set()
-        self._last: set[bytes] = set()
-        """The tensors after which a split is abandoned."""
+        self._read: dict[bytes, States] = {}
+        self._last = b""
+        """The tensor after which its split is abandoned."""
         self._rope: NDArray[np.int32] | None = None
         self._marker = b""
 
@@ -57,14 +56,16 @@ class PassTensors:
 
     def read(self, name: bytes, *, is_required: bool = True) -> States:
         """Return an array [rows, width] that the pass fills with a tensor. It stays zero if the graph has no such tensor."""
-        states = np.zeros((self._rows, self._width), np.float32)
-        self._add(name, partial(self._copy, self._calls.ggml_backend_tensor_get, states), is_required)
-        return states
+        if name not in self._read:  # The exit may be a tap too.
+            states = self._read[name] = np.zeros((self._rows, self._width), np.float32)
+            self._steps.setdefault(name, []).append(partial(self._copy, self._calls.ggml_backend_tensor_get, states))
+        if is_required:
+            self._required.add(name)
+        return self._read[name]
 
     def stop_after(self, name: bytes) -> None:
-        """Skip the final norm and the LM head. The unused head may lie in a later split, which is stopped too."""
-        self._last = {name, FINAL_NORM}
-        self._steps.setdefault(FINAL_NORM, [])
+        """Skip the rest of the split that computes this tensor, which must be read. `IdleHead` empties the later splits."""
+        self._last = name
 
     def embed_images(self, name: bytes, rows: NDArray[np.int32], embeddings: States) -> None:
         """Give the increasing `rows` of the input tensor `name` their embeddings, [len(rows), parts * width]."""
@@ -92,7 +93,7 @@ class PassTensors:
                 step(tensor, rows)
             if self._rope is not None and name == self._marker:
                 self._write_positions(split, self._rope)
-            if name in self._last:
+            if name == self._last:
                 return
         split.finish()
 
@@ -102,10 +103,9 @@ class PassTensors:
             name = min(unseen).decode()
             raise UnsupportedModel(f"this llama.cpp has no graph tensor {name} to cut at; serve all layers, or run {INSTALL}")
 
-    def _add(self, name: bytes, step: Step, is_required: bool = True) -> None:
+    def _add(self, name: bytes, step: Step) -> None:
         self._steps.setdefault(name, []).append(step)
-        if is_required:
-            self._required.add(name)
+        self._required.add(name)
 
     def _copy(self, transfer: Callable[[int, int, int, int], None], states: States, tensor: int, rows: range) -> None:
         row_bytes = self._width * states.itemsize

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.worker.batch import PassPlan, pack_plan
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors
+from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
 from dsd_core.errors import OutOfCapacity
 
 ROW_COUNTS = (1, 4, 8, 16, 32)
@@ -47,7 +48,7 @@ def time_plain_passes(calls: Any, model: int | None, threads: int, inputs: Input
     params.n_ctx, params.n_batch, params.n_ubatch = CELLS, ROW_COUNTS[-1], ROW_COUNTS[-1]
     params.n_threads = params.n_threads_batch = threads
     with collect_errors():
-        context = calls.llama_init_from_model(model, params)
+        context = create_context(calls, model, params)
     if context is None:
         raise OutOfCapacity("there is no memory for a second context; close other programs")
     try:

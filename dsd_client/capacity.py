@@ -2,6 +2,9 @@
 
 from dsd_core.errors import Fault, OutOfCapacity, PromptTooLong
 
+CONTEXT_STEP = 4096
+"""An advised context length is a multiple of this, and leaves at least as many tokens for the answer and the next turns."""
+
 
 class KvCacheTooSmall(PromptTooLong, OutOfCapacity):
     """A session fits the model's context length, but no pipeline can reserve its KV cache, even when idle.
@@ -14,17 +17,32 @@ class KvCacheTooSmall(PromptTooLong, OutOfCapacity):
     limit: int
 
     @classmethod
-    def of_session(cls, positions: int, limit: int, prompt_tokens: int | None) -> "KvCacheTooSmall":
+    def of_session(cls, positions: int, limit: int, prompt_tokens: int | None, max_positions: int = 0) -> "KvCacheTooSmall":
         """Return the error for a session of `positions` tokens, of which `prompt_tokens` are its prompt, if that is known."""
         needs = f"the session needs {positions} tokens"
         if prompt_tokens is not None:
             needs = f"the prompt has {prompt_tokens} tokens"
             needs += f" and the completion may have {positions - prompt_tokens}" if positions > prompt_tokens else ""
-        message = (
-            f"{needs}, but the nodes' KV cache limits the context length to {limit}; "
-            "shorten the prompt, ask for fewer tokens, or give the nodes more memory"
-        )
+        remedies = ["shorten the prompt or the completion", *_longer_context(positions, max_positions)]
+        message = f"{needs}, but the nodes' KV cache limits the context length to {limit}; {', or '.join(remedies)}"
         return cls(message, prompt_tokens=prompt_tokens, limit=limit)
+
+
+def prompt_too_long(prompt_tokens: int, limit: int, max_positions: int) -> PromptTooLong:
+    """Return the error for a prompt that fills the swarm's context of `limit` tokens. The model's own has `max_positions`."""
+    parts = [str(PromptTooLong.of(prompt_tokens, limit)), *_longer_context(prompt_tokens + 1, max_positions)]
+    return PromptTooLong(", or ".join(parts), prompt_tokens=prompt_tokens, limit=limit)
+
+
+def _longer_context(tokens: int, max_positions: int) -> list[str]:
+    """Return the remedy that gives a session `tokens` tokens, or none if the model has fewer.
+
+    Only a node knows its memory. It spills or gives up layers for this setting, or else says how many bytes the swarm lacks.
+    """
+    if tokens > max_positions:
+        return []
+    length = min(max_positions, (-(-tokens // CONTEXT_STEP) + 1) * CONTEXT_STEP)
+    return [f"run `dsd up --context-length {length}` on each machine, which may be slower or ask for more memory"]
 
 
 def reduced_capacity(full: OutOfCapacity, most: int, enough: int) -> int:

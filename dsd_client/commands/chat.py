@@ -10,7 +10,7 @@ from typing import Any
 
 from rich.console import Console
 
-from dsd_client.capacity import reduced_capacity
+from dsd_client.capacity import prompt_too_long, reduced_capacity
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
@@ -404,7 +404,7 @@ class _Chat:
             return self._answers  # Without asking for the context length, which may take a round trip.
         max_context = self._client.context_length()
         if len(prompt) >= max_context:
-            raise PromptTooLong.of(len(prompt), max_context)
+            raise prompt_too_long(len(prompt), max_context, self._client.target.shape.max_positions)
         enough = min(len(prompt) + self._options.max_new_tokens, max_context)
         if self._answers is not None and max_context <= self._positions:
             return self._answers

@@ -152,7 +152,7 @@ class LaneSource:
     async def _checked_context_length(self) -> int:
         limit = await self._swarm.context_length(self._model, self._required, patience=self._patience)
         if self._positions > limit:
-            raise KvCacheTooSmall.of_session(self._positions, limit, self._prompt_tokens)
+            raise KvCacheTooSmall.of_session(self._positions, limit, self._prompt_tokens, self._model.max_positions)
         return limit
 
     async def begin(self, text: Sequence[TokenId] = ()) -> LaneLink:

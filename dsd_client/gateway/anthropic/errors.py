@@ -53,4 +53,6 @@ def _too_long(error: PromptTooLong) -> str:
     if error.prompt_tokens is None or error.limit is None:
         return f"prompt is too long: {error}"
     # A prompt that fills the context exactly is one token too long.
-    return f"prompt is too long: {error.prompt_tokens} tokens > {min(error.limit, error.prompt_tokens - 1)} maximum"
+    excess = f"prompt is too long: {error.prompt_tokens} tokens > {min(error.limit, error.prompt_tokens - 1)} maximum"
+    remedies = str(error).rpartition("; ")[2]
+    return f"{excess}; {remedies}" if "--context-length" in remedies else excess

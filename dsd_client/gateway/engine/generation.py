@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from dsd_client.capacity import KvCacheTooSmall, reduced_capacity
+from dsd_client.capacity import KvCacheTooSmall, prompt_too_long, reduced_capacity
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
@@ -28,7 +28,7 @@ from dsd_client.results import Chunk, PromptScores, Result
 from dsd_client.session.lane_source import NODES_ARE_FULL
 from dsd_client.session.queueing import position_text
 from dsd_core.decoding.events import FinishReason
-from dsd_core.errors import DsdError, OutOfCapacity, PromptTooLong
+from dsd_core.errors import DsdError, OutOfCapacity
 
 MAX_QUEUED_EVENTS = 64
 """Capacity of a request's event queue. A slow reader applies backpressure to the sessions."""
@@ -273,7 +273,7 @@ class CompletionGroup:
                 return await self._generate_up_to(index, limit)
             except KvCacheTooSmall as small:  # The context is shorter than when the request was prepared.
                 if small.limit <= prompt_tokens:
-                    raise PromptTooLong.of(prompt_tokens, small.limit) from None
+                    raise prompt_too_long(prompt_tokens, small.limit, self._client.target.shape.max_positions) from None
                 limit = small.limit - prompt_tokens
             except OutOfCapacity as full:
                 limit = reduced_capacity(full, limit, enough)

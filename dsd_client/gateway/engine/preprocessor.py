@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
+from dsd_client.capacity import prompt_too_long
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
 from dsd_client.chat.truncation import COMPLETION_DIVISOR
@@ -34,6 +35,11 @@ class Preprocessor:
         self._config = config
         self._queues = queues
 
+    @property
+    def _max_positions(self) -> int:
+        """The model's own context length. Prompts are counted up to it, so that a refusal can name a setting that fits."""
+        return self._client.target.shape.max_positions
+
     async def prepare(self, request: InferenceRequest, caller: str) -> GenerationRequest:
         """Validate and tokenise a request. Raises InvalidRequest, which names the field at fault, or PromptTooLong."""
         context = await self._client.context_length()
@@ -45,7 +51,13 @@ class Preprocessor:
             case Infill() as infill:
                 job = partial(self._infill, request, infill, caller, context)
         with _in_api_terms(request):
-            return await self._queues.run(request, job)
+            try:
+                return await self._queues.run(request, job)
+            except PromptTooLong as error:
+                if error.limit == context or error.prompt_tokens is None:
+                    raise
+                # It exceeds even the model's limit, but an agent has to compact it to the swarm's.
+                raise PromptTooLong.of(error.prompt_tokens, context, is_lower_bound=True) from None
 
     async def tokenize(self, request: InferenceRequest) -> Sequence[int]:
         """Return the token ids of a chat's prompt without compiling its grammar. Raises InvalidRequest."""
@@ -94,14 +106,14 @@ class Preprocessor:
             chat.template_variables,
             ending=chat.ending,
             truncate_to=_truncated_length(request, context) if chat.truncate else None,
-            context=None if allow_oversized else context,
+            context=None if allow_oversized else self._max_positions,
         )
 
     async def _raw(self, request: InferenceRequest, raw: RawPrompts, caller: str, context: int) -> GenerationRequest:
         _require_batch_size(len(raw.prompts), request.choices)
-        target = self._client.target
+        target, most = self._client.target, self._max_positions
         with _blaming("prompt"):
-            prompts = await asyncio.to_thread(lambda: [target.tokens(prompt, context=context) for prompt in raw.prompts])
+            prompts = await asyncio.to_thread(lambda: [target.tokens(prompt, context=most) for prompt in raw.prompts])
         if request.prompt_logprobs and (tokens := sum(map(len, prompts)) * request.choices) > MAX_BATCH_SCORED_TOKENS:
             message = f"prompt has {tokens} tokens to score, but the limit is {MAX_BATCH_SCORED_TOKENS}; send a smaller batch"
             raise InvalidRequest(message, "prompt")
@@ -109,13 +121,13 @@ class Preprocessor:
 
     async def _infill(self, request: InferenceRequest, infill: Infill, caller: str, context: int) -> GenerationRequest:
         _require_batch_size(len(infill.prefixes), request.choices)
-        target, length = self._client.target, _truncated_length(request, context)
+        target, length, most = self._client.target, _truncated_length(request, context), self._max_positions
         fim = await asyncio.to_thread(detect_fim_tokens, target.tokenizer)
         if fim is None:
             raise InvalidRequest("this model has no fill-in-the-middle tokens; serve a code model, or send no suffix", "suffix")
         with _blaming("prompt"):
             prompts = await asyncio.to_thread(
-                lambda: [fim.prompt(target, prefix, infill.suffix, infill.files, length, context) for prefix in infill.prefixes]
+                lambda: [fim.prompt(target, prefix, infill.suffix, infill.files, length, most) for prefix in infill.prefixes]
             )
         generation = await self._with_constraints(request, self._generation(request, prompts, caller, context))
         return replace(generation, stop=(*generation.stop, *fim.stop), marks=frozenset(fim.ids.values()) - target.end_tokens)
@@ -141,7 +153,7 @@ class Preprocessor:
         longest = max(map(len, prompts))
         remaining = context - longest
         if remaining < (0 if request.prompt_logprobs and request.max_tokens == 0 else 1):
-            raise PromptTooLong.of(longest, context)
+            raise prompt_too_long(longest, context, self._max_positions)
         default_limit = min(self._config.max_new_tokens or MAX_NEW_TOKENS, remaining)
         limit = default_limit if request.max_tokens is None else request.max_tokens
         max_tokens = remaining if limit < 0 else min(limit, remaining)

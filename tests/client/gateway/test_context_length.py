@@ -115,10 +115,23 @@ async def test_a_longer_prompt_is_refused_with_the_limit_in_tokens(small, path, 
 async def test_the_messages_api_states_the_excess_as_anthropic_does(small, stream):
     response = await small.post("/v1/messages", json={"messages": MESSAGES, "max_tokens": 1, "stream": stream})
     message = response.json()["error"]["message"]
-    length, limit = re.fullmatch(r"prompt is too long: (\d+) tokens > (\d+) maximum", message).groups()
+    length, limit = re.fullmatch(r"prompt is too long: (\d+) tokens > (\d+) maximum; shorten it, or run .*", message).groups()
     counted = (await small.post("/v1/messages/count_tokens", json={"messages": MESSAGES})).json()["input_tokens"]
     assert (response.status_code, int(limit)) == (400, SMALL)
-    assert SMALL < int(length) <= counted
+    assert SMALL < int(length) == counted
+
+
+@pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/api/chat"])
+@pytest.mark.parametrize(("text", "would_fit"), [(LONG, True), (20 * LONG, False)], ids=["within the model's", "beyond it"])
+async def test_a_refusal_names_a_setting_only_if_the_model_has_that_context(small, path, text, would_fit):
+    response = await small.post(path, json={"model": "", "messages": [{"role": "user", "content": text}], "max_tokens": 1})
+    assert (response.status_code, f" {SMALL} " in response.text) == (400, True)
+    assert ("`dsd up --context-length 2048`" in response.text) == would_fit
+
+
+async def test_the_sdks_refusal_names_the_setting(small):
+    with pytest.raises(PromptTooLong, match=rf"^[^\n]* to {SMALL}; [^\n]*`dsd up --context-length 2048`[^\n]*$"):
+        await small.sdk.generate(LONG, max_new_tokens=1)
 
 
 async def test_truncation_and_infill_cut_to_the_swarms_context(small):

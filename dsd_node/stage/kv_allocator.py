@@ -36,6 +36,11 @@ GROWTH_TOKENS = 256
 with more, it would hold capacity that others could use."""
 MAX_COPY_ATTEMPTS = 2
 """A session whose prompt is about to be copied may close first. The second attempt finds that prompt in the prefix cache."""
+LONG_PREFIX_TOKENS = 1024
+"""A shorter prefix is so cheap to copy that no answer is discarded to avoid it."""
+GENERATION_PROMPT_TOKENS = 3
+"""The prefilled tokens that a chat template may drop with an answer, such as an empty reasoning block. Another question differs
+earlier, since the end of its message and the assistant's header follow it."""
 MAX_UNWRITTEN_SHARE = 0.5
 """The share of the KV cache budget beyond which evicted prefixes do not wait in host memory for the disk, but are dropped."""
 
@@ -154,7 +159,7 @@ class KvAllocator:
             context, read = None, 0
         if wanted.is_expected and read < len(wanted.prefix):
             raise _prefix_evicted()
-        first = min(tokens, self._initial_tokens(wanted, read, context))
+        first = min(tokens, wanted.reserved_tokens or self._initial_tokens(wanted, read, context))
         self.queue.note_allocating(session_id)
         takes_context = context is not None and context in self.kept and self._may_take(context, read)
         if takes_context and context is not None:
@@ -169,13 +174,13 @@ class KvAllocator:
     def _may_take(self, context: CachedPrefix, read: int) -> bool:
         """Return whether a session may take over a cached prefix instead of copying its first `read` tokens.
 
-        A user who regenerates a completion or edits a message may return to the original. An unmatched suffix is therefore
-        discarded only if it is shorter than a block and there is no capacity for both versions, or if it is the smaller
-        part and the backend could not hold both anyway.
+        A turn that regenerates or rewrites the last answer discards it. A prompt that diverges earlier may belong to another
+        conversation, so the rest is discarded only if it is the smaller part, and there is no capacity for both.
         """
         rest = len(context.text) - read
-        lacks_capacity = rest < BLOCK and context.kv_cache.nbytes > self._spare_bytes
-        return rest == 0 or lacks_capacity or (rest < read and self._is_at_risk(context))
+        if rest == 0 or read >= max(LONG_PREFIX_TOKENS, context.prompt_tokens - GENERATION_PROMPT_TOKENS):
+            return True
+        return rest < max(read, BLOCK) and (context.kv_cache.nbytes > self._spare_bytes or self._is_at_risk(context))
 
     def to_preempt_for(self, session_id: bytes, wanted: KvRequest, quiet: Sequence[bytes]) -> Sequence[bytes]:
         """Return the idle sessions in `quiet` that must be preempted to admit a new session."""
@@ -317,8 +322,9 @@ class KvAllocator:
             return 0
         if kv_cache.closed or session.caller is None:  # the backend could not retain it, or the node is draining
             return 0
-        text = HashedTokens(tokens)
-        dropped = self.kept.insert(CachedPrefix(caller, text, kv_cache, session.last_frame_at))
+        text, prompt = HashedTokens(tokens), session.prompt()
+        prompt_tokens = len(prompt.text if prompt else text)
+        dropped = self.kept.insert(CachedPrefix(caller, text, kv_cache, session.last_frame_at, prompt_tokens=prompt_tokens))
         extended = [old for old in dropped if old.caller == caller and text.starts_with(old.text)]
         await self._release(*extended)
         await self._free([old for old in dropped if old not in extended])

@@ -38,6 +38,8 @@ class CachedPrefix:
     since: float
     nodes: Sequence[int] | None = None
     """The ids of the tree tokens, if they belong to an open session and so have not been renumbered yet."""
+    prompt_tokens: int = 0
+    """How many of its tokens precede its last answer; 0 if it was loaded from the disk, which still has all of them."""
 
     @property
     def line(self) -> Sequence[int]:

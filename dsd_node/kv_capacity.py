@@ -18,7 +18,7 @@ MIN_CONTEXT_TOKENS = 256
 def require_usable_kv_cache(span: Span, budget: int, max_positions: int, config: NodeConfig) -> None:
     """Raise OutOfCapacity unless a new client can reserve MIN_CONTEXT_TOKENS tokens of a KV cache of `budget` bytes."""
     tokens = min(MIN_CONTEXT_TOKENS, max_positions)
-    if _context_length(span, budget, config, stranger=True) >= tokens:
+    if context_length(span, budget, config, stranger=True) >= tokens:
         return
     least, full = (_memory_gib(span, length, config) for length in (tokens, max_positions))
     remedy = "raise --memory" if _is_capped(span, budget, config) else "free some memory"
@@ -33,7 +33,7 @@ def warn_of_short_context(span: Span, budget: int, max_positions: int, config: N
 
     Only in a public swarm does a client's first request get less than its later ones.
     """
-    new, known = (min(max_positions, _context_length(span, budget, config, stranger=stranger)) for stranger in (True, False))
+    new, known = (min(max_positions, context_length(span, budget, config, stranger=stranger)) for stranger in (True, False))
     if (known if is_private else new) == max_positions:
         return
     memory = "free some memory"
@@ -47,7 +47,8 @@ def warn_of_short_context(span: Span, budget: int, max_positions: int, config: N
     )  # fmt: skip
 
 
-def _context_length(span: Span, budget: int, config: NodeConfig, *, stranger: bool) -> int:
+def context_length(span: Span, budget: int, config: NodeConfig, *, stranger: bool) -> int:
+    """Return the tokens that one session may reserve of a KV cache of `budget` bytes."""
     return tokens_within(span, KvBudget(budget, config.peer_share).max_reservation(stranger=stranger))
 
 

@@ -35,6 +35,7 @@ from dsd_node.control import Leave
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.draft_head import OFF
 from dsd_node.gpu_setup.unused_gpu import warn_about_gpu
+from dsd_node.kv_capacity import context_length
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.listening import bind
 from dsd_node.membership.machine_report import published_name
@@ -301,6 +302,7 @@ class Node:
         await presence.require_reachable()
         await asyncio.to_thread(self._remember, loaded)
         span, summary = loaded.scheduler.span, loaded.plan.summary(loaded.scheduler.span)
+        summary["context_tokens"] = self._context_tokens(loaded)
         token = presence.announce_serving(current, loaded, summary["layout"])
         print_ready(current.config, loaded.plan.source, span, presence.endpoints, self._transport.peer_id, token, summary)
         log.info("memory: %s", summary["layout"])
@@ -377,12 +379,17 @@ class Node:
                 await self._leave(change, stop)
         return self._goes_on(stop)
 
+    def _context_tokens(self, loaded: Loaded) -> int:
+        """Return the context length that clients get. It exceeds the plan's if more memory has turned out to be free."""
+        granted = context_length(loaded.scheduler.span, self._quotas.total_bytes, self._current.config, stranger=False)
+        return min(granted, loaded.plan.source.shape.max_positions)
+
     def _remember(self, loaded: Loaded) -> None:
         """Save what the node serves, so that a restart serves the same. Runs in a thread."""
         data_dir, source = self._config.data_dir, self._current.plan.source
         if self._presence.mover:
             write_last_layers(data_dir, source.shape.manifest_hash, self._current.layers)
-            write_stored_span(data_dir, loaded.plan, loaded.scheduler.span)
+            write_stored_span(data_dir, loaded.plan, loaded.scheduler.span, self._context_tokens(loaded))
         if self._late.is_moving or self._current.has_switched:
             write_pin(data_dir, source.name, source.revision)
 
@@ -458,6 +465,8 @@ def _plan(
     pin, sizing = read_pin(config.data_dir, model if isinstance(model, str) else None), config.sizing
     if config.deterministic:  # which implies --swa-full
         sizing = replace(sizing, options=replace(sizing.options, swa_full=True))
+    if config.data_dir and config.json and config.wait:  # Only then does a gateway learn of its drafter from this node.
+        sizing = replace(sizing, options=replace(sizing.options, drafter_loan=config.data_dir.absolute() / "drafter"))
     plan = plan_serving(model, config.device, config.dtype, config.memory, records, pin, sizing, peers)
     require_loadable(plan.source)
     is_deterministic = config.deterministic and config.role is Role.TARGET

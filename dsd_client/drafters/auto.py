@@ -1,6 +1,7 @@
 """Choose a draft model for the user: the swarm's recommendation, or else the target's small sibling."""
 
 import logging
+from pathlib import Path
 
 from dsd_client.drafters.local import DrafterSource, load_drafter
 from dsd_client.target_model import TargetModel
@@ -33,8 +34,8 @@ def load_fetched_drafter(
         models = PeerModels(peers, wait_seconds=0.0, needs_tensors=True)
         model = models.open(fetched.name, fetched.root) if fetched.root else fetched.name
         return load_drafter(
-            model, target.tokenizer, target.shape.vocab_size, thread,
-            auto_name=fetched.title, device=fetched.device, memory=fetched.memory,
+            model, target.tokenizer, target.shape.vocab_size, thread, auto_name=fetched.title,
+            device=fetched.device, memory=fetched.memory, loan=Path(fetched.loan) if fetched.loan else None,
         )  # fmt: skip
     except (DsdError, OSError, ImportError) as error:
         cause = one_line(error).partition(";")[0]

@@ -3,9 +3,11 @@
 import asyncio
 import logging
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from dsd_core.backends.llama_cpp.drafter.client import DraftSession, DraftWorker
+from dsd_core.backends.llama_cpp.drafter.loan import GAVE_WAY, is_recalled
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal
@@ -127,6 +129,8 @@ class WorkerDrafter:
 
 def _fallback_name(error: Exception) -> str:
     """Log that n-gram lookup replaces a failed drafter, and return its name."""
+    if GAVE_WAY in str(error):
+        return f"ngram: {GAVE_WAY}"
     cause = " ".join(str(error).split()).partition(";")[0]
     log.warning("the drafter failed (%s); drafting with n-gram lookup", cause)
     return f"ngram: {cause}"
@@ -154,7 +158,9 @@ class DraftModelSource:
         auto_name: str = "",
         runtime: "Runtime | None" = None,
         cache_bytes: int = UNPLANNED_BYTES,
+        loan: Path | None = None,
     ) -> None:
+        self._loan = loan
         self.runtime = runtime
         """The runtime that loaded `span`."""
         self._auto_name = auto_name
@@ -175,6 +181,8 @@ class DraftModelSource:
 
     async def open(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> LocalDrafter | WorkerDrafter:
         """Open a session's drafter. With a `caller`, it continues that caller's cached prefix, and leaves its own."""
+        if is_recalled(self._loan):
+            return LocalDrafter(f"ngram: {GAVE_WAY}", lambda: MultiStep(NgramGuesser()), self._thread)
         name, device = f"{self.name} and ngram", self.runtime.device if self.runtime else ""
         if isinstance(self._span, DraftWorker):
             session = self._span.open(Sampler(rule, self._target_vocab_size), capacity, caller)
@@ -214,11 +222,12 @@ def load_drafter(
     auto_name: str = "",
     device: str = "auto",
     memory: int = 0,
+    loan: Path | None = None,
 ) -> DrafterSource:
     """Load `ngram`, or a model with the target's token ids, however its embedding is padded.
 
-    `auto_name` is the hub name of a model that the user did not choose. `memory` is what a node has left for it, if any.
-    Raises VocabularyMismatch, or what loading raises.
+    `auto_name` is the hub name of a model that the user did not choose. `memory` is what a node has left for it, if any,
+    and `loan` the directory through which it recalls that. Raises VocabularyMismatch, or what loading raises.
     """
     if model == "ngram":
         return NgramSource(thread)
@@ -235,5 +244,6 @@ def load_drafter(
         )
     runtime = source.runtime(device)
     cache_bytes = drafter_cache_bytes(source, runtime, memory) if memory else UNPLANNED_BYTES
-    span = start_worker(runtime, thread, cache_bytes) or load_with_bar(runtime, range(source.shape.num_layers), "the drafter")
-    return DraftModelSource(source, span, thread, target_vocab_size, auto_name, runtime, cache_bytes)
+    worker = start_worker(runtime, thread, cache_bytes, loan)
+    span = worker or load_with_bar(runtime, range(source.shape.num_layers), "the drafter")
+    return DraftModelSource(source, span, thread, target_vocab_size, auto_name, runtime, cache_bytes, loan)

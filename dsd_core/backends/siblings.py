@@ -145,6 +145,14 @@ def drafter_bytes(target: Model, choice: str) -> int:
     return weights + RESERVED_TOKENS * sibling.token_bytes + BUFFER_BYTES
 
 
+def can_give_way(drafter: Model | str) -> bool:
+    """Return whether a GGUF target's draft model runs in a process of its own, whose end frees all of its memory."""
+    try:
+        return drafter == AUTO or isinstance(find_model(drafter) if isinstance(drafter, str) else drafter, GgufModel)
+    except DsdError:  # The plan is then for the sibling.
+        return True
+
+
 def drafter_cache_bytes(drafter: Model, runtime: Runtime, memory: int) -> int:
     """Return the limit of the KV cache of a draft model for which a node has left `memory` bytes. Raises OutOfCapacity."""
     layers, size = range(drafter.shape.num_layers), runtime.size(0)

@@ -1,6 +1,7 @@
 """A node's choices of how weights and KV cache are stored."""
 
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from dsd_core.errors import UsageError
 from dsd_core.pipelines.memory.layout import PASS_ROWS, MemoryLayout
@@ -22,6 +23,8 @@ class MemoryOptions:
     """The device bytes for weights and KV cache beyond which nothing is allocated ahead of need."""
     cache_limit: int | None = field(default=None, compare=False, kw_only=True)
     """The bytes that the KV cache never exceeds, whatever looks free. A `layout` has limits of its own."""
+    drafter_loan: Path | None = field(default=None, compare=False, kw_only=True)
+    """The directory through which the KV cache recalls a draft model's memory; None if that stays reserved."""
     pass_rows: int = PASS_ROWS
     """The most rows of one forward pass, for which the memory plan has compute buffers."""
     layout: MemoryLayout | None = None

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
-from dsd_core.backends.siblings import drafter_bytes
+from dsd_core.backends.siblings import can_give_way, drafter_bytes
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
@@ -93,7 +93,8 @@ class ServingPlan:
         # A GPU has allocated its compute buffers by now, and its free bytes leave out the draft model's. A CPU's do neither.
         unseen = (layout.reserved_bytes + self.planner.large_pass_bytes(layout)) * (memory is not None or not layout.gpus)
         planned, free = span.kv_bytes(layout.tokens), span.free_bytes()
-        return max(budget - unseen, planned if free is None else min(planned, free))
+        lent = layout.reserved_bytes * bool(layout.cache_beside_drafter)  # After a move, the draft model is loaded already.
+        return max(budget - unseen, planned if free is None else min(planned, free + lent))
 
     def with_memory_of(self, first: "ServingPlan") -> "ServingPlan":
         """Return the plan with the memory that was free for `first`, since the span that is loaded now will be unloaded."""
@@ -206,7 +207,8 @@ def plan_serving(
 def plan_runtime(source: Model, runtime: Runtime, sizing: Sizing) -> ServingPlan:
     """Plan the memory of a runtime that has the options of `sizing`. It may time blank layers on each device."""
     memory, drafter = sizing.options.budget, drafter_bytes(source, sizing.drafter) if sizing.drafter else 0
-    workload = _workload(source, sizing, drafter)
+    gives_way = bool(sizing.drafter and sizing.options.drafter_loan and can_give_way(sizing.drafter))
+    workload = replace(_workload(source, sizing, drafter), drafter_gives_way=gives_way)
     runtime, usable = filling_machine(runtime, workload, time_blank_layers)
     size = runtime.size(workload.context_length, workload.min_sessions)
     whole, bare = range(source.shape.num_layers), runtime.parts().size()

@@ -17,7 +17,7 @@ from pathlib import PureWindowsPath
 from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES, cached_drafter
 from dsd_core.backends.find import find_model, pinnable
 from dsd_core.backends.shared_models import PeerModels, root_of
-from dsd_core.backends.siblings import AUTO, drafter_cache_bytes, have_same_tokens, sibling_for, vocabulary_of
+from dsd_core.backends.siblings import AUTO, can_give_way, drafter_cache_bytes, have_same_tokens, sibling_for, vocabulary_of
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, VocabularyMismatch
 from dsd_core.fetched_drafter import FetchedDrafter
@@ -58,6 +58,8 @@ class Request:
     """The drafter's memory if the node could not leave it free, or else 0."""
     memory: int = 0
     """The bytes that the node has left for it."""
+    loan: str = ""
+    """The directory through which the node recalls them, or ""."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,6 +243,8 @@ class GatewayDrafter:
         size = runtime.size(0)
         if candidate.name != request.choice and size.span_bytes(layers) - size.buffers > MAX_DRAFTER_BYTES:
             raise OutOfCapacity(f"it is larger than {MAX_DRAFTER_BYTES / 1e9:g} GB")
+        if request.loan and not can_give_way(model):
+            raise OutOfCapacity("only a GGUF drafter can give its memory to a long context; name it with --drafter")
         if request.memory:  # The gateway would refuse it, and be left with none.
             drafter_cache_bytes(model, model.runtime(request.device), request.memory)
         if not (may_download or runtime.is_stored(layers)):
@@ -258,7 +262,7 @@ class GatewayDrafter:
 
         claim = runtime.download(layers, on_progress)
         target = request.target.shape.manifest_hash
-        return model, FetchedDrafter(name, candidate.title, root, request.device, target, request.memory), claim
+        return model, FetchedDrafter(name, candidate.title, root, request.device, target, request.memory, request.loan), claim
 
     def _open(self, candidate: Candidate) -> tuple[Model, str]:
         """Return a drafter, and the name under which the gateway finds the same files."""
@@ -290,7 +294,9 @@ def _own_pick(target: Model, recommended: str) -> str:
 
 
 def _key(request: Request | None) -> object:
-    return request and (request.target.shape, request.choice, request.device, request.memory, bool(request.lacking_bytes))
+    if request is None:
+        return None
+    return request.target.shape, request.choice, request.device, request.memory, request.loan, bool(request.lacking_bytes)
 
 
 def _cause(error: Exception) -> str:

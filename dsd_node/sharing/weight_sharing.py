@@ -128,7 +128,9 @@ class WeightSharing:
         self._copy.served = plan.source
         choice, device = plan.sizing.drafter, plan.runtime.device.partition(",")[0]
         left = plan.summary(span)["drafter_bytes"]
-        self.drafter.follow(Request(plan.source, choice, device, 0 if left else plan.drafter_bytes, left) if choice else None)
+        lacking, layout = 0 if left else plan.drafter_bytes, plan.layout_of(span)
+        loan = str(plan.sizing.options.drafter_loan) if layout and layout.cache_beside_drafter else ""
+        self.drafter.follow(Request(plan.source, choice, device, lacking, left, loan) if choice else None)
 
     async def root_of(self, model: Model) -> str:
         """Offer a model and return its root once it is hashed, or "" if it is not shared."""

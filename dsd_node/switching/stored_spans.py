@@ -58,7 +58,7 @@ def stored_layers(data_dir: Path | None, plan: ServingPlan) -> range:
     return next(usable, range(0))
 
 
-def write_stored_span(data_dir: Path | None, plan: ServingPlan, loaded: Span) -> None:
+def write_stored_span(data_dir: Path | None, plan: ServingPlan, loaded: Span, context_tokens: int = 0) -> None:
     """Note the span that has just been loaded. A failure is only a warning: the model is then not listed."""
     if data_dir is None:
         return
@@ -67,7 +67,7 @@ def write_stored_span(data_dir: Path | None, plan: ServingPlan, loaded: Span) ->
         model=ordered_model_of(plan, ""),
         layers=loaded.layers,
         num_layers=shape.num_layers,
-        context_tokens=min(plan.summary(loaded)["context_tokens"], shape.max_positions),
+        context_tokens=context_tokens,
         max_positions=shape.max_positions,
         model_bytes=plan.weight_bytes,
         architecture=source.architecture,

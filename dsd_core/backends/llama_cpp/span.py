@@ -15,6 +15,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp.drafter.loan import DrafterLoan
 from dsd_core.backends.llama_cpp.heads.head import LlamaHead
 from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
 from dsd_core.backends.llama_cpp.ipc.messages import Message
@@ -121,6 +122,7 @@ class LlamaSpan(SwappingSpan):
         self._numbers = count()
         self.draft_head = LlamaHead(file.head, self._ask) if file.head else None
         self._taps = BatchTaps(file)
+        self._loan = DrafterLoan.of(file, options)
         self._start()
         self._block_tokens = swap_block_tokens(self._window)
 
@@ -225,6 +227,7 @@ class LlamaSpan(SwappingSpan):
     def close(self) -> None:
         self._invalidate_all()
         self._worker.close()
+        self._loan.lend_beside(0)
 
     def _start(self) -> None:
         """Start a worker, load the weights and allocate an empty KV cache."""
@@ -424,6 +427,7 @@ class LlamaSpan(SwappingSpan):
             return
         cells = max(needed, self._cells)
         if self._cache_bytes(cells, sequences) > self._allocated_bytes:
+            self._loan.recall_for(self._cache_bytes(cells, sequences))
             self._offload.update(self.send(AskFree()).fields["free"])  # A game may have started or ended.
             self._require_fit(tokens, cells, sequences)
         # Double the size if possible, so that the cache is not reallocated for every new session.
@@ -463,8 +467,9 @@ class LlamaSpan(SwappingSpan):
 
     def _is_affordable(self, cells: int, sequences: int) -> bool:
         """Return whether a KV cache of this size may be allocated ahead of need."""
-        budget, nbytes = self._options.budget, self.weight_bytes + self._cache_bytes(cells, sequences)
-        return (budget is None or nbytes <= budget) and self._fits(cells, sequences)
+        budget, nbytes = self._options.budget, self._cache_bytes(cells, sequences)
+        is_in_budget = budget is None or self.weight_bytes + nbytes <= budget
+        return is_in_budget and self._loan.allows(nbytes) and self._fits(cells, sequences)
 
     def _release(self, kv_cache: LlamaSessionCache) -> None:
         self._sampling.release(kv_cache)
@@ -503,6 +508,7 @@ class LlamaSpan(SwappingSpan):
         rows, min_rows = self._pass_limit.rows, self._pass_limit.min_rows
         reply = self.send(Resize(cells=cells, sequences=sequences, empty=empty, windows=windows, rows=rows, min_rows=min_rows))
         self._cells, self._allocated_bytes = cells, self._cache_bytes(cells, sequences)
+        self._loan.lend_beside(self._allocated_bytes)
         self._max_rows: int = reply.fields["rows"]
         self._max_logit_rows: int = reply.fields["asked"]
         self._offload.update(reply.fields["free"])

@@ -45,6 +45,8 @@ class MemoryLayout:
     host_name: str = "cpu"
     reserved_bytes: int = 0
     """The memory that is left free on the fastest device for a draft model, and that it never exceeds."""
+    cache_beside_drafter: int = 0
+    """The most bytes of KV cache that leave `reserved_bytes` free. More unload the draft model; 0 if it always stays."""
 
     @property
     def device(self) -> str:

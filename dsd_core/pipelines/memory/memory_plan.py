@@ -4,7 +4,7 @@ In order of importance:
 
 1. The span fits, with the sessions that the user insists on, or else one. If need be, passes get smaller.
 2. As little as possible spills from the GPUs to the host.
-3. A draft model has its memory.
+3. A draft model has its memory. If it can give way, the KV cache takes that too once a long context needs it.
 4. One request can have TARGET_CONTEXT tokens.
 5. Passes are large. If they upload weights, that comes before spare sessions.
 6. All other memory is KV cache: for longer requests, then for the draft model's whole context, and for more sessions.
@@ -64,6 +64,8 @@ class Workload:
     """The model's own limit."""
     drafter_bytes: int = 0
     """The memory to leave free on the fastest device for a draft model, if the span can spare it."""
+    drafter_gives_way: bool = False
+    """Whether the draft model can be unloaded while the KV cache needs its memory."""
 
 
 class MemoryPlanner:
@@ -126,12 +128,18 @@ class MemoryPlanner:
         """Return how the machine should serve the span, or None if it cannot."""
         if span in self.refused:
             return None
-        if reserved := self.workload.drafter_bytes:
+        workload, shared = self.workload, None
+        if reserved := workload.drafter_bytes:
             rest = self.hardware.without(reserved)
             alone, beside = self._smallest(span, self.hardware), self._smallest(span, rest)
             if alone and beside and beside.layer_units <= MAX_DRAFTER_SLOWDOWN * alone.layer_units:
-                return self._with_drafter(self._fill(span, rest) or beside, reserved)
-        return self._fill(span, self.hardware)
+                shared = self._fill(span, rest) or beside
+        if shared and (not workload.drafter_gives_way or self.context_tokens(shared) == workload.max_context):
+            return self._with_drafter(shared, reserved)
+        if shared and (lent := self._lending(self._with_all_memory(shared, self.hardware))):
+            return lent
+        layout = self._fill(span, self.hardware)
+        return (self._lending(layout) if layout and reserved and workload.drafter_gives_way else None) or layout
 
     def attempts(self, span: range) -> Iterator[MemoryLayout]:
         """Yield the span's layout, and then ever smaller ones, for as long as loading runs out of memory."""
@@ -191,6 +199,24 @@ class MemoryPlanner:
 
         ample = (beside(factor * least) for factor in DRAFTER_FACTORS if beside((2 * factor - 1) * least))
         return next(ample, None) or replace(layout, reserved_bytes=least)
+
+    def _lending(self, layout: MemoryLayout) -> MemoryLayout | None:
+        """Put a draft model into the memory of a layout's KV cache. Return None if no short chat would fit beside it."""
+        reserved = self.workload.drafter_bytes
+        rest = self.hardware.without(reserved)
+
+        def on_fastest(each: MemoryLayout) -> int:
+            return sum(gpu.layers for gpu in each.gpus if gpu.name == rest.gpus[0].name)
+
+        def displaces_drafter(tokens: int) -> bool:
+            beside = self._packer.like(layout, rest, Demand(tokens, self._least.sessions, layout.pass_rows))
+            return beside is None or on_fastest(beside) < on_fastest(layout)
+
+        sizes = range(min(INITIAL_CACHE_TOKENS, self._least.tokens), layout.tokens + 1, CACHE_STEP)
+        if not (count := bisect_left(sizes, True, key=displaces_drafter)):
+            return None
+        cache = self._packer.cache_bytes(layout.span, Demand(sizes[count - 1], self._least.sessions, layout.pass_rows))
+        return replace(layout, reserved_bytes=reserved, cache_beside_drafter=cache)
 
     def _with_context_of_slower_gpus(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
         """Do not let a small, fast GPU cost the context that the other GPUs alone would give. It still speeds the span up."""

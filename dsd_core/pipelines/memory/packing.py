@@ -96,10 +96,17 @@ class Packer:
         shares = []
         for gpu in hardware.gpus:
             count = bisect_right(range(start + 1, span.stop + 1), gpu.budget, key=nbytes)
-            used, cache = (nbytes(start + count), self._cache(self._sum(start, start + count), demand)) if count else (0, 0)
-            shares.append(GpuShare(gpu.name, count, used, gpu.budget - used + cache))
+            used = nbytes(start + count) if count else 0
+            limit = self._cache_limit(self._sum(start, start + count), demand, gpu.budget - used)
+            shares.append(GpuShare(gpu.name, count, used, limit))
             start, upload = start + count, 0 if count else upload
         return shares if start == span.stop else None
+
+    def _cache_limit(self, layers: LayerParts, demand: Demand, spare: int) -> int:
+        """Return the bytes to which a GPU's KV cache may grow with `spare` more. Each further cell widens a mask too."""
+        cell = min(filter(None, (layers.token_bytes, layers.window_token_bytes)), default=0)
+        growth = spare * cell // (cell + MASK_BYTES * demand.pass_rows) if cell else spare
+        return self._cache(layers, demand) + growth
 
     def _on_cpu(self, span: range, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
         parts, held = self.parts, self._sum(span.start, span.stop)
@@ -119,9 +126,12 @@ class Packer:
         saved = parts.saved_input_bytes(demand.tokens, demand.sessions)
         if not hardware.counts_transients:  # A budget for weights and KV cache still pays for a pass beyond the usual.
             return saved + self.mask_bytes(demand) * (demand.pass_rows > PASS_ROWS)
-        copy = self._cache(self._sum(span.start, span.stop), demand) * (demand.tokens > INITIAL_CACHE_TOKENS)
+        copy = self.cache_bytes(span, demand) * (demand.tokens > INITIAL_CACHE_TOKENS)
         queued = QUEUED_PASSES * demand.pass_rows * parts.input_bytes * (len(span) < len(parts.layers))
         return saved + copy + queued + self.mask_bytes(demand) * (parts.row_bytes > 0)
+
+    def cache_bytes(self, span: range, demand: Demand) -> int:
+        return self._cache(self._sum(span.start, span.stop), demand)
 
     def mask_bytes(self, demand: Demand) -> int:
         in_windows = min(demand.tokens, demand.sessions * self.parts.window_tokens + demand.pass_rows)

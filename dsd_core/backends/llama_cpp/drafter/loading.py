@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp.drafter.client import DraftWorker
+from dsd_core.backends.llama_cpp.drafter.loan import borrow, is_recalled
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import PeerLost, UnsupportedModel
@@ -15,7 +16,7 @@ from dsd_core.model.loading_bar import loading_bar
 from dsd_core.retention.in_use import Claim
 
 
-def start_worker(runtime: Runtime, thread: ComputeThread, cache_bytes: int) -> DraftWorker | None:
+def start_worker(runtime: Runtime, thread: ComputeThread, cache_bytes: int, loan: Path | None = None) -> DraftWorker | None:
     """Load a runtime's whole model as a drafter, or return None if it is not llama.cpp's. Raises what loading raises."""
     if not isinstance(runtime, GgufRuntime):
         return None
@@ -23,20 +24,25 @@ def start_worker(runtime: Runtime, thread: ComputeThread, cache_bytes: int) -> D
         file, lease = runtime.span_file(range(runtime.shape.num_layers), progress, may_link=True)
         claim = Claim([lease])
         on_failure.callback(claim.close)
-        worker = DraftWorker(partial(_start, file.path, file_stamp(file.path), runtime.device, cache_bytes), thread)
+        worker = DraftWorker(partial(_start, file.path, file_stamp(file.path), runtime.device, cache_bytes, loan), thread)
         claim.attach_to(worker)
         on_failure.pop_all()
     return worker
 
 
-def _start(path: Path, stamp: str, device: str, cache_bytes: int) -> WorkerProcess:
+def _start(path: Path, stamp: str, device: str, cache_bytes: int, loan: Path | None) -> WorkerProcess:
+    """Return a worker with the model loaded, or one that has ended if the node has recalled the `loan` of its memory."""
     require_unchanged(path, stamp)
     with ExitStack() as on_failure:
         process = WorkerProcess.start()
         on_failure.callback(process.close)
+        if loan:
+            borrow(loan, process)
         try:
             process.ask("drafter load", path=str(path), device=device, cache_bytes=cache_bytes)
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
+            if is_recalled(loan):
+                return process
             raise UnsupportedModel(f"the drafter cannot be loaded: {str(error).rpartition('; ')[0]}; choose another") from error
         on_failure.pop_all()
     return process

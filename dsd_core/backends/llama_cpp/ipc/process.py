@@ -111,6 +111,12 @@ class WorkerProcess:
     def reply_fd(self) -> int:
         return self._process.stdout.fileno()  # type: ignore[union-attr]
 
+    def end(self, reason: str) -> None:
+        """Kill the worker from any thread, and wait until its memory is free. Its caller gets PeerLost with `reason`."""
+        self._stderr_tail.append(reason)
+        self._process.kill()
+        self._process.wait()
+
     def close(self) -> None:
         """Kill the worker, even during a request. Closing twice is harmless."""
         piped_process.kill(self._process)

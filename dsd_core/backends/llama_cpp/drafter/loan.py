@@ -1,0 +1,102 @@
+"""A draft model borrows memory that its node's KV cache does not need yet, and is unloaded while the cache does.
+
+The node and its clients are separate programs. They agree through two file locks in one directory, which a crash releases too:
+
+    recalled    the node holds it while its KV cache extends into the drafter's memory
+    borrowed    a client holds it, shared, from before its drafter loads until that process has ended
+"""
+
+import logging
+import threading
+import time
+from contextlib import closing
+from pathlib import Path
+
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.file_lock import lock_file
+from dsd_core.gguf.span_file import SpanFile
+from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.pipelines.memory.layout import PASS_ROWS
+from dsd_core.retention.lease import Lease
+
+log = logging.getLogger(__name__)
+
+RECALLED, BORROWED = "recalled.lock", "borrowed.lock"
+POLL_SECONDS = 0.2
+RETURN_SECONDS = 5.0
+"""How long a node waits for its memory. If a frozen client keeps it, the KV cache takes what is free, as beside a game."""
+GAVE_WAY = "the draft model has given its memory to a long context"
+
+
+class DrafterLoan:
+    """The node's side. A KV cache of up to `limit` bytes fits beside the drafter. Without a `directory`, nothing is lent."""
+
+    def __init__(self, directory: Path | None, limit: int) -> None:
+        self._directory = directory
+        self.limit = limit
+        self._recall: Lease | None = None
+
+    @classmethod
+    def of(cls, file: SpanFile, options: MemoryOptions) -> "DrafterLoan":
+        """Return the loan that a span's layout provides for."""
+        if options.layout is None or not options.layout.cache_beside_drafter:
+            return cls(None, 0)
+        # Sliding layers also hold a pass, which the plan leaves to its headroom.
+        return cls(options.drafter_loan, options.layout.cache_beside_drafter + PASS_ROWS * file.window_position_bytes)
+
+    @property
+    def is_recalled(self) -> bool:
+        return self._recall is not None
+
+    def allows(self, cache_bytes: int) -> bool:
+        """Return whether a KV cache of this size takes no memory that the drafter may be using."""
+        return self._directory is None or self.is_recalled or cache_bytes <= self.limit
+
+    def recall_for(self, cache_bytes: int) -> None:
+        """Have the drafter unloaded if a KV cache of this size needs its memory, and wait for that."""
+        if self._directory is None or self.allows(cache_bytes):
+            return
+        log.info("the KV cache takes the draft model's memory")
+        try:
+            self._recall = Lease.take(self._directory / RECALLED, alone=True)
+        except OSError as error:
+            log.warning("cannot ask the draft model for its memory (%s); run `dsd up --drafter recall`", error)
+            return
+        deadline = time.monotonic() + RETURN_SECONDS
+        while Lease.is_held(self._directory / BORROWED) and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+
+    def lend_beside(self, cache_bytes: int) -> None:
+        """Let the drafter load again if it fits beside the KV cache that is allocated now."""
+        if cache_bytes <= self.limit and (recall := self._recall):
+            self._recall = None
+            recall.close()
+
+
+def is_recalled(directory: Path | None) -> bool:
+    """Return whether the node needs its memory. The probe is a shared lock, so clients do not take each other for the node."""
+    if directory is None:
+        return False
+    try:
+        with (directory / RECALLED).open("rb") as file:
+            lock_file(file.fileno(), exclusive=False)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def borrow(directory: Path, process: WorkerProcess) -> None:
+    """End a drafter's `process` as soon as the node recalls its memory, or now if it has. Call it before loading."""
+    lease = Lease.take(directory / BORROWED, alone=False)
+
+    def watch() -> None:
+        with closing(lease):
+            while not process.ended:
+                if is_recalled(directory):
+                    process.end(GAVE_WAY)
+                else:
+                    time.sleep(POLL_SECONDS)
+
+    if is_recalled(directory):
+        process.end(GAVE_WAY)
+    threading.Thread(target=watch, name="drafter loan", daemon=True).start()

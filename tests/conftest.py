@@ -48,7 +48,7 @@ from dsd_node.stage.disk.cache import DiskPrefixCache
 from dsd_node.stage.scheduler import Scheduler
 from tests import zygote
 
-pytest_plugins = ("tests.tiers", "tests.releases")
+pytest_plugins = ("tests.tiers", "tests.releases", "tests.virtual_gpu")
 
 os.environ["OMP_NUM_THREADS"] = "1"  # of whatever tests start: processes are not to take the cores from each other
 os.environ["DSD_NO_PORT_MAPPING"] = "1"  # Only faults/nat may talk to a router, inside its own network namespaces.

@@ -120,11 +120,15 @@ def wanted_tensors(library: Library, path: Path) -> dict[str, tuple[int, ...]]:
     return shapes
 
 
+def byte_tokens() -> list[str]:
+    """Return byte-level BPE's spelling of each byte."""
+    unprintable = [*range(33), *range(127, 161), 173]
+    return [chr(256 + unprintable.index(byte) if byte in unprintable else byte) for byte in range(256)]
+
+
 def byte_tokenizer(vocab_size: int) -> dict[str, Value]:
     """Return the metadata of a tokenizer with a token per byte, one merge, filler, and three control tokens at the end."""
-    unprintable = [*range(33), *range(127, 161), 173]
-    tokens = [chr(256 + unprintable.index(byte) if byte in unprintable else byte) for byte in range(256)]
-    tokens += ["th", *(f"w{number}" for number in range(vocab_size - 260))]
+    tokens = [*byte_tokens(), "th", *(f"w{number}" for number in range(vocab_size - 260))]
     values: dict[str, Value] = {
         "model": "gpt2",
         "pre": "qwen2",

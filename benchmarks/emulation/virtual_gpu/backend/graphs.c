@@ -1,0 +1,60 @@
+/* Logs each graph, and keeps the card busy for its roofline time: the slower of reading its operands and of its arithmetic. */
+#include "virtual_gpu.h"
+
+enum { MAX_PROBES = 8 };
+static const double KERNEL_LAUNCH_SECONDS = 1e-6;
+
+static double seconds_of(const Tensor *node, const CardState *card) {
+    const Tensor *weights = node->src[0], *queries = node->src[0], *keys = node->src[1];
+    double bytes, operations;
+    if (ggml_is_empty(node)) return 0;
+    if (is_op(node, "FLASH_ATTN_EXT")) {
+        bytes = 2.0 * ggml_row_size(keys->type, ggml_nelements(keys));
+        operations = 4.0 * ggml_nelements(queries) * keys->ne[1];
+    } else if (is_op(node, "MUL_MAT") || is_op(node, "MUL_MAT_ID")) {
+        /* Each of a mixture's ne[2] rows chooses ne[1] experts at random. */
+        double unread = is_op(node, "MUL_MAT") ? 0 : pow(1 - (double)node->ne[1] / weights->ne[2], node->ne[2]);
+        bytes = (1 - unread) * ggml_nbytes(weights);
+        operations = 2.0 * ggml_nelements(node) * weights->ne[0];
+    } else {
+        return KERNEL_LAUNCH_SECONDS;
+    }
+    return fmax(bytes / card->bandwidth, operations / card->flops);
+}
+
+/* Returns how many runs directly before this one had the same shape. Like CUDA, it knows a graph by its first node. */
+static int count_repeats(StreamState *stream, const Tensor *first, uint64_t shape) {
+    SeenGraph *seen;
+    for (int probe = 0; probe < MAX_PROBES; probe++) {
+        seen = &stream->seen[(hash((uintptr_t)first) + probe) % MAX_GRAPHS];
+        if (!seen->first || seen->first == first) break;
+    }
+    *seen = (SeenGraph){first, shape, seen->shape == shape ? seen->repeats + 1 : 0};
+    return seen->repeats;
+}
+
+int compute_graph(Stream *stream, Graph *graph) {
+    Card *card = card_of(stream->device);
+    StreamState *state = stream->context;
+    Tensor **nodes = ggml_graph_nodes(graph);
+    int count = ggml_graph_n_nodes(graph);
+    if (!count) return SUCCESS;
+
+    uint64_t shape = count;
+    int64_t rows = 0, cells = 0, logits = 0;
+    double seconds = 0;
+    for (int i = 0; i < count; i++) {
+        const Tensor *node = nodes[i];
+        shape = hash(shape + node->op + (uintptr_t)node->data + node->ne[0] * 3 + node->ne[1] * 1021 + node->ne[2] * 1048573);
+        seconds += seconds_of(node, card->state);
+        if (is_op(node, "ROPE")) rows = node->ne[2];
+        if (is_op(node, "FLASH_ATTN_EXT")) cells = fmax(cells, node->src[1]->ne[1]);
+        if (is_op(node, "MUL_MAT") && strstr(node->src[0]->name, "nextn.eh_proj")) state->is_head = true;
+        if (node->op != OP_NONE && !strcmp(node->name, "result_output")) logits = node->ne[1];
+    }
+    if (role != DRAFTER) role = state->is_head ? HEAD : STAGE;
+    int repeats = count_repeats(state, nodes[0], shape);
+    dprintf(card->log, "graph %d %d %ld %ld %ld %d %.0f\n", getpid(), role, rows, logits, cells, repeats, seconds * 1e9);
+    occupy(card, seconds);
+    return card->state->computes ? ggml_backend_graph_compute(state->cpu, graph) : SUCCESS;
+}

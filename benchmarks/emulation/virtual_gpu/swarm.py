@@ -1,0 +1,148 @@
+"""`dsd up` on machines with virtual cards, over loopback, and conversations with its gateway."""
+
+import asyncio
+import os
+import re
+import socket
+import subprocess
+import sys
+from asyncio.subprocess import Process
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import httpx
+import psutil
+
+from benchmarks.emulation.virtual_gpu.hollow_model import MODELS
+from benchmarks.emulation.virtual_gpu.machine import Machine
+from benchmarks.emulation.virtual_gpu.rig import Rig
+from benchmarks.emulation.virtual_gpu.vocabulary import words
+from dsd_core.backends.find import find_model
+from dsd_core.backends.siblings import sibling_for
+from dsd_core.errors import DsdError
+from dsd_core.home_files import Phase
+from dsd_launcher.home import Home
+
+START_SECONDS = REQUEST_SECONDS = 600.0
+POLL_SECONDS = 0.2
+JOIN_COMMAND = re.compile(r"dsd up --join ([\w-]+)")
+
+
+@dataclass(slots=True)
+class Member:
+    """A machine's running `dsd up`."""
+
+    machine: Machine
+    process: Process
+    address: str
+    url: str
+
+    @property
+    def home(self) -> Home:
+        return Home(self.machine.folder / "home")
+
+    @property
+    def log(self) -> str:
+        """The output of `dsd up`, with the logs of its node and gateway."""
+        return (self.machine.folder / "output").read_text()
+
+    async def kill(self) -> None:
+        """End all of its processes at once, like a power cut."""
+        if self.process.returncode is None:
+            launcher = psutil.Process(self.process.pid)
+            for process in (launcher, *launcher.children(recursive=True)):
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
+        await self.process.wait()
+
+
+@asynccontextmanager
+async def dsd_up(
+    rig: Rig, model: Path, machines: Sequence[Machine], *flags: str, layers: Sequence[str] = ()
+) -> AsyncIterator[list[Member]]:
+    """Run `dsd up` on each machine, and yield when all serve. Each has the model and its default drafter already.
+
+    `layers` names each machine's span, which DSD chooses otherwise. Other settings go into a machine's `environment`.
+    """
+    members: list[Member] = []
+    try:
+        async with asyncio.timeout(START_SECONDS):
+            join: list[str] = []
+            for index, machine in enumerate(machines):
+                _cache_drafter(rig, model, machine)
+                members.append(await _start(machine, [str(model), *join, *flags], layers[index] if layers else None))
+                while not (printed := JOIN_COMMAND.search(members[0].log)):
+                    await _pause(members)
+                join = [f"--join={printed[1]}@{members[0].address}"]
+            for member in members:
+                while (state := member.home.read_state()).phase != Phase.SERVING or not (state.url and state.model):
+                    await _pause(members)
+        yield members
+    finally:
+        for index, member in enumerate(members):
+            print(f"--- machine {index}\n{member.log}", file=sys.stderr)
+        await asyncio.gather(*(member.kill() for member in members))
+
+
+async def _start(machine: Machine, arguments: Sequence[str], layers: str | None) -> Member:
+    with socket.create_server(("127.0.0.1", 0)) as node, socket.create_server(("127.0.0.1", 0)) as gateway:
+        address, port = f"127.0.0.1:{node.getsockname()[1]}", gateway.getsockname()[1]
+    places = f"--data-dir={machine.folder / 'home'}", f"--listen={address}", f"--port={port}"
+    environment = {**os.environ, **machine.environment, **({"DSD_LAYERS": layers} if layers else {})}
+    with (machine.folder / "output").open("w") as output:
+        command = sys.executable, "-m", "dsd_launcher", "up", *arguments, *places, "--no-browser", "--verbose"
+        process = await asyncio.create_subprocess_exec(
+            *command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment
+        )
+    return Member(machine, process, address, f"http://127.0.0.1:{port}")
+
+
+async def _pause(members: Sequence[Member]) -> None:
+    if any(member.process.returncode is not None for member in members):
+        raise DsdError("a `dsd up` has ended; see its log")
+    await asyncio.sleep(POLL_SECONDS)
+
+
+def _cache_drafter(rig: Rig, model: Path, machine: Machine) -> None:
+    """Put a hollow drafter where the hub's client would have stored the one that DSD chooses."""
+    drafter = next((each.drafter for name, each in MODELS.items() if model.name.startswith(name)), "")
+    if drafter and not machine.hub_cache.exists() and (sibling := sibling_for(find_model(str(model)))):
+        repository, _, quantisation = sibling.partition(":")
+        directory, commit = machine.hub_cache / f"models--{repository.replace('/', '--')}", "0" * 40
+        for part in ("refs", f"snapshots/{commit}"):
+            (directory / part).mkdir(parents=True)
+        (directory / "refs/main").write_text(commit)
+        (directory / f"snapshots/{commit}/{drafter}-{quantisation}.gguf").symlink_to(rig.model(drafter))
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    prompt_tokens: int
+    cached_tokens: int
+    completion_tokens: int
+    text: str
+    """The reasoning and the answer."""
+
+
+@dataclass(slots=True)
+class Conversation:
+    """A chat with the gateway at `url`. Conversations of different names have different texts."""
+
+    url: str
+    name: str = "agent"
+    messages: list[dict[str, Any]] = field(default_factory=list)
+
+    async def turn(self, new_tokens: int, max_tokens: int = 16, **fields: Any) -> Turn:
+        """Add a message of `new_tokens`, and its answer. A refusal raises DsdError, and leaves the history as it was."""
+        messages = [*self.messages, {"role": "user", "content": words(new_tokens, f"{self.name} {len(self.messages)}")}]
+        async with httpx.AsyncClient(base_url=self.url, timeout=REQUEST_SECONDS, trust_env=False) as http:
+            response = await http.post("/v1/chat/completions", json={"messages": messages, "max_tokens": max_tokens, **fields})
+        if response.is_error:
+            raise DsdError(f"{response.status_code}: {response.json()['error']['message']}")
+        answer, usage = response.json()["choices"][0]["message"], response.json()["usage"]
+        self.messages = [*messages, {"role": "assistant", "content": answer["content"] or ""}]
+        text = (answer.get("reasoning_content") or "") + (answer["content"] or "")
+        return Turn(usage["prompt_tokens"], usage["prompt_tokens_details"]["cached_tokens"], usage["completion_tokens"], text)

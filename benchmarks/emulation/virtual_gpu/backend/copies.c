@@ -45,7 +45,8 @@ static void choose_experts(int32_t *data, size_t count, size_t experts) {
 
 static void favour_tokens(float *logits, size_t first_row, size_t rows, size_t vocab_size, double acceptance) {
     for (size_t row = 0; row < rows; row++) {
-        uint64_t dice = hash(positions[output_rows[first_row + row]] + 1);
+        /* A head's row has the position of its hidden state, which is one before that of its token. */
+        uint64_t dice = hash(positions[output_rows[first_row + row]] + (role == HEAD ? 2 : 1));
         bool is_wrong = role != STAGE && hash(dice) % 1000 >= 1000 * acceptance;
         logits[row * vocab_size + (FIRST_WORD + dice % WORDS + is_wrong) % vocab_size] = FAVOURITE_LOGIT;
     }

@@ -33,6 +33,8 @@ class _Session:
     """The number of draft steps whose cells follow. The next inputs overwrite them."""
     block: list[BestLogits] = field(default_factory=list)
     """What a head that drafts blocks has computed for the latest step and those after it."""
+    is_swapped_out: bool = False
+    """Whether the target's prefix was in host memory when the worker was last told."""
 
 
 class LlamaHead:
@@ -64,6 +66,7 @@ class LlamaHead:
             session.pending = [row for row in session.pending if row.position < position]
 
     def extend(self, kv_cache: SessionKvCache, inputs: Sequence[HeadInput]) -> None:
+        self.release_unused()
         self.truncate(kv_cache, inputs[0].position)
         session = self._sessions.get(kv_cache) or self._open(kv_cache)
         session.pending += inputs
@@ -87,12 +90,17 @@ class LlamaHead:
         session.positions, session.pending = list(original.positions), list(original.pending)
         self.truncate(target, length)
         if session.positions:
-            self._ask("head copy", source=original.id, session=session.id)
+            self._ask("head copy", source=original.id, session=session.id, length=len(session.positions))
 
     def release_unused(self) -> None:
-        """Free the cells of closed sessions, and swap out those of cached prefixes, which would slow every pass."""
+        """Free the cells of closed sessions, and swap out those whose prefix the target has swapped out."""
         closed = [self._sessions.pop(kv_cache).id for kv_cache in list(self._sessions) if kv_cache.closed]
-        idle = [each.id for cache, each in self._sessions.items() if isinstance(cache, LlamaSessionCache) and cache.is_kept]
+        idle = []
+        for kv_cache, session in self._sessions.items():
+            is_swapped_out = isinstance(kv_cache, LlamaSessionCache) and kv_cache.stored is not None
+            if is_swapped_out and not session.is_swapped_out:
+                idle.append(session.id)
+            session.is_swapped_out = is_swapped_out
         if closed or idle:
             with suppress(DsdError):  # a dead worker has freed them too
                 self._ask("head release", closed=closed, idle=idle)
@@ -103,7 +111,6 @@ class LlamaHead:
         return len(session.positions) * self._position_bytes + sum(len(row.taps) for row in session.pending) if session else 0
 
     def _open(self, kv_cache: SessionKvCache) -> _Session:
-        self.release_unused()
         session = self._sessions[kv_cache] = _Session(next(self._ids))
         return session
 

@@ -1,6 +1,10 @@
-"""The sessions in a draft head's KV cache. They are swapped out when cells or sequences run short, and in when they decode."""
+"""The sessions in a draft head's KV cache. Like the target's, they share the cells of a common prefix.
+
+A session is swapped out with the target's prefix or when sequences run short, and in when it decodes.
+"""
 
 from dataclasses import dataclass
+from itertools import count
 
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
 
@@ -13,7 +17,15 @@ SCRATCH = SEQUENCES
 @dataclass(frozen=True, slots=True)
 class _Resident:
     sequence: int
-    cells: int
+    runs: dict[int, range]
+    """The positions of its cells in order, by run id. Sessions with the same run share its cells, as far as both reach."""
+
+    @property
+    def cells(self) -> int:
+        return sum(map(len, self.runs.values()))
+
+    def runs_before(self, stop: int) -> dict[int, range]:
+        return {run: range(cells.start, min(cells.stop, stop)) for run, cells in self.runs.items() if cells.start < stop}
 
 
 class HeadCells:
@@ -26,6 +38,7 @@ class HeadCells:
     def __init__(self, window: int) -> None:
         self.num_sequences = SEQUENCES + 1 + (SEQUENCES if window else 0)
         self._window = window
+        self._run_ids = count()
         self._resident: dict[int, _Resident] = {}
         """The sessions in the KV cache, least recently used first."""
         self._swapped: dict[int, tuple[list[State], int]] = {}
@@ -37,25 +50,21 @@ class HeadCells:
 
     def swap_in(self, session: int, start: int, rows: int) -> int | None:
         """Return a sequence with the session's first `start` cells and capacity for `rows` more, or None if there is none."""
-        blocks, saved = self._swapped.pop(session, ([], 0))
-        spare = self._capacity - max(saved, start + rows)
-        if spare < 0:
-            self.free(session)
+        if session not in self._resident and not self._restore(session):
             return None
-        own = self._resident.pop(session, None)
-        while len(self._resident) >= SEQUENCES or sum(other.cells for other in self._resident.values()) > spare:
-            self.swap_out(next(iter(self._resident)))
-        sequence = own.sequence if own else min(set(range(SEQUENCES)) - {other.sequence for other in self._resident.values()})
-        for block in blocks:
-            if not self._cache.restore_sequence(SCRATCH, block):
-                self._truncate(sequence, 0)
-                return None
-            self._cache.copy(SCRATCH, sequence, 0, -1)
-            self._cache.remove(SCRATCH, 0)
-            self.pin(sequence, 0)
-        self._truncate(sequence, start)
-        self._resident[session] = _Resident(sequence, start + rows)
-        return sequence
+        own = self._resident.pop(session)
+        runs = own.runs_before(start)
+        last = next(reversed(runs), None)
+        if last is None or any(last in other.runs for other in self._resident.values()):
+            runs[next(self._run_ids)] = range(start, start + rows)
+        else:
+            runs[last] = range(runs[last].start, start + rows)
+        if start > own.cells or not self._make_room(runs):
+            self._truncate(own.sequence, 0)
+            return None
+        self._truncate(own.sequence, start)
+        self._resident[session] = _Resident(own.sequence, runs)
+        return own.sequence
 
     def pin(self, sequence: int, start: int) -> None:
         """Protect the cells that a sequence has just gained, from position `start` on."""
@@ -71,16 +80,62 @@ class HeadCells:
         for session in list(self._resident):
             self.swap_out(session)
 
-    def copy(self, source: int, session: int) -> None:
+    def copy(self, source: int, session: int, length: int) -> None:
+        """Start a session with the first `length` cells of `source`."""
         if source in self._swapped:
             self._swapped[session] = self._swapped[source]
         elif source in self._resident:
-            self._swapped[session] = self._save(self._resident[source])
+            original = self._resident[source] = self._resident.pop(source)  # The most recently used keeps its sequence.
+            sequence = self._free_sequence()
+            self._cache.copy(original.sequence, sequence, 0, -1)
+            self.pin(sequence, 0)
+            self._truncate(sequence, length)
+            self._resident[session] = _Resident(sequence, original.runs_before(length))
 
     def free(self, session: int) -> None:
         self._swapped.pop(session, None)
         if resident := self._resident.pop(session, None):
             self._truncate(resident.sequence, 0)
+
+    def _restore(self, session: int) -> bool:
+        """Make a session resident with the cells that it has in host memory, if any. Return False if they do not fit."""
+        blocks, cells = self._swapped.pop(session, ([], 0))
+        sequence, runs = self._free_sequence(), {next(self._run_ids): range(cells)}
+        if not self._make_room(runs):
+            return False
+        for block in blocks:
+            if not self._cache.restore_sequence(SCRATCH, block):
+                self._truncate(sequence, 0)
+                return False
+            self._cache.copy(SCRATCH, sequence, 0, -1)
+            self._cache.remove(SCRATCH, 0)
+            self.pin(sequence, 0)
+        self._resident[session] = _Resident(sequence, runs)
+        return True
+
+    def _free_sequence(self) -> int:
+        if len(self._resident) == SEQUENCES:
+            self.swap_out(next(iter(self._resident)))
+        return min(set(range(SEQUENCES)) - {other.sequence for other in self._resident.values()})
+
+    def _make_room(self, runs: dict[int, range]) -> bool:
+        """Free the least recently used sessions until these cells fit, or return False if they never can.
+
+        The target still holds those sessions, so they would be swapped in and out at every step. They draft on from their
+        next tokens instead.
+        """
+        if sum(map(len, runs.values())) > self._capacity:
+            return False
+        while self._cells_with(runs) > self._capacity:
+            self.free(next(iter(self._resident)))
+        return True
+
+    def _cells_with(self, runs: dict[int, range]) -> int:
+        longest: dict[int, int] = {}
+        for each in (runs, *(other.runs for other in self._resident.values())):
+            for run, cells in each.items():
+                longest[run] = max(longest.get(run, 0), len(cells))
+        return sum(longest.values())
 
     def _truncate(self, sequence: int, start: int) -> None:
         self._cache.remove(sequence, start)

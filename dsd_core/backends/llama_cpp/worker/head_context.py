@@ -7,7 +7,7 @@
                     block: for a head that drafts blocks, the fields of `Block`
                     -> ok: False if the session's cells are lost. If `drafts`, the best ids int64 [n] and their logits after
                     the last row, or such a pair for each position of the block
-    head copy       source, session: starts a session with the cells of another
+    head copy       source, session, length: starts a session with the first cells of another
     head release    closed: sessions to free; idle: sessions to swap out to host memory
 """
 
@@ -136,7 +136,7 @@ class HeadContext:
         return Message("decoded", {"ok": False})
 
     def copy(self, request: Message) -> Message:
-        self._sessions.copy(request.fields["source"], request.fields["session"])
+        self._sessions.copy(request.fields["source"], request.fields["session"], request.fields["length"])
         return Message("done")
 
     def release(self, request: Message) -> Message:

@@ -128,6 +128,18 @@ def test_the_state_survives_a_resize_of_the_kv_cache_and_can_be_copied(headed, s
         assert head.nbytes(copied) == 0
 
 
+def test_sessions_that_share_cells_continue_independently(headed, session):
+    head, other_text = headed.whole.draft_head, [*TEXT[:18], *TEXT[200:222]]
+    (memory, inputs), (_, other_inputs) = session(TEXT[:40]), session(other_text)
+    expected = all_logits(head, memory)
+    with closing(headed.whole.reserve(40)) as copied:
+        head.copy(memory, copied, 17)
+        head.extend(copied, other_inputs[17:])
+        assert distance(all_logits(head, copied), headed.head_logits(other_text)[0]) < TOLERANCE
+        head.extend(memory, inputs[-1:])
+        assert distance(all_logits(head, memory), expected) < TOLERANCE
+
+
 def test_arbitrary_tap_bits_do_not_affect_other_sessions(headed, session):
     head, random = headed.whole.draft_head, np.random.default_rng(0)
     (memory, inputs), (victim, its_inputs) = session(TEXT[:20]), session(TEXT[20:40])

@@ -1,9 +1,9 @@
-"""Simulate what trial passes and turn-taking gain, with the stage's own sizing on devices of given costs.
+"""Simulate what trial passes and large passes beside decoding gain, with the stage's own sizing on devices of given costs.
 
     python -m benchmarks prefill_passes [--tokens N]
 
 trials   TTFT of a stage's first prompt without trial passes, relative to that with them
-turns    the same for a prompt beside a decoding session, without and with turn-taking, and what that session gets meanwhile
+beside   the same for a prompt beside a decoding session, with small and with large passes, and what that session gets meanwhile
 """
 
 import argparse
@@ -17,7 +17,7 @@ from rich.table import Table
 
 from benchmarks.option_types import positive
 from dsd_node.stage import chunk_sizes
-from dsd_node.stage.calibration import MAX_PREFILL_PROBE_SECONDS, PREFILL_PROBES
+from dsd_node.stage.calibration import PREFILL_PROBES
 from dsd_node.stage.chunk_sizes import PassDemands, prefill_budget, turn_seconds
 from dsd_node.stage.prefill_costs import MIN_UPLOAD_ROWS, PrefillCosts
 
@@ -37,6 +37,7 @@ def _host_experts(upload_seconds: float) -> Device:
 
 DEVICES = {
     "dense, GPU": Device(lambda rows: 0.052 + 0.0024 * rows),
+    "experts, GPU": Device(lambda rows: 0.002 + 0.025 * (1 - (15 / 16) ** rows) + 0.00015 * rows),
     "experts in RAM, upload of 1 s": _host_experts(1.03),
     "experts in RAM, upload of 4 s": _host_experts(4.0),
     "experts, CPU": Device(lambda rows: 0.057 * rows + min(0.8, 0.02 * rows), is_gpu=False),
@@ -50,8 +51,6 @@ def calibrated(device: Device) -> PrefillCosts:
         costs.add(rows, device.seconds(rows), has_logits=True)
     for rows in PREFILL_PROBES if device.is_gpu else ():
         costs.add(rows, device.seconds(rows))
-        if device.seconds(rows) > MAX_PREFILL_PROBE_SECONDS:
-            break
     return costs
 
 
@@ -89,13 +88,13 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tokens", type=positive, default=16000, metavar="N", help="of the prompt (%(default)s)")
     tokens = parser.parse_args(arguments).tokens
-    columns = ["trials: TTFT, s", "gain", "turns: TTFT, s", "gain", "other's tokens/s", "its longest stall, s"]
+    columns = ["trials: TTFT, s", "gain", "beside: TTFT, s", "gain", "other's tokens/s", "its longest stall, s"]
     table = Table("device", *columns, title=f"A prompt of {tokens:,} tokens on simulated devices, without / with")
     for name, device in DEVICES.items():
         tried, in_turns = prefill_alone(device, calibrated(device), tokens), prefill_beside_decoding(device, tokens)
         with patch.multiple(chunk_sizes, MAX_FIRST_TRIAL_SHARE=0.0, MAX_TRIAL_SHARE=0.0):
             untried = prefill_alone(device, calibrated(device), tokens)
-        with patch.object(chunk_sizes, "turn_rows", lambda *_: 0):
+        with patch.object(chunk_sizes, "_large_pass", lambda *_: 0):
             interleaved = prefill_beside_decoding(device, tokens)
         ttft, speed, stall = (f"{one:.1f} / {other:.1f}" for one, other in zip(interleaved, in_turns, strict=True))
         trial_cells = f"{untried:.1f} / {tried:.1f}", f"{untried / tried:.2f}"

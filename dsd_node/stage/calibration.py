@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
@@ -21,12 +22,12 @@ LOCK_SECONDS = 4.0
 """The longest wait for other nodes of this machine to finish calibrating."""
 IDLE_SECONDS = (20.0, 40.0)
 """The range of idle time before the second calibration. It is random so that nodes started together spread out."""
-PREFILL_PROBES = (64, 64, 256)
-"""The prefill passes that tell the fixed cost from the cost per row. The first also warms up their kernels."""
+PREFILL_PROBES = (64, 64, 256, 256)
+"""The prefill passes that tell the fixed cost from the cost per row. The first of each size may compile its kernels."""
 MAX_PREFILL_PROBE_SECONDS = 3.0
-"""No probe follows one that took longer. Real prompts then show the costs."""
+"""No probe follows one that took longer, unless the span uploads weights. A lone prompt then shows the costs."""
 MIN_PROBED_PASS_SECONDS = 0.005
-"""A span whose decode pass is shorter has no prefill probes: its first prompt shows the costs in no time."""
+"""A span on a CPU whose decode pass is shorter has no prefill probes: its first prompt shows the costs in no time."""
 MAX_CHEAP_ROWS_RATIO = 4.0
 """Rows are cheap, as on a GPU, if a pass of 16 costs less than this many passes of one."""
 
@@ -37,19 +38,21 @@ async def calibrate(scheduler: Scheduler) -> None:
     await _probe_decoding(scheduler)
     if not _has_fixed_cost(scheduler):
         return
+    layout = getattr(scheduler.span, "layout", None)
+    limit = math.inf if layout and layout.uploads else MAX_PREFILL_PROBE_SECONDS
     with suppress(OutOfCapacity):
         for rows in PREFILL_PROBES:
-            if scheduler.frames_submitted != frames_before or await scheduler.probe_prefill(rows) > MAX_PREFILL_PROBE_SECONDS:
+            if scheduler.frames_submitted != frames_before or await scheduler.probe_prefill(rows) > limit:
                 return
 
 
 def _has_fixed_cost(scheduler: Scheduler) -> bool:
     """Return whether large passes may cost far less per row than small ones. On a CPU, probing them would delay the start."""
     curve = scheduler.costs.curve()
-    if curve is None or not scheduler.span.weight_bytes or curve.seconds(1) < MIN_PROBED_PASS_SECONDS:
+    if curve is None or not scheduler.span.weight_bytes:
         return False
     has_cheap_rows = any(rows == 16 and seconds < MAX_CHEAP_ROWS_RATIO * curve.seconds(1) for rows, seconds in curve.points)
-    return has_cheap_rows or not scheduler.uses_cpu
+    return not scheduler.uses_cpu or (has_cheap_rows and curve.seconds(1) >= MIN_PROBED_PASS_SECONDS)
 
 
 async def _probe_decoding(scheduler: Scheduler) -> None:

@@ -2,7 +2,8 @@
 
     nobody decodes    enough to make the fixed cost negligible, but fewer if later stages would idle too long meanwhile
     others decode     as many as take the time of a few decode passes
-    ... unless the fixed cost alone exceeds that: then a large pass and the decoding sessions take turns
+    ... unless that would be mostly fixed cost, as on a GPU: then as many as take a few fixed costs, at any depth
+    ... and if a reader notices such a pass, it takes turns with the decoding sessions
 
 The size of a frame plays no part: a stage merges and splits them.
 """
@@ -11,7 +12,7 @@ import math
 from dataclasses import dataclass
 
 from dsd_core.pipelines.memory.layout import TILE_ROWS
-from dsd_node.stage.prefill_costs import PrefillCosts
+from dsd_node.stage.prefill_costs import MIN_UPLOAD_ROWS, PrefillCosts
 
 CHUNK_SECONDS = 0.1
 """The duration that a prefill pass may always have while no session decodes. A new request waits for the pass to end."""
@@ -31,6 +32,12 @@ MAX_FIRST_TRIAL_SHARE, MAX_TRIAL_SHARE = 0.3, 0.05
 stage that never learns of an upload prefills every prompt seven times too slowly."""
 PREFILL_BUDGET_RATIO = 2.5
 """The duration of a prefill pass while other sessions decode, in decode passes. A token waits for one such pass per stage."""
+SHARED_LARGE_PASS = 4.0
+"""The duration of a large pass beside decoding sessions, in fixed costs. It adds a third to the cost of the rows."""
+MIN_LARGE_PASS_GAIN = 1.5
+"""How many times cheaper than in a small pass a row must be to justify that stall. A CPU gains less."""
+UNNOTICED_STALL_SECONDS = 0.25
+"""The stall on all stages together that earns no turn. Text still flows at reading speed, and turns would multiply the TTFT."""
 MIN_BUDGET_SECONDS = 0.01
 """The shortest prefill pass that is planned. Nobody notices this delay, and shorter passes are mostly overhead."""
 MIN_BUDGET_ROWS = 4
@@ -69,6 +76,8 @@ class PassDemands:
     prompt_rows: int = 0
     """The length of the whole prompt, as far as it is known; 0 if the rows are no prompt."""
     route: Route = WHOLE_MODEL
+    depth: int = 0
+    """The tokens that the session has in the KV cache."""
 
 
 def prefill_budget(costs: PrefillCosts, load: PassDemands, min_rows: int = MIN_BUDGET_ROWS) -> int:
@@ -76,22 +85,22 @@ def prefill_budget(costs: PrefillCosts, load: PassDemands, min_rows: int = MIN_B
     if not costs.mean_row_seconds:
         return load.max_rows
     if load.decode_seconds is None:
-        rows = _without_decoding(costs, load)
-    else:
-        rows = turn_rows(costs, load) or _small_pass(costs, load.decode_seconds, min_rows)
-    return min(rows, load.max_rows)
+        return min(_without_decoding(costs, load), load.max_rows)
+    can_be_large = load.prompt_rows or not turn_rows(costs, load)  # Only prompts wait for their turn.
+    if can_be_large and (rows := _large_pass(costs, load, load.decode_seconds)):
+        return rows
+    return min(_small_pass(costs, load.decode_seconds, min_rows), load.max_rows)
 
 
 def turn_rows(costs: PrefillCosts, load: PassDemands) -> int:
-    """Return the rows of a pass that takes turns with the decoding sessions, or 0 if small passes prefill as fast.
+    """Return the rows of a pass that takes turns with the decoding sessions, or 0 if passes are short enough to alternate.
 
     The pass stalls them on every stage in a row, and they then get as long as one stage took. See `turn_seconds`.
     """
-    if load.decode_seconds is None or not load.prompt_rows or costs.fixed_seconds <= _budget_seconds(load.decode_seconds):
+    if load.decode_seconds is None or costs.fixed_seconds <= _budget_seconds(load.decode_seconds):
         return 0
-    rows = min(load.max_rows, max(TILE_ROWS, _rows_within(costs, MIN_LARGE_PASS * costs.fixed_seconds)))
-    period = costs.seconds(rows) + turn_seconds(costs.seconds(rows), load.route)
-    return rows if period / rows < (costs.small_row_seconds or math.inf) else 0
+    rows = _large_pass(costs, load, load.decode_seconds)
+    return rows if costs.seconds(rows) * load.route.stages > UNNOTICED_STALL_SECONDS else 0
 
 
 def turn_seconds(pass_seconds: float, route: Route) -> float:
@@ -101,6 +110,16 @@ def turn_seconds(pass_seconds: float, route: Route) -> float:
 
 def _budget_seconds(decode_seconds: float) -> float:
     return max(MIN_BUDGET_SECONDS, PREFILL_BUDGET_RATIO * decode_seconds)
+
+
+def _large_pass(costs: PrefillCosts, load: PassDemands, decode_seconds: float) -> int:
+    """Return the rows of a pass beside decoding sessions that is worth its fixed cost, or 0 if small passes do as well."""
+    fixed = costs.fixed_seconds
+    seconds = min(SHARED_LARGE_PASS * fixed, max(MAX_SHARED_CHUNK_SECONDS, MIN_LARGE_PASS * fixed))
+    if seconds <= _budget_seconds(decode_seconds) or costs.gain_of(seconds, load.max_rows) < MIN_LARGE_PASS_GAIN:
+        return 0
+    rows = int((seconds - fixed) / costs.row_seconds_at(load.depth))
+    return min(max(rows, MIN_UPLOAD_ROWS), load.max_rows)
 
 
 def _small_pass(costs: PrefillCosts, decode_seconds: float, min_rows: int) -> int:

@@ -4,14 +4,19 @@ The fixed cost is small on a CPU, one reading of the weights on a GPU, and a sec
 memory for each pass.
 """
 
+import math
 from dataclasses import dataclass
 
 from dsd_core.pipelines.memory.layout import TILE_ROWS
 
 MIN_UPLOAD_ROWS = 32
 """The rows from which llama.cpp uploads weights in host memory to the GPU for a pass."""
+SMALL_PASS_ROWS = range(4, 17)
+"""The sizes of pass with which large ones are compared."""
 MIN_SIZE_RATIO = 2
 """The least ratio between two sizes whose times tell the fixed cost from the cost per row."""
+MAX_FITTED_DEPTH = 2048
+"""The most cached tokens with which a pass adds a size to a fit. Beyond them, its attention would distort the fixed cost."""
 MIN_ROW_SHARE = 0.01
 """The least share of the largest pass's time that is attributed to its rows. Noise can make it look faster than a small one."""
 
@@ -35,22 +40,34 @@ class PrefillCosts:
         self.small_row_seconds = 0.0
         """The same for the latest pass that was too small for an upload."""
         self._fitted_row_seconds = 0.0
+        self._best_small_row_seconds = 0.0
+        self._row_seconds_by_depth: dict[int, float] = {}
+        """The latest `row_seconds` for each power of two of a session's cached tokens."""
         self._latest: tuple[int, float] | None = None
         self._samples: dict[int, _Sample] = {}
 
-    def add(self, rows: int, seconds: float, *, has_logits: bool = False) -> None:
-        """Record a pass. One that `has_logits` for many rows is not fitted, since the LM head would pass for a fixed cost."""
+    def add(self, rows: int, seconds: float, *, has_logits: bool = False, depth: int = 0) -> None:
+        """Record a pass whose prompt had `depth` cached tokens.
+
+        One that `has_logits` for many rows is not fitted, since the LM head would pass for a fixed cost.
+        """
         self.mean_row_seconds = seconds / rows
+        if rows in SMALL_PASS_ROWS:
+            self._best_small_row_seconds = min(self._best_small_row_seconds or math.inf, self.mean_row_seconds)
         if rows < MIN_UPLOAD_ROWS:
             self.small_row_seconds = self.mean_row_seconds
-        if rows < TILE_ROWS or has_logits:
             return
-        self._latest = rows, seconds
-        sample = self._samples.setdefault(rows.bit_length(), _Sample(rows, seconds, 0))
-        sample.count += 1
-        if seconds / rows < sample.seconds / sample.rows:
-            sample.rows, sample.seconds = rows, seconds
-        self._fit()
+        is_comparable = depth <= MAX_FITTED_DEPTH or rows.bit_length() in self._samples or not self.is_fitted
+        if rows >= TILE_ROWS and is_comparable and not has_logits:
+            self._latest = rows, seconds
+            sample = self._samples.setdefault(rows.bit_length(), _Sample(rows, seconds, 0))
+            sample.count += 1
+            if seconds / rows < sample.seconds / sample.rows:
+                sample.rows, sample.seconds = rows, seconds
+            self._fit()
+        if self.is_fitted:  # Otherwise, passes that one disturbance has shrunk below a tile would stay that small.
+            self._latest = rows, seconds
+            self._row_seconds_by_depth[depth.bit_length()] = self.row_seconds
 
     @property
     def row_seconds(self) -> float:
@@ -59,6 +76,18 @@ class PrefillCosts:
             return self.mean_row_seconds
         rows, seconds = self._latest
         return max(self._fitted_row_seconds, (seconds - self.fixed_seconds) / rows)
+
+    def row_seconds_at(self, depth: int) -> float:
+        """Return `row_seconds` for a session of `depth` cached tokens, even if the latest pass was a short conversation's."""
+        return max(self.row_seconds, self._row_seconds_by_depth.get(depth.bit_length(), 0.0))
+
+    def gain_of(self, seconds: float, max_rows: int) -> float:
+        """Return how many times cheaper a row is in a pass of this duration than in a small one. The costs must be fitted.
+
+        It compares the best times. The latest of the size that is not in use would be out of date, and never be corrected.
+        """
+        rows = min(max_rows, (seconds - self.fixed_seconds) / self._fitted_row_seconds)
+        return self._best_small_row_seconds / (self.fixed_seconds / rows + self._fitted_row_seconds)
 
     def seconds(self, rows: int) -> float:
         """Return the predicted duration of a pass."""

@@ -307,8 +307,9 @@ class Scheduler:
             max_rows = min(max_rows, max(MIN_CHUNK_TOKENS, max(MAX_QUEUED_BYTES, self.unsent_bytes.free) // self._row_bytes))
         decode_seconds = self.costs.typical_seconds if others_decode else None
         if prompt is None:
-            return PassDemands(max_rows, decode_seconds)
-        return PassDemands(max_rows, decode_seconds, self._prompts.has_others(prompt), prompt.prompt_rows, prompt.route)
+            return PassDemands(max_rows, decode_seconds, depth=tree.held)
+        is_shared = self._prompts.has_others(prompt)
+        return PassDemands(max_rows, decode_seconds, is_shared, prompt.prompt_rows, prompt.route, tree.held)
 
     def _held_until(self, now: float) -> float:
         """Return until when it is the decoding sessions' turn. It ends early if they all close."""
@@ -381,7 +382,9 @@ class Scheduler:
         if all(item.waiting.prompt is None for item in items):
             self.costs.add_pass(rows, seconds)
         elif rows >= MIN_BUDGET_ROWS:
-            self.prefill_costs.add(rows, seconds, has_logits=8 * sum(len(item.rows.asked) for item in items) > rows)
+            has_logits = 8 * sum(len(item.rows.asked) for item in items) > rows
+            largest = max(items, key=lambda item: len(item.frame.nodes))
+            self.prefill_costs.add(rows, seconds, has_logits=has_logits, depth=int(largest.rows.positions[0]))
 
     async def _allocated(self, allocation: "asyncio.Future[SessionKvCache]") -> SessionKvCache:
         self._decoding.allocating += 1

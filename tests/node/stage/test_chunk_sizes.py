@@ -23,6 +23,16 @@ def host_experts(rows):
     return 1.03 + 0.00035 * rows if rows >= MIN_UPLOAD_ROWS else 0.02 + 0.011 * rows
 
 
+def gpu_experts(rows):
+    """A row reads one expert in 16, so a few rows read most of them."""
+    return 0.002 + 0.025 * (1 - (15 / 16) ** rows) + 0.00015 * rows
+
+
+def at_depth(device, depth):
+    """Add the attention of Qwen3-30B-A3B at 60 TFLOPS."""
+    return lambda rows: device(rows) + 1.3e-8 * depth * rows
+
+
 def cpu(rows):
     return 0.004 * rows
 
@@ -45,7 +55,7 @@ def prefill(costs, device, load=ALONE):
     sizes = []
     while left := load.prompt_rows - sum(sizes):
         sizes.append(min(left, prefill_budget(costs, load)))
-        costs.add(sizes[-1], device(sizes[-1]))
+        costs.add(sizes[-1], device(sizes[-1]), depth=load.depth)
     return sizes
 
 
@@ -112,6 +122,44 @@ def test_large_passes_take_turns_with_decoding_only_where_small_ones_would_starv
     assert bool(turn_rows(costs, load)) == takes_turns
     rows = prefill_budget(costs, load)
     assert rows == 4096 if takes_turns else device(rows) < 4.5 * device(1)
+
+
+@pytest.mark.parametrize("depth", [0, 32_000, 100_000])
+@pytest.mark.parametrize("stages", [1, 3])
+@pytest.mark.parametrize(("device", "max_rows"), [(gpu_experts, 512), (dense, 512), (host_experts, 4096)])
+def test_a_prompt_beside_decoding_costs_a_gpu_little_more_than_alone(device, max_rows, stages, depth):
+    alone, deep = PassDemands(max_rows, prompt_rows=17_000, route=Route(0, stages), depth=depth), at_depth(device, depth)
+    beside = replace(alone, decode_seconds=device(1))
+    lone, shared = (sum(map(deep, prefill(calibrated(device), deep, load))) for load in (alone, beside))
+    assert shared < 1.35 * lone
+
+
+@pytest.mark.parametrize("depth", [32_000, 100_000])
+@pytest.mark.parametrize("device", [gpu_experts, dense])
+def test_a_deep_prompt_stalls_decoding_no_longer_than_a_shallow_one_before_it(device, depth):
+    costs, stalls = calibrated(device), {}
+    for cached in (depth, 1300, depth):
+        load, timed = replace(ALONE, decode_seconds=device(1), depth=cached), at_depth(device, cached)
+        stalls[cached] = max(map(timed, prefill(costs, timed, load)))
+    assert stalls[depth] < 1.3 * stalls[1300]
+
+
+def test_a_pass_that_uploads_experts_stalls_decoding_for_three_uploads_at_any_depth():
+    deep, load = at_depth(host_experts, 100_000), PassDemands(4096, host_experts(1), prompt_rows=17_000, depth=100_000)
+    _, *sizes = prefill(calibrated(host_experts), deep, load)  # The first pass shows what attention costs.
+    assert max(map(deep, sizes)) < 3 * host_experts(MIN_UPLOAD_ROWS)
+
+
+def test_passes_beside_decoding_recover_from_a_disturbance():
+    costs, load = calibrated(gpu_experts), replace(ALONE, decode_seconds=gpu_experts(1), depth=8000)
+    usual = prefill_budget(costs, load)
+    costs.add(usual, 50 * gpu_experts(usual), depth=load.depth)
+    assert prefill(costs, gpu_experts, load)[1] == pytest.approx(usual, rel=0.1)
+
+
+def test_a_replay_beside_decoding_has_large_passes_unless_they_need_turns():
+    assert prefill_budget(calibrated(gpu_experts), PassDemands(4096, gpu_experts(1))) > 256
+    assert prefill_budget(calibrated(host_experts), PassDemands(4096, host_experts(1))) < MIN_UPLOAD_ROWS
 
 
 @pytest.mark.parametrize("stages", [2, 3])

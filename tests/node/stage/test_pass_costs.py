@@ -100,10 +100,18 @@ async def test_probes_see_a_step_in_the_curve(milliseconds):
     assert list(map(engine.costs.curve().seconds, sizes)) == pytest.approx(list(map(real.seconds, sizes)))
 
 
-@pytest.mark.parametrize(("fixed_seconds", "row_seconds", "sizes"), [(0.0, 0.01, []), (0.03, 0.001, [64, 64, 256])])
+@pytest.mark.parametrize(("fixed_seconds", "row_seconds", "sizes"), [(0.0, 0.01, []), (0.03, 0.001, [64, 64, 256, 256])])
 async def test_prefill_passes_are_probed_only_where_rows_are_cheap(fixed_seconds, row_seconds, sizes):
     await calibrate(engine := FakeEngine(row_seconds, [], fixed_seconds))
     assert engine.prefilled == sizes
+
+
+@pytest.mark.parametrize(("fixed_seconds", "uploads", "probes"), [(0.002, False, 4), (4.0, True, 4), (4.0, False, 1)])
+async def test_a_gpus_fixed_cost_is_probed_unless_its_rows_are_slow(fixed_seconds, uploads, probes):
+    engine = FakeEngine(0.0001, [], fixed_seconds)
+    engine.uses_cpu, engine.span.layout = False, SimpleNamespace(uploads=uploads)
+    await calibrate(engine)
+    assert len(engine.prefilled) == probes
 
 
 async def test_nodes_of_one_machine_calibrate_in_turn():

@@ -28,20 +28,21 @@ def choose_drafter(
 ) -> DrafterSource | None:
     """Load the drafter that `Client` documents for this value. A `lasting` draft cache outlives a conversation.
 
-    `keep` lets drafter nodes cache prefixes.
+    `keep` lets draft models cache prefixes.
     """
     name, colon, quantisation = target.name.partition(":")
+    with_recall = partial(RecallSource.load, target, lasting=lasting, keep=keep)
     if isinstance(drafter, str) and drafter.startswith(FETCHED):
         fetched = FetchedDrafter.decode(drafter)
         if fetched and fetched.target == target.shape.manifest_hash:
             found = load_fetched_drafter(fetched, target, swarm.weights, thread)
-            return RecallSource.load(target, lasting=lasting, beside=found)
+            return with_recall(beside=found)
         drafter = None if name == embedded.TARGET_NAME else "recall"
     if not drafter or drafter == "auto":
         if name != embedded.TARGET_NAME:
             names = drafter_candidates(model, target.tokenizer, swarm.recommended_drafter(target.shape))
             found = load_auto_drafter(names, target, thread, download=drafter == "auto")
-            return RecallSource.load(target, lasting=lasting, beside=found)
+            return with_recall(beside=found)
         drafter = embedded.DRAFTER_NAME + colon + quantisation
     if drafter == "none":
         return None
@@ -49,7 +50,7 @@ def choose_drafter(
         return drafter
     kind, _, file = drafter.partition(":")
     if kind == "recall":
-        return RecallSource.load(target, Path(file).expanduser() if file else None, lasting=lasting)
+        return with_recall(Path(file).expanduser() if file else None)
     drafts: DrafterSource
     if drafter == "swarm":
         peers = partial(swarm.drafters, vocabulary_hash(target.tokenizer))
@@ -58,7 +59,7 @@ def choose_drafter(
         drafts = load_drafter(drafter, target.tokenizer, target.shape.vocab_size, thread)
     if kind in ("ngram", embedded.DRAFTER_NAME):
         return drafts
-    return RecallSource.load(target, lasting=lasting, beside=drafts)
+    return with_recall(beside=drafts)
 
 
 def draft_model_in(source: DrafterSource | None) -> DraftModelSource | None:

@@ -47,9 +47,13 @@ class DraftCaches:
 
 
 class RecallSource:
-    """A source of drafts from a caller's draft cache, optionally combined with the local or remote drafter `beside`."""
+    """A source of drafts from a caller's draft cache, optionally combined with the local or remote drafter `beside`.
 
-    def __init__(self, caches: DraftCaches, caller: str = "", beside: DrafterSource | None = None) -> None:
+    With `keep`, a local draft model caches each caller's prefixes, as the stages do.
+    """
+
+    def __init__(self, caches: DraftCaches, caller: str = "", beside: DrafterSource | None = None, keep: bool = True) -> None:
+        self._keeps = keep
         self._caches = caches
         self._caller = caller
         self.beside = beside
@@ -65,23 +69,30 @@ class RecallSource:
 
     def of(self, caller: str) -> "RecallSource":
         """Return a view of this source that uses the draft cache of `caller`."""
-        return RecallSource(self._caches, caller, self.beside)
+        return RecallSource(self._caches, caller, self.beside, self._keeps)
 
     @classmethod
     def load(
-        cls, target: TargetModel, file: Path | None = None, *, lasting: bool = True, beside: DrafterSource | None = None
+        cls,
+        target: TargetModel,
+        file: Path | None = None,
+        *,
+        lasting: bool = True,
+        beside: DrafterSource | None = None,
+        keep: bool = True,
     ) -> "RecallSource":
         """Create a source whose caches start from `file`, or else from the bundled cache for the vocabulary, if any.
 
         Raise UsageError for an invalid file, and VocabularyMismatch for one built with another tokenizer.
         """
         base = load_initial_cache(target, file)
-        return cls(DraftCaches(lambda: DraftCache(Successors(beneath=base)), lasting=lasting), beside=beside)
+        return cls(DraftCaches(lambda: DraftCache(Successors(beneath=base)), lasting=lasting), beside=beside, keep=keep)
 
     async def open(self, rule: ChoiceRule, capacity: int) -> "RecallDrafter":
         cache = self._caches.of(self._caller)
         beside: SessionDrafter | None
-        if isinstance(self.beside, DraftModelSource | SwarmSource) and self._caches.lasting:
+        keeps_prefix = self._keeps if isinstance(self.beside, DraftModelSource) else self._caches.lasting
+        if isinstance(self.beside, DraftModelSource | SwarmSource) and keeps_prefix:
             beside = await self.beside.open(rule, capacity, self._caller)
         else:
             beside = await self.beside.open(rule, capacity) if self.beside is not None else None

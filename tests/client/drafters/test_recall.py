@@ -7,6 +7,7 @@ import pytest
 
 from dsd_client import Client, SamplingParams
 from dsd_client.commands.remember import remember
+from dsd_client.drafters.choice import draft_model_in
 from dsd_client.drafters.recall import MAX_CALLERS, DraftCaches
 from dsd_core.errors import UsageError
 from tests.client.conftest import Clients
@@ -47,6 +48,16 @@ async def test_a_repeated_request_needs_as_many_frames_without_memory_of_answers
     async with Client(swarms[2].addresses, str(target), "recall", memory_of_answers=False) as client:
         results = [await client.generate(PROMPT, max_new_tokens=40, speculation="blocking", lookahead=16) for _ in range(2)]
     assert results[0].stats.frames == results[1].stats.frames
+
+
+@pytest.mark.parametrize("keep", [True, False])
+async def test_a_local_draft_model_keeps_prefixes_if_the_stages_do(
+    swarms: dict[int, InProcessSwarm], target: TinyModel, drafter: TinyModel, keep: bool
+) -> None:
+    async with Client(swarms[2].addresses, str(target), str(drafter), keep=keep, memory_of_answers=not keep) as client:
+        await client.generate(PROMPT, max_new_tokens=8, speculation="blocking", lookahead=2, caller="alice")
+        prefix = draft_model_in(client._drafter)._memory.best_prefix("alice", client.target.tokens(PROMPT))
+    assert (prefix is not None) == keep
 
 
 async def test_recall_is_the_default_drafter(swarms: dict[int, InProcessSwarm], target: TinyModel) -> None:

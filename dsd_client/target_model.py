@@ -1,9 +1,12 @@
 """The client's view of the target model: its tokenizer and generation settings, without weights."""
 
 import logging
+from array import array
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
+
+import numpy as np
 
 from dsd_client.prompt_length import refuse_oversized
 from dsd_core.backends.find import find_model
@@ -99,7 +102,7 @@ class TargetModel:
         ids = self._encode_raw(prompt) if isinstance(prompt, str) else list(prompt)
         if not ids:
             raise UsageError("the prompt is empty; write something")
-        if not all(isinstance(token, int) and 0 <= token < self.shape.vocab_size for token in ids):
+        if not _are_below(ids, self.shape.vocab_size):
             raise UsageError(f"the prompt has token ids outside the vocabulary of {self.shape.vocab_size}")
         return ids
 
@@ -125,9 +128,18 @@ class TargetModel:
 def require_text(text: str) -> None:
     """Raise UsageError if `text` cannot be encoded as UTF-8."""
     try:
-        text.encode()  # Python represents undecodable input bytes as lone surrogates.
+        if not text.isascii():
+            text.encode()  # Python represents undecodable input bytes as lone surrogates.
     except UnicodeEncodeError:
         raise UsageError("the text is not UTF-8; save it as UTF-8, or set the terminal to it") from None
+
+
+def _are_below(ids: list[int], vocab_size: int) -> bool:
+    """Test whether all ids are integers from 0 to below `vocab_size`. A loop would take 10 ms for 100,000 of them."""
+    try:
+        return isinstance(ids[0], int) and int(np.max(array("I", ids))) < vocab_size
+    except (TypeError, OverflowError):
+        return False
 
 
 def _warn_unsupported_settings(settings: Mapping[str, Any], model: str) -> None:

@@ -16,6 +16,9 @@ MEDIA_START = re.compile(
     rb'|[\[,]\s{0,64}"(?=(?:data:[^",]{0,200},)?(?:%b)[\w+/\\-]{256}))' % IMAGE_MAGIC.replace("/", r"\\?/").encode()
 )
 """The JSON before a string that holds a file in base64: a member's name, or the start of an array's item."""
+BASE64_FLAGS = bytes(bool(re.match(rb"[\w+/\\-]", bytes([byte]))) for byte in range(256))
+BASE64_RUN = b"\1" * 256
+"""What follows every MEDIA_START, after translation by BASE64_FLAGS. It is found twenty times as fast as the pattern."""
 MAX_START_BYTES = 640
 """More than MEDIA_START reads."""
 MAX_MEDIUM_BYTES = MAX_IMAGE_BYTES * 3 // 2
@@ -49,7 +52,7 @@ class MediaExtractor:
         return self._images.nbytes + self._others.nbytes + len(self._current or b"")
 
     def feed(self, chunk: bytes, *, is_last: bool) -> None:
-        data, position = self._unread + chunk, 0
+        data, position, flags = self._unread + chunk, 0, b""
         while True:
             if self._current is not None:
                 end = data.find(b'"', position)
@@ -60,7 +63,9 @@ class MediaExtractor:
                     return
                 self._finish(self._current)
                 self._current, position = None, end
-            if (start := MEDIA_START.search(data, position)) is None:
+            flags = flags or data.translate(BASE64_FLAGS)
+            run = flags.find(BASE64_RUN, position)
+            if run < 0 or (start := MEDIA_START.search(data, max(position, run - MAX_START_BYTES))) is None:
                 settled = len(data) if is_last else max(position, len(data) - MAX_START_BYTES)
                 self.text += data[position:settled]
                 self._unread = data[settled:]

@@ -14,6 +14,7 @@ from jinja2 import Template, TemplateError, TemplateSyntaxError, nodes
 from jinja2.exceptions import SecurityError
 from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
+from jinja2.runtime import LoopContext
 from jinja2.sandbox import MAX_RANGE, ImmutableSandboxedEnvironment
 from jinja2.utils import Namespace
 
@@ -41,12 +42,19 @@ def render(
     try:
         # The template may change lists and messages, so it gets copies.
         return compiled.render(
-            messages=[AssignableMessage(deepcopy(_normalise_message(message))) for message in messages],
+            messages=[AssignableMessage(_copied(_normalise_message(message))) for message in messages],
             add_generation_prompt=add_generation_prompt,
-            **deepcopy({"tools": tools, "documents": documents, **variables}),
+            **_copied({"tools": tools, "documents": documents, **variables}),
         )
     except Exception as error:  # A template may raise anything, such as TypeError when it adds a string to a list.
         raise UsageError(f"the model's chat template does not allow these messages: {_one_line(error)}") from error
+
+
+def _copied(value: Any) -> Any:
+    """Return a deep copy. For JSON values this is several times as fast as `deepcopy`."""
+    if type(value) is dict:
+        return {name: item if type(item) is str else _copied(item) for name, item in value.items()}
+    return list(map(_copied, value)) if type(value) is list else deepcopy(value)
 
 
 @lru_cache(maxsize=8)
@@ -72,9 +80,17 @@ def _environment() -> ImmutableSandboxedEnvironment:
 class Sandbox(ImmutableSandboxedEnvironment):
     """A jinja2 sandbox that also allows list `append` and `pop`, which templates written for llama.cpp use (Kimi K2)."""
 
+    def getattr(self, obj: Any, attribute: str) -> Any:
+        """Look up `message.role` and the like without the AttributeError that jinja2 raises and catches for each."""
+        if isinstance(obj, dict) and not hasattr(obj, attribute) and attribute in obj:
+            return obj[attribute]
+        return super().getattr(obj, attribute)
+
     def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
         if type(obj) is list and attr in ("append", "pop"):
             return len(obj) < MAX_RANGE
+        if type(obj) in (str, LoopContext, PlainNamespace):  # None of jinja2's slow tests of types applies to these.
+            return not attr.startswith("_")
         return super().is_safe_attribute(obj, attr, value)
 
 

@@ -73,6 +73,7 @@ from dsd_client.session.setup import (
 )
 from dsd_client.session.warm_start import MAX_PIPELINES, WarmStartCache
 from dsd_client.target_model import TargetModel
+from dsd_client.token_cache import TokenCache
 from dsd_core.address import Address
 from dsd_core.decoding.choice.audit import FLOOR
 from dsd_core.decoding.choice.sampling import SamplingParams
@@ -191,6 +192,7 @@ class Client:
         self._timeout = timeout
         self._memory_of_answers = memory_of_answers
         self._keeps = keep
+        self._token_cache = TokenCache()
         self._kept_texts: PrefixIndex | None = None
         self._process = os.getpid()
         self._thread: ComputeThread
@@ -260,6 +262,7 @@ class Client:
         if self._swarm is not None:
             await self._swarm.close()
         self._thread.close()
+        self._token_cache = TokenCache()  # The next `async with` may find another model.
         if self._images is not None:
             await asyncio.to_thread(self._images.close)
         await self._unload_draft_model()
@@ -310,6 +313,10 @@ class Client:
     def caches_prefixes(self) -> bool:
         """Whether the client asks the stages to keep its prompts in their prefix caches."""
         return self._keeps
+
+    def token_cache(self, caller: str) -> TokenCache:
+        """Return the cache of a caller's tokenized messages. Without `keep`, it is a new one for each request."""
+        return self._token_cache.of(caller) if self._keeps else TokenCache()
 
     async def pause(self) -> None:
         """Close all connections until `resume` is called, because gRPC cannot survive a fork with open connections."""

@@ -14,22 +14,27 @@ EXACT_COUNT_RATIO = 1.25
 Encode = Callable[[str], Sequence[int]]
 
 
-def refuse_oversized(text: str, context: int | None, encode: Encode) -> None:
-    """Raise PromptTooLong if `text` has far more than `context` tokens. A text that passes may still be too long.
+def refuse_oversized(text: str, context: int | None, encode: Encode, counted: int = 0) -> None:
+    """Raise PromptTooLong if `text`, after `counted` tokens, far exceeds `context`. A text that passes may still be too long.
 
     The work is bounded by `context`, not by the text. Without a `context`, every text passes.
     """
     if context is None or len(text) <= PIECE_CHARACTERS:
         return
-    threshold, counted, uncounted_bytes = EXACT_COUNT_RATIO * context, 0, _size(text)
+    threshold, uncounted_bytes = EXACT_COUNT_RATIO * context, _size(text)
     for start in range(0, len(text), PIECE_CHARACTERS):
         if counted + uncounted_bytes <= threshold:  # A token covers at least one byte.
             return
         piece = text[start : start + PIECE_CHARACTERS]
         counted += len(encode(piece)) - MAX_TOKENS_PER_CUT
         uncounted_bytes -= _size(piece)
-        if counted > threshold:
-            raise PromptTooLong.of(counted, context, is_lower_bound=True)
+        refuse_count(counted, context)
+
+
+def refuse_count(counted: int, context: int | None) -> None:
+    """Raise PromptTooLong if the `counted` tokens of a prompt's beginning far exceed `context`."""
+    if context is not None and counted > EXACT_COUNT_RATIO * context:
+        raise PromptTooLong.of(counted, context, is_lower_bound=True)
 
 
 def _size(text: str) -> int:

@@ -1,5 +1,6 @@
 """Chat completions for the Python API: reasoning, content, tool calls and structured output."""
 
+import asyncio
 import json
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -125,8 +126,9 @@ async def chat(
     schema = options.get("schema")
     definition = schema if schema is None or isinstance(schema, Mapping) else schema.model_json_schema()
     choice, functions = read_tools(tools, tool_choice)
-    turns, context = read_messages(messages), client.target.shape.max_positions
-    request = await prepare_chat(client, turns, choice, definition, template, context=context)
+    turns, context = await asyncio.to_thread(read_messages, messages), client.target.shape.max_positions
+    token_cache = client.token_cache(options.get("caller", ""))
+    request = await prepare_chat(client, turns, choice, definition, template, context=context, token_cache=token_cache)
     is_bounded = request.form.budget is not None and request.form.budget.tokens > 0
     if (choice.told or schema is not None or is_bounded) and options.get("grammar"):
         raise UsageError("grammar cannot be combined with a schema or tools, or with a reasoning budget; leave out grammar")

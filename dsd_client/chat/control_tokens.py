@@ -34,6 +34,8 @@ class ControlTokens:
     """Matches the text of any control token."""
     quoted: re.Pattern[str]
     """Matches a quoted control token, or a stray quote left where the template split a message."""
+    nested: frozenset[str] = frozenset()
+    """The control tokens whose text is also a part of a longer token."""
 
     @classmethod
     def of(cls, tokenizer: Any, template: str | None = None) -> "ControlTokens":
@@ -45,13 +47,20 @@ class ControlTokens:
         match said:
             case str():
                 require_text(said)
-                return self.written.sub(rf"{OPENED}\g<0>{CLOSED}", said)
-            case Mapping():
+                return self.written.sub(_in_quotes, said)
+            case dict() | Mapping():  # The test for a dict is several times as fast.
                 return {self.quote(name): self.quote(value) for name, value in said.items()}
             case list() | tuple():
                 return [self.quote(value) for value in said]
             case _:
                 return said
+
+    def next_boundary(self, text: str, start: int) -> re.Match[str] | None:
+        """Return the first control token from `start` on that the template wrote, and that no longer token can contain."""
+        for found in self.written.finditer(text, start):
+            if not text.endswith(OPENED, 0, found.start()) and found.group() not in self.nested:
+                return found
+        return None
 
     def encode(self, text: str, target: TargetModel, *, add_special_tokens: bool, continues: bool = False) -> list[int]:
         """Tokenize a rendered prompt, encoding quoted control tokens as ordinary text.
@@ -91,7 +100,14 @@ def _control_tokens(tokenizer: Any, template: str) -> ControlTokens:
     }
     any_of_them = _trie_pattern(list(numbers)) if numbers else "(?!)"
     quoted = f"{OPENED}({any_of_them}){CLOSED}|[{OPENED}{CLOSED}]"
-    return ControlTokens(numbers, re.compile(any_of_them), re.compile(quoted))
+    written, overlapping = re.compile(any_of_them), re.compile(f"(?=({any_of_them}))")
+    holders = filter(written.search, tokenizer.get_vocab())
+    nested = frozenset(inner for name in holders for inner in overlapping.findall(name) if inner != name)
+    return ControlTokens(numbers, written, re.compile(quoted), nested)
+
+
+def _in_quotes(found: re.Match[str]) -> str:
+    return OPENED + found.group() + CLOSED
 
 
 def _trie_pattern(texts: Sequence[str]) -> str:

@@ -9,6 +9,7 @@ from dsd_client.conversation_options import ConversationOptions
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.results import Chunk, Result
 from dsd_client.target_model import TargetModel
+from dsd_client.token_cache import TokenCache
 from dsd_core.decoding.choice.target import Grammar
 
 
@@ -27,6 +28,8 @@ class TextGenerator(Protocol):
 
     @property
     def images(self) -> ImageEncoder: ...
+
+    def token_cache(self, caller: str) -> TokenCache: ...
 
     async def context_length(self) -> int: ...
 

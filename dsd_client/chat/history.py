@@ -11,14 +11,15 @@ from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.image_marks import ImageMarks, encode_marked, images_in
 from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format, tag_ids
 from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
+from dsd_client.chat.prompt_encoder import PromptEncoder
 from dsd_client.chat.reasoning_effort import EFFORT, SWITCH
 from dsd_client.chat.rendering import Ending, render_chat
 from dsd_client.chat.saved_chats import SavedChat
 from dsd_client.detokenizer import Detokenizer
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt, PromptImage, without_images
-from dsd_client.prompt_length import refuse_oversized
 from dsd_client.target_model import TargetModel
+from dsd_client.token_cache import TokenCache
 from dsd_core.chat.template import USER, template_source
 from dsd_core.decoding.images import is_image_token
 
@@ -55,6 +56,7 @@ class ChatHistory:
     _marks: ImageMarks | None = None
     _images: Sequence[PromptImage] = ()
     """The images that the marks in `_text` stand for."""
+    token_cache: TokenCache = field(default_factory=TokenCache, compare=False, repr=False)
 
     @property
     def stop(self) -> tuple[str, ...]:
@@ -82,7 +84,7 @@ class ChatHistory:
         await self._image_marks.read(self._all_messages)
 
     def whole_prompt(self, context: int | None = None) -> list[int]:
-        """Render and tokenize all messages from scratch, for callers that manage the message list themselves.
+        """Return the token ids of all messages, for callers that manage the message list themselves.
 
         A prompt of far more than `context` tokens raises PromptTooLong before all of it has been tokenized.
         """
@@ -90,10 +92,9 @@ class ChatHistory:
             # Templates keep all of these texts, and rendering megabytes of them costs more than counting their start.
             kept = "".join(message["content"].strip() for message in self._all_messages if message["role"] != "assistant")
             if len(kept) > SUSPECT_CHARACTERS_PER_TOKEN * context:
-                refuse_oversized(kept, context, self.target.encode)
+                PromptEncoder(self.target, self.token_cache, context).refuse_oversized(kept)
         self._render()
-        refuse_oversized(self._text, context, self._encode)
-        return self._as_prompt(self._encode(self._text))
+        return self._as_prompt(self._encode(self._text, context))
 
     @property
     def output_format(self) -> OutputFormat:
@@ -125,6 +126,7 @@ class ChatHistory:
 
     def forget(self) -> None:
         self.messages.clear()
+        self.token_cache = TokenCache()
         self._tokens.clear()
         self._text, self._images, self._marks = "", (), None
 
@@ -214,12 +216,14 @@ class ChatHistory:
             if name in (EFFORT, SWITCH) or (name not in RESERVED_VARIABLES and re.search(rf"\b{re.escape(name)}\b", template))
         }
 
-    def _encode(self, text: str) -> list[int]:
-        return _with_one_bos(self._tokenize(text, continues=False), self.target.tokenizer)
+    def _encode(self, text: str, context: int | None = None) -> list[int]:
+        return _with_one_bos(self._tokenize(text, continues=False, context=context), self.target.tokenizer)
 
-    def _tokenize(self, text: str, *, continues: bool) -> list[int]:
+    def _tokenize(self, text: str, *, continues: bool, context: int | None = None) -> list[int]:
+        encoder = PromptEncoder(self.target, self.token_cache, context)
+
         def encode(part: str, follows_image: bool) -> list[int]:
-            return self._control.encode(part, self.target, add_special_tokens=False, continues=continues or follows_image)
+            return encoder.encode(part, continues=continues or follows_image)
 
         return encode_marked(text, self._images, encode)
 

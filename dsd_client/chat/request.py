@@ -20,6 +20,7 @@ from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
 from dsd_client.chat.tools.schemas import constrain_tools
 from dsd_client.chat.truncation import truncate
 from dsd_client.surrogates import replace_surrogates
+from dsd_client.token_cache import TokenCache
 from dsd_core.chat.tool_formats import TAGGED, detect_tool_format
 from dsd_core.errors import UsageError
 from dsd_core.grammar.schema import Schema, schema_grammar
@@ -106,8 +107,9 @@ async def prepare_chat(
     ending: Ending = Ending.NEW_TURN,
     truncate_to: int | None = None,
     context: int | None = None,
+    token_cache: TokenCache | None = None,
 ) -> PreparedChat:
-    """Render and tokenize a chat request, and build its grammar.
+    """Render and tokenize a chat request, and build its grammar. Messages in `token_cache` are not tokenized again.
 
     `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables. Old
     turns are dropped from a prompt of more than `truncate_to` tokens. Raises PromptTooLong for one of far more than `context`
@@ -125,6 +127,7 @@ async def prepare_chat(
     turns = await asyncio.to_thread(to_template_messages, messages, with_images=images is not None)
     answer, variables = replace_surrogates(answer), replace_surrogates(dict(template or {}))
     history = ChatHistory(target, messages=turns, tools=tools, variables=variables, ending=ending, images=images)
+    history.token_cache = token_cache or history.token_cache
     try:
         if images is not None:
             await history.read_images()

@@ -1,12 +1,12 @@
 """Drops the oldest turns of a chat that does not fit the context (`truncation: "auto"`).
 
 Dropping as few as possible would change the prompt's beginning in every turn, and with it the whole prefix cache. So about half
-of them go at a time. The gateway keeps no state between requests: the cut is derived from the history alone.
+of them go at a time. The cut is derived from the history alone.
 """
 
 import json
 from bisect import bisect_left, bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate
 from typing import Any
@@ -46,7 +46,7 @@ def truncate(history: ChatHistory, max_tokens: int, context: int | None = None) 
                 calls.update(call["id"] for call in message.get("tool_calls", ()))
         return replace(history, messages=kept)
 
-    fitting = bisect_left(starts[:-1], True, key=lambda start: _fits(starting_at(start), max_tokens))
+    fitting = _first_true(starts[:-1], lambda start: _fits(starting_at(start), max_tokens))
     if fitting == len(starts) - 1:
         return starting_at(starts[-1])
     offsets = list(accumulate(map(_size, history.messages), initial=0))
@@ -78,6 +78,7 @@ def _first_overflow(history: ChatHistory, max_tokens: int) -> int | None:
     def overflows(end: int) -> bool:
         # Without an encoder, since old images may have been dropped from the request.
         earlier = ChatHistory(history.target, history.system, history.messages[:end], history.tools, history.variables)
+        earlier.token_cache = history.token_cache
         try:
             return not _fits(earlier, max_tokens)
         except UsageError:  # A template may refuse a beginning that was never a request, such as one before a greeting.
@@ -85,8 +86,17 @@ def _first_overflow(history: ChatHistory, max_tokens: int) -> int | None:
 
     ends = [index for index, message in enumerate(history.messages) if message["role"] == "assistant" and index]
     ends.append(len(history.messages))
-    first = bisect_left(ends, True, key=overflows)
+    first = _first_true(ends, overflows)
     return ends[first] if first < len(ends) else None
+
+
+def _first_true(items: Sequence[int], test: Callable[[int], bool]) -> int:
+    """Return the index from which all items pass `test`, by bisection.
+
+    It probes the same items while more are appended, so the token cache has their prompts from the last turn.
+    """
+    indices = range((1 << len(items).bit_length()) - 1)
+    return bisect_left(indices, True, key=lambda index: index >= len(items) or test(items[index]))
 
 
 def _size(message: Mapping[str, Any]) -> int:

@@ -96,10 +96,10 @@ class Gateway:
         async with self.using(request.model) as model:
             return await self.preprocessor(model).prepare(request, caller)
 
-    async def tokenize(self, request: InferenceRequest) -> Sequence[int]:
+    async def tokenize(self, request: InferenceRequest, caller: str = "") -> Sequence[int]:
         """Return the token ids of a chat's prompt, even if it exceeds the context length. Raises like `prepare`."""
         async with self.using(request.model) as model:
-            return await self.preprocessor(model).tokenize(request)
+            return await self.preprocessor(model).tokenize(request, caller)
 
     # -- completions -------------------------------------------------------------------------------------------------
 

@@ -26,8 +26,8 @@ def anthropic_routes(gateway: Gateway) -> APIRouter:
         return await generate(gateway, request, translate, is_stream=body.stream, form=form)
 
     @routes.post("/v1/messages/count_tokens")
-    async def count_tokens(body: CountTokensRequest) -> TokenCount:
+    async def count_tokens(body: CountTokensRequest, request: Request) -> TokenCount:
         """Count the tokens of the prompt that /v1/messages would build."""
-        return {"input_tokens": len(await gateway.tokenize(await asyncio.to_thread(body.as_inference)))}
+        return {"input_tokens": len(await gateway.tokenize(await asyncio.to_thread(body.as_inference), caller_of(request)))}
 
     return routes

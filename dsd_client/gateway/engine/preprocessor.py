@@ -59,13 +59,13 @@ class Preprocessor:
                 # It exceeds even the model's limit, but an agent has to compact it to the swarm's.
                 raise PromptTooLong.of(error.prompt_tokens, context, is_lower_bound=True) from None
 
-    async def tokenize(self, request: InferenceRequest) -> Sequence[int]:
+    async def tokenize(self, request: InferenceRequest, caller: str = "") -> Sequence[int]:
         """Return the token ids of a chat's prompt without compiling its grammar. Raises InvalidRequest."""
         chat = request.prompt
         assert isinstance(chat, Chat)
         context = await self._client.context_length()
         unconstrained = replace(chat, tools=ToolChoice(told=chat.tools.told))
-        render = partial(self._render, replace(request, schema=None), unconstrained, context)
+        render = partial(self._render, replace(request, schema=None), unconstrained, caller, context)
         with _in_api_terms(request):
             try:
                 rendered = await self._queues.run(request, render)
@@ -91,13 +91,15 @@ class Preprocessor:
     async def _chat(self, request: InferenceRequest, chat: Chat, caller: str, context: int) -> GenerationRequest:
         if request.max_tokens is None:
             request = replace(request, max_tokens=self._config.max_new_tokens or -1)
-        rendered = await self._render(request, chat, context)
+        rendered = await self._render(request, chat, caller, context)
         generation = self._generation(request, [rendered.prompt], caller, context)
         generation.options["grammar"] = rendered.grammar
         generation.options["is_tool_step"] = rendered.is_tool_step
         return replace(generation, stop=(*generation.stop, *rendered.stop), marks=rendered.marks, structure=rendered.structure)
 
-    async def _render(self, request: InferenceRequest, chat: Chat, context: int, allow_oversized: bool = False) -> PreparedChat:
+    async def _render(
+        self, request: InferenceRequest, chat: Chat, caller: str, context: int, allow_oversized: bool = False
+    ) -> PreparedChat:
         return await prepare_chat(
             self._client,
             chat.messages,
@@ -106,7 +108,9 @@ class Preprocessor:
             chat.template_variables,
             ending=chat.ending,
             truncate_to=_truncated_length(request, context) if chat.truncate else None,
-            context=None if allow_oversized else self._max_positions,
+            # Truncation spaces its cuts by the swarm's context length.
+            context=None if allow_oversized else context if chat.truncate else self._max_positions,
+            token_cache=self._client.token_cache(caller),
         )
 
     async def _raw(self, request: InferenceRequest, raw: RawPrompts, caller: str, context: int) -> GenerationRequest:

@@ -4,7 +4,7 @@ import asyncio
 from functools import partial
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Response
+from fastapi import APIRouter, Request, Response
 from fastapi.responses import JSONResponse
 from pydantic import Field, StrictBool
 from typing_extensions import TypedDict
@@ -13,6 +13,7 @@ from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.messages import Body, FunctionTool, InvalidRequest, Message, Text
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.http.endpoint import caller_of
 from dsd_client.gateway.openai.fields import TemplateFields
 from dsd_client.gateway.openai.log_probabilities import text_of
 from dsd_client.gateway.protocol.inference import MAX_TOOLS, InferenceRequest
@@ -81,13 +82,13 @@ def tokenization_routes(gateway: Gateway) -> APIRouter:
     routes = APIRouter()
 
     @routes.post("/tokenize", response_model=Tokenized)
-    async def tokenize(body: TokenizeRequest) -> Response:
+    async def tokenize(body: TokenizeRequest, request: Request) -> Response:
         if sum(given is not None for given in (body.content, body.prompt, body.messages)) != 1:
             raise InvalidRequest("send exactly one of content, prompt and messages", "content")
         async with gateway.using(body.model) as model:
             target, preprocessor = model.client.target, gateway.preprocessor(model)
             if body.messages:
-                ids = await preprocessor.tokenize(body.as_inference())
+                ids = await preprocessor.tokenize(body.as_inference(), caller_of(request))
             else:
                 ids = await preprocessor.tokenize_text(body.content or body.prompt or "", partial(body.encode, target))
             context_length = await model.client.context_length()

@@ -34,7 +34,7 @@ def responses_routes(gateway: Gateway) -> APIRouter:
     async def input_tokens(body: ResponseRequest, request: Request) -> InputTokens:
         """Count the tokens of the prompt that /v1/responses would build."""
         items = _conversation(gateway, body, caller_of(request))
-        prompt = await gateway.tokenize(await asyncio.to_thread(body.as_inference, items))
+        prompt = await gateway.tokenize(await asyncio.to_thread(body.as_inference, items), caller_of(request))
         return {"object": "response.input_tokens", "input_tokens": len(prompt)}
 
     @routes.get("/v1/responses/{response_id}", response_model=ResponseBody)

@@ -173,6 +173,7 @@ class Other:
         self.decode = tokenizer.decode
         self.apply_chat_template = tokenizer.apply_chat_template
         self.encode = tokenizer.encode
+        self.get_vocab = tokenizer.get_vocab
 
     def __call__(self, text: str, **options: Any) -> Any:
         return self._tokenizer(text, **options)

@@ -3,11 +3,13 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+import numpy as np
+
 from dsd_client.drafters.local import SessionDrafter
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.images import is_image_token
-from dsd_core.decoding.prefix import Trunk, common_prefix
+from dsd_core.decoding.images import FIRST_IMAGE_TOKEN
+from dsd_core.decoding.prefix import Trunk, as_array, common_prefix
 from dsd_core.model.interface import Tokenizer
 
 SPACES = ("\N{LATIN CAPITAL LETTER G WITH DOT ABOVE}", "\N{LOWER ONE EIGHTH BLOCK}")
@@ -25,7 +27,7 @@ class BlindDrafter:
         vocabulary = tokenizer.get_vocab()
         self._filler = TokenId(next((vocabulary[space] for space in SPACES if space in vocabulary), 0))
         self._trunk: Sequence[TokenId] = ()
-        self._shown: list[TokenId] = []
+        self._shown = Trunk()
         """`_trunk` with fillers."""
 
     @property
@@ -45,11 +47,10 @@ class BlindDrafter:
 
     async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
         shared = common_prefix(self._trunk, contexts.trunk)
-        if shared < len(self._shown):
-            self._shown = self._shown[:shared]  # A copy, so that the drafter's snapshots stay valid.
-        self._shown += [self._filler if is_image_token(token) else token for token in contexts.trunk[shared:]]
+        added = as_array(contexts.trunk, shared)
+        self._shown = self._shown.continued(shared, np.where(added >= FIRST_IMAGE_TOKEN, self._filler, added))
         self._trunk = contexts.trunk
-        shown = replace(contexts, trunk=Trunk(self._shown))
+        shown = replace(contexts, trunk=self._shown)
         return await self.drafter.propose(shown, steps=steps, candidates=candidates, least=least)
 
     async def close(self) -> None:

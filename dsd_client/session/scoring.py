@@ -48,8 +48,7 @@ class PromptScorer:
         self._scored = start
         """The first position without a score."""
         self._tree = TokenTree()
-        for token in self._prompt:
-            self._tree.commit(self._tree.add(self._tree.tip.id, token))
+        self._tree.extend(self._prompt)
 
     async def run(self, swarm: Swarm, model: ModelShape, kept: PrefixIndex | None) -> PromptScores:
         """Return the scores. Raises NoPeers if nothing is scored within the timeout after a lane was lost."""

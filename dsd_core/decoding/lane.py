@@ -1,11 +1,14 @@
 """A lane: one pipeline of stages, and the part of a session's token tree that it has received."""
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
 
+from dsd_core.decoding.compact_tree import index_in
 from dsd_core.decoding.frames import Frame, FrameRow
 from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.images import is_image_token
+from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.round_clock import RoundClock
 from dsd_core.decoding.tree import TokenTree, TreeToken
 from dsd_core.errors import ProtocolError
@@ -46,6 +49,10 @@ class Lane:
         self.overdue = False
         self.fed: TreeTokenId | None = None
         """The last token of the catch-up frame in flight, or None if there is none."""
+        self._computed = ROOT
+        """The highest lane-local id with a verdict. Frames are computed in order, so no earlier token is still queued."""
+        self._cached: Sequence[TreeTokenId] = ()
+        """The tree's ids of the cached prefix, whose lane-local ids are 1, 2, ... The mappings have the tokens sent since."""
         self._numbers: dict[TreeTokenId, TreeTokenId] = {ROOT: ROOT}
         self._rows: dict[TreeTokenId, TreeTokenId] = {ROOT: ROOT}
         self._next = TreeTokenId(max(highest, len(held)) + 1)
@@ -64,24 +71,26 @@ class Lane:
         self._latest = max([before, *committed])
         return self._latest > before
 
+    def note_computed(self, number: TreeTokenId) -> None:
+        """Record a verdict for any token, by lane-local id."""
+        self._computed = max(self._computed, number)
+
     def note_prefill(self, tree: TokenTree, number: TreeTokenId, now: float) -> None:
         """Renew the deadline if the prefill has advanced along the committed path. Any other report is ignored."""
-        if number > max(self._prefilled, self._latest) and tree.has_committed(self._rows.get(number)):
+        if number > max(self._prefilled, self._latest) and tree.has_committed(self._row(number)):
             self._prefilled, self.overdue = number, False
             self.clock.on_prefill_progress(now)
 
     def prefilled_tokens(self, tree: TokenTree) -> int:
         """Return how many tokens of the prompt its stages have cached or reported as prefilled."""
-        row = self._rows.get(self._prefilled, ROOT)
+        row = self._row(self._prefilled) or ROOT
         return max(self.read_before, tree[row].position + 1 if row in tree else 0)
 
     def computed_prefix(self, tree: TokenTree) -> tuple[TreeTokenId, Sequence[TokenId]]:
         """Return the committed tokens that all its stages are known to have computed, preceded by the last one's number."""
-        for row in tree.path_back():
-            number = self.number(row.id)
-            if number is not None and (row.judge == self.id or number <= self._prefilled):
-                return number, tree.tokens[: row.position + 1]
-        return ROOT, ()
+        computed = max(self._computed, self._prefilled)
+        length = bisect_left(tree.path, True, key=lambda row: not ROOT < (self.number(row) or ROOT) <= computed)
+        return (self._known_number(tree.path[length - 1]), tree.tokens[:length]) if length else (ROOT, ())
 
     @property
     def is_leaving(self) -> bool:
@@ -93,50 +102,46 @@ class Lane:
         return self.capacity is None or len(tree.path) + ahead <= self.capacity
 
     def has_seen(self, row: TreeTokenId) -> bool:
-        return row in self._numbers
+        return self.number(row) is not None
 
     def match_cached_prefix(self, tree: TokenTree) -> None:
         """Match the stages' cached prefix against the committed path, excluding the tip, whose verdict is needed."""
-        for number, (row, token) in enumerate(zip(tree.path, self._held, strict=False), 1):
-            if tree[row].token != token or row == tree.tip.id:
-                break
-            self._numbers[row], self._rows[TreeTokenId(number)] = TreeTokenId(number), row
-        if tree.path:
+        if tree.path and self._held:
+            self._cached = tree.path[: min(common_prefix(tree.tokens, self._held), tree.tip.position)]
             self._held = ()
-        self.read_before = len(tree.path) - len(self.missing_path(tree))
+        self.read_before = self._received_tokens(tree)
 
     def number(self, row: TreeTokenId) -> TreeTokenId | None:
         """Return the lane-local id of a tree token, or None if it was not sent to this lane."""
-        return self._numbers.get(row)
+        if not self._cached or not ROOT < row <= self._cached[-1]:
+            return self._numbers.get(row)
+        index = index_in(self._cached, row)
+        return None if index is None else TreeTokenId(index + 1)
 
     def drafts(self, tree: TokenTree) -> Iterator[TreeTokenId]:
         """Iterate over the tree's drafts that this lane has received. All of them were sent after the tip."""
         tip = tree.tip.id
         if not self.has_seen(tip):
             return iter(())
-        return filter(tree.__contains__, takewhile(tip.__ne__, reversed(self._numbers)))
+        return filter(tree.objects.__contains__, takewhile(tip.__ne__, reversed(self._numbers)))
 
     def node(self, number: TreeTokenId) -> TreeTokenId | None:
         """Return the tree's id for the lane-local id `number`, or None if that token has been dropped."""
         if number >= self._next:
             raise ProtocolError(f"a verdict came for tree token {number}, which was never sent")
-        return self._rows.get(number)
+        return self._row(number)
 
     def missing_path(self, tree: TokenTree) -> list[TreeToken]:
         """Return the committed tokens that this lane has not received, in order."""
-        missing: list[TreeToken] = []
-        for row in tree.path_back():
-            if self.has_seen(row.id):
-                break
-            missing.append(row)
-        return missing[::-1]
+        return list(map(tree.at, range(self._received_tokens(tree), len(tree.path))))
 
     def catch_up_rows(self, tree: TokenTree, most: int) -> list[TreeToken]:
         """Return the next `most` missing tokens, and more if these end in an image, whose rows yield no verdict."""
-        missing = self.missing_path(tree)
-        while most < len(missing) and is_image_token(missing[most - 1].token):
-            most += 1
-        return missing[:most]
+        start = self._received_tokens(tree)
+        stop = min(start + most, len(tree.path))
+        while stop < len(tree.path) and is_image_token(tree.tokens[stop - 1]):
+            stop += 1
+        return list(map(tree.at, range(start, stop)))
 
     def missing_drafts(self, tree: TokenTree, drafts: Iterable[TreeTokenId]) -> list[TreeToken]:
         """Return the given drafts and their uncommitted ancestors that this lane has not received, parents first."""
@@ -166,11 +171,11 @@ class Lane:
     def frame(self, rows: Iterable[tuple[TreeToken, bool]], keep: TreeToken) -> Frame:
         """Build a frame from (tree token, wants verdict) pairs, parents first, and assign their lane-local ids."""
         numbered = tuple(
-            FrameRow(self._number(row.id), self._numbers[row.parent], row.token, wants_verdict)
+            FrameRow(self._number(row.id), self._known_number(row.parent), row.token, wants_verdict)
             for row, wants_verdict in rows
         )
         self.clock.allow_transfer(self._next - 1 - max(self._latest, self._prefilled, self.read_before))
-        return Frame(numbered, keep=self._numbers[keep.id])
+        return Frame(numbered, keep=self._known_number(keep.id))
 
     def forget_dropped(self, tree: TokenTree) -> None:
         """Discard the ids of tokens that the tree has dropped, once they make up most of the mapping."""
@@ -178,6 +183,20 @@ class Lane:
             return
         self._numbers = {row: number for row, number in self._numbers.items() if row in tree}
         self._rows = {number: row for row, number in self._numbers.items()}
+
+    def _received_tokens(self, tree: TokenTree) -> int:
+        """Return how many of the committed tokens this lane has cached or received."""
+        if self.has_seen(tree.tip.parent):  # the usual case, which needs no search
+            return tree.tip.position + self.has_seen(tree.tip.id)
+        return bisect_left(tree.path, True, key=lambda row: not self.has_seen(row))
+
+    def _row(self, number: TreeTokenId) -> TreeTokenId | None:
+        return self._cached[number - 1] if ROOT < number <= len(self._cached) else self._rows.get(number)
+
+    def _known_number(self, row: TreeTokenId) -> TreeTokenId:
+        number = self.number(row)
+        assert number is not None, "the lane has cached or received the token"
+        return number
 
     def _number(self, row: TreeTokenId) -> TreeTokenId:
         number = self._next

@@ -1,26 +1,38 @@
-"""Common prefixes of token sequences, which need not be sent or computed again."""
+"""Long token sequences as arrays, and their common prefixes, which need not be sent or computed again."""
 
+from array import array
 from collections.abc import Iterator, Sequence
-from typing import overload
+from typing import Any, overload
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dsd_core.decoding.ids import TokenId
 
+Integers = Sequence[int] | NDArray[np.integer[Any]]
+
 
 class Trunk(Sequence[TokenId]):
-    """A zero-copy snapshot of an append-only token list.
+    """A zero-copy snapshot of an append-only token array.
 
-    The common prefix of two snapshots of one list is the shorter snapshot, so it is found without comparing tokens.
+    The common prefix of two snapshots of one array is the shorter snapshot, so it is found without comparing tokens.
     """
 
     __slots__ = ("_length", "_tokens")
 
-    def __init__(self, tokens: list[TokenId]) -> None:
-        """Snapshot the current contents of `tokens`, which may only be appended to afterwards."""
-        self._tokens = tokens
+    def __init__(self, tokens: Integers = ()) -> None:
+        """Snapshot `tokens`. An `array` is not copied, and may only be appended to afterwards."""
+        self._tokens: array[TokenId] = tokens if isinstance(tokens, array) else packed(tokens)
         self._length = len(tokens)
 
+    def continued(self, kept: int, added: Integers) -> "Trunk":
+        """Return the first `kept` tokens followed by `added`. This may append to the array, so only its owner may call it."""
+        tokens = self._tokens if kept == len(self._tokens) else self._tokens[:kept]
+        tokens += packed(added)
+        return Trunk(tokens)
+
     def shares_list_with(self, other: "Trunk") -> bool:
-        """Return whether both snapshots were taken from the same list."""
+        """Return whether both snapshots were taken from the same array."""
         return self._tokens is other._tokens
 
     def __len__(self) -> int:
@@ -53,11 +65,28 @@ class Trunk(Sequence[TokenId]):
         return repr(self[:])
 
 
-def common_prefix(first: Sequence[TokenId], second: Sequence[TokenId]) -> int:
-    """Return the length of the common prefix, with a fast path for the usual case that one sequence extends the other."""
+def as_array(values: Integers, start: int = 0, stop: int | None = None) -> NDArray[np.int64]:
+    """Return `values[start:stop]` as an array. Only lists and tuples are converted item by item."""
+    start, stop, _ = slice(start, stop).indices(len(values))
+    # Slicing copies an `array`. A view of the original would keep it from growing.
+    part = (values._tokens if isinstance(values, Trunk) else values)[start:stop]
+    if isinstance(part, range):
+        return np.arange(part.start, part.stop, part.step, dtype=np.int64)
+    return np.fromiter(part, np.int64, len(part)) if isinstance(part, list | tuple) else np.asarray(part, np.int64)
+
+
+def packed(values: Integers) -> "array[Any]":
+    """Return a copy of `values` that behaves like a list, but holds 64-bit integers instead of objects."""
+    if isinstance(values, array | list | tuple):
+        return array("q", values)
+    return array("q", as_array(values).tobytes())
+
+
+def common_prefix(first: Integers, second: Integers) -> int:
+    """Return the length of the common prefix."""
     shorter = min(len(first), len(second))
-    if isinstance(first, Trunk) and isinstance(second, Trunk) and first.shares_list_with(second):
+    if not shorter or (isinstance(first, Trunk) and isinstance(second, Trunk) and first.shares_list_with(second)):
         return shorter
-    if list(first[:shorter]) == list(second[:shorter]):
-        return shorter
-    return next(index for index in range(shorter) if first[index] != second[index])
+    differs = as_array(first, 0, shorter) != as_array(second, 0, shorter)
+    index = int(differs.argmax())
+    return index if differs[index] else shorter

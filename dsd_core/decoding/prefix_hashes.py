@@ -3,11 +3,14 @@
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import compress, count
+from operator import ne
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.prefix import as_array
 
 BLOCK = 64
 """Tokens per hashed block. A prompt that diverges from a cached prefix within a block prefills that whole block again."""
@@ -24,7 +27,7 @@ class PrefixHashes:
 
     @classmethod
     def of(cls, tokens: Sequence[TokenId]) -> "PrefixHashes":
-        blocks = block_hashes(np.array(tokens, dtype=np.int64))
+        blocks = block_hashes(as_array(tokens))
         return cls(blocks, tuple(tokens[len(blocks) * BLOCK :]))
 
     def __len__(self) -> int:
@@ -60,15 +63,11 @@ class HashedTokens:
 
 def _common(one: Sequence[object], other: Sequence[object]) -> int:
     """Return the length of the common prefix of two sequences."""
-    length = min(len(one), len(other))
-    return next((index for index in range(length) if one[index] != other[index]), length)
+    return next(compress(count(), map(ne, one, other)), min(len(one), len(other)))
 
 
 def block_hashes(tokens: NDArray[np.int64]) -> tuple[bytes, ...]:
     """Return one hash per full block: the truncated SHA-256 of the previous hash and the block's tokens."""
-    hashes: list[bytes] = []
-    before = b""
-    for start in range(0, len(tokens) - BLOCK + 1, BLOCK):
-        before = hashlib.sha256(before + tokens[start : start + BLOCK].astype("<u4").tobytes()).digest()[:HASH_BYTES]
-        hashes.append(before)
-    return tuple(hashes)
+    blocks = tokens[: len(tokens) // BLOCK * BLOCK].astype("<u4").view(f"V{4 * BLOCK}").tolist()
+    latest = b""
+    return tuple([latest := hashlib.sha256(latest + block).digest()[:HASH_BYTES] for block in blocks])

@@ -204,8 +204,7 @@ class Session:
         # The last prompt token is always added anew, so that its verdict is requested.
         shared = min(common_prefix(self.tree.tokens, ask.tokens), len(ask.tokens) - 1)
         self.tree.rewind(shared)
-        for token in ask.tokens[shared:]:
-            self.tree.commit(self.tree.add(self.tree.tip.id, token))
+        self.tree.extend(ask.tokens[shared:])
         if self._recall is not None:
             self._recall.read(self.tree.tokens, shared)
         if self._guide is not None:
@@ -272,10 +271,12 @@ class Session:
             round_trip = lane.clock.measure(token_id, now)
             if round_trip is not None:
                 self.counts.network_seconds += max(0.0, round_trip - arrived.time.total)
-            if token_id in self.tree and self.tree[token_id].verdict is None:
-                self.tree[token_id].verdict, self.tree[token_id].judge = verdict, lane.id
+            lane.note_computed(verdict.node)
+            row = self.tree.tip if token_id == self.tree.tip.id else self.tree.objects.get(token_id)
+            if row is not None and row.verdict is None:
+                row.verdict, row.judge = verdict, lane.id
                 if self._recall is not None:
-                    self._recall.learn(self.tree, self.tree[token_id], verdict)
+                    self._recall.learn(self.tree, row, verdict)
 
     def _finish(self, reason: FinishReason) -> list[Action]:
         if self._completion is None:

@@ -15,17 +15,19 @@ Invariants:
 The backend decides how to store the KV cache. It is only told which tree tokens are new and which were freed.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import repeat
-from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.choice.history import History
+from dsd_core.decoding.compact_tree import CompactTree
 from dsd_core.decoding.frames import Frame, FrameRow
-from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.images import FIRST_IMAGE_TOKEN, NO_IMAGE, Embedding, Image, PlacedImages, image_indices
+from dsd_core.decoding.prefix import Integers
 from dsd_core.errors import OutOfCapacity, ProtocolError
 
 MAX_EARLY_PRUNES = 1024
@@ -38,7 +40,6 @@ class _Row:
     parent: TreeTokenId
     token: TokenId
     position: int
-    committed: bool = False
     placed: bool = False
     pruned: bool = False
 
@@ -62,26 +63,28 @@ class Placement:
     images: PlacedImages | None = None
 
 
-class StageTree:
-    """The tree tokens of one session on one stage, limited to the reserved KV capacity of `capacity` tokens."""
+class StageTree(CompactTree[_Row]):
+    """The tree tokens of one session on one stage, limited to the reserved KV capacity of `capacity` tokens.
 
-    def __init__(self, capacity: int, read: Sequence[int] = (), images: tuple[Image, ...] = ()) -> None:
+    The trunk is the path to `keep`, and holds vocabulary ids.
+    """
+
+    def __init__(self, capacity: int, read: Integers = (), images: tuple[Image, ...] = ()) -> None:
         """Start from the cached prefix `read`, whose tokens are committed, placed and numbered 1, 2, ..."""
+        super().__init__()
+        self.reset(read)
         self.capacity = capacity
         self.images = images
         self._embeddings: dict[TreeTokenId, Embedding] = {}
         """The inputs of the image rows whose frames have not been placed yet."""
-        self._rows: dict[TreeTokenId, _Row] = {ROOT: _Row(ROOT, ROOT, TokenId(0), position=-1, committed=True)}
-        ids, tokens = cast(Sequence[TreeTokenId], range(len(read) + 1)), cast(Sequence[TokenId], read)
-        line = map(_Row, ids[1:], ids, tokens, ids, repeat(True), repeat(True))  # must be fast: it adds to TTFT
-        self._rows.update(zip(ids[1:], line, strict=True))
-        self._speculative: dict[TreeTokenId, _Row] = {}
         self._highest = TreeTokenId(len(read))
         self._keep = self._highest
-        self._trunk = np.empty(0, dtype=np.int64)
+        self._placed = len(read)
+        """The number of the trunk's tokens that are placed."""
+        self._first_pruned: int | None = None
+        """The position of the first token that was committed although it had been pruned."""
+        self._history = History()
         """The committed tokens as of the latest call of `paths`."""
-        self._trunk_end = ROOT
-        """The id of the last tree token in `_trunk`."""
         self._freed: list[TreeTokenId] = []
         """Freed tree tokens that had KV cache entries and have not been reported in a placement yet."""
         self._foreseen: FrameRow | None = None
@@ -90,16 +93,16 @@ class StageTree:
         self.held = len(read)
         """The number of live tree tokens in the KV cache."""
 
-    def __contains__(self, row: TreeTokenId) -> bool:
-        """Return whether a tree token has been registered and not freed."""
-        return row in self._rows
+    def at(self, position: int) -> _Row:
+        token = self.trunk_values[position] if position >= 0 else TokenId(0)
+        is_pruned = self._first_pruned is not None and position >= self._first_pruned
+        return _Row(self.id_at(position), self.id_at(position - 1), token, position, position < self._placed, is_pruned)
 
     def is_alive(self, row: TreeTokenId) -> bool:
         """Return whether a tree token may still be committed: it is not freed, and neither it nor an ancestor is pruned."""
-        found = self._rows.get(row)
-        while found is not None and not found.committed and not found.pruned:
-            found = self._rows.get(found.parent)
-        return found is not None and found.committed
+        while (draft := self.objects.get(row)) is not None and not draft.pruned:
+            row = draft.parent
+        return self.trunk_position(row) is not None
 
     def register(self, frame: Frame, embeddings: NDArray[np.float32] | None = None) -> None:
         """Add an arriving frame's rows and apply its `keep`. After ProtocolError or OutOfCapacity the tree is unusable.
@@ -112,7 +115,7 @@ class StageTree:
             self._highest = sent.id
             if sent is foreseen:
                 break
-            parent = self._rows.get(sent.parent)
+            parent = self.get(sent.parent)
             if parent is not None:
                 self._add(_Row(sent.id, sent.parent, sent.token, parent.position + 1, pruned=sent.id in self._pruned_early))
             elif sent.parent >= sent.id:
@@ -125,12 +128,12 @@ class StageTree:
         if embeddings is not None:
             ids = [row.id for row in frame.nodes if row.token >= FIRST_IMAGE_TOKEN]
             self._embeddings.update(zip(ids, embeddings, strict=True))
-        if len(self._rows) - 1 > self.capacity:
+        if len(self) - 1 > self.capacity:
             raise OutOfCapacity(f"the session reserved {self.capacity} positions and needs more; reserve more when opening it")
 
     def is_indivisible(self, frame: Frame) -> bool:
         """Return whether a registered frame is a non-causal image, which must not be split into chunks."""
-        first = self._rows.get(frame.nodes[0].id) if self.images and frame.nodes else None
+        first = self.get(frame.nodes[0].id) if self.images and frame.nodes else None
         if first is None or first.token < FIRST_IMAGE_TOKEN:
             return False
         return not self.images[int(image_indices(self.images, first.position))].is_causal
@@ -138,15 +141,15 @@ class StageTree:
     def prune(self, rows: Iterable[TreeTokenId]) -> None:
         """Skip these refuted drafts when their frames are placed. Committed and freed tokens are ignored."""
         for row in rows:
-            if row <= self._highest and row in self._speculative:
-                self._speculative[row].pruned = True
+            if row <= self._highest and row in self.objects:
+                self.objects[row].pruned = True
             elif row > self._highest and len(self._pruned_early) < MAX_EARLY_PRUNES:
                 self._pruned_early.add(row)
 
     def register_predicted(self, row: FrameRow) -> bool:
         """Register a row that is predicted to be the whole next frame. Return False if it is invalid or does not fit."""
-        parent = self._rows.get(row.parent)
-        if parent is None or row.id <= self._highest or len(self._rows) > self.capacity:
+        parent = self.get(row.parent)
+        if parent is None or row.id <= self._highest or len(self) > self.capacity:
             return False
         self._add(_Row(row.id, row.parent, row.token, parent.position + 1))
         self._foreseen = row
@@ -156,9 +159,13 @@ class StageTree:
         """Mark the live rows of a registered frame as occupying the KV cache, and return them. There may be none."""
         rows, tree_rows = list[int](), list[_Row]()
         for row, sent in enumerate(frame.nodes):
-            if (tree_row := self._rows.get(sent.id)) is None:
+            if (tree_row := self.get(sent.id)) is None:
                 continue
-            tree_row.pruned |= self._rows[tree_row.parent].pruned
+            if sent.id in self.objects:
+                parent = self.objects.get(sent.parent)
+                tree_row.pruned |= parent.pruned if parent else self._first_pruned is not None
+            elif not tree_row.pruned:
+                self._placed = tree_row.position + 1
             if not tree_row.pruned:
                 tree_row.placed = True
                 rows.append(row)
@@ -179,36 +186,39 @@ class StageTree:
     def keep_of(self, frame: Frame) -> TreeTokenId:
         """Return the `keep` to forward with a frame or a part of one: the deepest committed token up to its last row."""
         latest = frame.nodes[-1].id if frame.nodes else frame.keep
-        row = self._rows.get(frame.keep, self._rows[self._keep])
-        while row.id > latest:
-            row = self._rows[row.parent]
-        return row.id
+        keep = frame.keep if frame.keep in self else self._keep
+        while keep > latest and keep in self.objects:
+            keep = self.objects[keep].parent
+        return keep if keep <= latest else self.id_at(bisect_right(self.trunk_ids, latest) - 1)
 
-    def line(self, end: TreeTokenId | None = None) -> tuple[list[TreeTokenId], NDArray[np.int64]]:
+    def line(self, end: TreeTokenId | None = None) -> tuple[Sequence[TreeTokenId], NDArray[np.int64]]:
         """Return the ids and tokens that are in the KV cache on the path from the root to `end` (by default, to `keep`)."""
-        row = self._rows.get(self._keep if end is None else end, self._rows[self._keep])
-        line: list[_Row] = []
-        while row.id != ROOT:
-            line.append(row)
-            row = self._rows[row.parent]
-        placed = [row for row in reversed(line) if row.placed]
-        return [row.id for row in placed], np.array([row.token for row in placed], dtype=np.int64)
+        length, drafts = self.split_path(end if end is not None and end in self else self._keep)
+        length = min(length, self._placed)
+        ids, tokens = self.trunk_ids[:length], self.trunk_values[:length]
+        ids.extend(row.id for row in drafts if row.placed)
+        tokens.extend(row.token for row in drafts if row.placed)
+        return ids, np.asarray(tokens, np.int64)
 
     def path(self, row: TreeTokenId) -> NDArray[np.int64]:
-        """Return the token ids from the root to `row` inclusive, for repetition penalties."""
-        tokens: list[int] = []
-        while row != ROOT:
-            tokens.append(self._rows[row].token)
-            row = self._rows[row].parent
-        return np.array(tokens[::-1], dtype=np.int64)
+        """Return a copy of the token ids from the root to `row` inclusive."""
+        return self.paths([row])[0][:]
 
-    def paths(self, rows: Sequence[TreeTokenId]) -> list[NDArray[np.int64]]:
-        """Return the token ids from the root to each of `rows`. Their committed prefix is cached between calls."""
-        trunk = self._committed()
-        return [self._from(trunk, row) for row in rows]
+    def paths(self, rows: Sequence[TreeTokenId]) -> list[History]:
+        """Return the token ids from the root to each of `rows` inclusive, without copying their common prefix."""
+        histories = []
+        for length, drafts in map(self.split_path, rows):
+            if length != len(self._history):
+                kept = min(length, len(self._history))
+                self._history = self._history.continued(kept, self.trunk_values[kept:length])
+            histories.append(self._history.with_drafts([draft.token for draft in drafts]))
+        return histories
+
+    def _parent_id(self, token: _Row) -> int:
+        return token.parent
 
     def _check_images(self, frame: Frame) -> None:
-        rows = [self._rows[row.id] for row in frame.nodes if row.id in self._rows]
+        rows = [self[row.id] for row in frame.nodes if row.id in self]
         positions = [row.position for row in rows]
         indices = image_indices(self.images, positions).tolist()
         for row, index in zip(rows, indices, strict=True):
@@ -225,24 +235,6 @@ class StageTree:
         embeddings = {index: own[row.id] for index, row in enumerate(live) if row.id in own}
         return PlacedImages(self.images, embeddings, is_causal=not self.is_indivisible(frame))
 
-    def _committed(self) -> NDArray[np.int64]:
-        """Return the committed tokens, extending the cached array where possible."""
-        new: list[int] = []
-        row = self._keep
-        while row not in (ROOT, self._trunk_end):
-            new.append(self._rows[row].token)
-            row = self._rows[row].parent
-        known = self._trunk if row == self._trunk_end else self._trunk[:0]
-        self._trunk, self._trunk_end = np.concatenate((known, np.array(new[::-1], dtype=np.int64))), self._keep
-        return self._trunk
-
-    def _from(self, trunk: NDArray[np.int64], row: TreeTokenId) -> NDArray[np.int64]:
-        tail: list[int] = []
-        while row not in (ROOT, self._keep):
-            tail.append(self._rows[row].token)
-            row = self._rows[row].parent
-        return np.concatenate((trunk if row == self._keep else trunk[:0], np.array(tail[::-1], dtype=np.int64)))
-
     def _take_foreseen(self, frame: Frame) -> FrameRow | None:
         """Return the frame's only row if it is the predicted one. Otherwise free the prediction and return None."""
         foreseen, self._foreseen = self._foreseen, None
@@ -250,7 +242,7 @@ class StageTree:
             return None
         if frame.nodes == (foreseen,):
             return frame.nodes[0]
-        self._free(self._rows[foreseen.id])
+        self._free(self[foreseen.id])
         return None
 
     def _check_id(self, row: TreeTokenId) -> None:
@@ -258,43 +250,50 @@ class StageTree:
             raise ProtocolError(f"tree token {row} comes after tree token {self._highest}; the ids of a session only grow")
 
     def _add(self, row: _Row) -> None:
-        self._rows[row.id] = row
-        self._speculative[row.id] = row
+        self.objects[row.id] = row
 
     def _apply_keep(self, frame: Frame) -> None:
         keep = frame.keep
-        if keep not in self._rows:
+        if keep not in self:
             if keep > self._highest:
                 raise ProtocolError(f"keep names tree token {keep}, which has not been sent")
             raise ProtocolError(f"keep names tree token {keep}, which an earlier keep had freed")
         if keep == self._keep:  # only the new rows can be unrelated to an unchanged `keep`
-            return self._free_unrelated([row.id for row in frame.nodes if row.id in self._speculative])
+            return self._free_unrelated([row.id for row in frame.nodes if row.id in self.objects])
         self._commit_down_to(keep)
         self._keep = keep
-        self._free_unrelated(sorted(self._speculative))
+        self._free_unrelated(list(self.objects))
 
     def _commit_down_to(self, keep: TreeTokenId) -> None:
-        """Mark the path to `keep` committed. When it leaves the old path, the old tail is speculative again."""
-        row = self._rows[keep]
-        while not row.committed:
-            row.committed = True
-            self._speculative.pop(row.id)
-            row = self._rows[row.parent]
-        fork, tail = row.id, self._rows[self._keep]
-        while tail.id != fork:
-            tail.committed = False
-            self._speculative[tail.id] = tail
-            tail = self._rows[tail.parent]
+        """Make the path to `keep` the trunk. The old trunk's rest is freed, or speculative again if it lies below `keep`."""
+        fork, drafts = self.split_path(keep)
+        if fork < len(self.trunk_ids):
+            if drafts:
+                freed = self.trunk_ids[fork : self._placed]
+                self._freed += freed
+                self.held -= len(freed)
+            else:
+                self.objects = {row.id: row for row in map(self.at, range(fork, len(self.trunk_ids)))} | self.objects
+            self.truncate_trunk(fork)
+            self._placed, self._history = min(self._placed, fork), History()
+            if self._first_pruned is not None and self._first_pruned >= fork:
+                self._first_pruned = None
+        for row in drafts:
+            self.move_to_trunk(row.id, row.token)
+            if row.placed:
+                self._placed = row.position + 1
+            if row.pruned and self._first_pruned is None:
+                self._first_pruned = row.position
 
-    def _free_unrelated(self, speculative: Iterable[TreeTokenId]) -> None:
+    def _free_unrelated(self, speculative: Iterable[int]) -> None:
         """Free the given tree tokens that do not descend from `keep`. Parents must precede their children."""
         for node_id in speculative:
-            row = self._speculative[node_id]
-            if row.parent != self._keep and row.parent not in self._speculative:
+            row = self.objects[node_id]
+            if row.parent != self._keep and row.parent not in self.objects:
                 self._free(row)
 
     def _free(self, row: _Row) -> None:
-        del self._rows[row.id], self._speculative[row.id]
+        del self.objects[row.id]
         if row.placed:
             self.held -= 1
             self._freed.append(row.id)

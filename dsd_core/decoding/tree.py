@@ -9,11 +9,12 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
+from dsd_core.decoding.compact_tree import CompactTree
 from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.events import DraftKind
 from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
-from dsd_core.decoding.prefix import Trunk
+from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
+from dsd_core.decoding.prefix import Integers, Trunk
 
 
 @dataclass(slots=True)
@@ -39,33 +40,38 @@ class TreeToken:
     children: list[TreeTokenId] = field(default_factory=list)
 
 
-class TokenTree:
-    """A session's tree tokens, indexed by increasing ids. The tip is the deepest committed token."""
+class TokenTree(CompactTree[TreeToken]):
+    """A session's tree tokens. The trunk is the committed path. Only its tip and the token before keep their verdicts."""
 
     def __init__(self) -> None:
-        self._by_id: dict[TreeTokenId, TreeToken] = {ROOT: TreeToken(ROOT, ROOT, TokenId(0), position=-1)}
-        self._path: list[TreeTokenId] = []
-        self._tokens: list[TokenId] = []
+        super().__init__()
         self._next_id = TreeTokenId(1)
-        self.tip = self._by_id[ROOT]
+        self.tip = self._previous_tip = self._committed_token(-1)
 
     @property
     def tokens(self) -> Sequence[TokenId]:
         """The committed tokens, prompt included. Not a copy."""
-        return self._tokens
+        return self.trunk_values
 
-    def __len__(self) -> int:
-        return len(self._by_id)
+    @property
+    def path(self) -> Sequence[TreeTokenId]:
+        """The ids of the committed tree tokens, in order. Not a copy."""
+        return self.trunk_ids
 
-    def __getitem__(self, token_id: TreeTokenId) -> TreeToken:
-        return self._by_id[token_id]
-
-    def __contains__(self, token_id: TreeTokenId) -> bool:
-        return token_id in self._by_id
+    def at(self, position: int) -> TreeToken:
+        if position == self.tip.position:
+            return self.tip
+        return self._previous_tip if position == self._previous_tip.position else self._committed_token(position)
 
     def has_committed(self, token_id: TreeTokenId | None) -> bool:
         """Return whether a tree token is on the committed path."""
-        return token_id in self._by_id and self._by_id[token_id].position <= self.tip.position
+        return token_id is not None and self.trunk_position(token_id) is not None
+
+    def extend(self, tokens: Integers) -> None:
+        """Discard all drafts, and commit `tokens` after the tip."""
+        self.extend_trunk(self._next_id, tokens)
+        self._next_id = TreeTokenId(self._next_id + len(tokens))
+        self.rewind(len(self.tokens))
 
     def add(
         self,
@@ -76,19 +82,19 @@ class TokenTree:
         confidence: float = 1.0,
         kind: DraftKind = DraftKind.MODEL,
     ) -> TreeToken:
-        """Add a token as a child of `parent`, and return it."""
-        above = self._by_id[parent]
+        """Add a token as a child of `parent`, which is the tip or a draft, and return it."""
+        above = self[parent]
         added = TreeToken(self._next_id, parent, token, above.position + 1, rank, confidence, kind)
         self._next_id = TreeTokenId(self._next_id + 1)
-        self._by_id[added.id] = added
+        self.objects[added.id] = added
         above.children.append(added.id)
         return added
 
     def child(self, parent: TreeTokenId, token: TokenId) -> TreeToken | None:
         """Return the child of `parent` that holds `token`, or None."""
-        for child in self._by_id[parent].children:
-            if self._by_id[child].token == token:
-                return self._by_id[child]
+        for child in self[parent].children:
+            if (found := self[child]).token == token:
+                return found
         return None
 
     def commit(self, tree_token: TreeToken) -> None:
@@ -97,69 +103,55 @@ class TokenTree:
         above = self.tip
         self._forget([child for child in above.children if child != tree_token.id])
         above.children = [tree_token.id]
-        self._path.append(tree_token.id)
-        self._tokens.append(tree_token.token)
-        self.tip = tree_token
+        self.move_to_trunk(tree_token.id, tree_token.token)
+        self.tip, self._previous_tip = tree_token, above
 
     def rewind(self, length: int) -> None:
         """Truncate the committed path to `length` tokens and discard everything below it."""
-        del self._path[length:]
-        self.tip = self._by_id[self._path[-1] if self._path else ROOT]
-        if length < len(self._tokens):
-            self._tokens = self._tokens[:length]  # a copy, so that drafters' snapshots stay valid
-        self._forget_children(self.tip.id)
-        self.tip.expanded = False
+        self.truncate_trunk(length)
+        self.objects.clear()
+        self.tip = self._previous_tip = self._committed_token(len(self.tokens) - 1)
 
     def drafts(self, beside: TreeTokenId | None = None) -> Iterator[TreeToken]:
         """Yield the drafts below the tip breadth-first, leaving out the subtree of the tip's child `beside` if given."""
         queue = [child for child in self.tip.children if child != beside]
         for child in queue:  # The list grows while it is read.
-            tree_token = self._by_id[child]
+            tree_token = self.objects[child]
             yield tree_token
             queue.extend(tree_token.children)
 
     def since(self, latest: TreeTokenId) -> Iterable[TreeToken]:
-        """Return the tree tokens added after `latest`, oldest first."""
-        younger = itertools.takewhile(lambda tree_token: tree_token.id > latest, reversed(self._by_id.values()))
+        """Return the drafts added after `latest`, oldest first."""
+        younger = itertools.takewhile(lambda tree_token: tree_token.id > latest, reversed(self.objects.values()))
         return reversed(list(younger))
-
-    @property
-    def path(self) -> Sequence[TreeTokenId]:
-        """The ids of the committed tree tokens, in order. The list is not a copy."""
-        return self._path
-
-    def path_back(self) -> Iterator[TreeToken]:
-        """Iterate over the committed tree tokens, from the tip backwards."""
-        return (self._by_id[token_id] for token_id in reversed(self._path))
 
     def above_tip(self, tokens: int) -> TreeTokenId:
         """Return the id of the committed token `tokens` positions before the tip, or the root if the path is too short."""
-        return self._path[-1 - tokens] if tokens < len(self._path) else ROOT
+        return self.id_at(self.tip.position - tokens)
 
     def contexts(self, token_ids: Sequence[TreeTokenId]) -> Contexts:
         """Return the drafter's context for each of `token_ids`, which must be the tip or its descendants."""
-        return Contexts(Trunk(self._tokens), tuple(map(self._tail, token_ids)))
+        return Contexts(Trunk(self.trunk_values), tuple(map(self._tail, token_ids)))
 
     def last_tokens(self, token_id: TreeTokenId, count: int) -> list[TokenId]:
         """Return up to `count` tokens that end with `token_id`, which must be the tip or one of its descendants."""
-        return [*self._tokens[-count:], *self._tail(token_id)][-count:]
+        return [*self.trunk_values[-count:], *self._tail(token_id)][-count:]
 
     def _tail(self, token_id: TreeTokenId) -> tuple[TokenId, ...]:
         """Return the draft tokens on the path from the tip to `token_id`."""
-        tail: list[TokenId] = []
-        below = self._by_id[token_id]
-        while below.position > self.tip.position:
-            tail.append(below.token)
-            below = self._by_id[below.parent]
-        return tuple(reversed(tail))
+        return tuple([draft.token for draft in self.split_path(token_id)[1]])
 
-    def _forget_children(self, token_id: TreeTokenId) -> None:
-        self._forget(self._by_id[token_id].children)
-        self._by_id[token_id].children = []
+    def _parent_id(self, token: TreeToken) -> int:
+        return token.parent
+
+    def _committed_token(self, position: int) -> TreeToken:
+        token = self.trunk_values[position] if position >= 0 else TokenId(0)
+        children = self.trunk_ids[position + 1 : position + 2].tolist()
+        return TreeToken(self.id_at(position), self.id_at(position - 1), token, position, children=children)
 
     def _forget(self, token_ids: Sequence[TreeTokenId]) -> None:
         doomed = list(token_ids)
         while doomed:
-            tree_token = self._by_id.pop(doomed.pop(), None)
+            tree_token = self.objects.pop(doomed.pop(), None)
             if tree_token is not None:
                 doomed.extend(tree_token.children)

@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.choice.history import History, HistoryLike
 from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Candidates, Contexts
@@ -15,7 +16,7 @@ from dsd_core.decoding.drafting.shortlist import Shortlist
 from dsd_core.decoding.drafting.window import FIRST_TOKENS, ContextWindow
 from dsd_core.decoding.frames import Frame, FrameRow
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.prefix import common_prefix
+from dsd_core.decoding.prefix import as_array, common_prefix, packed
 from dsd_core.decoding.stage_tree import Placement
 from dsd_core.errors import DsdError, OutOfCapacity, UnsupportedModel
 from dsd_core.model.drafter_memory import DrafterMemory, DraftPrefix
@@ -102,7 +103,7 @@ class ModelDrafter:
             rows, tokens = self._tree.stage.line()
             with suppress(DsdError):  # A dead backend has lost the cache.
                 self._span.keep(self._kv_cache, rows)
-                self._memory.keep(DraftPrefix(self._caller, self._window, tokens.tolist(), self._kv_cache))
+                self._memory.keep(DraftPrefix(self._caller, self._window, packed(tokens), self._kv_cache))
                 self._kv_cache = None
         self.evict()
 
@@ -139,15 +140,15 @@ class ModelDrafter:
         """Begin a tree of `tokens` tokens, with as much of `prefix` as the window shares."""
         self.evict()
         visible = self._window.visible
-        cached = visible[: min(common_prefix(prefix.tokens, visible), len(visible) - 1)] if prefix else ()
+        cached = min(common_prefix(prefix.tokens, visible), len(visible) - 1) if prefix else 0
         if cached:
             with suppress(OutOfCapacity):  # A sliding window may have left the prefix.
-                self._kv_cache = self._memory.open(self, tokens, prefix, len(cached))
+                self._kv_cache = self._memory.open(self, tokens, prefix, cached)
         if self._kv_cache is None:
-            self._kv_cache, cached = self._memory.open(self, tokens, None, 0), ()
-        self._tree = DraftTree(tokens, self._positions, cached)
+            self._kv_cache, cached = self._memory.open(self, tokens, None, 0), 0
+        self._tree = DraftTree(tokens, self._positions, packed(visible)[:cached])
         self._sampler = replace(self._sampler, skipped=self._window.skipped)
-        self._hidden = np.array(self._window.hidden, np.int64)
+        self._latest_path = self._latest_history = History()
 
     def _compute(self, contexts: Contexts) -> None:
         for belief, choice in self._tree.enter(contexts):
@@ -162,15 +163,24 @@ class ModelDrafter:
     def _forward(self, frame: Frame, placement: Placement) -> None:
         assert self._kv_cache is not None, "the window has its KV cache"
         asked = [row for row in frame.nodes if row.wants_verdict]
-        histories = [NO_HISTORY] * len(asked)
+        histories: Sequence[HistoryLike] = [NO_HISTORY] * len(asked)
         if self._sampler.rule.params.counts_tokens:
-            paths = self._tree.stage.paths([row.id for row in asked])
-            histories = [np.concatenate((path[:FIRST_TOKENS], self._hidden, path[FIRST_TOKENS:])) for path in paths]
+            histories = [self._with_skipped(path) for path in self._tree.stage.paths([row.id for row in asked])]
         rows = TreeRows.placed(self._kv_cache, frame, placement, sampling=SampleRequest(self._sampler, histories))
         if max([row.token for row in frame.nodes]) >= self._span.vocab_size:
             rows = replace(rows, tokens=_within(rows.tokens, self._span.vocab_size))
         for row, best in zip(asked, samples_of(rows, compute_alone(self._span, rows)), strict=True):
             self._remember(row, best)
+
+    def _with_skipped(self, path: History) -> History:
+        """Return a path of the draft tree with the tokens that the window skips, which the target's penalties count too."""
+        if not (skipped := self._window.skipped):
+            return path
+        if not self._latest_history:
+            self._latest_history = History.of(as_array(self._window.text, 0, FIRST_TOKENS + skipped))
+        kept = max(FIRST_TOKENS, path.common_prefix(self._latest_path))
+        self._latest_path, self._latest_history = path, self._latest_history.continued(kept + skipped, path[kept:])
+        return self._latest_history
 
     def _remember(self, row: FrameRow, best: Shortlist) -> None:
         if not best.tokens.size:

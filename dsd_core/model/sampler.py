@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.choice.history import HistoryLike
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.drafting.shortlist import Shortlist, shortlist
 from dsd_core.decoding.frames import Verdict
@@ -29,7 +30,7 @@ class Sampler:
     """The tokens of the context that a drafter's window leaves out. Its noise must be that of the target's position."""
 
     def sample(
-        self, row: int, logits: NDArray[np.float32], position: int, history: NDArray[np.int64], mask: TokenMask | None
+        self, row: int, logits: NDArray[np.float32], position: int, history: HistoryLike, mask: TokenMask | None
     ) -> Verdict | Shortlist:
         """Reduce the logits [vocab] of the tree token `row`, which predict the token at `position`. Raises ProtocolError."""
         rule = self.rule
@@ -45,12 +46,12 @@ class SampleRequest:
     """A request to reduce the logits of a frame's asked rows."""
 
     sampler: Sampler
-    histories: Sequence[NDArray[np.int64]]
+    histories: Sequence[HistoryLike]
     """For each asked row, the token ids up to and including it. They may be empty unless the rule needs them."""
     grammar_mask: Callable[[NDArray[np.int64]], TokenMask | None] | None = None
     """Returns the mask after a completion's tokens, or None on a branch that cannot be committed. May raise UsageError."""
 
-    def mask_after(self, history: NDArray[np.int64]) -> TokenMask | None:
+    def mask_after(self, history: HistoryLike) -> TokenMask | None:
         """Return the tokens allowed after `history`, or None if all are, as within the prompt."""
         answer_at = self.sampler.rule.answer_at
         if self.grammar_mask is None or len(history) < answer_at:

@@ -8,7 +8,7 @@ from typing import TypeVar
 from dsd_core.decoding.drafting.contexts import MAX_CANDIDATES, MAX_CONTEXTS, MAX_STEPS, Contexts, Proposal
 from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.prefix import common_prefix
+from dsd_core.decoding.prefix import Trunk, common_prefix
 from dsd_core.errors import ProtocolError
 from dsd_core.wire.v1 import drafter_pb2
 
@@ -43,14 +43,14 @@ class TrunkReceiver:
     def __init__(self, capacity: int, vocab_size: int) -> None:
         self._capacity = capacity
         self._vocab_size = vocab_size
-        self._trunk: list[TokenId] = []
+        self._trunk = Trunk()
 
     def from_wire(self, message: drafter_pb2.DraftContexts) -> Contexts:
         """Apply a draft request's delta and return the full contexts. Raises ProtocolError for an invalid request."""
         self._check(message)
-        self._trunk[message.keep :] = map(TokenId, message.trunk)
+        self._trunk = self._trunk.continued(message.keep, list(message.trunk))
         tails = _runs(map(TokenId, message.tail_tokens), message.tail_lengths)
-        return Contexts(tuple(self._trunk), tuple(tails))
+        return Contexts(self._trunk, tuple(tails))
 
     def _check(self, message: drafter_pb2.DraftContexts) -> None:
         if not 1 <= len(message.tail_lengths) <= MAX_CONTEXTS:

@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.coupling import scores
+from dsd_core.decoding.choice.history import History, HistoryLike
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES, Frame, HeadDrafts, Verdict
@@ -63,7 +63,7 @@ class HeadDrafter:
         rows: TreeRows,
         taps: HiddenStates | None,
         verdicts: Sequence[Verdict],
-        histories: Sequence[NDArray[np.int64]],
+        histories: Sequence[HistoryLike],
     ) -> HeadDrafts | None:
         """Process a computed frame, and return its drafts, or None if it has no taps. `histories` has one entry per verdict."""
         if taps is None or len(self._rows) > MAX_TAPPED_ROWS:
@@ -74,7 +74,7 @@ class HeadDrafter:
         last = self._feed(self._take_path(frame.keep))
         for verdict, history in zip(verdicts, histories, strict=True):
             if last is not None and verdict.node == last.id:
-                steps = self._draft(np.append(history, verdict.choice), last.position + 2, frame.head_depth or 0)
+                steps = self._draft(History.of(history).with_drafts([verdict.choice]), last.position + 2, frame.head_depth or 0)
                 return HeadDrafts(last.id, tuple(steps), 0.0)
         return HeadDrafts(ROOT, (), 0.0)
 
@@ -111,7 +111,7 @@ class HeadDrafter:
         self._head.extend(self._kv_cache, [HeadInput(row.position, row.taps, token) for row, token in new])
         return new[-1][0]
 
-    def _draft(self, history: NDArray[np.int64], start: int, depth: int) -> Iterator[Step]:
+    def _draft(self, history: History, start: int, depth: int) -> Iterator[Step]:
         """Yield the candidates for up to `depth` positions from `start` on. `history` is complete if the rule needs it."""
         draft, joint = None, 1.0
         for position in range(start, start + depth):
@@ -120,11 +120,11 @@ class HeadDrafter:
                 return
             yield step
             draft, confidence = step[0]
-            history, joint = np.append(history, draft), joint * confidence
+            history, joint = history.with_drafts([draft]), joint * confidence
             if joint < MIN_JOINT_CONFIDENCE:
                 return
 
-    def _best_logits(self, draft: TokenId | None, history: NDArray[np.int64]) -> BestLogits | None:
+    def _best_logits(self, draft: TokenId | None, history: History) -> BestLogits | None:
         """Run the head, and return the likeliest tokens that the grammar allows, or None if drafting must stop."""
         mask = None
         if self._matcher is not None and len(history) >= self._rule.answer_at:
@@ -134,7 +134,7 @@ class HeadDrafter:
                 return None
         return self._head.best_logits(self._kv_cache, draft, SHORTLIST, mask)
 
-    def _rank(self, best: BestLogits, history: NDArray[np.int64], position: int) -> Step:
+    def _rank(self, best: BestLogits, history: History, position: int) -> Step:
         """Return the best candidates under the target's own penalties and noise. There may be none."""
         rule, logits = self._rule, np.zeros(best.tokens[-1] + 1, np.float32)
         logits[best.tokens] = best.logits

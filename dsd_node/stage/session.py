@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.frames import NO_TIME, Frame
 from dsd_core.decoding.ids import ROOT, TreeTokenId
+from dsd_core.decoding.prefix import Integers
 from dsd_core.decoding.prefix_hashes import HashedTokens
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut
@@ -74,7 +75,7 @@ class ServedSession:
         matcher: Matcher | None,
         metrics: Metrics,
         caller: Caller | None = None,
-        cached_tokens: Sequence[int] = (),
+        cached_tokens: Integers = (),
         grow: Grow | None = None,
     ) -> None:
         """Create a session whose KV cache already contains `cached_tokens`.
@@ -214,7 +215,7 @@ class ServedSession:
         if not self._end.done():
             self._end.set_result(row or None)
 
-    async def committed_path(self) -> tuple[list[TreeTokenId], NDArray[np.int64]]:
+    async def committed_path(self) -> tuple[Sequence[TreeTokenId], NDArray[np.int64]]:
         """Return the ids and tokens of a closed session's committed path, as far as it is in the KV cache.
 
         The stream may end before the owner reports the last committed token, so wait up to END_SECONDS for that. Without it,

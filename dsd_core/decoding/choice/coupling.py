@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.choice.history import HistoryLike
 from dsd_core.decoding.choice.sampling import (
     MAX_FLOAT32,
     MIN_TEMPERATURE,
@@ -74,7 +75,7 @@ def indices_of_best(values: NDArray[np.floating[Any]], count: int) -> NDArray[np
 
 def scores(
     logits: NDArray[np.float32],
-    history: NDArray[np.int64],
+    history: HistoryLike,
     params: SamplingParams,
     *,
     position: int,
@@ -100,7 +101,7 @@ def scores(
 
 def filtered(
     logits: NDArray[np.float32],
-    history: NDArray[np.int64],
+    history: HistoryLike,
     params: SamplingParams,
     answer_at: int,
     allowed: NDArray[np.int64] | None,

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.choice.history import History, HistoryLike
 from dsd_core.errors import UsageError
 
 MIN_TEMPERATURE = 1e-6
@@ -86,7 +87,7 @@ def _require(holds: bool, name: str, value: object, range_: str) -> None:
 
 
 def adjusted(
-    logits: NDArray[np.float32], history: NDArray[np.int64], params: SamplingParams, answer_at: int = 0
+    logits: NDArray[np.float32], history: HistoryLike, params: SamplingParams, answer_at: int = 0
 ) -> NDArray[np.float32]:
     """Apply biases and penalties to logits [vocab].
 
@@ -95,7 +96,9 @@ def adjusted(
     result = _biased(logits, params.logit_bias) if params.logit_bias else logits
     if not params.counts_tokens:
         return result
-    result = penalised(result, history[history < result.size], params.repetition_penalty)
+    if params.repetition_penalty != 1.0:
+        seen = History.of(history).seen()
+        result = penalised(result, seen[seen < result.size], params.repetition_penalty)
     if params.frequency_penalty or params.presence_penalty:
         completion = history[answer_at:]
         said, times = np.unique(completion[completion < result.size], return_counts=True)

@@ -7,6 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.coupling import Scores, best_perturbed, filtered, greedy, indices_of_best, perturb
+from dsd_core.decoding.choice.history import HistoryLike
 from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams, adjusted
 from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
@@ -76,7 +77,7 @@ def verdict(
     rule: ChoiceRule,
     *,
     position: int,
-    history: NDArray[np.int64] = NO_HISTORY,
+    history: HistoryLike = NO_HISTORY,
     allowed: NDArray[np.int64] | None = None,
 ) -> Verdict:
     """Sample the token at `position` from the logits [vocab] of the preceding tree token `row`, and return the verdict.

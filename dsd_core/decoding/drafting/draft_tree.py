@@ -6,13 +6,13 @@ When the trunk grows, branches that do not descend from its end are freed, as `k
 rewind become an ordinary branch, which is reused or freed by the next `keep`.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, MutableSequence, Sequence
 
 from dsd_core.decoding.drafting.belief import Belief
 from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.frames import Frame, FrameRow
-from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
-from dsd_core.decoding.prefix import common_prefix
+from dsd_core.decoding.ids import TokenId, TreeTokenId
+from dsd_core.decoding.prefix import common_prefix, packed
 from dsd_core.decoding.stage_tree import Placement, StageTree
 
 CHUNK = 256
@@ -30,10 +30,10 @@ class DraftTree:
         """Start from the prefix `cached`, whose tokens are in the KV cache under the ids 1, 2, ..."""
         self.stage = StageTree(capacity, cached)
         self._positions = positions
-        self._trunk = list(cached)
+        self._trunk = packed(cached)
         self._followed = cached
         """The trunk as the caller passed it, which makes the next prefix comparison cheap."""
-        self._path = [ROOT, *map(TreeTokenId, range(1, len(cached) + 1))]
+        self._path: MutableSequence[TreeTokenId] = packed(range(len(cached) + 1))
         """The id of the last tree token of each trunk prefix, indexed by prefix length."""
         self._children: dict[tuple[TreeTokenId, TokenId], TreeTokenId] = {}
         """The tree tokens below the end of the trunk, keyed by (parent, token)."""

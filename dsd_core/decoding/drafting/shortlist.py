@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.coupling import gumbel_noise, indices_of_best
+from dsd_core.decoding.choice.history import HistoryLike
 from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams, adjusted, kept_tokens
 
 SHORTLIST_TOKENS = 64
@@ -35,7 +36,7 @@ def shortlist(
     params: SamplingParams,
     *,
     position: int,
-    history: NDArray[np.int64],
+    history: HistoryLike,
     choice_index: int = 0,
     answer_at: int = 0,
 ) -> Shortlist:

@@ -8,7 +8,7 @@ The window moves in jumps, since each move costs a prefill. N-gram lookup still 
 from collections.abc import Sequence
 
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.prefix import Trunk, common_prefix
+from dsd_core.decoding.prefix import Trunk, as_array, common_prefix
 
 FIRST_TOKENS = 4
 """Attention collapses without a text's first tokens (StreamingLLM, arXiv 2309.17453)."""
@@ -24,15 +24,12 @@ class ContextWindow:
     def __init__(self, text: Sequence[TokenId] = (), skipped: int = 0) -> None:
         self.text = text
         self.skipped = skipped
-        self._visible = [*text[:FIRST_TOKENS], *text[FIRST_TOKENS + skipped :]]
+        first = Trunk(text[:FIRST_TOKENS])
+        self._visible = first.continued(len(first), as_array(text, FIRST_TOKENS + skipped))
 
     @property
     def visible(self) -> Trunk:
-        return Trunk(self._visible)
-
-    @property
-    def hidden(self) -> Sequence[TokenId]:
-        return self.text[FIRST_TOKENS : FIRST_TOKENS + self.skipped]
+        return self._visible
 
     def follow(self, text: Sequence[TokenId], limit: int) -> "ContextWindow":
         """Return the window of at most `limit` tokens over `text`: this one, unless it had to move."""
@@ -41,8 +38,6 @@ class ContextWindow:
         if is_rewound or len(text) - self.skipped > limit:
             tail = min(max(len(text) - common, MIN_TAIL_TOKENS), int(MAX_TAIL_SHARE * limit))
             return ContextWindow(text, 0 if len(text) <= limit else max(0, len(text) - tail - FIRST_TOKENS))
-        if common < len(self.text):
-            self._visible = self._visible[: common - self.skipped]  # A copy, so that earlier snapshots stay valid.
-        self._visible += text[common:]
+        self._visible = self._visible.continued(common - self.skipped, as_array(text, common))
         self.text = text
         return self

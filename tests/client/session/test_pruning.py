@@ -39,7 +39,7 @@ async def test_a_prune_overtakes_frames_queued_at_a_later_stage(four_stages, tar
                 link.send(FRAME)
                 await eventually(lambda: session.frames_here)
                 link.prune([2, 4])
-                await eventually(lambda: session._tree._rows[4].pruned)
+                await eventually(lambda: session._tree[4].pruned)
             await link.answered.wait()
 
         await first_of(link.serve(events.append), refute())
@@ -62,9 +62,9 @@ async def test_the_first_stage_prunes_only_rows_queued_behind_another_frame(one_
                 await eventually(lambda: session.frames_here)
                 link.prune([4])
                 link.send(Frame((FrameRow(5, 3, 9), FrameRow(6, 3, 10)), keep=1))
-                await eventually(lambda: 6 in session._tree._rows)
+                await eventually(lambda: 6 in session._tree)
                 link.prune([6])
-                await eventually(lambda: session._tree._rows[6].pruned)
+                await eventually(lambda: session._tree[6].pruned)
             await eventually(lambda: sum(isinstance(event, VerdictsArrived) for event in events) == 2)
 
         await first_of(link.serve(events.append), refute())

@@ -85,7 +85,7 @@ def check_placement(tree: Stage, model: NaiveTree, computed: Frame) -> None:
         assert sorted(np.flatnonzero(row)) == sorted(model.slots[above] for above in model.paths[node])
         assert tree.path(node).tolist() == [10 * above for above in model.paths[node]]
     told = tree.paths(placement.nodes.tolist())
-    assert [path.tolist() for path in told] == [tree.path(node).tolist() for node in alive]
+    assert [path[:].tolist() for path in told] == [tree.path(node).tolist() for node in alive]
     for node, slot in model.slots.items():
         assert taken.slot_positions[slot] == len(model.paths[node]) - 1
     assert tree.slots.used == used == taken.slot_positions.size
@@ -305,11 +305,11 @@ def test_the_cacheable_prefix_ends_at_the_last_computed_ancestor_of_the_given_to
         tree.register(frame)
         tree.place(frame)
     tree.register(late)
-    assert tree.line()[0] == [1, 2]
+    assert list(tree.line()[0]) == [1, 2]
     nodes, tokens = tree.line(4)
-    assert (nodes, tokens.tolist()) == ([1, 2, 4], [5, 6, 8])
-    assert tree.line(5)[0] == [1, 2, 4], "it was never computed"
-    assert tree.line(77)[0] == [1, 2], "nobody sent it"
+    assert (list(nodes), tokens.tolist()) == ([1, 2, 4], [5, 6, 8])
+    assert list(tree.line(5)[0]) == [1, 2, 4], "it was never computed"
+    assert list(tree.line(77)[0]) == [1, 2], "nobody sent it"
 
 
 def test_a_predicted_row_is_placed_before_its_frame_arrives() -> None:

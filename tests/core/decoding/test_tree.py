@@ -1,7 +1,6 @@
 import pytest
 
 from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import ROOT
 from dsd_core.decoding.tree import TokenTree, TreeToken
 
@@ -26,7 +25,7 @@ def test_an_empty_tree_contains_only_its_root() -> None:
     assert tree.tip.position == -1
     assert list(tree.tokens) == []
     assert len(tree) == 1
-    assert list(tree.drafts()) == list(tree.path_back()) == []
+    assert list(tree.drafts()) == list(tree.path) == []
     assert tree.contexts((ROOT,)) == Contexts((), ((),))
 
 
@@ -59,7 +58,7 @@ def test_a_commit_drops_the_siblings_and_their_subtrees() -> None:
     assert kept[1].id in tree
     assert tip.children == [kept[0].id]
     assert list(tree.tokens) == [5, 1]
-    assert [node.token for node in tree.path_back()] == [1, 5]
+    assert [tree[node].token for node in tree.path] == [5, 1]
 
 
 def test_only_a_child_of_the_tip_can_be_committed() -> None:
@@ -81,11 +80,3 @@ def test_a_rewind_drops_all_later_tokens(length: int) -> None:
     assert tree.tip.children == []
     assert not tree.tip.expanded
     assert tree.add(tree.tip.id, 1).id == 6, "numbers are not used again"
-
-
-def test_the_new_tip_keeps_its_verdict_after_a_rewind() -> None:
-    tree = committed(5, 6)
-    verdict = Verdict(1, choice=6, margin=1.0)
-    tree[1].verdict = verdict
-    tree.rewind(1)
-    assert tree.tip.verdict is verdict

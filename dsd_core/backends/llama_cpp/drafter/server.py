@@ -26,7 +26,6 @@ from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter
 from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
 from dsd_core.decoding.events import DraftedToken
-from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.prefix import Trunk
 from dsd_core.gguf.linked_file import SUFFIX, LinkedModel
 from dsd_core.gguf.weights import Weights
@@ -39,14 +38,12 @@ from dsd_core.model.memory_options import MemoryOptions
 class _Session:
     model: ModelDrafter
     drafter: Drafter
-    committed: list[TokenId] = field(default_factory=list)
+    committed: Trunk = field(default_factory=Trunk)
 
     def follow(self, request: Message) -> Trunk:
         """Apply a request's change of the committed tokens, and return them."""
-        if (kept := request.fields["kept"]) < len(self.committed):
-            self.committed = self.committed[:kept]  # A copy, so that the drafter's snapshots stay valid.
-        self.committed += request.fields["added"]
-        return Trunk(self.committed)
+        self.committed = self.committed.continued(request.fields["kept"], request.fields["added"])
+        return self.committed
 
 
 class DraftServer:

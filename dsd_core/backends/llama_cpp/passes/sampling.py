@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, error_of
 from dsd_core.backends.llama_cpp.kv_cache.branches import Row, SessionTree
+from dsd_core.decoding.choice.history import History, HistoryLike
 from dsd_core.decoding.choice.target import NO_HISTORY
 from dsd_core.decoding.drafting.shortlist import Shortlist
 from dsd_core.decoding.frames import Candidate, Verdict
@@ -26,7 +27,7 @@ class _Session:
 
     id: int
     sampler: Sampler
-    history: NDArray[np.int64]
+    history: History
     is_announced: bool = False
 
 
@@ -34,7 +35,7 @@ class _Session:
 class _Frame:
     session: _Session
     rows: TreeRows
-    inputs: Mapping[int, tuple[NDArray[np.int64], TokenMask | None]]
+    inputs: Mapping[int, tuple[HistoryLike, TokenMask | None]]
     """The history and mask of each asked row, by its index in the frame."""
     samples: dict[int, Any] = field(default_factory=dict)
     error: DsdError | None = None
@@ -65,7 +66,7 @@ class BatchSampling:
         session = self._sessions.get(rows.kv_cache)
         if session is None or session.sampler.rule is not request.sampler.rule:
             self.release(rows.kv_cache)
-            session = self._sessions[rows.kv_cache] = _Session(next(self._ids), request.sampler, NO_HISTORY)
+            session = self._sessions[rows.kv_cache] = _Session(next(self._ids), request.sampler, History())
         self._frames[owner] = _Frame(session, rows, inputs)
 
     def request(self, rows: Sequence[Row]) -> tuple[tuple[NDArray[Any], NDArray[Any]], dict[str, Any]]:
@@ -81,7 +82,7 @@ class BatchSampling:
             if not session.is_announced:
                 fields.setdefault("opened", []).append([session.id, sampler_fields(session.sampler)])
                 session.is_announced = True
-            kept, added = _advance(session, history) if session.sampler.rule.params.counts_tokens else (0, [])
+            kept, added = _advance(session, History.of(history)) if session.sampler.rule.params.counts_tokens else (0, [])
             plan += [session.id, frame.rows.positions.item(index) + 1, mask is not None, kept, len(added), *added]
             if mask is not None:
                 masks.append(mask)
@@ -128,12 +129,9 @@ def sampler_fields(sampler: Sampler) -> dict[str, Any]:
     return {"params": asdict(rule.params), "rule": own, **drafting}
 
 
-def _advance(session: _Session, history: NDArray[np.int64]) -> tuple[int, list[int]]:
+def _advance(session: _Session, history: History) -> tuple[int, list[int]]:
     """Record a session's next history, and return how many tokens of the previous one it keeps, and those that it adds."""
-    previous, session.history = session.history, history
-    kept = min(len(previous), len(history))
-    if (differences := np.flatnonzero(previous[:kept] != history[:kept])).size:
-        kept = int(differences[0])
+    kept, session.history = history.common_prefix(session.history), history
     return kept, history[kept:].tolist()
 
 

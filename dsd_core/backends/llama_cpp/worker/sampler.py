@@ -21,8 +21,9 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, error_fields
 from dsd_core.decoding.choice.coupling import rare_noise
+from dsd_core.decoding.choice.history import History
 from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
+from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.shortlist import Shortlist
 from dsd_core.decoding.frames import Verdict
 from dsd_core.errors import DsdError, UnsupportedModel
@@ -37,7 +38,7 @@ MAX_PREFETCHED_SESSIONS = 2
 @dataclass(slots=True)
 class _Session:
     sampler: Sampler
-    history: NDArray[np.int64]
+    history: History
 
 
 class WorkerSampler:
@@ -55,7 +56,7 @@ class WorkerSampler:
         for session_id in request.fields.get("closed", ()):
             del self._sessions[session_id]
         for session_id, fields in request.fields.get("opened", ()):
-            self._sessions[session_id] = _Session(sampler_of(fields), NO_HISTORY)
+            self._sessions[session_id] = _Session(sampler_of(fields), History())
         logits, *taps = self._compute(Message("compute", request.fields, arrays)).arrays
         self._vocab_size = logits.shape[1]
 
@@ -67,7 +68,7 @@ class WorkerSampler:
             at += 5 + added
             session = self._sessions[session_id]
             if kept or added:
-                session.history = np.concatenate((session.history[:kept], packed_plan[at - added : at]))
+                session.history = session.history.continued(kept, packed_plan[at - added : at])
             mask, masked = masks[masked] if has_mask else None, masked + has_mask
             try:
                 samples += _encode(session.sampler.sample(0, _in_range(logits[number]), position, session.history, mask))

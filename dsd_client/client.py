@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
@@ -75,7 +75,6 @@ from dsd_client.session.warm_start import MAX_PIPELINES, WarmStartCache
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
 from dsd_core.address import Address
-from dsd_core.decoding.choice.audit import FLOOR
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.disk.sweeping import sweep_if_due
@@ -131,7 +130,8 @@ class Client:
     - `timeout` limits one round, and the search for replacements of lost stages, in seconds.
     - `data_dir` stores the client's key and known peers. With None, neither is persisted.
     - `insecure_loopback` disables TLS, for loopback addresses only.
-    - `audit` is the fraction of token blocks rechecked on another pipeline, if one exists. None disables audits.
+    - `audit` is the fraction of token blocks rechecked on another pipeline, if one exists, whatever that costs. The default,
+      `"auto"`, spends 5 % of the computed rows on audits. None disables them.
     - `memory_of_answers` retains the draft cache from one conversation to the next.
     - `keep` enables prefix caching on the stages, so that a caller's next request prefills only its new tokens.
     - `mmproj` names the projector for images: a file, a hub repository, or `"none"`. It defaults to the model's own.
@@ -151,7 +151,7 @@ class Client:
         timeout: float = TIMEOUT_SECONDS,
         data_dir: str | os.PathLike[str] | None = None,
         insecure_loopback: bool = False,
-        audit: float | None = FLOOR,
+        audit: float | Literal["auto"] | None = "auto",
         memory_of_answers: bool = True,
         keep: bool = True,
         mmproj: str | os.PathLike[str] | None = None,
@@ -159,12 +159,13 @@ class Client:
         trust: Sequence[str] | None = None,
     ) -> None:
         require_timeout(timeout)
-        require(NUMBER, audit=audit)
+        audit_rate = None if audit == "auto" else audit
+        require(NUMBER, audit=audit_rate)
         require(WHOLE, image_max_tokens=image_max_tokens)
         require(PATH, model=None if isinstance(model, SwarmModel) else model, data_dir=data_dir, mmproj=mmproj)
         require(PATH, drafter=None if hasattr(drafter, "open") else drafter)
-        if audit is not None and not 0 < audit <= 1:
-            raise UsageError(f"the share of audited blocks is {audit}; it must be above 0 and at most 1, or off")
+        if audit_rate is not None and not 0 < audit_rate <= 1:
+            raise UsageError(f"the share of audited blocks is {audit}; it must be above 0 and at most 1, auto or off")
         if image_max_tokens is not None and image_max_tokens < MIN_IMAGE_TOKENS:
             raise UsageError(f"the token limit of an image is {image_max_tokens}; it must be at least {MIN_IMAGE_TOKENS}")
         self._mmproj = None if mmproj is None else os.fspath(mmproj)
@@ -176,7 +177,7 @@ class Client:
             join, data_dir, model = found["join"], found["data_dir"], model or found["model"]
             trust = found.get("trust") if trust is None else trust
         data_dir = Path(data_dir).expanduser() if data_dir else None
-        self._audit = audit
+        self._audits, self._audit_rate = audit is not None, audit_rate
         self._auditor: Auditor | None = None
         self._auditing: asyncio.Task[None] | None = None
         self._banned = BannedPeers(data_dir)
@@ -625,9 +626,12 @@ class Client:
 
     def _start_auditing(self) -> None:
         # Without TLS all peers share one identity, so a wrong verdict cannot be attributed.
-        if self._audit is None or self._insecure_loopback:
+        if not self._audits or self._insecure_loopback:
             return
         assert self._swarm is not None
         struck, find_pipeline = StruckPeers(self._data_dir), partial(pipeline_without, self._swarm, self.target.shape)
-        self._auditor = Auditor(find_pipeline, self._banned, struck, floor=self._audit, arithmetic=self.target.arithmetic)
+        self._auditor = Auditor(
+            find_pipeline, self._banned, struck,
+            floor=self._audit_rate, arithmetic=self.target.arithmetic, exclusion_of=self._swarm.exclusion_of,
+        )  # fmt: skip
         self._auditing = asyncio.create_task(self._auditor.run())

@@ -7,7 +7,7 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +22,6 @@ from dsd_client.peers.peer_view import PeerView
 from dsd_client.results import Chunk, PromptScores, Result
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.audit import FLOOR
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.event_loop import new_event_loop
 from dsd_core.pipelines.needs import SwarmModel
@@ -54,7 +53,7 @@ class SyncClient:
         timeout: float = TIMEOUT_SECONDS,
         data_dir: str | os.PathLike[str] | None = None,
         insecure_loopback: bool = False,
-        audit: float | None = FLOOR,
+        audit: float | Literal["auto"] | None = "auto",
         memory_of_answers: bool = True,
         keep: bool = True,
         mmproj: str | os.PathLike[str] | None = None,

@@ -31,12 +31,14 @@ _SAMPLING = (
 )
 
 
-class AuditRate(click.ParamType[float | None]):
-    """The value of `--audit`: the fraction of token blocks to audit, or None for `off`."""
+class AuditRate(click.ParamType[float | str | None]):
+    """The value of `--audit`: `auto`, the fraction of token blocks to audit, or None for `off`."""
 
     name = "share"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float | None:
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float | str | None:
+        if value == "auto":
+            return "auto"
         return None if value in (None, "off") else click.FloatRange(0, 1, min_open=True).convert(value, param, ctx)
 
 
@@ -187,11 +189,11 @@ _ANSWER_OPTIONS = [
     click.option(
         "--audit",
         type=AuditRate(),
-        default="0.05",
+        default="auto",
         show_default=True,
-        metavar="off|RATE",
-        help="Fraction of a completion that other stages verify, if any are available. "
-        "A new peer's first 40 tokens are all verified.",
+        metavar="auto|off|RATE",
+        help="How much other stages verify, if any are available. auto spends 5 % of the work. A RATE verifies that fraction "
+        "of the output and a new peer's first 40 tokens, which can double the work.",
     ),
     with_trust,
     click.option(

@@ -1,20 +1,27 @@
-"""Spot-check one pipeline's output on another, in the background. The policy is in decoding/choice/audit.py."""
+"""Spot-check one pipeline's output on another, in the background. The policy is in decoding/choice/audit*.py."""
 
 import asyncio
+import hashlib
 import logging
 import random
+import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+
+import numpy as np
 
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.transfer import coarsest_possible
+from dsd_client.session.audit_lane import AuditLane
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
-from dsd_client.session.lane_link import LaneEvent, LaneLink, PrefixCaching
-from dsd_client.session.prefix_index import PrefixIndex
+from dsd_client.session.lane_link import LaneLink, PrefixCaching
+from dsd_client.session.prefix_index import PREFIX_TTL_SECONDS, PrefixIndex
 from dsd_core.decoding.choice.audit import (
+    FLOOR,
     AuditBook,
     Severity,
     blocks_of,
@@ -25,15 +32,12 @@ from dsd_core.decoding.choice.audit import (
     severity_at_edge,
     tolerance_nats,
 )
+from dsd_core.decoding.choice.audit_budget import Backlog, Backlogs, Tokens
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.events import VerdictsArrived
-from dsd_core.decoding.frames import MAX_VERDICT_ROWS, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
-from dsd_core.decoding.lane import Lane
-from dsd_core.decoding.round_clock import RoundClock
-from dsd_core.decoding.tree import TokenTree
-from dsd_core.errors import DsdError, UsageError
+from dsd_core.decoding.frames import Verdict
+from dsd_core.decoding.ids import LaneId, TokenId
+from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
@@ -46,17 +50,24 @@ from dsd_core.wire.v1 import peer_pb2
 log = logging.getLogger(__name__)
 
 MAX_QUEUED_AUDITS = 8
-"""The maximum number of completions queued for audit. Further ones are skipped, so auditing never blocks generation."""
-AUDIT_SECONDS = 60.0
-"""The time limit of one audit, in seconds. An audit that exceeds it is abandoned."""
+"""The maximum number of queued audits, and of postponed ones, so that auditing never blocks generation.
+
+Beyond it the oldest is dropped. If the newest were, a node that sees a long audit would know that its next answer is safe.
+"""
+LONG_CONTEXT_TOKENS = 2048
+"""The length from which a conversation is protected from audits of that length. A shorter one is soon prefilled again."""
+GROWTH_FACTOR = 1.25
+"""The growth of conversations during an audit for which it leaves KV capacity."""
+RETRY_SECONDS = 30.0
+"""The interval at which postponed audits look for KV capacity."""
+MAX_POSTPONED_SECONDS = 6 * 3600.0
+"""The time after which an audit runs like any other request. Otherwise a client that is never idle would never audit."""
 GRACE_SECONDS = 2.0
 """Seconds that a closing client waits for pending audits. It is short so that commands exit promptly."""
 REPORT_SECONDS = 2.0
-CHUNK = MAX_VERDICT_ROWS
-"""The number of tokens per audit frame, small enough that every token may request a verdict."""
 
 _RANDOM = random.SystemRandom()
-"""The random source that selects blocks to audit. Peers must not be able to predict it."""
+"""The random source that selects what to audit. Peers must not be able to predict it."""
 
 Pipeline = Sequence[Stage]
 FindPipeline = Callable[[Pipeline, RouteConstraints], Awaitable[Pipeline]]
@@ -69,7 +80,7 @@ class Claim:
 
     pipeline: Pipeline
     rule: ChoiceRule
-    prompt: tuple[int, ...]
+    prompt: Sequence[int] | Tokens
     tokens: tuple[int, ...]
     choices: Mapping[int, int]
     """The reported choices, by offset in the completion.
@@ -80,36 +91,93 @@ class Claim:
     kept: PrefixIndex | None = None
     """The caller's prefix index, so that auditing pipelines use the prefix cache too. None disables caching."""
     images: SessionImages = NO_IMAGES
+    cached_tokens: int = 0
+    """The prompt tokens that the request did not have to prefill."""
 
     @property
     def peers(self) -> tuple[PeerId, ...]:
         return tuple(stage.peer for stage in self.pipeline)
 
+    @property
+    def length(self) -> int:
+        return len(self.prompt) + len(self.tokens)
+
+    @property
+    def constraints(self) -> RouteConstraints:
+        """What a pipeline needs to check this claim."""
+        return replace(RouteConstraints.of(self.rule, self.images.needs), tokens=self.length - 1)
+
     def choice(self, offset: int) -> TokenId:
         return TokenId(self.choices[offset])
+
+
+@dataclass(frozen=True, slots=True)
+class _Audit:
+    claims: deque[Claim]
+    """The unchecked answers of one pipeline in one conversation, oldest first."""
+    due_at: float
+    """The time from which it is no longer postponed."""
 
 
 class Auditor:
     """Audits submitted claims while `run` is active, and records bans of dishonest peers in `banned`."""
 
     def __init__(
-        self, find_pipeline: FindPipeline, banned: BannedPeers, struck: StruckPeers, *, floor: float, arithmetic: str = ""
+        self,
+        find_pipeline: FindPipeline,
+        banned: BannedPeers,
+        struck: StruckPeers,
+        *,
+        floor: float | None,
+        arithmetic: str = "",
+        exclusion_of: Callable[[Pipeline], DsdError | None] = lambda _: None,
     ) -> None:
-        """Create an auditor. `arithmetic` names the stages' numeric precision if their dtype does not determine it."""
-        self.book: AuditBook[PeerId] = AuditBook(floor)
+        """Create an auditor that checks the share `floor` of the blocks, or with None spends a share of the work.
+
+        `arithmetic` names the stages' numeric precision if their dtype does not determine it. `exclusion_of` says why
+        stages may no longer be used, such as a ban or a revocation during a long audit.
+        """
+        self.book: AuditBook[PeerId] = AuditBook(floor or FLOOR)
         self.blocks_heard = 0
         self.blocks_checked = 0
         self.blocks_passed = 0
         self._find_pipeline = find_pipeline
+        self._exclusion_of = exclusion_of
         self._banned = banned
         self._struck = struck
         self._arithmetic = arithmetic
-        self._claims: asyncio.Queue[Claim] = asyncio.Queue(MAX_QUEUED_AUDITS)
+        self._has_budget = floor is None
+        self._cache_misses = 0
+        """The sessions of the present audit that found nothing in the prefix cache."""
+        self._backlogs: Backlogs[Claim] = Backlogs(PREFIX_TTL_SECONDS)
+        self._claims: asyncio.Queue[_Audit] = asyncio.Queue(MAX_QUEUED_AUDITS)
+        self._postponed: deque[_Audit] = deque(maxlen=MAX_QUEUED_AUDITS)
 
     def submit_claim(self, claim: Claim) -> None:
-        """Queue a claim for audit without blocking. Drop it if the queue is full."""
-        if claim.choices and not self._claims.full():
-            self._claims.put_nowait(claim)
+        """Record a finished answer, and queue an audit if one is drawn. This never blocks."""
+        if not claim.choices:
+            return
+        self.blocks_heard += blocks_of(len(claim.choices))
+        now, prompt = time.monotonic(), np.asarray(claim.prompt, np.uint32)
+        backlog = Backlog[Claim]()
+        if claim.kept is not None:
+            backlog = self._backlogs.of(claim.peers, claim.kept.tag(claim.peers[0]), prompt, now)
+        # A doubt near a top-k, top-p or min-p cutoff takes two more sessions.
+        rechecks = len(near_cuts(claim.rule.params) or ())
+        recheck_rows = rechecks * (len(claim.tokens) if _caches(claim.pipeline, claim) else claim.length)
+        backlog.add(replace(claim, prompt=()), prompt, claim.tokens, recheck_rows)
+        is_certain = not self._has_budget or self.book.suspects(claim.peers)
+        if is_certain or _RANDOM.random() < backlog.probability(claim.cached_tokens):
+            claims = deque(replace(each, prompt=tokens) for each, tokens in backlog.take())
+            self._enqueue(_Audit(claims, now + MAX_POSTPONED_SECONDS if self._has_budget else now))
+        elif claim.images:
+            backlog.take()  # Their embeddings are too large to hold for a later draw.
+
+    def _enqueue(self, audit: _Audit) -> None:
+        if self._claims.full():
+            self._claims.get_nowait()
+            self._claims.task_done()
+        self._claims.put_nowait(audit)
 
     def report_invalid_verdict(self, peer: PeerId, at: str) -> None:
         """Record a strike against a peer that sent an impossible verdict, and ban it if the audit policy says so."""
@@ -125,15 +193,28 @@ class Auditor:
 
     async def run(self) -> None:
         """Audit queued claims one at a time until cancelled."""
+        await first_of(self._run_queued(), self._retry_postponed())
+
+    async def _run_queued(self) -> None:
         while True:
-            claim = await self._claims.get()
+            audit = await self._claims.get()
             try:
-                async with asyncio.timeout(AUDIT_SECONDS):
-                    await self._audit(claim)
+                await (self._audit_answers(audit) if self._has_budget else self._audit_sample(audit.claims[0]))
             except (DsdError, TimeoutError) as error:
-                log.debug("an audit was abandoned: %s", str(error) or "it took too long")
+                if isinstance(error, OutOfCapacity) and error.retry_after is not None and time.monotonic() < audit.due_at:
+                    log.debug("an audit was postponed: %s", error)
+                    self._postponed.append(audit)
+                else:
+                    log.debug("an audit was abandoned: %s", str(error) or "it took too long")
             finally:
                 self._claims.task_done()
+
+    async def _retry_postponed(self) -> None:
+        while True:
+            await asyncio.sleep(RETRY_SECONDS)
+            self._backlogs.expire(time.monotonic())
+            while self._postponed and not self._claims.full():
+                self._claims.put_nowait(self._postponed.popleft())
 
     async def finish(self) -> None:
         """Wait up to `GRACE_SECONDS` for the queued audits to finish."""
@@ -143,16 +224,38 @@ class Auditor:
         except TimeoutError:
             log.info("closed before an audit finished")
 
-    async def _audit(self, claim: Claim) -> None:
+    async def _audit_sample(self, claim: Claim) -> None:
+        """Check the blocks of one answer that an explicit rate selects."""
+        blocks = self.book.sample(claim.peers, [_RANDOM.random() for _ in range(blocks_of(len(claim.choices)))])
+        if blocks and (checker := await self._other_pipeline(claim.pipeline, claim)):
+            await self._check(claim, blocks, checker)
+
+    async def _audit_answers(self, audit: _Audit) -> None:
+        """Check whole answers, each from the prefix that the one before has cached. Raises OutOfCapacity to be postponed."""
+        claims, latest = audit.claims, audit.claims[-1]
+        self._cache_misses = 0
+        checker = await self._other_pipeline(latest.pipeline, latest)
+        while checker and claims and not self._exclusion_of([*latest.pipeline, *checker]):
+            if time.monotonic() < audit.due_at and any(self._is_crowded(stage, latest) for stage in checker):
+                raise OutOfCapacity("it would evict a running conversation", retry_after=RETRY_SECONDS)
+            # Only the first answer should miss the prefix cache. Without one, each would cost its whole context.
+            is_cheap = _caches(checker, latest) and self._cache_misses <= 1
+            if len(claims) == 1 or (is_cheap and all(map(claims[0].constraints.allow, checker))):
+                await self._check(claims[0], range(blocks_of(len(claims[0].choices))), checker)
+            claims.popleft()
+
+    def _is_crowded(self, stage: Stage, claim: Claim) -> bool:
+        """Return whether a stage lacks the KV capacity to audit `claim` beside this client's long conversations."""
+        if claim.length < LONG_CONTEXT_TOKENS:
+            return False
+        held = sum(length for length in self._backlogs.lengths_on(stage.peer) if length >= LONG_CONTEXT_TOKENS)
+        return held > 0 and not stage.can_hold(claim.length + int(GROWTH_FACTOR * held))
+
+    async def _check(self, claim: Claim, blocks: Sequence[int], checker: Pipeline) -> None:
         for peer in claim.peers:
             self.book.restore(peer, strikes=self._struck.count(peer))
-        blocks = self.book.sample(claim.peers, [_RANDOM.random() for _ in range(blocks_of(len(claim.choices)))])
-        self.blocks_heard += blocks_of(len(claim.choices))
         said = list(claim.choices)
         offsets = [said[position] for position in positions_of(blocks, len(said))]
-        checker = await self._other_pipeline(claim.pipeline, claim) if offsets else None
-        if checker is None:
-            return
         self.blocks_checked += len(blocks)
         found = await self._compare(claim, offsets, checker, self._tolerance(claim, checker))
         if found is Severity.TIE:
@@ -199,21 +302,48 @@ class Auditor:
 
     async def _other_pipeline(self, heard: Pipeline, claim: Claim) -> Pipeline | None:
         """Return a pipeline with at least one peer that is not in `heard`, or None if there is none."""
-        pipeline = await self._find_pipeline(heard, RouteConstraints.of(claim.rule, claim.images.needs))
+        pipeline = await self._find_pipeline(heard, claim.constraints)
         return pipeline if {stage.peer for stage in pipeline} - {stage.peer for stage in heard} else None
 
     async def _compare(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, tolerance: float) -> Severity:
         """Recompute the completion at `offsets` on `checker`, and return the severity of the worst mismatch."""
-        checks = await _verdicts(claim, offsets, checker, claim.rule.params)
+        checks = await self._verdicts(claim, offsets, checker, claim.rule.params)
         found = {offset: severity(claim.choice(offset), check, tolerance) for offset, check in checks.items()}
         doubtful = [offset for offset, level in found.items() if level > Severity.TIE]
         arithmetic = edge_arithmetic(self._arithmetic, map(coarsest_possible, (claim.pipeline, checker)))
         cuts = near_cuts(claim.rule.params, arithmetic)
         if doubtful and cuts is not None:
-            fewer, more = [await _verdicts(claim, doubtful, checker, cut) for cut in cuts]
+            fewer, more = [await self._verdicts(claim, doubtful, checker, cut) for cut in cuts]
             for offset in doubtful:
                 found[offset] = severity_at_edge(claim.choice(offset), fewer[offset], more[offset], tolerance, arithmetic)
         return max(found.values())
+
+    async def _verdicts(
+        self, claim: Claim, offsets: Sequence[int], checker: Pipeline, params: SamplingParams
+    ) -> dict[int, Verdict]:
+        """Return the verdicts of `checker` at `offsets` of the completion, sampled with `params`."""
+        rule = replace(claim.rule, params=params, top_count=MAX_TOP_COUNT_V1)
+        # The choice at an offset is the verdict of the preceding token.
+        wanted = {len(claim.prompt) + offset - 1: offset for offset in offsets}
+        text = np.concatenate([claim.prompt, claim.tokens])[: max(wanted) + 1].tolist()
+        keeping = self._prefix_caching(claim, checker, text[: min(wanted)])
+        link = await LaneLink(LaneId(0), checker, rule, len(text), keeping=keeping, images=claim.images).opened()
+        self._cache_misses += not link.held[0]
+        verdicts = await AuditLane(link, text, wanted).run()
+        return {wanted[position]: verdict for position, verdict in verdicts.items()}
+
+    def _prefix_caching(self, claim: Claim, checker: Pipeline, prefix: Sequence[TokenId]) -> PrefixCaching | None:
+        """Cache an audit under a tag of its own, so that it cannot take over or shorten the conversation's prefix.
+
+        An explicit rate cannot wait for capacity. Where two copies would evict each other in every turn, it shares one.
+        """
+        if claim.kept is None:
+            return None
+        tags = {stage.peer: claim.kept.tag(stage.peer) for stage in checker}
+        shared = [stage for stage in checker if stage.peer in claim.peers]
+        if not self._has_budget and any(self._is_crowded(stage, claim) for stage in shared):
+            return PrefixCaching(tags.__getitem__, prefix)
+        return PrefixCaching(lambda peer: hashlib.sha256(b"dsd-audit:" + tags[peer]).digest(), prefix, allows_disk=False)
 
     def _tolerance(self, claim: Claim, *checkers: Pipeline) -> float:
         rounding = [self._arithmetic or pipeline[0].dtype.value for pipeline in (claim.pipeline, *checkers)]
@@ -237,45 +367,8 @@ async def _report(contradicted: Pipeline, others: Pipeline, *, is_outvoted: bool
     await asyncio.gather(*map(tell, suspects))
 
 
-async def _verdicts(
-    claim: Claim, offsets: Sequence[int], checker: Pipeline, params: SamplingParams
-) -> dict[int, Verdict]:
-    """Return the verdicts of `checker` at `offsets` of the completion, sampled with `params`.
-
-    The stages see an ordinary session: a long prompt in which some tokens request a verdict.
-    """
-    rule = replace(claim.rule, params=params, top_count=MAX_TOP_COUNT_V1)
-    # The choice at an offset is the verdict of the preceding token. Tree token ids start at 1.
-    wanted = {TreeTokenId(len(claim.prompt) + offset): offset for offset in offsets}
-    tree = TokenTree()
-    for token in (*claim.prompt, *claim.tokens)[: max(wanted)]:
-        tree.commit(tree.add(tree.tip.id, TokenId(token)))
-    keeping = PrefixCaching(claim.kept.tag, tree.tokens[: min(wanted) - 1]) if claim.kept else None
-    link = await LaneLink(LaneId(0), checker, rule, len(tree.tokens), keeping=keeping, images=claim.images).opened()
-    lane = Lane(link.lane, RoundClock(AUDIT_SECONDS), *link.held)
-    lane.match_cached_prefix(tree)
-    checks: dict[int, Verdict] = {}
-    complete = asyncio.Event()
-
-    def take(event: LaneEvent) -> None:
-        if isinstance(event, VerdictsArrived):
-            told = ((wanted.get(lane.node(verdict.node) or ROOT), verdict) for verdict in event.verdicts)
-            checks.update((offset, verdict) for offset, verdict in told if offset is not None)
-            if len(checks) == len(wanted):
-                complete.set()
-
-    try:
-        missing = lane.missing_path(tree)
-        for start in range(0, len(missing), CHUNK):
-            part = missing[start : start + CHUNK]
-            link.send(lane.frame([(node, node.id in wanted) for node in part], keep=part[-1]))
-        await first_of(complete.wait(), link.serve(take))
-    except DsdError:
-        if not complete.is_set():
-            raise
-    finally:
-        await link.close()
-    return checks
+def _caches(pipeline: Pipeline, claim: Claim) -> bool:
+    return claim.kept is not None and all(stage.description.shares_prefixes for stage in pipeline)
 
 
 def _named(pipeline: Pipeline) -> str:

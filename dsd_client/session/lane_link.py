@@ -76,6 +76,7 @@ class PrefixCaching:
     is_expected: bool = False
     """True if every stage is expected to have the whole prefix, so frames are sent without waiting for the lookup."""
     is_tool_step: bool = False
+    allows_disk: bool = True
 
 
 class LaneLink:
@@ -374,7 +375,7 @@ def _request(
         caller_tag=_caller_tag(keeping, stages, index) if keeping else b"",
         weights_id=stages[index].description.weights_id if keeping else b"",
         keep=keeping is not None,
-        keep_on_disk=keeping is not None,
+        keep_on_disk=keeping is not None and keeping.allows_disk,
         is_tool_step=keeping is not None and keeping.is_tool_step,
         beginning=prefix_to_wire(keeping.text, is_expected=keeping.is_expected) if keeping and keeping.text else None,
     )

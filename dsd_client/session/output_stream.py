@@ -143,7 +143,7 @@ class AnswerStream:
             self._conversation.trace = None
             if trace:
                 trace.end(self._result, self._conversation.route, failure)
-            self._offer_for_audit(prompt)
+            self._offer_for_audit(prompt, stats.cached_tokens)
 
     def _require_grammatical(self, committed: Sequence[CommittedToken]) -> None:
         """Raise ProtocolError for a token outside the grammar. Past such a token a stage constrains nothing."""
@@ -184,14 +184,14 @@ class AnswerStream:
         self._tokens += tokens
         return Chunk(tuple(tokens), self._conversation.route)
 
-    def _offer_for_audit(self, prompt: Sequence[int]) -> None:
+    def _offer_for_audit(self, prompt: Sequence[int], cached_tokens: int) -> None:
         """Submit one claim to the auditor for each lane that returned verdicts, however few."""
         if self._auditor is None:
             return
         ids = tuple(token.id for token in self._tokens)
         for lane, pipeline in self._conversation.heard.items():
             choices = {offset: choice for offset, (judge, choice) in enumerate(self._claims) if judge == lane}
-            claim = Claim(pipeline, self._rule, tuple(prompt), ids, choices, self._kept, self._conversation.images)
+            claim = Claim(pipeline, self._rule, prompt, ids, choices, self._kept, self._conversation.images, cached_tokens)
             self._auditor.submit_claim(claim)
 
     def _flush(self, text: Detokenizer) -> Chunk | None:

@@ -6,8 +6,9 @@ s. Machines do not agree bit for bit, so the test is on the margin
     m = s(the checker's choice) - s(the claimed choice)      m <= d: a tie      d < m <= 10 d: mild      above: gross
 
 Rules:
-1. All of a peer's first blocks are checked, then a share of max(floor, 1 / checks passed in a row). BOINC's adaptive
-   replication, but with a floor: without one, a peer could build up trust and then cheat.
+1. With an explicit rate, all of a peer's first blocks are checked, then a share of max(floor, 1 / checks passed in a row).
+   BOINC's adaptive replication, but with a floor: without one, a peer could build up trust and then cheat. The default
+   schedule is in audit_budget.py, and puts a peer on probation only after a mismatch.
 2. A mismatch counts only when a third pipeline has settled it, and then against the minority.
 3. Gross: banned at once. Mild: a strike. Strikes never expire, and three of them ban. A sliding window, such as
    "three of the last twenty", never catches a patient cheater (tests/core/decoding/choice/test_audit.py shows it).
@@ -165,6 +166,7 @@ class Standing:
     """Checks passed in a row."""
     strikes: int = 0
     banned: bool = False
+    has_mismatched: bool = False
 
 
 class AuditBook(Generic[Peer]):
@@ -194,6 +196,10 @@ class AuditBook(Generic[Peer]):
                 chosen.append(block)
         return chosen
 
+    def suspects(self, pipeline: Sequence[Peer]) -> bool:
+        """Return whether one of the peers is on probation because of a mismatch."""
+        return any(standing.has_mismatched and standing.passed < PROBATION for standing in map(self.standing, pipeline))
+
     def passed(self, pipeline: Sequence[Peer], blocks: int) -> None:
         for peer in pipeline:
             self.standing(peer).passed += blocks
@@ -201,7 +207,8 @@ class AuditBook(Generic[Peer]):
     def disputed(self, *pipelines: Sequence[Peer]) -> None:
         """Put all peers back on probation, without strikes, after a mismatch that no third pipeline could settle."""
         for peer in {peer for pipeline in pipelines for peer in pipeline}:
-            self.standing(peer).passed = 0
+            standing = self.standing(peer)
+            standing.passed, standing.has_mismatched = 0, True
 
     def settled(self, wrong: Sequence[Peer], right: Sequence[Sequence[Peer]], found: Severity) -> Set[Peer]:
         """Penalise the peers of pipeline `wrong` that are in none of the agreeing pipelines `right`. Return those banned."""
@@ -218,7 +225,7 @@ class AuditBook(Generic[Peer]):
         return standing.banned
 
     def _sentence(self, standing: Standing, found: Severity, *, alone: bool) -> None:
-        standing.passed = 0
+        standing.passed, standing.has_mismatched = 0, True
         standing.strikes += 1
         standing.banned = standing.banned or standing.strikes >= STRIKES or (found is Severity.GROSS and alone)
 

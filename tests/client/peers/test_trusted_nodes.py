@@ -52,7 +52,7 @@ async def test_routing_failover_and_audits_use_only_trusted_nodes(new_swarm, tar
         await next(node for node in trusted if node.address in answers._conversation.route).kill()
 
     trust = [node.peer for node in trusted]
-    async with Client(new_swarm.addresses, str(target), "none", trust=trust, timeout=10) as client:
+    async with Client(new_swarm.addresses, str(target), "none", trust=trust, timeout=10, audit=0.05) as client:
         result = await disturbed(client, kill, speculation="off")
         await heard(client._auditor)
     target.greedy(PROMPT, TOKENS).assert_same(result.token_ids)

@@ -46,7 +46,7 @@ def make_liar(node: InProcessNode) -> None:
 
 @asynccontextmanager
 async def auditing(nodes: Sequence[InProcessNode], model: TinyModel, **options: Any) -> AsyncIterator[tuple[Client, Auditor]]:
-    async with Client([node.address for node in nodes], str(model), "none", **options) as client:
+    async with Client([node.address for node in nodes], str(model), "none", **{"audit": 0.05} | options) as client:
         assert client._auditor is not None
         yield client, client._auditor
 
@@ -165,9 +165,9 @@ async def test_a_mismatch_within_the_bf16_judges_tolerance_gives_no_strikes(monk
         best = Candidate(TokenId(7), -1.0, 2.0), Candidate(TokenId(8), -1.0, 1.8)
         return {0: Verdict(TreeTokenId(1), TokenId(7), 0.2, best)}
 
-    monkeypatch.setattr("dsd_client.session.auditing._verdicts", a_fifth_of_a_nat_behind)
+    monkeypatch.setattr(Auditor, "_verdicts", a_fifth_of_a_nat_behind)
     auditor = Auditor(others, BannedPeers(None), StruckPeers(None), floor=1.0)
-    await auditor._audit(Claim(claimant, ChoiceRule(SamplingParams()), (5,), (8,), {0: 8}))
+    await auditor._audit_sample(Claim(claimant, ChoiceRule(SamplingParams()), (5,), (8,), {0: 8}))
     assert [auditor.book.standing(chain[0].peer).strikes for chain in (claimant, checker, judge)] == [0, 0, 0]
 
 
@@ -302,16 +302,3 @@ def test_strikes_persist_on_disk(tmp_path: Path) -> None:
     struck.strike(peer, "mild")
     struck.strike(peer, "mild")
     assert StruckPeers(tmp_path / "keys").count(peer) == 2
-
-
-async def test_an_audit_that_times_out_logs_the_reason(monkeypatch, caplog) -> None:
-    caplog.set_level("DEBUG", Auditor.__module__)
-    monkeypatch.setattr("dsd_client.session.auditing.AUDIT_SECONDS", 0)
-    auditor = Auditor(None, None, None, floor=1.0)
-    monkeypatch.setattr(auditor, "_audit", lambda claim: asyncio.Event().wait())
-    auditor.submit_claim(Claim((), None, (1,), (2,), {0: 2}))
-    async with asyncio.TaskGroup() as tasks:
-        running = tasks.create_task(auditor.run())
-        await auditor.finish()
-        running.cancel()
-    assert "an audit was abandoned: it took too long" in caplog.messages

@@ -10,6 +10,7 @@ import pytest
 
 from benchmarks.emulation.virtual_gpu.machine import Machine
 from benchmarks.emulation.virtual_gpu.rig import Rig, open_rig
+from dsd_core.backends.llama_cpp.heads.source import find_head
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.span import LlamaSpan
@@ -47,6 +48,8 @@ class Planned:
 
     def runtime(self, device: str = "auto") -> GgufRuntime:
         runtime = self.source.runtime(device)
+        if head := find_head(None, self.source, runtime.cutter):
+            runtime = runtime.with_head(head)
         return runtime.planned(runtime.machine, self._workload)
 
 

@@ -49,6 +49,21 @@ class Member:
         """The output of `dsd up`, with the logs of its node and gateway."""
         return (self.machine.folder / "output").read_text()
 
+    @property
+    def host_bytes(self) -> int:
+        """The real memory that its processes take, without mapped files."""
+        total = 0
+        for process in psutil.Process(self.process.pid).children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                memory = process.memory_info()
+                total += memory.rss - memory.shared
+        return total
+
+    async def context_length(self) -> int:
+        """Return the context that its gateway tells apps."""
+        async with httpx.AsyncClient(base_url=self.url, timeout=REQUEST_SECONDS, trust_env=False) as http:
+            return int((await http.get("/v1/models")).json()["data"][0]["max_model_len"])
+
     async def kill(self) -> None:
         """End all of its processes at once, like a power cut."""
         if self.process.returncode is None:

@@ -6,11 +6,11 @@ import pytest
 from benchmarks.emulation.virtual_gpu.card import MIB, CardSpec
 from benchmarks.emulation.virtual_gpu.counts import Role
 from benchmarks.emulation.virtual_gpu.machine import MachineSpec, mac, pc, strix_halo
-from benchmarks.emulation.virtual_gpu.swarm import Conversation, dsd_up
+from dsd_client import Client
 from dsd_core.model import host_memory
 from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
-from tests.virtual_gpu import span_on
+from tests.virtual_gpu import Planned, span_on
 
 PROMPT = range(1000, 1300)
 
@@ -58,15 +58,14 @@ def test_a_computing_card_gives_the_logits_of_the_cpu(rig, tmp_path):
     assert machine.card.counts().rows == 40
 
 
-@pytest.mark.parametrize(("name", "role"), [("Llama-3.3-70B", Role.DRAFTER), ("Qwen3.5-27B-MTP", Role.HEAD)])
-async def test_hollow_drafts_are_accepted(rig, name, role):
-    machine = rig.machine(MachineSpec((CardSpec(24, bandwidth=100e9),)))
-    async with dsd_up(rig, rig.model(name, layers=12), [machine]) as (member,):
-        chat = Conversation(member.url)
-        for _ in range(20):  # The gateway answers while its drafter loads.
+@pytest.mark.parametrize(("name", "role"), [("Qwen3-8B", Role.DRAFTER), ("Qwen3.5-27B-MTP", Role.HEAD)])
+async def test_hollow_drafts_are_accepted(rig, new_swarm, name, role):
+    machine, model = rig.machine(pc(24)), Planned(rig.model(name, layers=4))
+    drafter = rig.model("Qwen3-0.6B", layers=2) if role is Role.DRAFTER else None
+    with machine.entered():
+        await new_swarm.start(model, range(4))
+        async with Client(new_swarm.addresses, str(model), drafter) as client:
             machine.card.reset_counts()
-            turn = await chat.turn(100, max_tokens=48)
-            counts = machine.card.counts()
-            if counts.passes_of(role) and len(counts.passes) < 0.8 * turn.completion_tokens:
-                return
-        pytest.fail(f"{len(counts.passes)} passes of the stage and {len(counts.passes_of(role))} of drafting gave {turn}")
+            await client.generate(list(PROMPT), max_new_tokens=64, speculation="blocking", lookahead=3)
+    counts = machine.card.counts()
+    assert len(counts.passes) < 40 < len(counts.passes_of(role))

@@ -68,8 +68,8 @@ EXCLUSION_SECONDS = 5.0
 class Conversation:
     """Drives one session through any number of requests. Use `async with`; it owns the lanes and the drafter.
 
-    It starts on `link` and opens further lanes from `source` on demand. It fails if no lane is serving and nothing was
-    committed within `timeout` seconds of losing the last one or of leaving a queue. It cannot be reused after an error.
+    It starts on `link` and opens further lanes from `source` on demand. It fails if no lane is serving and there was no
+    progress within `timeout` seconds of losing the last one or of leaving a queue. It cannot be reused after an error.
     """
 
     def __init__(
@@ -130,7 +130,9 @@ class Conversation:
         self._tasks = TaskSet()
         self._closing = TaskSet()
         self._no_lane_since: float | None = None
-        """The time at which the last serving lane was lost. It is reset by the next commit."""
+        """The time at which the last serving lane was lost. It is reset by a commit, or by a prefill that gets further."""
+        self._furthest_prefill = 0
+        """The most tokens that any lane has prefilled since the last commit."""
         self._last_failure: DsdError | None = None
 
     @property
@@ -181,7 +183,7 @@ class Conversation:
         """
         self.finish_reason = None
         self.heard.clear()
-        self._no_lane_since = None
+        self._no_lane_since, self._furthest_prefill = None, 0
         tokens = tuple(map(TokenId, prompt))
         self._act(Ask(tokens, max_new_tokens, end_tokens))
         self._unshared_prompt = tokens
@@ -215,7 +217,11 @@ class Conversation:
 
     def _act(self, event: Event) -> None:
         self._perform_all(self._step(event))
-        if isinstance(event, LanePrefilled) and self._on_prefill and (done := self.session.prefilled_tokens()) is not None:
+        if not isinstance(event, LanePrefilled):
+            return
+        if (reached := self.session.furthest_prefill) > self._furthest_prefill:  # A long prefill outlasts the timeout.
+            self._no_lane_since, self._furthest_prefill = None, reached
+        if self._on_prefill and (done := self.session.prefilled_tokens()) is not None:
             self._on_prefill(done, self.session.counts.prompt_tokens)
 
     def _perform_all(self, actions: Sequence[Action]) -> None:
@@ -256,7 +262,7 @@ class Conversation:
                 if self._unshared_prompt and judge in self._links:
                     self._source.prefilled(self._links[judge], self._unshared_prompt[:-1])
                 self._unshared_prompt = ()
-                self._no_lane_since = None
+                self._no_lane_since, self._furthest_prefill = None, 0
                 self._committed += action.tokens
                 self._output_ready.set()
 
@@ -323,7 +329,7 @@ class Conversation:
         """Check periodically for a significantly faster pipeline, and migrate the session's only lane once it responds."""
         await asyncio.sleep(REPLAN_SECONDS)
         while link.lane in self._links:
-            if await self._source.has_faster_pipeline(link):
+            if await self._source.has_faster_pipeline(link, len(self.session.tree.tokens)):
                 return self._on_event(LaneDraining(link.lane))
             await asyncio.sleep(REPLAN_SECONDS)
 

@@ -27,6 +27,7 @@ from dsd_core.decoding.ids import LaneId, TokenId
 from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, Refused
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.status import unreachable
+from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import is_worth_migrating
 from dsd_core.wire.hidden import DType
 
@@ -359,8 +360,8 @@ class LaneSource:
         wait = wait_for(model, listing.records) if (model := listing.held(self._model)) else None
         return wait.message if wait else None
 
-    async def has_faster_pipeline(self, link: LaneLink) -> bool:
-        """Return whether another pipeline is now enough faster than that of `link` to justify migrating."""
+    async def has_faster_pipeline(self, link: LaneLink, tokens: int = 0) -> bool:
+        """Return whether another pipeline is now enough faster than that of `link` to justify prefilling `tokens` there."""
         try:
             await self._swarm.remeasure(link.stages, times=1)  # Routing does not wait to measure stages in use.
             stages = await self._choose([link])
@@ -371,6 +372,7 @@ class LaneSource:
         if names_of(stages) == names_of(link.stages):
             return False  # The same peers at other addresses would hold the session twice.
         there, here = self._swarm.traversal_seconds(stages), self._swarm.traversal_seconds(link.stages)
+        there += tokens * max(stage.prefill_row_seconds for stage in stages) / ROUNDS
         delay_there, delay_here = (self._swarm.load.delay_seconds(each, 0) for each in (stages, link.stages))
         # Load alone moves nobody: all sessions of a busy stage would move together.
         return is_worth_migrating(there, than=here) and is_worth_migrating(there + delay_there, than=here + delay_here)

@@ -155,6 +155,11 @@ class Session:
         """Return how many tokens of the prompt the furthest lane has prefilled, or None outside a prefill."""
         if self._completion is None or self._completion.begun:
             return None
+        return self.furthest_prefill
+
+    @property
+    def furthest_prefill(self) -> int:
+        """The most tokens that an open lane has cached or prefilled, also after a failover in mid-answer."""
         return max((lane.prefilled_tokens(self.tree) for lane in self._lanes.all), default=0)
 
     def report(self) -> Mapping[str, float]:

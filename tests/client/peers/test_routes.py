@@ -14,7 +14,10 @@ from dsd_client.peers.pipeline_choice import RouteConstraints, links_of
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session import driver
+from dsd_client.session.lane_source import LaneSource
 from dsd_core.address import Address
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.membership.ids import handle_of
 from dsd_core.membership.record import Capacity, PeerRecord
 from dsd_core.network.banned_peers import BannedPeers
@@ -112,6 +115,27 @@ async def test_a_running_conversation_moves_to_a_clearly_faster_pipeline(
                 one.delay, other.delay = FAR, 0.0
     assert [route for route, _ in itertools.groupby(routes)] == [(str(one.address),), (str(other.address),)]
     target.greedy(prompt, 60).assert_same(token_ids)
+
+
+async def test_a_long_conversation_stays_where_it_is_cached(target: TinyModel, new_swarm: InProcessSwarm) -> None:
+    for _ in range(2):
+        await new_swarm.start(target, range(LAYERS))
+    async with AsyncExitStack() as stack:
+        one, other = await behind_links(stack, new_swarm)
+        other.delay = FAR
+        peers = Swarm(Seeds.parse([str(one.address), str(other.address)]), CALLER)
+        stack.push_async_callback(peers.close)
+        source = LaneSource(peers, target.source.shape, ChoiceRule(SamplingParams()), 16)
+        lane = await source.open()
+        stack.push_async_callback(lane.close)
+        one.delay, other.delay = FAR, 0.0
+        for _ in range(2 * RTT_SAMPLES):
+            peers.invalidate_pipelines()
+            if await source.has_faster_pipeline(lane, tokens=10):
+                break
+        else:
+            pytest.fail("a short conversation does not move")
+        assert not await source.has_faster_pipeline(lane, tokens=1_000_000)
 
 
 def stage(layers: range, record: PeerRecord | None, round_trip: float = 0.01) -> Stage:

@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from dsd_client import Client
 from dsd_client.session import lane_link
-from dsd_core.errors import NoPeers, TimedOut
+from dsd_core.errors import NoPeers, PeerLost, TimedOut
 from dsd_core.tasks import first_of
 from dsd_node.stage import downstream, scheduler
 from tests.conftest import eventually, swarm_of
@@ -199,3 +199,15 @@ async def test_a_blocked_write_ends_the_session_only_when_the_next_stage_stalls(
                 failure = await session.failure()
     assert isinstance(failure, TimedOut)
     assert caching.nodes[1].address in str(failure)
+
+
+@pytest.mark.faults("sessions")
+async def test_a_prefill_that_advances_survives_failures_further_apart_than_the_timeout(caching, target):
+    passes, last = slow_down(caching.nodes[0], 0.4), caching.nodes[1].service
+    async with Client(caching.addresses, str(target), "none", timeout=2) as client:
+        answer = asyncio.create_task(client.generate(PROMPT, max_new_tokens=4))
+        for count in (2, 11):
+            await eventually(lambda count=count: len(passes) >= count)
+            (session_id,) = last._sessions
+            await last._end(session_id, PeerLost("the link broke"))
+        target.greedy(PROMPT, 4).assert_same((await answer).token_ids)

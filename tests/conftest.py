@@ -332,7 +332,7 @@ class InProcessSwarm:
         self,
         model: TinyModel,
         layers: range,
-        limits: Limits | None = None,
+        limits: Limits | Callable[[Span], Limits] | None = None,
         transport: Transport | None = None,
         peers: PeerService | None = None,
         port: int = 0,
@@ -343,6 +343,7 @@ class InProcessSwarm:
         source = model.source
         engine = WatchedEngine(model.runtime(**options).load(layers))
         transport = transport or Secure.from_data_dir(None)
+        limits = limits(engine.span) if callable(limits) else limits
         quotas = Quotas(limits or Limits(kv_budget_bytes(engine.span, source)))
         metrics = Metrics()
         metrics.watch(quotas, list)

@@ -5,6 +5,7 @@
 
     decode       TPOT of the wide pair, graph reuse, and drafts and rows per token
     prefill      TTFT of a long prompt, and the rows per pass
+    agent_turns  TTFT, TPOT and stalls of agents' turns over HTTP, at up to 94,000 cached tokens
     homes        what limited, lossy links and routers cost a 70B model in three homes
     acceptance   TPOT with a real pair's acceptance, and what adaptive acceptance gains and loses
     head         TPOT with the toy EAGLE-3 head as the only source of drafts
@@ -19,7 +20,7 @@ from importlib import import_module
 
 from dsd_core.errors import DsdError
 
-STEPS = ("decode", "prefill", "homes", "acceptance", "head", "up")
+STEPS = ("decode", "prefill", "agent_turns", "homes", "acceptance", "head", "up")
 DEFAULT_STEPS = ("decode", "prefill")
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from benchmarks.baselines.llama_rpc import RpcDrafts, _tensor_split
 from benchmarks.devices import main
+from benchmarks.devices.agent_models import DRAFTER_CONTEXT
 from benchmarks.devices.decode import PUBLISHED
 from benchmarks.devices.device_time import Gpus
 from benchmarks.devices.machines import THIS_CHECKOUT, emulated_machines
@@ -24,6 +25,7 @@ from benchmarks.emulation.wide_model import cached_pair
 from benchmarks.serving import big_moe
 from dsd_core import embedded
 from tests.benchmarks.test_real_models import QUESTIONS, lines
+from tests.tokenizer_families import TEMPLATE, build_family
 
 pytestmark = [
     pytest.mark.faults("benchmarks"),
@@ -158,6 +160,18 @@ async def test_decode_and_prefill_report_each_selected_setting(tmp_path, capsys)
     assert float(speed[1]) > 50, "a pass takes 54 ms"
     assert float(default[1]) > 0.3, "the wide drafter is mostly right"
     assert prefill[3] == "12", "the largest pass"
+
+
+async def test_deep_agent_turns_cost_the_stages_and_the_drafter_only_their_new_tokens(quiet, tmp_path, capsys):
+    vocabulary, template = build_family("bpe-gguf", tmp_path).file, tmp_path / "chat.jinja"
+    template.write_text(TEMPLATE)
+    sizes = f"--agents 2 --depths 1,6000 --turns 2 --tokens 32 --models {tmp_path}"
+    await main(["agent_turns", str(vocabulary), str(template), *sizes.split(), "--flags=--speculation blocking --lookahead 2"])
+    shallow, deep, _, deep_work = rows_of(capsys.readouterr().out)
+    assert int(shallow[1]) < DRAFTER_CONTEXT < int(deep[1])
+    assert 0 < int(deep[2]) < 700, "a turn's uncached tokens, of a small vocabulary"
+    assert int(deep[2]) < int(deep_work[4]) < 1000, "the drafter's rows per turn"
+    assert min(map(float, deep_work[5:])) > 0, "each kind of process is counted"
 
 
 async def test_homes_reports_the_path_and_the_cost_of_another_user(tmp_path, capsys):

@@ -49,6 +49,12 @@ class HashedTokens:
     def __len__(self) -> int:
         return len(self.tokens)
 
+    def head(self, length: int) -> "HashedTokens":
+        """Return the first `length` tokens, without hashing them again."""
+        head = HashedTokens(self.tokens[:0])
+        head.tokens, head.blocks = self.tokens[:length], self.blocks[: length // BLOCK]
+        return head
+
     def starts_with(self, earlier: "HashedTokens") -> bool:
         """Return whether `earlier` is a prefix of these tokens."""
         return np.array_equal(self.tokens[: len(earlier)], earlier.tokens)

@@ -154,8 +154,11 @@ class KvQueue:
         while len(self._resumable) > 2 * MAX_SESSIONS:
             self._resumable.popitem(last=False)
 
-    def note_allocating(self, session_id: bytes) -> None:
+    def note_allocating(self, session_id: bytes, shared_bytes: int = 0) -> None:
+        """Note that a session uses its reservation, except for `shared_bytes` that a cached prefix still counts."""
         self._unused.pop(session_id, None)
+        if shared_bytes:
+            self._unused[session_id] = shared_bytes
 
     def note_served(self, session_id: bytes) -> None:
         """Note that a session has been computed, so that its client has had its turn."""

@@ -13,21 +13,27 @@ import math
 import sys
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from weakref import WeakKeyDictionary
 
+import numpy as np
+from numpy.typing import NDArray
+
 from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
-from dsd_core.errors import DsdError, PeerLost
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.swapping import SwappingSpan
+from dsd_core.model.swapping import LONG_PREFIX_TOKENS, PREFILL_COST, Allocation, SwappingSpan
 from dsd_node.limits.kv_queue import KvQueue
 from dsd_node.limits.quotas import Quotas
+from dsd_node.limits.retry_hints import RETRY_SECONDS
 from dsd_node.stage.disk.cache import DiskPrefixCache
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller, PrefixCache
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session import ServedSession
+from dsd_node.stage.swaps import swap_in, swap_out
 
 log = logging.getLogger(__name__)
 
@@ -36,13 +42,15 @@ GROWTH_TOKENS = 256
 with more, it would hold capacity that others could use."""
 MAX_COPY_ATTEMPTS = 2
 """A session whose prompt is about to be copied may close first. The second attempt finds that prompt in the prefix cache."""
-LONG_PREFIX_TOKENS = 1024
-"""A shorter prefix is so cheap to copy that no answer is discarded to avoid it."""
 GENERATION_PROMPT_TOKENS = 3
 """The prefilled tokens that a chat template may drop with an answer, such as an empty reasoning block. Another question differs
 earlier, since the end of its message and the assistant's header follow it."""
 MAX_UNWRITTEN_SHARE = 0.5
 """The share of the KV cache budget beyond which evicted prefixes do not wait in host memory for the disk, but are dropped."""
+ABANDONED_SECONDS = 300.0
+"""A prefix counts as abandoned once another has been used this much later. On CUDA, every pass pays for all cells in use."""
+UNUSED_SECONDS = 60.0
+"""How long a GPU keeps a preallocated KV cache that holds nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,16 +89,27 @@ class KvClaim:
     takes_context: bool
     """Whether the session takes over the cached prefix instead of copying it."""
     is_lost: bool = False
-    """Whether the request was cancelled while taking over the cached prefix, in which case the scheduler frees it."""
+    """Whether the request was cancelled while taking over the cached prefix, which may have lost its unmatched rest."""
     numbering: int = 0
     """The number of times that the cached prefix's tree tokens had been renumbered when the claim was made."""
     admitted_tokens: int = 0
     """The KV capacity that the session was admitted with. It grows that far without waiting."""
 
     @property
-    def tokens(self) -> Sequence[int]:
+    def tokens(self) -> NDArray[np.int64]:
         """The prompt tokens found in the prefix cache."""
-        return self.context.text.tokens[: self.cached_tokens].tolist() if self.context else ()
+        return self.context.text.tokens[: self.cached_tokens] if self.context else np.empty(0, np.int64)
+
+    @property
+    def allocation(self) -> Allocation:
+        return Allocation(self.first, self.context.kv_cache if self.context else None, self.cached_tokens, self.takes_context)
+
+
+class _NeedsRoom(Exception):
+    """An allocation would first swap out these cached prefixes."""
+
+    def __init__(self, displaced: Sequence[SessionKvCache]) -> None:
+        self.displaced = displaced
 
 
 class KvAllocator:
@@ -110,6 +129,7 @@ class KvAllocator:
         """
         self._sessions = sessions
         self._scheduler = scheduler
+        self._swapping = scheduler.span if isinstance(scheduler.span, SwappingSpan) else None
         self._quotas = quotas
         self.queue = KvQueue(quotas)
         self.kept = PrefixCache(keep_seconds)
@@ -118,6 +138,10 @@ class KvAllocator:
             disk.in_use = self._in_use
         self._replaced: list[CachedPrefix] = []
         """Prefixes that a loaded one has displaced, and that are still to be freed."""
+        self._interrupted: list[CachedPrefix] = []
+        """Prefixes whose session was cancelled as it took them over. The backend may still take them for sessions."""
+        self._used_at = math.inf
+        """When a preallocated KV cache last held anything."""
         self._renumberings: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
         """The number of times that each KV cache's tree tokens were renumbered. Renumbering invalidates a planned copy."""
 
@@ -162,6 +186,8 @@ class KvAllocator:
         first = min(tokens, wanted.reserved_tokens or self._initial_tokens(wanted, read, context))
         self.queue.note_allocating(session_id)
         takes_context = context is not None and context in self.kept and self._may_take(context, read)
+        if context is not None and context in self.kept and not takes_context:
+            self.queue.note_allocating(session_id, min(context.kv_cache.nbytes, self._shared_bytes(context, read)))
         if takes_context and context is not None:
             self.kept.take(context, read)
         numbering = self._renumberings.get(context.kv_cache, 0) if context else 0
@@ -180,7 +206,10 @@ class KvAllocator:
         rest = len(context.text) - read
         if rest == 0 or read >= max(LONG_PREFIX_TOKENS, context.prompt_tokens - GENERATION_PROMPT_TOKENS):
             return True
-        return rest < max(read, BLOCK) and (context.kv_cache.nbytes > self._spare_bytes or self._is_at_risk(context))
+        return rest < max(read, BLOCK) and context.kv_cache.nbytes - self._shared_bytes(context, read) > self._spare_bytes
+
+    def _shared_bytes(self, context: CachedPrefix, read: int) -> int:
+        return self._swapping.shared_bytes(context.kv_cache, read) if self._swapping else 0
 
     def to_preempt_for(self, session_id: bytes, wanted: KvRequest, quiet: Sequence[bytes]) -> Sequence[bytes]:
         """Return the idle sessions in `quiet` that must be preempted to admit a new session."""
@@ -191,32 +220,85 @@ class KvAllocator:
 
     async def open(self, claim: KvClaim) -> SessionKvCache:
         """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
-        span, context = self._scheduler.span, claim.context
-        await self._evict_to_fit(claim.wanted.owner, spared=context)
-        await self._save_at_risk()
-        if context is None:
-            return await self._scheduler.reserve(claim.first)
-        if not claim.takes_context:
-            return await self._open_copy(claim)
+        await self._evict_to_fit(claim.wanted.owner, spared=claim.context)
+        await self._take_rather_than_move(claim)
+        if claim.context is None:
+            return await self._open_empty(claim)
+        if claim.takes_context:
+            return await self._take_over(claim, claim.context)
+        kv_cache = await self._open_copy(claim)
+        self.queue.note_allocating(claim.session_id)
+        try:
+            await swap_in(self._scheduler, kv_cache)
+        except asyncio.CancelledError:
+            await self._scheduler.release(kv_cache)
+            raise
+        return kv_cache
 
+    async def _take_rather_than_move(self, claim: KvClaim) -> None:
+        """Discard a short rest of the claimed prefix, if keeping it would send all of it through host memory."""
+        span, context, read = self._swapping, claim.context, claim.cached_tokens
+        if span is None or context is None or context not in self.kept:
+            return
+        rest = len(context.text) - read
+        is_short = rest < read if span.would_lose(context.kv_cache) else max(PREFILL_COST * rest, LONG_PREFIX_TOKENS) <= read
+        if is_short and await self._scheduler.run(partial(span.would_move_source, claim.allocation)) and context in self.kept:
+            self.kept.take(context, read)
+            self.queue.note_allocating(claim.session_id)
+            claim.takes_context = True
+
+    async def _open_empty(self, claim: KvClaim) -> SessionKvCache:
+        if self._swapping is None:
+            return await self._scheduler.reserve(claim.first)
+        return await self._allocate(claim.allocation, partial(self._scheduler.span.reserve, claim.first))
+
+    async def _take_over(self, claim: KvClaim, context: CachedPrefix) -> SessionKvCache:
         def resume() -> SessionKvCache:
             if claim.cached_tokens < len(context.text):  # The session gives the ids of the discarded tokens to its own.
                 self._note_renumbering(context.kv_cache)
-            span.resume(context.kv_cache, claim.cached_tokens, claim.first)
+            self._scheduler.span.resume(context.kv_cache, claim.cached_tokens, claim.first)
             return context.kv_cache
 
         try:
-            return await self._scheduler.allocate_with(resume)
+            await self._allocate(claim.allocation, resume)
+            await swap_in(self._scheduler, context.kv_cache)
         except asyncio.CancelledError:
             claim.is_lost = True
             raise
+        return context.kv_cache
+
+    async def _allocate(self, allocation: Allocation, allocate: Callable[[], SessionKvCache]) -> SessionKvCache:
+        """Run `allocate` on the compute thread, after swapping out the prefixes that it displaces between other jobs."""
+        span, is_new = self._swapping, not allocation.replaces_source
+
+        def in_place() -> SessionKvCache:
+            if span is not None:
+                span.preallocate(self._quotas.total_bytes)
+                if displaced := span.displaced_by(allocation):
+                    raise _NeedsRoom(displaced)
+            return allocate()
+
+        self._used_at = asyncio.get_running_loop().time()
+        try:
+            return await self._scheduler.allocate_with(in_place, is_new=is_new)
+        except _NeedsRoom as needs:
+            await self._swap_out([prefix for prefix in self.kept if prefix.kv_cache in needs.displaced])
+        return await self._scheduler.allocate_with(allocate, is_new=is_new)
+
+    async def _swap_out(self, prefixes: Sequence[CachedPrefix]) -> None:
+        """Move prefixes to host memory. One that the backend would drop instead is written to the disk first."""
+        assert self._swapping is not None, "the backend swaps"
+        for prefix in prefixes:
+            if self.disk and self.disk.is_unsaved(prefix) and self._swapping.would_lose(prefix.kv_cache):
+                await self.disk.save_now([prefix])
+            await swap_out(self._scheduler, prefix.kv_cache)
 
     async def _open_copy(self, claim: KvClaim) -> SessionKvCache:
         """Copy the claimed prefix, which may be evicted or renumbered before the copy runs. Without it, start empty."""
         assert claim.wanted.caller is not None, "the session uses the prefix cache"
         for _ in range(MAX_COPY_ATTEMPTS):
             with suppress(DsdError):
-                return await self._scheduler.allocate_with(lambda: self._copy(claim))
+                return await self._allocate(claim.allocation, lambda: self._copy(claim))
             context, read = self.kept.match(claim.wanted.caller, claim.wanted.prefix)
             if context is None or read < claim.cached_tokens:
                 break
@@ -224,7 +306,7 @@ class KvAllocator:
         if claim.wanted.is_expected:
             raise _prefix_evicted()
         claim.context, claim.cached_tokens = None, 0
-        return await self._scheduler.reserve(claim.first)
+        return await self._open_empty(claim)
 
     def _copy(self, claim: KvClaim) -> SessionKvCache:
         """Copy the claimed prefix on the compute thread. Raises DsdError if it has changed, or the copy does not fit."""
@@ -239,10 +321,11 @@ class KvAllocator:
 
     def cancel(self, claim: KvClaim) -> None:
         """Put back the cached prefix that a claim has taken. The session's quota is closed separately."""
-        if claim.takes_context and claim.context is not None:
-            self.kept.end(claim.context.kv_cache)
-            if not claim.is_lost:
-                self.kept.put_back(claim.context)
+        if claim.takes_context and (context := claim.context) is not None:
+            self.kept.end(context.kv_cache)
+            if claim.is_lost:
+                self._interrupted.append(context := replace(context, text=context.text.head(claim.cached_tokens)))
+            self.kept.put_back(context)
 
     async def grow(self, claim: KvClaim, kv_cache: SessionKvCache, needed: int) -> None:
         """Grow a session's KV cache to `needed` tokens plus headroom, waiting for other sessions to finish if necessary."""
@@ -252,8 +335,17 @@ class KvAllocator:
             nodes = min(nodes, claim.admitted_tokens)
         await self._quotas.grow(claim.session_id, span.kv_bytes(nodes))
         await self._evict_to_fit(claim.wanted.owner)
-        await self._save_at_risk()
-        await self._scheduler.run(lambda: span.grow(kv_cache, nodes))
+
+        def grow() -> SessionKvCache:
+            span.grow(kv_cache, nodes)
+            return kv_cache
+
+        try:
+            await self._allocate(Allocation(nodes, kv_cache, kv_cache.capacity, replaces_source=True), grow)
+        except OutOfCapacity as full:
+            if claim.wanted.reserved_tokens and len(self._sessions) > 1:  # Its client resumes it once another has ended.
+                full.retry_after = RETRY_SECONDS
+            raise
 
     async def end(self, session_id: bytes, session: ServedSession) -> int:
         """Move a closed session's KV cache into the prefix cache, or free it. Return the number of tokens cached."""
@@ -278,6 +370,33 @@ class KvAllocator:
         if self.disk is not None:
             self.disk.save_due(now)
             self.disk.expire(now)
+        with suppress(DsdError):  # The next session restarts a dead backend.
+            await self._tidy_device(now)
+
+    async def _tidy_device(self, now: float) -> None:
+        """Finish interrupted takeovers. While there is no session, give back device memory that nobody seems to need."""
+        while self._interrupted:
+            if (prefix := self._interrupted.pop()) in self.kept:
+                await swap_in(self._scheduler, prefix.kv_cache)
+            if prefix in self.kept:
+                await self._scheduler.run(partial(self._scheduler.span.keep, prefix.kv_cache, prefix.line))
+        if self._quotas.sessions or self.kept:
+            self._used_at = now
+        if (span := self._swapping) is None or self._quotas.sessions:
+            return
+        if now - self._used_at >= UNUSED_SECONDS:
+            self._used_at = math.inf
+            await self._scheduler.run(partial(span.preallocate, 0))
+        resident = [each for each in self.kept if span.is_resident(each.kv_cache)]
+        latest = max((each.since for each in resident), default=now)
+        abandoned = [
+            each for each in resident if latest - each.since >= ABANDONED_SECONDS and not span.would_lose(each.kv_cache)
+        ]
+        # A pass pays up to the highest cell in use, so the others must leave too. They come back into the lowest cells.
+        if 2 * sum(each.kv_cache.nbytes for each in abandoned) > sum(each.kv_cache.nbytes for each in resident):
+            for prefix in resident:
+                if not self._quotas.sessions:
+                    await swap_out(self._scheduler, prefix.kv_cache)
 
     async def drop_all(self) -> None:
         """Empty the prefix cache in memory. The disk gets all that it may have, since nothing else needs the memory now."""
@@ -293,15 +412,6 @@ class KvAllocator:
 
     def _in_use(self) -> list[CachedPrefix]:
         return [*self.kept, *(prompt for session in self._sessions if (prompt := session.prompt()))]
-
-    def _is_at_risk(self, prefix: CachedPrefix) -> bool:
-        span = self._scheduler.span
-        return isinstance(span, SwappingSpan) and prefix.nodes is None and span.would_lose(prefix.kv_cache)
-
-    async def _save_at_risk(self) -> None:
-        """Write the prefixes that the backend may have to drop for the next allocation, because it cannot swap them out."""
-        if self.disk and (at_risk := [each for each in self.kept if self.disk.is_unsaved(each) and self._is_at_risk(each)]):
-            await self.disk.save_now(at_risk)
 
     async def _cache_prefix(self, session: ServedSession) -> int:
         caller, kv_cache = session.caller, session.kv_cache
@@ -346,7 +456,9 @@ class KvAllocator:
         return kv_bytes(first), kv_bytes(most) if most else None
 
     async def _evict_to_fit(self, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> None:
-        await self._free(self.kept.evict(self.kept.nbytes - self._spare_bytes, peer, spared))
+        # An evicted prefix frees less than its size if an older one shares its cells.
+        while evicted := self.kept.evict(self.kept.nbytes - self._spare_bytes, peer, spared):
+            await self._free(evicted)
 
     async def _free(self, contexts: Sequence[CachedPrefix], unwritten_share: float = MAX_UNWRITTEN_SHARE) -> None:
         """Free evicted prefixes, by way of the disk if there is one."""

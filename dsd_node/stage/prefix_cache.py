@@ -13,6 +13,7 @@ from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.replay import to_replay
+from dsd_core.model.swapping import can_start_from
 
 MAX_CACHED_PREFIXES = 256
 """The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses its oldest."""
@@ -94,16 +95,17 @@ class PrefixCache:
         """
         contexts = self._owned_by(caller, (*self._contexts, *self._taken, *open_prompts))
         found = [(context.text.match_length(beginning), context) for context in contexts]
+        found = [(length, context) for length, context in found if can_start_from(context.kv_cache, length)]
         longest = max((length for length, _ in found), default=0)
         if not longest:
             return None, 0
         matching = [context for length, context in found if length == longest]
-        return min(matching, key=lambda context: context.replay_rows(longest)), longest
+        return min(matching, key=lambda each: (each.replay_rows(longest), each not in self, -each.since)), longest
 
     def take(self, context: CachedPrefix, read: int) -> None:
         """Hand an entry over to a session. Its first `read` tokens remain available for copying until `end` is called."""
         self._contexts.remove(context)
-        self._taken.append(replace(context, text=HashedTokens(context.text.tokens[:read])))
+        self._taken.append(replace(context, text=context.text.head(read)))
 
     def end(self, kv_cache: SessionKvCache) -> None:
         """Stop offering copies of the prefix that the session with this KV cache took over, if any."""

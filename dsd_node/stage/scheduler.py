@@ -23,6 +23,7 @@ from dsd_core.errors import DsdError
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, max_pass_rows, samples_of
+from dsd_core.model.swapping import SwappingSpan
 from dsd_core.wire.hidden import HiddenStates
 from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, prepare_item, with_drafts
 from dsd_node.stage.batch_window import BatchWindow
@@ -81,7 +82,7 @@ class Scheduler:
         self.frames_submitted = 0
         self.prefill_costs = PrefillCosts()
         self.on_long_wait: Callable[[], None] = lambda: None
-        """Called at intervals while a prefill pass or a turn keeps frames waiting, unless the pass has stalled."""
+        """Called at intervals while a prefill pass, a copy or a turn keeps frames waiting, unless the pass has stalled."""
         self._row_bytes = span.hidden_size * span.states.itemsize
         self.queued_bytes, self.unsent_bytes = (SharedBytes(2 * max_pass_rows(span) * self._row_bytes) for _ in range(2))
         """The memory for the hidden states of one large pass and the next: on their way in, and on their way out."""
@@ -96,7 +97,7 @@ class Scheduler:
         self._batch_window = BatchWindow()
         self._window_timer: asyncio.TimerHandle | None = None
         self._computed_at = -math.inf
-        self._stalls_at = math.inf
+        self._started_at = self._stalls_at = math.inf
         self._decoding = DecodingSessions()
         self._turn = -math.inf, -math.inf
         """When the latest large pass began, and until when the sessions that it has stalled go before long prompts."""
@@ -156,11 +157,11 @@ class Scheduler:
         result: Result = await waiting.result
         return result
 
-    async def allocate_with(self, work: Callable[[], SessionKvCache]) -> SessionKvCache:
-        """Queue `work`, which produces a KV cache, and return that cache. It is freed if the caller is cancelled."""
+    async def allocate_with(self, work: Callable[[], SessionKvCache], *, is_new: bool = True) -> SessionKvCache:
+        """Queue `work`, which produces a KV cache, and return that cache. A new one is freed if the caller is cancelled."""
         waiting = _Work(work)
         self._enqueue(waiting)
-        return await self._allocated(waiting.result)
+        return await self._allocated(waiting.result, is_new=is_new)
 
     async def release(self, *held: _Closable) -> None:
         """Free session resources on the compute thread, after all earlier jobs, even if the caller is cancelled."""
@@ -178,8 +179,8 @@ class Scheduler:
 
         The token is queued like a session's, and any backend error propagates. It never displaces a cached conversation.
         """
-        is_prefilling = unless_within and self.prefill_seconds and not self.has_stalled  # The pass may outlast the check.
-        if asyncio.get_running_loop().time() - self._computed_at >= unless_within and not is_prefilling:
+        is_occupied = unless_within and self.has_long_job  # The job may outlast the check.
+        if asyncio.get_running_loop().time() - self._computed_at >= unless_within and not is_occupied:
             seconds = await self.run(lambda: check_span(self.span))
             self._computed_at = asyncio.get_running_loop().time()
             if seconds is not None:
@@ -220,7 +221,16 @@ class Scheduler:
     @property
     def has_stalled(self) -> bool:
         """Whether the compute thread has been on one job for far longer than predicted."""
-        return self._is_busy and asyncio.get_running_loop().time() > self._stalls_at
+        return self._is_busy and asyncio.get_running_loop().time() > self._stalls_at + self._copy_seconds
+
+    @property
+    def has_long_job(self) -> bool:
+        """Whether a prefill pass or a copy of the KV cache is running, and has not stalled."""
+        return bool(self.prefill_seconds or self._copy_seconds) and not self.has_stalled
+
+    @property
+    def _copy_seconds(self) -> float:
+        return self.span.copy_seconds if isinstance(self.span, SwappingSpan) else 0.0
 
     def close(self) -> None:
         """Cancel all queued jobs, stop the compute thread and unload the span."""
@@ -333,15 +343,19 @@ class Scheduler:
     def _on_wait_timer(self) -> None:
         self._wait_timer = None
         now = asyncio.get_running_loop().time()
-        if not self.has_stalled and (self.prefill_seconds > LONG_WAIT_SECONDS or now < self._held_until(now)):
+        # At depth a pass may take far longer than predicted.
+        is_long = self.has_long_job and max(self.prefill_seconds, now - self._started_at) > LONG_WAIT_SECONDS
+        if is_long or (now < self._held_until(now) and not self.has_stalled):
             self.on_long_wait()
+        if (self._is_busy or now < self._held_until(now)) and not self.has_stalled:
             self._watch_wait()
         if not self._is_busy:  # The turn may have ended early.
             self._schedule()
 
     def _occupy(self, seconds: float) -> None:
-        self._is_busy = True
-        self._stalls_at = asyncio.get_running_loop().time() + STALL_SECONDS + 4 * seconds
+        self._is_busy, self._started_at = True, asyncio.get_running_loop().time()
+        self._stalls_at = self._started_at + STALL_SECONDS + 4 * seconds
+        self._watch_wait()
 
     def _start_work(self, work: _Work) -> None:
         if work.result.cancelled():
@@ -363,8 +377,6 @@ class Scheduler:
         self._occupy(seconds)
         if any(item.waiting.prompt is not None for item in items):
             self.prefill_seconds = seconds
-            if seconds > LONG_WAIT_SECONDS:
-                self._watch_wait()
         done = self._thread.submit(partial(self._compute, items, asyncio.get_running_loop()))
         done.add_done_callback(partial(self._on_batch_done, items))
 
@@ -386,12 +398,13 @@ class Scheduler:
             largest = max(items, key=lambda item: len(item.frame.nodes))
             self.prefill_costs.add(rows, seconds, has_logits=has_logits, depth=int(largest.rows.positions[0]))
 
-    async def _allocated(self, allocation: "asyncio.Future[SessionKvCache]") -> SessionKvCache:
+    async def _allocated(self, allocation: "asyncio.Future[SessionKvCache]", *, is_new: bool = True) -> SessionKvCache:
         self._decoding.allocating += 1
         try:
-            return await asyncio.shield(allocation)
+            return await (asyncio.shield(allocation) if is_new else allocation)
         except asyncio.CancelledError:
-            allocation.add_done_callback(self._free_abandoned)
+            if is_new:
+                allocation.add_done_callback(self._free_abandoned)
             raise
         finally:
             self._decoding.allocating -= 1

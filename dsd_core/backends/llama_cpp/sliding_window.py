@@ -20,9 +20,10 @@ from weakref import WeakKeyDictionary
 from dsd_core.backends.llama_cpp.ipc.requests import Free, Slide, SwapIn, SwapOut
 from dsd_core.backends.llama_cpp.kv_cache.archive import Archived
 from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, SessionTree, sequence_through, tail_of
+from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy
 from dsd_core.backends.llama_cpp.kv_cache.sequences import SequenceAllocator
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
-from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, LlamaSpan
+from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, MAX_RESIDENT_WITH_STATE, LlamaSpan, first_position
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel
 from dsd_core.model.block_files import Bytes
@@ -88,6 +89,8 @@ class WindowedSpan(LlamaSpan):
     """A span that evicts old tokens from its sliding-window layers. Implements `Span`."""
 
     _sequences: WindowAllocator
+    _max_resident = MAX_RESIDENT_WITH_STATE
+    _resize_keeps_sharing = False
 
     def kv_bytes(self, tokens: int) -> int:
         return super().kv_bytes(tokens) - max(0, tokens - self._max_tokens) * self._file.window_position_bytes
@@ -124,20 +127,12 @@ class WindowedSpan(LlamaSpan):
         saved = replace(saved, blocks=blocks, min_length=floor + self._window if floor else 1, fields={"floor": floor})
         return replace(archived, saved=saved)
 
-    def would_copy_for(self, tokens: int) -> bool:
-        lacks_windows = min(self._window_needs(tokens, 1), self._cells) > self._window_cells
-        return super().would_copy_for(tokens) or (bool(self._kv_caches) and not self._worker.ended and lacks_windows)
-
     def _load(self) -> None:
         super()._load()
         if self._window != self._file.window:
             raise UnsupportedModel(f"llama.cpp uses a window of {self._window} tokens, not the file's; add --swa-full")
         self._floors: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
         self._max_tokens = max_window_tokens(self._window)
-        self._window_cells = 0
-        """The cells of each sliding layer that sessions may fill."""
-        self._needed_window_cells = 0
-        """The cells of each sliding layer that the resize under way must provide; 0 between resizes."""
 
     # -- eviction ------------------------------------------------------------------------------------------------------
 
@@ -147,7 +142,7 @@ class WindowedSpan(LlamaSpan):
         tree = kv_cache.branches
         if not tree.root.children:
             self._floors[kv_cache] = 0
-        first = 1 + min(tree.tokens[parent].position for parent in rows.parents.tolist() if parent in tree.tokens)
+        first = first_position(tree, rows)
         if not self._can_continue(kv_cache, first):
             raise PeerLost(f"the sliding window before token {first} has left the KV cache; open the session again")
         floor, least = self._floors[kv_cache], len(tree.tokens) - 1 + len(rows.ids) - self._max_tokens
@@ -172,68 +167,69 @@ class WindowedSpan(LlamaSpan):
 
     # -- KV cache size -------------------------------------------------------------------------------------------------
 
-    def _ensure_capacity(self, tokens: int, sessions: int = 1) -> None:
-        if self._window_needs(tokens, sessions) > self._window_cells:
-            self._swap_out_prefixes()
-        self._needed_window_cells = needed = self._window_needs(tokens, sessions)
-        try:
-            super()._ensure_capacity(tokens, sessions)
-            if min(needed, self._cells) > self._window_cells:
-                self._require_fit(tokens, self._cells, self._sequences.count)
-                self._resize(self._cells, self._sequences.count)
-        finally:
-            self._needed_window_cells = 0
+    @property
+    def _window_cells(self) -> int:
+        """The cells of each sliding layer that sessions may fill."""
+        return self._size.window_cells
 
-    def _window_needs(self, tokens: int, sessions: int) -> int:
-        """Return a bound on the cells that a sliding layer needs after adding `tokens` tokens and `sessions` sessions."""
-        capacities = (*(kv_cache.capacity for kv_cache in self._kv_caches), max(0, tokens))
-        total = sum(min(capacity, self._max_tokens) for capacity in capacities)
-        count = len(self._kv_caches) + sessions
-        return max(min(total, count * self._max_tokens), (count + 1) * self._window)  # a sequence each, and the scratch
+    def _needs(self, occupancy: Occupancy) -> CacheSize:
+        filled = sum(min(capacity, self._max_tokens) for capacity in occupancy.capacities)
+        least = (len(occupancy.capacities) + 1) * self._window  # a sequence each, and the scratch
+        return replace(super()._needs(occupancy), window_cells=max(filled, least))
 
-    def _windows(self, cells: int) -> int:
-        """Return the size of the sliding layers in windows, or 0 to give them all `cells` cells."""
-        windows = -(-self._needed_window_cells // self._window)
-        return windows if windows <= MAX_WINDOWS and windows * self._window + self._pass_limit.rows < cells else 0
+    def _needs_after_resize(self, occupancy: Occupancy) -> CacheSize:
+        size = super()._needs_after_resize(occupancy)
+        return replace(size, window_cells=size.window_cells + min(occupancy.truncated, self._max_tokens))
 
-    def _cache_bytes(self, cells: int, sequences: int) -> int:
-        windows = self._windows(cells)
-        saved = cells - windows * self._window - self._pass_limit.rows if windows else 0
-        return super()._cache_bytes(cells, sequences) - saved * self._file.window_position_bytes
+    def _with_headroom(self, size: CacheSize, sessions: int = 0) -> CacheSize:
+        return replace(size, window_cells=max(sessions, -(-size.window_cells // self._max_tokens)) * self._max_tokens)
 
-    def _empty_cache(self, cells: int) -> None:
+    def _windows(self, size: CacheSize) -> int:
+        """Return the size of the sliding layers in windows, or 0 to give them all cells."""
+        windows = -(-size.window_cells // self._window)
+        return windows if windows <= MAX_WINDOWS and windows * self._window + self._pass_limit.rows < size.cells else 0
+
+    def _cache_bytes(self, size: CacheSize) -> int:
+        windows = self._windows(size)
+        saved = size.cells - windows * self._window - self._pass_limit.rows if windows else 0
+        return super()._cache_bytes(size) - saved * self._file.window_position_bytes
+
+    def _allocate_empty(self, cells: int) -> WindowAllocator:
         self._sequences = WindowAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=self._window)
-        self._resize(cells, INITIAL_SEQUENCES, empty=True)
+        size = CacheSize(cells, INITIAL_SEQUENCES, self._max_tokens)
+        self._resize(size if self._is_affordable(size, 0) else replace(size, window_cells=self._window), empty=True)
+        return self._sequences
 
-    def _resize(self, cells: int, sequences: int, *, empty: bool = False, windows: int | None = None) -> None:
+    def _resize(self, size: CacheSize, *, empty: bool = False, windows: int | None = None) -> None:
         """Reallocate the KV cache, and move each session's latest branch into it. Other branches are evicted."""
-        needed = max(self._needed_window_cells, self._window_needs(0, 0))
-        self._needed_window_cells = -(-needed // self._max_tokens) * self._max_tokens  # so that resizes stay rare
-        if not self._is_affordable(cells, sequences):
-            self._needed_window_cells = needed
-        windows, usable = self._windows(cells), self._sequences.usable
+        windows, usable = self._windows(size), self._sequences.usable
         saved = {} if empty else self._save_sessions()
         try:
-            super()._resize(cells, sequences, empty=True, windows=windows)
-            self._window_cells, usable = windows * self._window or cells, windows or sequences
-        finally:  # if the allocation fails, the worker has an empty cache of the old size
-            self._needed_window_cells = 0
+            super()._resize(replace(size, window_cells=windows * self._window or size.cells), empty=True, windows=windows)
+            usable = windows or size.sequences
+        except OutOfCapacity:  # The worker has an empty cache of the old size, in which no cells will be shared.
+            for prefix in self._prefixes:
+                if self._occupancy().cells > self._cells:
+                    self._drop(prefix)
+                    self._free_stored(saved.pop(prefix.branches))
+            raise
+        finally:
             self._sequences.renumber(usable)
             if not self._worker.ended:
                 self._restore_sessions(saved)
 
-    def _save_sessions(self) -> dict[int, SessionTree]:
-        """Copy the resident sessions' latest branches to the worker's host memory, and return them by the copies' ids."""
+    def _save_sessions(self) -> dict[SessionTree, int]:
+        """Copy the resident sessions' latest branches to the worker's host memory, and return the copies' ids."""
         self._sequences.evict_older_branches()
         self._run(self._sequences.settle(), {})
-        saved = {next(self._numbers): kv_cache.branches for kv_cache in self._kv_caches if kv_cache.branches.tips}
-        for number, tree in saved.items():
+        saved = {kv_cache.branches: next(self._numbers) for kv_cache in self._kv_caches if kv_cache.branches.tips}
+        for tree, number in saved.items():
             [(sequence, last)] = tree.tips.items()
             self.send(SwapOut(number=number, sequence=sequence, length=last.position + 1, block_tokens=self._window))
         return saved
 
-    def _restore_sessions(self, saved: dict[int, SessionTree]) -> None:
-        for number, tree in saved.items():
+    def _restore_sessions(self, saved: dict[SessionTree, int]) -> None:
+        for tree, number in saved.items():
             [(sequence, last)] = tree.tips.items()
             assert tree.guard is not None, "sliding-window sessions have a guard"
             sequences = [sequence, tree.guard]

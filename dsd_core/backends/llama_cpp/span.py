@@ -3,14 +3,14 @@ r"""A range of a GGUF model's layers, run by llama.cpp in a worker process.
     LlamaSpan --rows--> `SequenceAllocator`: assigns rows to sequences --passes--> worker process (worker/)
              \--reserve--> LlamaSessionCache: one session's share of the KV cache
 
-All sessions share one KV cache. It is allocated up front and slows down as it fills, so it is resized to follow the sessions'
-reservations. A finished session's cached prefix stays resident until another session computes, and is then swapped out to the
-worker's host memory.
+All sessions and cached prefixes share one KV cache (`shared_cache.py`). llama.cpp can resize it only through host memory. So a
+stage's GPU gets all of it at the first request, and elsewhere it doubles as the sessions' reservations grow.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from itertools import count
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import Any
 
 from numpy.typing import NDArray
@@ -23,18 +23,16 @@ from dsd_core.backends.llama_cpp.ipc.process import WORKER_TIMEOUT_SECONDS, Work
 from dsd_core.backends.llama_cpp.ipc.requests import (
     AskFree,
     CheckInvariance,
-    Free,
     LoadWeights,
     Request,
     Resize,
-    SwapIn,
-    SwapOut,
     UseThreads,
 )
-from dsd_core.backends.llama_cpp.kv_cache.archive import Archived, LlamaArchive, archived_cells
+from dsd_core.backends.llama_cpp.kv_cache.archive import LlamaArchive
 from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
+from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass, Planner, SequenceAllocator
-from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
+from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
 from dsd_core.backends.llama_cpp.passes.batch_frames import BatchFrames, with_retries
 from dsd_core.backends.llama_cpp.passes.forward_pass import run_pass
 from dsd_core.backends.llama_cpp.passes.image_passes import MAX_NON_CAUSAL_ROWS, image_support, plan_passes
@@ -42,19 +40,20 @@ from dsd_core.backends.llama_cpp.passes.pass_limit import PassLimit
 from dsd_core.backends.llama_cpp.passes.profiling import ask_graph_counts, ask_plain_times
 from dsd_core.backends.llama_cpp.passes.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame, hidden_of, tokens_of
-from dsd_core.backends.llama_cpp.planning.devices import choose_all, devices_in
+from dsd_core.backends.llama_cpp.planning.devices import CPU, choose_all, devices_in
 from dsd_core.backends.llama_cpp.planning.offload import Offload
+from dsd_core.backends.llama_cpp.shared_cache import SharedCacheSpan
 from dsd_core.backends.llama_cpp.worker.context import swap_block_tokens
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel, UsageError
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.hub.file_stamp import file_stamp, require_unchanged
-from dsd_core.model.block_files import Bytes, fits_in_host_memory
 from dsd_core.model.cpu_cores import default_threads, fixed_threads
-from dsd_core.model.interface import Output, SessionKvCache, TreeRows
+from dsd_core.model.interface import Output, SessionKvCache, TreeRows, tokens_within
 from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
-from dsd_core.model.prefix_archive import BLOCK_TOKENS, SavedPrefix
-from dsd_core.model.swapping import SwappingSpan
+from dsd_core.model.prefix_archive import BLOCK_TOKENS
+from dsd_core.model.swapping import Allocation
+from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.profile import GraphCounts, PlainTimes
 
@@ -74,7 +73,15 @@ SEQUENCES_PER_SESSION = 4
 """The number of sequences per session below which the context is enlarged to `MAX_SEQUENCES`."""
 MAX_SESSIONS = MAX_SEQUENCES // 2
 """Maximum concurrent sessions. With sliding-window attention, each needs two sequences."""
+MAX_RESIDENT_WITH_STATE = 6
+"""The conversations that stay resident if each needs a sliding window or recurrent states: four agents and two chats."""
+PREALLOCATED_CONTEXTS, MAX_PREALLOCATED_CELLS = 4, 1 << 19
+"""A GPU gets cells for at most this many full contexts ahead of need. llama.cpp scans all cells whenever a draft is dropped."""
+CHEAP_EVICTION_SHARE = 1 / 8
+"""Prefixes of up to this share of a GPU's contents are evicted, where a resize would copy all of it."""
 
+MIN_COPY_BYTES_PER_SECOND = 50e6
+"""The lowest expected speed of a KV cache's way to host memory and back, as on a host that pages. It sets the timeouts."""
 MIN_DISK_BYTES_PER_SECOND = 20e6
 """The lowest expected disk throughput in bytes per second, which sets the timeout for loading weights."""
 
@@ -82,13 +89,14 @@ MIN_BYTES_PER_THREAD = 8 << 20
 """Minimum bytes of weights per thread for a small model. Below this, synchronisation costs more than a thread saves."""
 
 
-class LlamaSpan(SwappingSpan):
+class LlamaSpan(SharedCacheSpan):
     """A range of a GGUF model's layers, run by llama.cpp in a worker process. Implements `Span`."""
 
     _max_sessions = MAX_SESSIONS
     _initial_sequences = INITIAL_SEQUENCES
-    _cache_class = LlamaSessionCache
-    _sequences: Planner
+    _max_resident = INITIAL_SEQUENCES // SEQUENCES_PER_SESSION
+    """The most sessions and prefixes for which the KV cache grows instead of evicting a prefix."""
+    _resize_keeps_sharing = True
 
     def __init__(
         self,
@@ -99,6 +107,7 @@ class LlamaSpan(SwappingSpan):
         options: MemoryOptions = DEFAULT_MEMORY_OPTIONS,
     ) -> None:
         """Start the worker and load the file. Raises UsageError, InvalidWeights, UnsupportedModel or OutOfCapacity."""
+        super().__init__(file)
         self.layers = file.layers
         self.starts = file.layers.start == 0
         self.ends = file.layers.stop == file.num_layers
@@ -107,7 +116,6 @@ class LlamaSpan(SwappingSpan):
         self.weight_bytes = file.weight_bytes - file.host_weight_bytes
         self.states = DType.FLOAT32
         self.image_support = image_support(file)
-        self._file = file
         self._stamp = file_stamp(file.path)
         self._device = device
         self._deterministic = deterministic
@@ -115,11 +123,8 @@ class LlamaSpan(SwappingSpan):
         self.layout = options.layout
         self._pass_limit = PassLimit(options.pass_rows)
         self._threads = fixed_threads() or default_threads()
-        self._kv_caches: list[LlamaSessionCache] = []
-        """The sessions and cached prefixes that are resident in the KV cache."""
-        self._stored: list[LlamaSessionCache] = []
-        """The cached prefixes that are swapped out to the worker's host memory."""
-        self._numbers = count()
+        self._planned_cells = 0
+        """The cells that a GPU gets whenever its KV cache is allocated, as far as they fit; 0 to follow the sessions."""
         self.draft_head = LlamaHead(file.head, self._ask) if file.head else None
         self._taps = BatchTaps(file)
         self._loan = DrafterLoan.of(file, options)
@@ -145,54 +150,8 @@ class LlamaSpan(SwappingSpan):
             require_unchanged(self._file.path, self._stamp)
             self.close()
             self._start()
-        self._ensure_capacity(tokens)
-        kv_cache = self._cache_class(self._sequences.open(tokens), self.kv_bytes(tokens), self._release)
-        self._kv_caches.append(kv_cache)
-        return kv_cache
-
-    def grow(self, kv_cache: SessionKvCache, tokens: int) -> None:
-        """Raise a session's capacity to `tokens` tokens.
-
-        Like `keep`, `resume` and `copy`, raises PeerLost if llama.cpp exits.
-        """
-        own = require_open(kv_cache)
-        self._ensure_capacity(tokens - own.capacity, sessions=0)
-        own.resize(tokens, self.kv_bytes(tokens))
-
-    def keep(self, kv_cache: SessionKvCache, line: Sequence[int]) -> None:
-        """Retain the path `line` as a cached prefix, or release the session's KV cache if part of the path was evicted."""
-        own = require_open(kv_cache)
-        if not line or not own.branches.has_cached(line):
-            return own.close()
-        self._sampling.release(own)
-        self._sequences.keep(own.branches, line)
-        own.keep(len(line), self.kv_bytes(len(line)))
-        self._shrink()
-
-    def resume(self, kv_cache: SessionKvCache, kept: int, tokens: int) -> None:
-        own = require_open(kv_cache)
-        if own.stored is None:
-            self._resume_in_cache(own, kept, tokens)
-            return
-        stored, branches = own.stored, self._swap_in(own, kept, tokens)
-        self._stored.remove(own)
-        self._kv_caches.append(own)
-        own.resume(branches, self.kv_bytes(tokens))
-        self.send(Free(number=stored))
-
-    def copy(self, kv_cache: SessionKvCache, line: Sequence[int], tokens: int) -> SessionKvCache:
-        """Open a session of `tokens` tokens that starts with the prefix `line`. Resident KV cells are shared, not copied."""
-        source = require_open(kv_cache)
-        self._ensure_capacity(tokens)
-        if source.closed or (source.stored is None and not source.branches.has_cached(line)):
-            raise OutOfCapacity("part of the prefix has left the cache; prefill it again")
-        if source.stored is None:
-            branches = self._sequences.copy_prefix(source.branches, line, tokens)
-        else:
-            branches = self._swap_in(source, len(line), tokens)
-        copied = self._cache_class(branches, self.kv_bytes(tokens), self._release)
-        self._kv_caches.append(copied)
-        return copied
+        self._ensure_capacity(Allocation(tokens))
+        return self._add(self._sequences.open(tokens))
 
     def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | DsdError]]:
         """Run a batch of frames and yield their outputs or errors in order, as they finish.
@@ -202,15 +161,17 @@ class LlamaSpan(SwappingSpan):
         return with_retries(batch, self._compute_together, self._clean)
 
     def would_copy_for(self, tokens: int) -> bool:
-        has_prefixes = any(kv_cache.is_kept for kv_cache in self._kv_caches)
-        return bool(self._kv_caches) and not self._worker.ended and (has_prefixes or not self._has_room(tokens, 1))
+        is_disturbed = bool(self._prefixes) or not self._has_room(self._occupancy(Allocation(tokens)))
+        return bool(self._kv_caches) and not self._worker.ended and is_disturbed
 
     def ping(self) -> None:
         self.graph_counts()
 
-    def would_lose(self, kv_cache: SessionKvCache) -> bool:
-        is_resident = isinstance(kv_cache, LlamaSessionCache) and kv_cache.stored is None
-        return is_resident and not (self._file.family.can_restore and fits_in_host_memory(kv_cache.nbytes))
+    def open_archive(self) -> LlamaArchive:
+        """Prepare for a prefix cache on disk, whose blocks are smaller. No prefix may have been swapped out yet."""
+        self._block_tokens = swap_block_tokens(self._window, BLOCK_TOKENS)
+        layout = (type(self).__name__, self._worker.build, self._options.kv_cache_type, self._deterministic, self._block_tokens)
+        return LlamaArchive(self, f"{layout} {self._device} {self._file.entry}", lambda: self._worker)
 
     def use_few_cores(self) -> None:
         self._threads = max(1, min(self._threads, self.weight_bytes // MIN_BYTES_PER_THREAD))
@@ -235,10 +196,11 @@ class LlamaSpan(SwappingSpan):
         self._sampling = BatchSampling()
         try:
             self._load()
-            self._cells = self._allocated_bytes = 0
-            self._initial_cells = INITIAL_CELLS
-            while self._initial_cells > MIN_CELLS and not self._is_affordable(self._initial_cells, self._initial_sequences):
-                self._initial_cells //= 2
+            self._size, self._allocated_bytes = CacheSize(0, 0), 0
+            cells = INITIAL_CELLS
+            while cells > MIN_CELLS and not self._is_affordable(CacheSize(cells, self._initial_sequences), 0):
+                cells //= 2
+            self._initial_cells = cells
             self._empty_cache(self._initial_cells)
             if self._deterministic:
                 self.send(CheckInvariance(starts=self.starts))
@@ -257,6 +219,7 @@ class LlamaSpan(SwappingSpan):
         file = self._file
         devices = choose_all(devices_in(self._worker.ask("devices", wanted=self._device)), self._device)
         self._offload = Offload(file, devices, self._options)
+        self._gpus = [device for device in devices if device.kind != CPU]
         request = LoadWeights.of_file(
             file, self._options.kv_cache_type, threads=self._threads, deterministic=self._deterministic
         )
@@ -267,7 +230,6 @@ class LlamaSpan(SwappingSpan):
         self._offload.update(loaded.fields["free"])
 
     def _compute_together(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | DsdError]]:
-        self._swap_out_prefixes(may_drop=False)
         samples = self.ends and all(rows.sampling for rows in batch)
         begun = [self._begin(rows, samples=samples) for rows in batch]
         frames = BatchFrames(begun, self._sequences, self._taps, self._sampling)
@@ -292,6 +254,7 @@ class LlamaSpan(SwappingSpan):
         assert isinstance(kv_cache, LlamaSessionCache), "the KV cache belongs to this backend"
         if kv_cache.closed:
             return PeerLost("the session's KV cache is gone; open it again")
+        self._finish_swap_in(kv_cache)
         self._sequences.free(kv_cache.branches, rows.freed)
         try:
             inputs = tokens_of(rows, self.vocab_size) if self.starts else hidden_of(rows, self.hidden_size)
@@ -307,16 +270,19 @@ class LlamaSpan(SwappingSpan):
 
     def _admit(self, kv_cache: LlamaSessionCache, rows: TreeRows) -> None:
         kv_cache.branches.check(rows.ids.tolist(), rows.parents.tolist())
+        if (shared := self._shared.longest(kv_cache)) and (first := first_position(kv_cache.branches, rows)) < shared:
+            self._unshare(kv_cache, first)
+            self._evict_until_held(self._size)
         if rows.images and not rows.images.is_causal and len(rows.ids) > self._max_rows:  # it needs a single pass
             with self._pass_limit.requiring(MAX_NON_CAUSAL_ROWS):
-                self._resize(self._cells, self._sequences.count)
+                self._rebuild(self._size)
 
     def _run(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame]) -> None:
         """Run one forward pass and distribute its output to the sessions' frames."""
         run_pass(self._ask, self._file, planned, frames, self._taps, self._sampling)
 
     def send(self, request: Request) -> Message:
-        return self._ask(request.KIND, **request.to_fields())
+        return self._ask(request.KIND, patience=WORKER_TIMEOUT_SECONDS + self.copy_seconds, **request.to_fields())
 
     def _ask(self, kind: str, *arrays: NDArray[Any], **fields: Any) -> Message:
         try:
@@ -325,190 +291,214 @@ class LlamaSpan(SwappingSpan):
             self._invalidate_all()
             raise
 
-    def _invalidate_all(self) -> None:
-        for kv_cache in (*self._kv_caches, *self._stored):
-            kv_cache.lose()
-        self._kv_caches, self._stored = [], []
-
-    # -- prefix cache --------------------------------------------------------------------------------------------------
-
-    def _resume_in_cache(self, kv_cache: LlamaSessionCache, kept: int, tokens: int) -> None:
-        kv_cache.is_kept = False  # or it could be swapped out to free capacity for itself
+    @contextmanager
+    def _copying(self, nbytes: int) -> Iterator[None]:
+        """Extend the timeouts of a block that copies `nbytes` in one go."""
+        before = self.copy_seconds
+        self.copy_seconds += nbytes / MIN_COPY_BYTES_PER_SECOND
         try:
-            self._ensure_capacity(tokens - kv_cache.capacity, sessions=0)
-        except OutOfCapacity:
-            kv_cache.is_kept = True
-            raise
-        self._sequences.cut(kv_cache.branches, kept)
-        kv_cache.resize(tokens, self.kv_bytes(tokens))
+            yield
+        finally:
+            self.copy_seconds = before
 
-    def _swap_out_prefixes(self, *, may_drop: bool = True) -> None:
-        for kv_cache in [each for each in self._kv_caches if each.is_kept]:
-            if not self.swap_out(kv_cache) and may_drop:
-                kv_cache.close()
+    # -- making room ---------------------------------------------------------------------------------------------------
 
-    def swap_out(self, kv_cache: LlamaSessionCache) -> bool:
-        """Swap a cached prefix out of the KV cache, where it slows all sessions. Return False if host memory is short."""
-        if not fits_in_host_memory(kv_cache.nbytes):
-            return False
-        number = self.new_number()
-        nbytes = self._save_prefix(kv_cache, number)
-        self._kv_caches.remove(kv_cache)
-        self._stored.append(kv_cache)
-        self._sequences.close(kv_cache.branches)
-        kv_cache.swap_out(number, nbytes + (self.draft_head.nbytes(kv_cache) if self.draft_head else 0))
-        return True
+    def displaced_by(self, allocation: Allocation) -> list[LlamaSessionCache]:
+        if self._worker.ended or self._has_room(wanted := self._occupancy(allocation)):
+            return []
+        source = [] if allocation.replaces_source else [each for each in self._prefixes if each is allocation.source]
+        prefixes = [each for each in self._prefixes if each is not allocation.source]
+        self._offload.update(self.send(AskFree()).fields["free"])  # A game may have started or ended.
+        self._require_room(allocation, self._occupancy(allocation, [*prefixes, *source]))
+        if self._needs(wanted).cells <= self._cells:  # Any prefix frees a sequence, however short it is.
+            prefixes.sort(key=self._eviction_cost)
+        choices = [(prefixes[:count], self._occupancy(allocation, prefixes[:count])) for count in range(len(prefixes) + 1)]
+        in_place = next((evicted for evicted, left in choices if self._has_room(left)), None)
+        if in_place is None:
+            fewest = next((evicted for evicted, left in choices if self._may_grow_for(left)), None)
+            return [*prefixes, *source] if fewest is None else fewest
+        is_cheap = self._planned_cells and sum(map(self._eviction_cost, in_place)) <= CHEAP_EVICTION_SHARE * wanted.cells
+        return in_place if is_cheap or not self._may_grow_for(wanted) else []
 
-    def _save_prefix(self, kv_cache: LlamaSessionCache, number: int) -> int:
-        """Save a cached prefix in the worker under the id `number`, and return the host bytes that it takes."""
-        self._run(self._sequences.settle(), {})
-        request = SwapOut(number=number, sequence=kv_cache.last, length=kv_cache.capacity, block_tokens=self._block_tokens)
-        kv_cache.block_sizes = self.send(request).fields["sizes"]
-        return sum(kv_cache.block_sizes)
+    def would_move_source(self, allocation: Allocation) -> bool:
+        displaced = self.displaced_by(allocation)
+        is_rebuilt = self._planned_cells > 0 and not self._has_room(self._occupancy(allocation, displaced))
+        return allocation.source in self._kv_caches and (allocation.source in displaced or is_rebuilt)
 
-    def _swap_in(self, kv_cache: LlamaSessionCache, kept: int, tokens: int) -> SessionTree:
-        """Restore the first `kept` tokens of a swapped-out prefix for a session, keeping the copy. Raises OutOfCapacity."""
-        assert kv_cache.stored is not None, "the prefix is swapped out"
-        part = self._block_tokens
-        self._ensure_capacity(max(tokens, min(kv_cache.capacity, -(-kept // part) * part)))  # only whole blocks can be restored
-        branches = self._sequences.open_prefix(tokens, kept)
-        if kept:
-            self._run(self._sequences.settle(), {})
-            sequences = [*branches.tips, *([] if branches.guard is None else [branches.guard])]
-            self.send(SwapIn(number=kv_cache.stored, sequences=sequences, length=kept, block_tokens=part))
-        return branches
+    def _ensure_capacity(self, allocation: Allocation) -> None:
+        """Evict prefixes or enlarge the KV cache until an allocation fits. Raises OutOfCapacity."""
+        if self._planned_cells > self._cells and self._is_shrunk and not self._kv_caches:
+            self._offload.update(self.send(AskFree()).fields["free"])
+            with suppress(OutOfCapacity):
+                self._grow_for(allocation)
+        for prefix in self.displaced_by(allocation):
+            self._evict(prefix)
+        if not self._has_room(self._occupancy(allocation)):
+            self._grow_for(allocation)
 
-    def open_archive(self) -> LlamaArchive:
-        """Prepare for a prefix cache on disk, whose blocks are smaller. No prefix may have been swapped out yet."""
-        self._block_tokens = swap_block_tokens(self._window, BLOCK_TOKENS)
-        layout = (type(self).__name__, self._worker.build, self._options.kv_cache_type, self._deterministic, self._block_tokens)
-        return LlamaArchive(self, f"{layout} {self._device} {self._file.entry}", lambda: self._worker)
+    def _evict_until_held(self, size: CacheSize, *, keeps_sharing: bool = True) -> None:
+        """Evict the prefixes that no longer fit, because they have stopped sharing cells."""
+        for prefix in sorted(self._prefixes, key=self._eviction_cost):
+            occupancy = self._occupancy()
+            if self._needs(occupancy if keeps_sharing else replace(occupancy, shared=0)).cells > size.cells:
+                self._evict(prefix)
 
-    def new_number(self) -> int:
-        """Return an unused id for a prefix in the worker's host memory."""
-        return next(self._numbers)
+    def _has_room(self, occupancy: Occupancy) -> bool:
+        return len(occupancy.capacities) <= self._max_sessions and self._size.holds(self._needs(occupancy))
 
-    def archived(self, kv_cache: LlamaSessionCache, line: Sequence[int]) -> Archived | None:
-        """Describe the blocks of a path, or of all of a swapped-out prefix. Return None if they cannot be saved."""
-        return archived_cells(self._file, kv_cache, line, self._block_tokens)
+    def _may_grow_for(self, occupancy: Occupancy) -> bool:
+        """Return whether a larger KV cache is worth its memory, although cached prefixes would take part of it."""
+        is_affordable = self._is_affordable(self._needs_after_resize(occupancy), occupancy.copied_bytes)
+        return len(occupancy.capacities) <= self._max_resident and is_affordable
 
-    def settle_for_copy(self, kv_cache: LlamaSessionCache) -> Sequence[int]:
-        """Bring the worker's sequences up to date, and return the unused ones that `SaveBlocks` needs."""
-        self._run(self._sequences.settle(), {})
-        return ()
+    def _require_room(self, allocation: Allocation, occupancy: Occupancy) -> None:
+        """Raise OutOfCapacity unless the KV cache holds `occupancy`, or can be resized for it."""
+        if len(occupancy.capacities) > self._max_sessions:
+            raise OutOfCapacity(f"{self._max_sessions} sessions are open, the most that llama.cpp can hold; ask another node")
+        if self._has_room(occupancy):
+            return
+        size = self._needs_after_resize(occupancy)
+        if not self._loan.allows(self._cache_bytes(size)):
+            with self._copying(self._allocated_bytes):  # The wait is the beginning of a resize.
+                self._loan.recall_for(self._cache_bytes(size))
+            self._offload.update(self.send(AskFree()).fields["free"])
+        if not self._fits(size, occupancy.copied_bytes):
+            self._loan.lend_beside(self._allocated_bytes)
+            raise self._refusal(allocation.tokens, size)
 
-    def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache:
-        """Return a swapped-out prefix for the blocks that the worker has read under the id `number`."""
-        kv_cache = self._cache_class(SessionTree(saved.length), sum(block.nbytes for block in saved.blocks), self._release)
-        kv_cache.is_kept, kv_cache.stored = True, number
-        kv_cache.block_sizes = [block.nbytes for block in saved.blocks[: len(saved.blocks) - len(parent_blocks)]]
-        self._stored.append(kv_cache)
-        return kv_cache
+    def _refusal(self, tokens: int, size: CacheSize) -> OutOfCapacity:
+        need = f"{tokens} tokens need {self.kv_bytes(tokens)} bytes, more than is left"
+        return OutOfCapacity(f"{need}; ask for fewer, or close other programs that use this machine's memory")
 
     # -- KV cache size -------------------------------------------------------------------------------------------------
 
+    def preallocate(self, nbytes: int) -> None:
+        most = min(PREALLOCATED_CONTEXTS * self._file.max_positions, MAX_PREALLOCATED_CELLS) if self._gpus else 0
+        if self.layout and any(gpu.shares_host_memory for gpu in self._gpus):  # Other programs live in the same memory.
+            most = min(most, self.layout.tokens)
+        self._planned_cells = round_cells(min(most, tokens_within(self, nbytes)))
+        if not nbytes:
+            self._shrink()
+
     @property
-    def _reserved(self) -> int:
-        """The total capacity, in tokens, of all sessions and prefixes resident in the KV cache."""
-        return sum(kv_cache.capacity for kv_cache in self._kv_caches)
+    def _cells(self) -> int:
+        return self._size.cells
 
     @property
     def _reserved_bytes(self) -> int:
         return sum(kv_cache.nbytes for kv_cache in self._kv_caches)
 
-    def _ensure_capacity(self, tokens: int, sessions: int = 1) -> None:
-        """Ensure that the KV cache fits `tokens` more tokens and `sessions` more sessions. Raises OutOfCapacity."""
-        if not self._has_room(tokens, sessions):
-            self._swap_out_prefixes()
-        needed, sequences = self._needs(tokens, sessions)
-        if len(self._kv_caches) + sessions > self._max_sessions:
-            raise OutOfCapacity(f"{self._max_sessions} sessions are open, the most that llama.cpp can hold; ask another node")
-        if needed <= self._cells and sequences == self._sequences.count:
-            return
-        cells = max(needed, self._cells)
-        if self._cache_bytes(cells, sequences) > self._allocated_bytes:
-            self._loan.recall_for(self._cache_bytes(cells, sequences))
-            self._offload.update(self.send(AskFree()).fields["free"])  # A game may have started or ended.
-            self._require_fit(tokens, cells, sequences)
-        # Double the size if possible, so that the cache is not reallocated for every new session.
-        spare = max(0, 2 * self._cells - needed) // CELL_STEP if needed > self._cells else 0
-        while spare and not self._is_affordable(cells + spare * CELL_STEP, sequences):
-            spare //= 2
-        try:
-            self._resize(cells + spare * CELL_STEP, sequences)
-        except OutOfCapacity:  # The driver has promised more than it has.
-            if not spare:
-                raise
-            self._resize(cells, sequences)
-        self._sequences.grow(sequences)
-
-    def _has_room(self, tokens: int, sessions: int) -> bool:
-        (cells, sequences), total = self._needs(tokens, sessions), len(self._kv_caches) + sessions
-        return cells <= self._cells and sequences <= self._sequences.count and total <= self._max_sessions
-
-    def _needs(self, tokens: int, sessions: int) -> tuple[int, int]:
-        """Return the cells and sequences needed after adding `tokens` tokens and `sessions` sessions."""
+    def _needs(self, occupancy: Occupancy) -> CacheSize:
+        """Return the smallest KV cache for `occupancy`. Sequences never become fewer while it is in use."""
         slack = CELL_STEP if self._deterministic else 0  # a full append-only cache would be compacted at every pass
-        cells = -(-(self._reserved + tokens + slack) // CELL_STEP) * CELL_STEP
-        are_few = (len(self._kv_caches) + sessions) * SEQUENCES_PER_SESSION > self._sequences.count
-        return cells, MAX_SEQUENCES if are_few else self._sequences.count
+        are_few = len(occupancy.capacities) * SEQUENCES_PER_SESSION > self._size.sequences
+        return CacheSize(round_cells(occupancy.cells + slack), MAX_SEQUENCES if are_few else self._size.sequences)
 
-    def _cache_bytes(self, cells: int, sequences: int) -> int:
-        return cells * self._file.position_bytes + sequences * self._file.state_bytes
+    def _needs_after_resize(self, occupancy: Occupancy) -> CacheSize:
+        """Return the smallest KV cache for `occupancy` that also takes a source before it is truncated."""
+        if not self._resize_keeps_sharing:
+            occupancy = replace(occupancy, shared=0)
+        return self._needs(replace(occupancy, shared=occupancy.shared - occupancy.truncated))
 
-    def _fits(self, cells: int, sequences: int) -> bool:
-        """Return whether a KV cache of this size fits in memory, with a temporary host copy of the current contents."""
-        return self._offload.fits(self._cache_bytes(cells, sequences), self._allocated_bytes, self._reserved_bytes)
+    def _with_headroom(self, size: CacheSize, sessions: int = 0) -> CacheSize:
+        """Round up what sessions need besides cells, so that resizes stay rare, and provide it for at least `sessions`."""
+        return size
 
-    def _require_fit(self, tokens: int, cells: int, sequences: int) -> None:
-        if not self._fits(cells, sequences):
-            need = f"{tokens} tokens need {self.kv_bytes(tokens)} bytes, more than is left"
-            raise OutOfCapacity(f"{need}; ask for fewer, or close other programs that use this machine's memory")
+    def _cache_bytes(self, size: CacheSize) -> int:
+        return size.cells * self._file.position_bytes + size.sequences * self._file.state_bytes
 
-    def _is_affordable(self, cells: int, sequences: int) -> bool:
+    def _fits(self, size: CacheSize, copied_bytes: int) -> bool:
+        """Return whether a KV cache of this size fits in memory, with a temporary host copy of its contents."""
+        return self._offload.fits(self._cache_bytes(size), self._allocated_bytes, copied_bytes)
+
+    def _is_affordable(self, size: CacheSize, copied_bytes: int) -> bool:
         """Return whether a KV cache of this size may be allocated ahead of need."""
-        budget, nbytes = self._options.budget, self._cache_bytes(cells, sequences)
-        is_in_budget = budget is None or self.weight_bytes + nbytes <= budget
-        return is_in_budget and self._loan.allows(nbytes) and self._fits(cells, sequences)
+        budget, nbytes = self._options.budget, self._cache_bytes(size)
+        is_within_budget = budget is None or self.weight_bytes + nbytes <= budget
+        return is_within_budget and self._loan.allows(nbytes) and self._fits(size, copied_bytes)
 
-    def _release(self, kv_cache: LlamaSessionCache) -> None:
-        self._sampling.release(kv_cache)
-        if self.draft_head:
-            self.draft_head.release_unused()
-        if kv_cache.stored is not None:
-            self._stored.remove(kv_cache)
-            with suppress(DsdError):  # a dead worker has freed it too
-                self.send(Free(number=kv_cache.stored))
-            return
-        self._kv_caches.remove(kv_cache)
-        self._sequences.close(kv_cache.branches)
-        self._shrink()
+    def _grow_for(self, allocation: Allocation) -> None:
+        occupancy = self._occupancy(allocation)
+        self._require_room(allocation, occupancy)
+        needed = self._needs_after_resize(occupancy)
+        size, self._is_shrunk = self._ample(needed, occupancy.copied_bytes), False
+        halfway = replace(needed, cells=round_cells((needed.cells + size.cells) // 2))
+        for ahead_of_need in dict.fromkeys((size, halfway)):
+            if ahead_of_need != needed:
+                with suppress(OutOfCapacity):  # The driver has promised more than it has.
+                    return self._rebuild(ahead_of_need)
+        self._rebuild(needed)
+
+    def _ample(self, needed: CacheSize, copied_bytes: int) -> CacheSize:
+        """Return the size to allocate: the planned one, or else twice the present one, as far as memory allows."""
+
+        def widest(size: CacheSize, cells: int) -> CacheSize | None:
+            steps = range(size.cells, max(size.cells, cells) + 1, CELL_STEP)
+            count = bisect_left(steps, True, key=lambda step: not self._is_affordable(replace(size, cells=step), copied_bytes))
+            return replace(size, cells=steps[count - 1]) if count else None
+
+        if needed.cells > self._planned_cells:
+            cells = max(2 * self._cells, needed.cells * 3 // 2) if needed.cells > self._cells else self._cells
+            return widest(self._with_headroom(needed), cells) or widest(needed, cells) or needed
+        alone = widest(self._with_headroom(needed, 1), self._planned_cells) or needed
+        # Further conversations get their windows and states from what a single request could not use.
+        context = min(self._file.max_positions, REQUEST_SHARE * alone.cells)
+        sizes = (widest(self._with_headroom(needed, count), alone.cells) for count in range(self._max_resident, 1, -1))
+        return next((size for size in sizes if size and size.cells >= context), alone)
 
     def _shrink(self) -> None:
-        """Shrink the KV cache if no session is active."""
-        if not all(kv_cache.is_kept for kv_cache in self._kv_caches):
+        """Shrink the KV cache if no session is active, unless it has its planned size and leaves a drafter its memory."""
+        if len(self._prefixes) < len(self._kv_caches) or (self._planned_cells and not self._loan.is_recalled):
             return
-        wanted = max(self._initial_cells, 2 * self._needs(0, 0)[0])
+        needed = self._needs_after_resize(self._occupancy())
+        wanted = max(self._initial_cells, 2 * needed.cells)
         with suppress(DsdError):  # the next session handles a dead worker
             if self._kv_caches and self._cells > 2 * wanted:
-                self._resize(wanted, self._sequences.count)
-            elif not self._kv_caches and (self._cells, self._sequences.count) > (self._initial_cells, self._initial_sequences):
+                self._rebuild(replace(self._size, cells=wanted))
+            elif not self._kv_caches and not self._is_shrunk:
                 self._empty_cache(self._initial_cells)
 
     def _empty_cache(self, cells: int) -> None:
-        self._resize(cells, INITIAL_SEQUENCES, empty=True)
-        self._sequences = SequenceAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=self._window)
+        self._sequences = self._allocate_empty(cells)
+        self._is_shrunk = True
+
+    def _allocate_empty(self, cells: int) -> Planner:
+        """Replace the KV cache with an empty one, and return its planner."""
+        self._resize(CacheSize(cells, INITIAL_SEQUENCES), empty=True)
+        return SequenceAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=self._window)
 
     def _clean(self) -> None:
         """Rebuild the context after a failed pass. Non-finite values in freed cells corrupt other rows even when masked."""
-        self._run(Pass(self._sequences.take_due(), []), {})
-        self._resize(self._cells, self._sequences.count)
+        self._rebuild(self._size)
 
-    def _resize(self, cells: int, sequences: int, *, empty: bool = False, windows: int | None = None) -> None:
+    def _rebuild(self, size: CacheSize) -> None:
+        """Resize the KV cache, and move its contents through host memory."""
+        with self._copying(max(self._allocated_bytes, self._cache_bytes(size))):
+            for kv_cache in list(self._swapping_in):
+                self._finish_swap_in(kv_cache)
+            if not self._resize_keeps_sharing:
+                self._evict_until_held(size, keeps_sharing=False)
+                for kv_cache in self._kv_caches:
+                    self._unshare(kv_cache, 0)
+            self._run(Pass(self._sequences.take_due(), []), {})  # or the cells of closed sessions would be copied too
+            self._resize(size)
+        self._sequences.grow(size.sequences)
+
+    def _resize(self, size: CacheSize, *, empty: bool = False, windows: int | None = None) -> None:
         rows, min_rows = self._pass_limit.rows, self._pass_limit.min_rows
-        reply = self.send(Resize(cells=cells, sequences=sequences, empty=empty, windows=windows, rows=rows, min_rows=min_rows))
-        self._cells, self._allocated_bytes = cells, self._cache_bytes(cells, sequences)
+        request = Resize(cells=size.cells, sequences=size.sequences, empty=empty, windows=windows, rows=rows, min_rows=min_rows)
+        reply = self.send(request)
+        self._size, self._allocated_bytes = size, self._cache_bytes(size)
         self._loan.lend_beside(self._allocated_bytes)
         self._max_rows: int = reply.fields["rows"]
         self._max_logit_rows: int = reply.fields["asked"]
         self._offload.update(reply.fields["free"])
+
+
+def round_cells(tokens: int) -> int:
+    return -(-tokens // CELL_STEP) * CELL_STEP
+
+
+def first_position(tree: SessionTree, rows: TreeRows) -> int:
+    """Return the lowest position of a frame's new rows."""
+    return 1 + min(tree.tokens[parent].position for parent in rows.parents[rows.parents < rows.ids[0]].tolist())

@@ -29,6 +29,7 @@ from dsd_core.tasks import TaskSet, cancel_all
 from dsd_node.stage.disk.store import PrefixStore, delete_all
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
 from dsd_node.stage.scheduler import Scheduler
+from dsd_node.stage.swaps import swap_out
 
 log = logging.getLogger(__name__)
 
@@ -174,9 +175,12 @@ class DiskPrefixCache:
         try:
             if is_wanted:
                 with self._logging_failure():
-                    # Without host memory for a copy, it keeps its place on the device until it is written.
-                    if await self._scheduler.run(partial(self._archive.move_to_host, prefix.kv_cache)):
-                        has_left.set()
+                    # It stays on the device until it is written if the disk lacks only its end, or host memory is short.
+                    _, stored = self._store.match(_hash_of(prefix.caller), PrefixHashes(prefix.text.blocks))
+                    if 2 * stored < len(prefix.text):
+                        await swap_out(self._scheduler, prefix.kv_cache)
+                        if await self._scheduler.run(partial(self._archive.move_to_host, prefix.kv_cache)):
+                            has_left.set()
                     async with self._writing:
                         await self._write(prefix)
         finally:
@@ -197,7 +201,7 @@ class DiskPrefixCache:
     async def _write(self, prefix: CachedPrefix) -> bool:
         """Write what the disk lacks of a prefix. Return False if it changed meanwhile, so that another attempt may succeed."""
         saved = await self._scheduler.run(partial(self._archive.describe, prefix.kv_cache, prefix.line))
-        if saved is None:
+        if saved is None or saved.length > len(prefix.text):  # A cancelled takeover has shortened only its text.
             return True
         pending = await asyncio.to_thread(self._store.begin, _hash_of(prefix.caller), prefix.text, saved)
         if pending is None:
@@ -254,7 +258,7 @@ class DiskPrefixCache:
                 if isinstance(error, InvalidWeights):
                     await asyncio.to_thread(self._store.discard, entry)
                 return
-            text = HashedTokens(entry.text.tokens[: saved.length])
+            text = entry.text.head(saved.length)
             self._settled.add(loaded := CachedPrefix(caller, text, kv_cache, asyncio.get_running_loop().time()))
             on_loaded(loaded)
             log.info("loaded a prefix of %d tokens from the disk", saved.length)

@@ -10,7 +10,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
@@ -70,7 +70,10 @@ def encode(entry: Entry) -> bytes:
         "min_length": saved.min_length,
         "is_divisible": saved.is_divisible,
         "fields": saved.fields,
-        "blocks": [[*astuple(block)[:3], *astuple(file)] for block, file in zip(saved.blocks, entry.files, strict=True)],
+        "blocks": [
+            [block.kind, block.start, block.stop, file.name, file.nbytes, file.sha256]
+            for block, file in zip(saved.blocks, entry.files, strict=True)
+        ],
     }
     body = json.dumps(described, default=np.generic.item).encode() + b"\n" + _token_bytes(entry.text.tokens)
     return MAGIC + hashlib.sha256(body).digest() + body

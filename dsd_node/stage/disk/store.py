@@ -111,7 +111,7 @@ class PrefixStore:
         with self._lock:
             if (fitting := self._within_budget(saved)) is None:
                 return None
-            text = HashedTokens(text.tokens[: fitting.length])
+            text = text.head(fitting.length)
             for older in self._owned_by(caller):
                 if older.text.starts_with(text) and _serves_as(older.saved, fitting):
                     self._touch(older)

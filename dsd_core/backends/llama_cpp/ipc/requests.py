@@ -146,6 +146,8 @@ class SwapOut(Request):
     sequence: int
     length: int
     block_tokens: int
+    start: int = 0
+    """The tokens that earlier requests have saved, a multiple of `block_tokens`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -157,6 +159,8 @@ class SwapIn(Request):
     sequences: Sequence[int]
     length: int
     block_tokens: int
+    start: int = 0
+    """The tokens that earlier requests have restored, a multiple of `block_tokens`."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -25,6 +25,8 @@ class LlamaSessionCache:
         self.closed = False
         self.is_kept = False
         """Whether the session has ended and left a cached prefix: a single path of tokens with no spare capacity."""
+        self.shared_tokens = 0
+        """How many of a resident prefix's cells a session or a newer prefix holds too. `nbytes` leaves them out."""
         self.stored: int | None = None
         """The id under which the worker stores this prefix while it is swapped out of the KV cache, else None."""
         self.block_sizes: Sequence[int] = ()

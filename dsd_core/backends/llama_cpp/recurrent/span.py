@@ -3,7 +3,8 @@
 llama.cpp allocates a state for every sequence of a context, used or not, so the number of sequences follows the sessions.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -12,13 +13,14 @@ from numpy.typing import NDArray
 from dsd_core.backends.llama_cpp.ipc.requests import Free, RestoreStates, SaveStates
 from dsd_core.backends.llama_cpp.kv_cache.archive import Archived, LlamaArchive
 from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
+from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache, require_open
 from dsd_core.backends.llama_cpp.passes.image_inputs import ImageInputs
 from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame
 from dsd_core.backends.llama_cpp.recurrent.archive import archived_tree, restored_tree
 from dsd_core.backends.llama_cpp.recurrent.planner import StatePlanner, state_tree
 from dsd_core.backends.llama_cpp.recurrent.states import Checkpoint, StateTree
-from dsd_core.backends.llama_cpp.span import CELL_STEP, MAX_SEQUENCES, LlamaSpan
+from dsd_core.backends.llama_cpp.span import MAX_RESIDENT_WITH_STATE, MAX_SEQUENCES, LlamaSpan, round_cells
 from dsd_core.decoding.images import PlacedImages
 from dsd_core.errors import OutOfCapacity, PeerLost
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
@@ -70,12 +72,12 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
 
     _max_sessions = MAX_SEQUENCES // STATES_PER_SESSION
     _initial_sequences = STATES_PER_SESSION
+    _max_resident = MAX_RESIDENT_WITH_STATE
+    _copies_share_cells = False  # They do at first, but a replay writes any of them again.
     _cache_class = RecurrentCache
     _sequences: StatePlanner
     _state_block_tokens = 0
     """The tokens per block of a saved anchor's keys and values, or 0 if it is saved in one piece."""
-    _context_sequences: int
-    """The number of sequences of the worker's context. The planner learns of more only after a resize."""
 
     def kv_bytes(self, tokens: int) -> int:
         return super().kv_bytes(tokens) + self._input_bytes(tokens)
@@ -85,7 +87,6 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
         tree = state_tree(own.branches)
         if row not in tree.tokens:
             return
-        self._swap_out_prefixes(may_drop=False)
         tree.replay(tree.tokens[row], rows)
         none = np.empty(0, np.int64)
         empty_frame = SessionFrame(TreeRows(own, none, none, none, (), none, None, ()), own, none, ends=self.ends)
@@ -105,7 +106,7 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
             return
         excess = sum(values.nbytes for values in rows.images.embeddings.values()) - MAX_EMBEDDING_BYTES
         excess += sum(each.image_inputs.nbytes for each in (*self._kv_caches, *self._stored))
-        for prefix in [each for each in self._stored if each.image_inputs.embeddings]:
+        for prefix in [each for each in (*self._stored, *self._prefixes) if each.image_inputs.embeddings]:
             if excess > 0:
                 excess -= prefix.image_inputs.nbytes
                 prefix.close()
@@ -133,7 +134,7 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
         if not self._file.family.can_restore or line[-1] not in tree.tokens:
             return None
         if kv_cache.stored is None:
-            return archived_tree(self._file, tree, line, self._state_block_tokens, self._context_sequences)
+            return archived_tree(self._file, tree, line, self._state_block_tokens, self._size.sequences)
         whole = range(1, tree.capacity + 1)
         return archived_tree(self._file, tree, whole, self._state_block_tokens, tree.saved_sequences, kv_cache.block_sizes)
 
@@ -144,28 +145,32 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
         super().settle_for_copy(kv_cache)
         return self._sequences.unused(2)
 
-    def _save_prefix(self, kv_cache: LlamaSessionCache, number: int) -> int:
-        kv_cache.block_sizes = self._save(state_tree(kv_cache.branches), number)
-        return sum(kv_cache.block_sizes) + self._input_bytes(kv_cache.capacity) + kv_cache.image_inputs.nbytes
+    def _save_prefix(self, kv_cache: LlamaSessionCache, number: int) -> Iterator[int]:
+        with self._copying(kv_cache.nbytes):
+            kv_cache.block_sizes = self._save(state_tree(kv_cache.branches), number)
+        yield sum(kv_cache.block_sizes) + self._input_bytes(kv_cache.capacity) + kv_cache.image_inputs.nbytes
 
-    def _swap_in(self, kv_cache: LlamaSessionCache, kept: int, tokens: int) -> SessionTree:
-        assert kv_cache.stored is not None, "the prefix is swapped out"
-        saved = state_tree(kv_cache.branches)
-        # The checkpoints' KV cells were saved with the anchor, so restoring any state needs all of the anchor's.
-        length = max(kept, saved.anchor.length) if saved.deepest_above(saved.tokens[kept]) else kept
-        self._ensure_capacity(max(tokens, length))
+    def _restored_cells(self, source: LlamaSessionCache, kept: int) -> int:
+        """The checkpoints' KV cells were saved with the anchor, so restoring any state needs all of the anchor's."""
+        saved = state_tree(source.branches)
+        return max(kept, saved.anchor.length) if saved.deepest_above(saved.tokens[kept]) else kept
+
+    def _open_stored(self, source: LlamaSessionCache, kept: int, tokens: int) -> tuple[SessionTree, list[tuple[int, int]]]:
+        assert source.stored is not None, "the prefix is swapped out"
+        saved, length = state_tree(source.branches), self._restored_cells(source, kept)
         tree = self._sequences.copy_prefix(saved, range(1, length + 1), tokens, is_resident=False)
         tree.saved_sequences = saved.saved_sequences
-        self._restore(tree, kv_cache.stored)
+        with self._copying(source.nbytes):
+            self._restore(tree, source.stored)
         self._sequences.cut(tree, kept)
-        return tree
+        return tree, []
 
     def _save(self, tree: StateTree, number: int) -> Sequence[int]:
         """Save a session's anchor and checkpoints to host memory, and return the blocks' bytes. Other states are dropped."""
         tree.drop_drafts(tree.drafts)
         if not self._file.family.can_restore:
             tree.drop_states()
-        tree.saved_sequences = self._context_sequences
+        tree.saved_sequences = self._size.sequences
         self._run(self._sequences.settle(), {})
         states = [(state.sequence, state.length) for state in tree.states if state.length]
         unused = self._sequences.unused(2)  # Without its drafts, the session leaves that many of its own.
@@ -175,7 +180,7 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
 
     def _restore(self, tree: StateTree, number: int) -> None:
         """Fill the empty sequences of a tree that has the same states as the saved one, or none."""
-        if not self._file.family.shares_cells and tree.saved_sequences != self._context_sequences:
+        if not self._file.family.shares_cells and tree.saved_sequences != self._size.sequences:
             tree.drop_states()  # llama.cpp loads separate caches only into a context with equally many
         self._run(self._sequences.settle(), {})
         if tree.anchor.length:
@@ -184,38 +189,37 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
 
     # -- KV cache size -------------------------------------------------------------------------------------------------
 
-    def _needs(self, tokens: int, sessions: int) -> tuple[int, int]:
-        cells, _ = super()._needs(tokens, sessions)
+    def _needs(self, occupancy: Occupancy) -> CacheSize:
+        cells = super()._needs(occupancy).cells
         if not self._file.family.shares_cells:
-            longest = max((kv_cache.capacity for kv_cache in self._kv_caches), default=0)
-            cells = -(-(max(longest, tokens) if sessions else longest + tokens) // CELL_STEP) * CELL_STEP
-        count = len(self._kv_caches) + sessions
-        if count * STATES_PER_SESSION <= self._sequences.count:
-            return cells, self._sequences.count
-        ample = min(self._max_sessions, count + count // 4) * STATES_PER_SESSION  # not every new session should resize
-        return cells, ample if self._is_affordable(max(cells, self._cells), ample) else count * STATES_PER_SESSION
+            cells = round_cells(max(occupancy.capacities, default=0) + occupancy.truncated)
+        return CacheSize(cells, max(self._size.sequences, len(occupancy.capacities) * STATES_PER_SESSION))
 
-    def _cache_bytes(self, cells: int, sequences: int) -> int:
-        copies = 1 if self._file.family.shares_cells else max(1, sequences // STATES_PER_SESSION)
-        return super()._cache_bytes(cells * copies, sequences)
+    def _with_headroom(self, size: CacheSize, sessions: int = 0) -> CacheSize:
+        count = size.sequences // STATES_PER_SESSION
+        count += count // 4 * (size.sequences > self._size.sequences)
+        return replace(size, sequences=min(self._max_sessions, max(sessions, count)) * STATES_PER_SESSION)
 
-    def _require_fit(self, tokens: int, cells: int, sequences: int) -> None:
-        if sequences > self._sequences.count and not self._fits(self._cells, sequences):
-            raise OutOfCapacity(f"the recurrent states of another session ({self.kv_bytes(0)} bytes) do not fit; ask later")
-        super()._require_fit(tokens, cells, sequences)
+    def _cache_bytes(self, size: CacheSize) -> int:
+        copies = 1 if self._file.family.shares_cells else max(1, size.sequences // STATES_PER_SESSION)
+        return super()._cache_bytes(replace(size, cells=size.cells * copies))
 
-    def _empty_cache(self, cells: int) -> None:
-        self._resize(cells, STATES_PER_SESSION, empty=True)
-        self._sequences = StatePlanner(STATES_PER_SESSION, batches_sessions=self._file.family.shares_cells)
+    def _refusal(self, tokens: int, size: CacheSize) -> OutOfCapacity:
+        if size.sequences > self._size.sequences and size.cells <= self._cells:
+            return OutOfCapacity(f"the recurrent states of another session ({self.kv_bytes(0)} bytes) do not fit; ask later")
+        return super()._refusal(tokens, size)
 
-    def _resize(self, cells: int, sequences: int, *, empty: bool = False, windows: int | None = None) -> None:
+    def _allocate_empty(self, cells: int) -> StatePlanner:
+        self._resize(CacheSize(cells, STATES_PER_SESSION), empty=True)
+        return StatePlanner(STATES_PER_SESSION, batches_sessions=self._file.family.shares_cells)
+
+    def _resize(self, size: CacheSize, *, empty: bool = False, windows: int | None = None) -> None:
         """Move the sessions one by one, since not every kind of cache loads into a context of another size."""
         trees = {} if empty else {next(self._numbers): state_tree(kv_cache.branches) for kv_cache in self._kv_caches}
         for number, tree in trees.items():
             self._save(tree, number)
         try:
-            super()._resize(cells, sequences, empty=True)
-            self._context_sequences = sequences
+            super()._resize(size, empty=True)
         finally:  # if the allocation fails, the worker has an empty cache of the old size
             for number, tree in trees.items():
                 self._restore(tree, number)

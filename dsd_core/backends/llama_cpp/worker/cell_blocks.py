@@ -30,9 +30,15 @@ def save_cells(cache: KvCache, sequence: int, ranges: Ranges, unused: Sequence[i
 
     blocks = []
     # llama.cpp does not save the cells outside the last token's sliding window.
-    for piece in _pieces(ranges, min(window or MAX_PIECE_TOKENS, MAX_PIECE_TOKENS)):
-        cells = serialised_cells.parse(save(piece[0][0], piece[-1][1])) if len(piece) > 1 else None
-        blocks += (cells and serialised_cells.split(cells, piece)) or [save(start, stop) for start, stop in piece]
+    for batch in _pieces(ranges, MAX_PIECE_TOKENS):
+        pieces = list(_pieces(batch, window or MAX_PIECE_TOKENS))
+        with cache.batching():
+            states = [save(piece[0][0], piece[-1][1]) for piece in pieces]
+        for piece, state in zip(pieces, states, strict=True):
+            cells = serialised_cells.parse(state) if len(piece) > 1 else None
+            parts = [state] if len(piece) == 1 else cells and serialised_cells.split(cells, piece)
+            with cache.batching():
+                blocks += parts or [save(start, stop) for start, stop in piece]
     return blocks
 
 
@@ -52,8 +58,10 @@ def restore_cells(
     step = max(1, MAX_PIECE_TOKENS // block_tokens)
     for piece in (blocks[first : first + step] for first in range(0, len(blocks), step)):
         joined = serialised_cells.join(piece) if len(piece) > 1 else None
-        is_restored = joined is not None and restore(joined, len(piece) * block_tokens)
-        if not (is_restored or all(restore(block, block_tokens) for block in piece)):
+        with cache.batching():
+            is_restored = joined is not None and restore(joined, len(piece) * block_tokens)
+            is_restored = is_restored or all(restore(block, block_tokens) for block in piece)
+        if not is_restored:
             raise MemoryError("the KV cache has no free cells for a saved prefix")
 
 

@@ -39,6 +39,7 @@ from dsd_core.backends.llama_cpp.passes.pass_limit import halved_rows
 from dsd_core.backends.llama_cpp.planning.devices import CPU, choose_all, devices_of
 from dsd_core.backends.llama_cpp.worker.batch import REMOVE, PassPlan, memory_at, pack_plan
 from dsd_core.backends.llama_cpp.worker.batch_invariance import AppendOnlyCache, use_reference_kernels
+from dsd_core.backends.llama_cpp.worker.batched_copies import CopyBatcher
 from dsd_core.backends.llama_cpp.worker.blas import restrict_blas
 from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns, queue_directory
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, reason_of
@@ -134,6 +135,7 @@ class _Span:
         restrict_blas(self._library, request.max_blas_features)
         devices = choose_all(devices_of(self._library, self._device), self._device)
         self._gpus = [self._calls.ggml_backend_dev_get(device.index) for device in devices if device.kind != CPU]
+        self._copies = CopyBatcher(self._calls, self._gpus)
         self._placement = TensorPlacement(self._calls, devices, fields)
         self._kv_cache_type = request.kv_cache_type
         self._cpu_moe: bool = fields["cpu_moe"]
@@ -335,7 +337,8 @@ class _Span:
         # With embeddings, newer releases allocate no logits, but run a recurrent model's sequences one by one.
         params.embeddings = not self._ends and not self._is_recurrent
         params.n_threads = params.n_threads_batch = self._threads
-        self._context = self._create_context(params, max(rows, params.n_seq_max))
+        with self._copies.attaching():
+            self._context = self._create_context(params, max(rows, params.n_seq_max))
         self._is_causal = True
         if self._context is None:
             return False
@@ -346,7 +349,7 @@ class _Span:
         elif self._deterministic:
             self._cache = AppendOnlyCache(self._calls, self._context, garbage=sequences - 1)
         else:
-            self._cache = KvCache(self._calls, self._context)
+            self._cache = KvCache(self._calls, self._context, self._copies.batching)
         if self._head:
             self._head.open(self._context, cells, self._threads)
         return True
@@ -358,7 +361,12 @@ class _Span:
             idle_head = self._idle_head = None if self._ends else IdleHead(self._calls, self._gpus, self._exit, output_bytes)
         except OSError:
             return None
-        on_backend = idle_head.on_backend if idle_head else None
+
+        def on_backend(backend: int) -> None:
+            self._copies.forget()  # Each attempt creates its backends before its buffers.
+            if idle_head:
+                idle_head.on_backend(backend)
+
         with self._runner.attaching(on_backend), idle_head.creating_context() if idle_head else nullcontext():
             context = create_context(self._calls, self._model, params)
         if idle_head and context is not None:

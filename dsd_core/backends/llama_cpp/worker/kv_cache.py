@@ -1,6 +1,7 @@
 """The KV cache of a llama.cpp context. A cell holds one token, and belongs to any number of sequences."""
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,9 @@ PARTIAL_ONLY = 1
 class KvCache:
     """A handle to a context's KV cache, valid while the context lives. llama.cpp chooses the cell for each new token."""
 
-    def __init__(self, calls: Any, context: int) -> None:
+    def __init__(self, calls: Any, context: int, batching: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
+        self.batching = batching
+        """Merges the copies to and from a GPU within a block (`batched_copies.py`)."""
         self._calls = calls
         self._context = context
         self._memory = calls.llama_get_memory(context)

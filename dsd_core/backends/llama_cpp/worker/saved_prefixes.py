@@ -51,12 +51,15 @@ class SavedPrefixes:
 
     def _swap_out(self, message: Message) -> Message:
         request, (cache, spare) = SwapOut.of(message), self._cache()
-        ranges = block_ranges(request.length, request.block_tokens)
-        return self._store(request.number, save_cells(cache, request.sequence, ranges, [spare], self._window()))
+        ranges = block_ranges(request.length, request.block_tokens)[request.start // request.block_tokens :]
+        blocks = save_cells(cache, request.sequence, ranges, [spare], self._window())
+        return self._store(request.number, self._blocks.get(request.number, []) + blocks)
 
     def _swap_in(self, message: Message) -> Message:
         request, (cache, spare) = SwapIn.of(message), self._cache()
-        blocks = self._blocks[request.number][: -(-request.length // request.block_tokens)]
+        blocks = self._blocks[request.number][
+            request.start // request.block_tokens : -(-request.length // request.block_tokens)
+        ]
         restore_cells(cache, blocks, request.block_tokens, request.sequences, request.length, spare)
         return Message("done")
 

@@ -266,9 +266,11 @@ class WatchedEngine(Scheduler):
         super().__init__(span)
         self.stores: list[SessionKvCache] = []
 
-    async def reserve(self, tokens: int) -> SessionKvCache:
-        self.stores.append(await super().reserve(tokens))
-        return self.stores[-1]
+    async def _allocated(self, allocation: "asyncio.Future[SessionKvCache]", *, is_new: bool = True) -> SessionKvCache:
+        kv_cache = await super()._allocated(allocation, is_new=is_new)
+        if is_new:
+            self.stores.append(kv_cache)
+        return kv_cache
 
     @asynccontextmanager
     async def held_up(self) -> AsyncIterator[None]:

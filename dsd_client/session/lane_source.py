@@ -109,8 +109,8 @@ class LaneSource:
         self._kept = kept
         self._is_tool_step = is_tool_step
         self._uses_head = uses_head
-        self._skip_cache = False
-        """True once a lane that resumed from a cached prefix has failed. Later lanes prefill the whole prompt."""
+        self._failed_resumes = 0
+        """How many lanes have resumed from a cached prefix, and failed before their first verdict."""
         self._on_queue, self._on_wait = on_queue, on_wait
         self._position: int | None = None
         self._queued_until = -math.inf
@@ -128,6 +128,11 @@ class LaneSource:
     @property
     def is_suspended(self) -> bool:
         return bool(self._suspended_on)
+
+    @property
+    def _skip_cache(self) -> bool:
+        """Whether to prefill the whole prompt. A single failure is more often a broken connection than a bad prefix."""
+        return self._failed_resumes > 1
 
     @property
     def _usual(self) -> RouteConstraints:
@@ -167,7 +172,10 @@ class LaneSource:
             return await self.open_first(self._patience, text, stages)
         if self._kept is not None and (known := self._kept.known(text)):
             length = known.get(names_of(stages), 0)
-            if length and _may_have_more_on_disk(stages, len(text) - length):
+            # A known system prompt must not hide a conversation that the index has forgotten. A next turn is not looked up,
+            # since that finds only whole blocks.
+            has_unknown_rest = length > 0 and _is_worth_asking(stages, len(text) - length)
+            if has_unknown_rest and not (2 * length >= len(text) and self._kept.follows_prompt(names_of(stages), text)):
                 return await self.open_first(self._patience, text, stages)
             if length:
                 return self._begin(stages, text, text[:length], is_expected=True).expect_frames()
@@ -388,11 +396,11 @@ class LaneSource:
         if _is_full(error) and link.is_open and have_queues(link.stages):
             self._suspended_on = tuple(link.stages)
             return None
-        if not _is_full(error) and self._kept is not None and link.held[0] and not link.answered.is_set():
+        if not isinstance(error, OutOfCapacity) and self._kept is not None and link.held[0] and not link.answered.is_set():
             self._kept.forget(names_of(link.stages), link.held[0])
             if not link.is_open:
                 return self._swarm.invalidate_pipelines()
-            self._skip_cache = True
+            self._failed_resumes += 1
         if not link.is_open:
             self._refused = {names_of(link.stages): error}
             self._swarm.note_refusal(link.stages, link.capacity, error)
@@ -477,11 +485,6 @@ def _is_worth_asking(stages: Sequence[Stage], tokens: int) -> bool:
     return tokens >= CACHE_LOOKUP_MIN_TOKENS or seconds > max(
         CACHE_LOOKUP_MIN_SECONDS, CACHE_LOOKUP_MIN_ROUND_TRIPS * round_trip
     )
-
-
-def _may_have_more_on_disk(stages: Sequence[Stage], unknown_tokens: int) -> bool:
-    """Return whether to ask about the rest of a prompt. A known system prompt must not hide an old conversation on disk."""
-    return all(stage.description.has_disk_cache for stage in stages) and _is_worth_asking(stages, unknown_tokens)
 
 
 def _is_full(error: DsdError | None) -> bool:

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from dsd_client.peers.contact import PeerName
 from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS
 from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.network import private_file
 
@@ -42,6 +43,8 @@ class _CachedPrefix:
     pipeline: PipelinePeers
     tokens: NDArray[np.uint32]
     until: float
+    prompt_tokens: int
+    """The length of the entry that it has replaced, which is its prompt once it has an answer."""
 
 
 class PrefixIndex:
@@ -75,9 +78,11 @@ class PrefixIndex:
 
     def remember(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
         """Record that a pipeline has cached `tokens`, replacing the entries that they extend."""
-        kept = _CachedPrefix(self._caller, pipeline, np.array(tokens, dtype=np.uint32), _now() + PREFIX_TTL_SECONDS)
-        self._drop([text for text in self._own(pipeline) if _common_length(text.tokens, kept.tokens) == len(text.tokens)])
-        self._texts.append(kept)
+        new = np.array(tokens, dtype=np.uint32)
+        extended = [text for text in self._own(pipeline) if _common_length(text.tokens, new) == len(text.tokens)]
+        prompt_tokens = max((len(text.tokens) for text in extended), default=len(new))
+        self._drop(extended)
+        self._texts.append(_CachedPrefix(self._caller, pipeline, new, _now() + PREFIX_TTL_SECONDS, prompt_tokens))
         if len(self._texts) > MAX_INDEXED_PREFIXES:
             most = Counter(text.caller for text in self._texts)
             self._drop([max(self._texts, key=lambda text: most[text.caller])])
@@ -93,6 +98,12 @@ class PrefixIndex:
             if length := _common_length(text.tokens, tokens):
                 found[text.pipeline] = max(length, found.get(text.pipeline, 0))
         return found
+
+    def follows_prompt(self, pipeline: PipelinePeers, prompt: Sequence[TokenId]) -> bool:
+        """Return whether `prompt` starts with all of an earlier one, as a conversation's next turn does."""
+        tokens = np.array(prompt, dtype=np.uint32)
+        lacking = (text.prompt_tokens - _common_length(text.tokens, tokens) for text in reversed(self._own(pipeline)))
+        return any(count <= GENERATION_PROMPT_TOKENS for count in lacking)
 
     def forget(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
         """Remove a pipeline's entries that start with `tokens`, after one of its stages evicted them or restarted."""

@@ -14,6 +14,9 @@ from dsd_core.decoding.prefix import as_array
 
 BLOCK = 64
 """Tokens per hashed block. A prompt that diverges from a cached prefix within a block prefills that whole block again."""
+GENERATION_PROMPT_TOKENS = 3
+"""The prefilled tokens that a chat template may drop with an answer, such as an empty reasoning block. Another question differs
+earlier, since the end of its message and the assistant's header follow it."""
 HASH_BYTES = 16
 """The size of a block hash in bytes, large enough to rule out accidental collisions."""
 

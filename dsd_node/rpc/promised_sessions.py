@@ -1,27 +1,33 @@
-"""Sessions whose OpenSession call is answered before they are open, because of a long pass, a large file or a new grammar.
+"""Sessions whose OpenSession call is answered before they are open, because of a long pass, copy or load, or a grammar.
 
-Clients of every release give that call ten seconds, but wait a minute for the first progress of their prompt.
+Clients of every release give that call ten seconds, but wait a minute for their prompt's progress or a keepalive.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, replace
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dsd_core.decoding.round_clock import MAX_CAPACITY_WAIT_SECONDS
 from dsd_core.errors import DsdError, PeerLost, Refused
 from dsd_core.grammar.grammars import COMPILE_SECONDS
 from dsd_core.membership.ids import PeerId
 from dsd_core.tasks import cancel_all
 from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.kv_allocator import KvClaim, KvRequest
+from dsd_node.stage.scheduler import Scheduler
+from dsd_node.stage.session import KEEPALIVE_SECONDS
 from dsd_node.stage.session_options import SessionOptions
 
 MAX_OPENING_WAIT_SECONDS = 3.0
 """How long a caller waits for the real outcome. A refusal for lack of quota comes at once."""
 MAX_COMPILING_WAIT_SECONDS = COMPILE_SECONDS + 1.0
 """The same if a grammar must be compiled. A client would take a compile timeout after the promise for a lost stage."""
-MAX_PROMISE_SECONDS = 300.0
-"""How long a promised session may take to open."""
+MAX_PROMISE_SECONDS = MAX_CAPACITY_WAIT_SECONDS
+"""How long a promised session may take to open: as long as its client accepts keepalives."""
+RECHECK_SECONDS = 0.1
 
 Opener = Callable[[], Coroutine[Any, Any, stage_pb2.OpenSessionResponse]]
 
@@ -32,6 +38,26 @@ class Opening:
 
     wanted: KvRequest
     claim: KvClaim | None = None
+    is_dialling: bool = False
+    """Whether it waits for the next stage. The caller should learn of that failure from OpenSession itself."""
+    downstream: Downstream | None = None
+    """The stream that gets keepalives, until the session takes it over."""
+    _sending: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    async def keep_alive(self, scheduler: Scheduler) -> None:
+        """Tell the later stages, and through them the client, that the session is still opening. Runs until cancelled."""
+        with suppress(DsdError):  # The session will find the stream broken.
+            while True:
+                await asyncio.sleep(KEEPALIVE_SECONDS)
+                async with self._sending:
+                    if self.downstream is not None and not scheduler.has_stalled:
+                        await self.downstream.send(stage_pb2.Frame(waiting=True))
+
+    async def hand_over(self) -> Downstream | None:
+        """Return the stream once no keepalive is being written. Cancelling a write would end it."""
+        async with self._sending:
+            downstream, self.downstream = self.downstream, None
+        return downstream
 
     def promise(self, cached_tokens: int) -> int:
         """Return the cached tokens to report to the caller, of those that seem available. Opening then fails without them."""
@@ -51,7 +77,13 @@ class PromisedSessions:
         self._opening: dict[bytes, tuple[SessionOptions, asyncio.Task[stage_pb2.OpenSessionResponse | DsdError]]] = {}
 
     async def open(
-        self, session_id: bytes, options: SessionOptions, opener: Opener, *, compiles: bool = False
+        self,
+        session_id: bytes,
+        options: SessionOptions,
+        opener: Opener,
+        *,
+        compiles: bool = False,
+        may_promise: Callable[[], bool] = lambda: True,
     ) -> stage_pb2.OpenSessionResponse | None:
         """Run `opener`, and return its result or raise its error. Return None if it goes on in the background."""
         if session_id in self._opening:
@@ -72,6 +104,8 @@ class PromisedSessions:
         self._on_promise(session_id)
         try:
             await asyncio.wait([task], timeout=MAX_COMPILING_WAIT_SECONDS if compiles else MAX_OPENING_WAIT_SECONDS)
+            while not (task.done() or may_promise()):
+                await asyncio.wait([task], timeout=RECHECK_SECONDS)
         except asyncio.CancelledError:
             task.cancel()
             raise

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.ids import ROOT, TreeTokenId
+from dsd_core.decoding.prefix_hashes import BLOCK, PrefixHashes
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, Refused, TimedOut
 from dsd_core.grammar.grammars import Grammars
 from dsd_core.grammar.matcher import Matcher
@@ -23,7 +24,7 @@ from dsd_core.network.paths import Paths
 from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.status import LOADING
 from dsd_core.network.transport import PLAINTEXT_PEER_ID, Transport
-from dsd_core.tasks import first_of
+from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.bandwidth import bandwidths_to_wire
@@ -37,7 +38,7 @@ from dsd_node.metrics import Metrics
 from dsd_node.rpc.description import describe_formats, describe_span
 from dsd_node.rpc.early_streams import EarlyStreams
 from dsd_node.rpc.open_request import MAX_IDLE_SECONDS, next_stage_of, session_options
-from dsd_node.rpc.promised_sessions import MAX_OPENING_WAIT_SECONDS, Opening, PromisedSessions
+from dsd_node.rpc.promised_sessions import Opening, PromisedSessions
 from dsd_node.stage.bandwidth import BandwidthMeter
 from dsd_node.stage.disk.cache import DiskPrefixCache, is_worth_loading
 from dsd_node.stage.downstream import Downstream
@@ -46,7 +47,7 @@ from dsd_node.stage.prefill_queue import MAX_ANNOUNCED_ROWS
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
 from dsd_node.stage.profiler import Profiler
 from dsd_node.stage.scheduler import Scheduler
-from dsd_node.stage.session import ServedSession, session_ended
+from dsd_node.stage.session import KEEPALIVE_SECONDS, ServedSession, session_ended
 from dsd_node.stage.session_options import SessionOptions
 from dsd_node.uplink.links import Uplink
 from dsd_node.uplink.reassembly import NO_LIMIT
@@ -59,6 +60,8 @@ QUIET_SECONDS = 10.0
 """Seconds without a frame until a session is idle. A draining node does not wait for it, and a full node may preempt it."""
 OPENING_SECONDS = 10.0
 """Seconds that a stream may wait for its session to open. The OpenSession call takes another route and may be queued."""
+MAX_CLOSING_WAIT_SECONDS = 0.6
+"""After this long, CloseSession reports the tokens that are about to be cached. Clients of every release wait one second."""
 QUEUE_POLL_SECONDS = 2.0
 """The longest time for which a QueueSession call waits for admission, before it reports the position."""
 FAR_POSITION, FAR_POLL_SECONDS = 8, 5.0
@@ -168,10 +171,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         opening = Opening(self._kv_request(options, request))
         opener = partial(self._open, session_id, options, opening, next_stage_of(request))
         compiles = bool(options.rule and options.rule.grammar and not self._grammars.is_compiled(options.rule.grammar))
-        has_long_passes = self._scheduler.prefill_seconds >= MAX_OPENING_WAIT_SECONDS
-        if not (compiles or has_long_passes or self._on_disk(opening.wanted)):
-            return await opener()
-        if opened := await self._promised.open(session_id, options, opener, compiles=compiles):
+
+        def may_promise() -> bool:
+            return not (opening.is_dialling or self._scheduler.has_stalled)
+
+        if opened := await self._promised.open(session_id, options, opener, compiles=compiles, may_promise=may_promise):
             return opened
         cached_tokens = self._on_disk(opening.wanted) or self._match(opening.wanted)[1]
         return stage_pb2.OpenSessionResponse(kept=opening.promise(cached_tokens))
@@ -183,10 +187,13 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         await self._await_cached_prefix(wanted)
         self._check_admissible(session_id, wanted.max_tokens or wanted.initial_tokens, options.owner)
         self._opening += 1
+        keepalives = asyncio.create_task(opening.keep_alive(self._scheduler)) if options.knows_keepalives else None
         try:
             claim, kv_cache, downstream, matcher = await self._reserve(session_id, opening, next_stage, options.rule)
         finally:
             self._opening -= 1
+            if keepalives is not None:
+                keepalives.cancel()
         self._sessions[session_id] = ServedSession(
             self._scheduler,
             kv_cache,
@@ -214,7 +221,12 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         if session is None or session.options.owner != self._transport.caller(context):
             return stage_pb2.CloseSessionResponse()
         session.ends_at(TreeTokenId(request.keep))
-        return stage_pb2.CloseSessionResponse(kept=await self._close(session_id, session_ended()))
+        try:
+            async with asyncio.timeout(MAX_CLOSING_WAIT_SECONDS):
+                kept = await self._close(session_id, session_ended())
+        except TimeoutError:
+            kept = self._kv_allocator.caching.get(session) or await self._close(session_id, session_ended())
+        return stage_pb2.CloseSessionResponse(kept=kept)
 
     async def StreamFrames(
         self, request_iterator: AsyncIterator[stage_pb2.StreamFramesRequest], context: Context
@@ -251,9 +263,16 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     async def StreamVerdicts(
         self, request: stage_pb2.StreamVerdictsRequest, context: Context
     ) -> AsyncIterator[stage_pb2.StreamVerdictsResponse]:
-        caller = self._transport.caller(context)
-        session = await self._session(bytes(request.session_id), caller, lambda options: options.owner)
-        async for batch in session.verdicts():
+        caller, session_id = self._transport.caller(context), bytes(request.session_id)
+        opening = asyncio.create_task(self._session(session_id, caller, lambda options: options.owner))
+        try:
+            while not (await asyncio.wait([opening], timeout=KEEPALIVE_SECONDS))[0]:
+                options = self._promised.options_of(session_id)
+                if options and options.owner == caller and options.knows_keepalives and not self._scheduler.has_stalled:
+                    yield stage_pb2.StreamVerdictsResponse(waiting=True)
+        finally:
+            await cancel_all([opening])
+        async for batch in opening.result().verdicts():
             yield batch
 
     async def StreamPrunes(
@@ -363,10 +382,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         return origin_of(context.peer()).is_local(each.interface for each in self._transport.links.own)
 
     def _is_computing(self) -> bool:
-        """Return whether a session has been computed lately, or a long pass is running."""
+        """Return whether a session has been computed lately, or a long pass or copy is running."""
         now = asyncio.get_running_loop().time()
-        is_prefilling = self._scheduler.prefill_seconds > 0 and not self._scheduler.has_stalled
-        return is_prefilling or any(now - session.computed_at < QUIET_SECONDS for session in self._sessions.values())
+        return self._scheduler.has_long_job or any(
+            now - session.computed_at < QUIET_SECONDS for session in self._sessions.values()
+        )
 
     def _load(self) -> stage_pb2.Load:
         idle = [self._sessions[session_id] for session_id in self._idle_sessions()]
@@ -411,11 +431,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
 
     async def _await_cached_prefix(self, wanted: KvRequest) -> None:
         """Wait for a closing session that is about to cache a longer prefix: a retry often arrives during its last pass."""
-        if not self._closing:
+        if not self._closing or not (longest := self._match(wanted)[1]):
             return
-        best, _ = self._match(wanted)
-        if tasks := [task for session, task in self._closing.values() if best is not None and session.prompt() is best]:
-            await asyncio.wait(tasks, timeout=OPENING_SECONDS / 2 + self._scheduler.prefill_seconds)
+        closing = [(session.prompt(), task) for session, task in self._closing.values() if session.caller == wanted.caller]
+        if tasks := [task for prompt, task in closing if prompt and _may_extend(prompt, wanted.prefix, longest)]:
+            await asyncio.wait(tasks)  # The promise has the deadline.
 
     def _match(self, wanted: KvRequest) -> tuple[CachedPrefix | None, int]:
         """Return the longest prefix that is cached or about to be, and its length in tokens."""
@@ -449,18 +469,32 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         with ExitStack() as undo:
             undo.callback(self._quotas.close_session, session_id)
             if on_disk:
+                await self._dial(session_id, opening, next_stage, undo)  # Later stages get keepalives during the load.
                 await allocator.load_from_disk(wanted, lambda: self._match(wanted)[1])
             claim = opening.claim = allocator.claim(session_id, opening.wanted, self._open_prompts(wanted), tokens=tokens)
             undo.callback(allocator.cancel, claim)
-            downstream = None
-            if next_stage is not None:
-                channel = await self._channels.shortest(*next_stage)
-                downstream = Downstream(next_stage[0][0], channel, session_id, self.uplink.to(channel, *next_stage))
-                undo.callback(downstream.close)
+            await self._dial(session_id, opening, next_stage, undo)
             matcher = await self._grammars.matcher(rule.grammar) if rule and rule.grammar else None
             kv_cache = await self._allocate(claim)
+            try:
+                downstream = await opening.hand_over()
+            except asyncio.CancelledError:
+                await self._scheduler.release(kv_cache)
+                raise
             undo.pop_all()
         return claim, kv_cache, downstream, matcher
+
+    async def _dial(
+        self, session_id: bytes, opening: Opening, next_stage: tuple[Paths, PeerId] | None, undo: ExitStack
+    ) -> None:
+        """Give an opening session its stream to the next stage, unless it has one."""
+        if next_stage is None or opening.downstream is not None:
+            return
+        opening.is_dialling = True
+        channel = await self._channels.shortest(*next_stage)
+        opening.is_dialling = False
+        opening.downstream = Downstream(next_stage[0][0], channel, session_id, self.uplink.to(channel, *next_stage))
+        undo.callback(opening.downstream.close)
 
     async def _allocate(self, claim: KvClaim) -> SessionKvCache:
         """Allocate a claimed KV cache. The backend's refusal is temporary if other sessions hold memory."""
@@ -554,6 +588,12 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             self._quotas.mark_known(session.options.upstream)
         log.info("session %s closed: %s", session_id.hex()[-8:], reason)
         return kept
+
+
+def _may_extend(prompt: CachedPrefix, wanted: PrefixHashes, longest: int) -> bool:
+    """Return whether a prompt, together with its answer, may match at least `longest` tokens."""
+    length = prompt.text.match_length(wanted)
+    return length >= longest or length > max(0, len(prompt.text) - BLOCK)
 
 
 def kv_budget_bytes(span: Span, source: Model) -> int:

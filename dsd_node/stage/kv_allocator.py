@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
+from dsd_core.decoding.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS, HashedTokens, PrefixHashes
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.draft_head import head_of
@@ -42,9 +42,6 @@ GROWTH_TOKENS = 256
 with more, it would hold capacity that others could use."""
 MAX_COPY_ATTEMPTS = 2
 """A session whose prompt is about to be copied may close first. The second attempt finds that prompt in the prefix cache."""
-GENERATION_PROMPT_TOKENS = 3
-"""The prefilled tokens that a chat template may drop with an answer, such as an empty reasoning block. Another question differs
-earlier, since the end of its message and the assistant's header follow it."""
 MAX_UNWRITTEN_SHARE = 0.5
 """The share of the KV cache budget beyond which evicted prefixes do not wait in host memory for the disk, but are dropped."""
 ABANDONED_SECONDS = 300.0
@@ -140,6 +137,8 @@ class KvAllocator:
         """Prefixes that a loaded one has displaced, and that are still to be freed."""
         self._interrupted: list[CachedPrefix] = []
         """Prefixes whose session was cancelled as it took them over. The backend may still take them for sessions."""
+        self.caching: WeakKeyDictionary[ServedSession, int] = WeakKeyDictionary()
+        """The tokens that each closed session will leave in the prefix cache, once the compute thread gets to it."""
         self._used_at = math.inf
         """When a preallocated KV cache last held anything."""
         self._renumberings: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
@@ -420,6 +419,7 @@ class KvAllocator:
         line, tokens = await session.committed_path()
         if not line:
             return 0
+        self.caching[session] = len(line)
 
         def keep() -> None:
             self._note_renumbering(kv_cache)

@@ -125,7 +125,7 @@ async def test_the_prefix_cache_keeps_the_heads_state(client, headed, drafted):
     first = await client.generate(prompt, max_new_tokens=6, **FIXED)
     drafted.clear()
     next_turn = [*prompt, *first.token_ids, 70]
-    for text in (prompt, next_turn, TEXT[700:710], next_turn):  # copied, resumed, and copied after being swapped out
+    for text in (prompt, next_turn, TEXT[700:710], next_turn):  # copied, resumed, and copied after another session
         result = await client.generate(text, max_new_tokens=3, **FIXED)
         assert result.stats.cached_tokens >= 256 or len(text) == 10
     assert_as_unsplit(headed, drafted)

@@ -60,7 +60,7 @@ async def test_a_prefix_that_exceeds_host_memory_reaches_the_disk(machines, disp
     async with machines.running() as client:
         await client.generate(PROMPT, max_new_tokens=4)
         if displaced_by == "a larger KV cache":
-            monkeypatch.setattr(LlamaSpan, "_has_room", lambda *_: False)
+            monkeypatch.setattr(LlamaSpan, "displaced_by", lambda span, _: span._prefixes)
         if displaced_by != "an eviction":
             await client.generate([9, 8, 7], max_new_tokens=1)
     result = await machines.ask(PROMPT)

@@ -411,7 +411,7 @@ async def test_regenerating_replaces_the_cached_completion_when_both_do_not_fit(
             assert kept(swarm) == [1]
 
 
-async def test_cancellation_during_a_cache_handover_leaks_no_memory(target: TinyModel, prompt: list[int]) -> None:
+async def test_cancellation_during_a_cache_handover_keeps_the_prefix_and_leaks_no_memory(target: TinyModel, prompt: list[int]) -> None:
     async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
         memories, engine = swarm.nodes[0].service._kv_allocator, swarm.nodes[0].engine
         for token in range(1, 4):
@@ -426,7 +426,12 @@ async def test_cancellation_during_a_cache_handover_leaks_no_memory(target: Tiny
                 task.cancel()
                 await asyncio.wait([task])
             memories.cancel(claim)
-            assert memories.kept.match(caller, claim.wanted.prefix) == (None, 0), "the engine is about to give it back"
+            assert memories.kept.match(caller, claim.wanted.prefix)[1] == len(text)
+        await memories.drop_expired(0.0)
+        again = await ask(client, [1, *prompt])
+        assert again.stats.cached_tokens == len(prompt)
+        target.greedy([1, *prompt], NEW).assert_same(again.token_ids)
+        await memories.drop_all()
         await swarm.is_free()
 
 

@@ -17,6 +17,7 @@ from dsd_client import Client, Result, SamplingParams
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.planning.devices import CPU, devices_in
+from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import PeerLost, UsageError
 from tests.conftest import Reference
 from tests.faults.gguf.test_smollm2 import LAYERS, MODEL, MODES, SAMPLINGS, reference_of
@@ -77,12 +78,13 @@ async def test_every_mode_gives_the_cpus_output(swarm: LocalSwarm, references: l
     assert accepted, "no draft was right, so little was tried"
 
 
-async def test_a_cached_prefix_is_restored_after_another_clients_request(swarm: LocalSwarm) -> None:
-    """The other request swaps the KV cache out to host memory."""
+async def test_a_cached_prefix_is_restored_after_another_clients_requests(swarm: LocalSwarm) -> None:
+    """More conversations than stay resident swap the shortest out to host memory."""
     async with Client(swarm.joins, MODEL, "ngram") as client, Client(swarm.joins, MODEL, "ngram") as other:
         first = await answer(client, SAMPLINGS[0])
         longer = STORY + first.text
-        await answer(other, SAMPLINGS[0], "Meanwhile")
+        for number in range(LlamaSpan._max_resident):
+            await other.generate(f"{number}. {longer} {longer}", max_new_tokens=1, caller="meanwhile")
         again = await answer(client, SAMPLINGS[0], longer, logprobs=2)
         assert again.stats.cached_tokens > again.stats.prompt_tokens // 2
         anew = await answer(other, SAMPLINGS[0], longer, logprobs=2)

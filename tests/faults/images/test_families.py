@@ -108,9 +108,7 @@ def test_a_cached_prefix_may_end_inside_or_after_an_image(halves, cached, is_swa
     for span, kv_cache in zip(chain, first.kv_caches, strict=True):
         span.keep(kv_cache, range(1, LENGTH + 1))
     if is_swapped_out:
-        with closing(Session(chain, model.prompts["text"])) as other:
-            other.prefill(0, 4)
-        assert all(kv_cache.stored is not None for kv_cache in first.kv_caches)
+        assert all(span.swap_out(kv_cache) for span, kv_cache in zip(chain, first.kv_caches, strict=True))
     line = range(1, cached + 1)
     copies = [span.copy(kv_cache, line, CAPACITY) for span, kv_cache in zip(chain, first.kv_caches, strict=True)]
     for span, kv_cache in zip(chain, first.kv_caches, strict=True):

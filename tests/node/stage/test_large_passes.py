@@ -92,8 +92,7 @@ async def test_large_passes_and_a_decoding_session_take_turns(target):
 
 @pytest.mark.parametrize("slow", [0, 1])
 async def test_sessions_open_and_outlast_their_deadlines_behind_a_long_pass(target, slow, monkeypatch):
-    for module in (promised_sessions, stage_service):
-        monkeypatch.setattr(module, "MAX_OPENING_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(promised_sessions, "MAX_OPENING_WAIT_SECONDS", 0.05)
     monkeypatch.setattr(stage_service, "OPENING_SECONDS", 0.8)
     monkeypatch.setattr(lane_link, "CALL_SECONDS", 0.8)
     monkeypatch.setattr(scheduler, "LONG_WAIT_SECONDS", 0.05)

@@ -82,7 +82,8 @@ def test_compaction_prefix_cache_and_thread_count_leave_the_logits_identical(tmp
         chain.compute(line(cached, 0, 599))
         for span, memory in zip(chain.spans, cached, strict=True):
             span.keep(memory, range(1, 600))
-        np.testing.assert_array_equal(speculated(chain, 200), expected[:200])  # moves the prefix out of the cache
+            assert span.swap_out(memory)
+        np.testing.assert_array_equal(speculated(chain, 200), expected[:200])
         for span, memory in zip(chain.spans, cached, strict=True):
             span.resume(memory, 598, 5000)
             span._ask("threads", threads=2)

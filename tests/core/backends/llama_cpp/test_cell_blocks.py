@@ -1,7 +1,7 @@
 """Neighbouring blocks leave and enter llama.cpp's KV cache in one copy, and are the same bytes as with a copy each."""
 
 import random
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -67,7 +67,7 @@ class CountingCache:
     """A KV cache whose every sequence has the given cells."""
 
     def __init__(self, state):
-        self.copies = 0
+        self.copies, self.batching = 0, nullcontext
         self.save_sequence, self.restore_sequence = partial(self._count, state), partial(self._count, True)
         self.copy = self.remove = lambda *_: None
         self.write = lambda _, attempt: attempt()

@@ -11,7 +11,7 @@ from dsd_core.backends.llama_cpp import sliding_window
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
 from dsd_core.errors import OutOfCapacity, PeerLost
 from dsd_core.model.memory_options import MemoryOptions
-from tests.core.backends.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, write_model
+from tests.core.backends.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, swap_out_prefixes, write_model
 from tests.scale import count
 
 pytestmark = pytest.mark.scaled("gguf")
@@ -153,7 +153,8 @@ def test_logits_match_a_full_cache_through_drafts_rollbacks_and_shared_prefixes(
         elif turn % 4 == 3:
             first.append(1)
             first.keep()
-            if turn % 8 == 3:  # swaps the prefix out
+            if turn % 8 == 3:
+                swap_out_prefixes(*(span for span, _ in first.places()))
                 sessions[1].append(1)
             first.resume(len(first.line) - int(random.choice([0, 50])))
     for session in sessions:

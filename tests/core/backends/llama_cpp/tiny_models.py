@@ -164,6 +164,12 @@ def rows_of(frame: Frame, place: int, hidden: HiddenStates | None) -> TreeRows:
     )
 
 
+def swap_out_prefixes(*spans: LlamaSpan) -> None:
+    for span in spans:
+        for prefix in span._prefixes:
+            span._evict(prefix)
+
+
 def sound(result: Output | DsdError) -> Output:
     if isinstance(result, DsdError):
         raise result

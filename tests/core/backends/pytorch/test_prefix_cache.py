@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
 from dsd_core.backends.llama_cpp.planning import offload
+from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.backends.pytorch import kv_cache
 from dsd_core.backends.pytorch.span import Span as TorchSpan
 from dsd_core.errors import OutOfCapacity
@@ -92,7 +93,9 @@ def alone(span: Span, tokens: Sequence[int]) -> NDArray[np.float32]:
 
 
 def disturb(span: Span) -> None:
-    """Somebody else computes: on llama.cpp what is kept leaves the cache."""
+    """Somebody else computes, and on llama.cpp takes the place of what is kept."""
+    if isinstance(span, LlamaSpan):
+        tiny_models.swap_out_prefixes(span)
     session = Session(span)
     session.read(OTHER[:60])
     session.memory.close()
@@ -271,7 +274,7 @@ def test_closing_a_cached_prefix_frees_its_memory(span: Span) -> None:
         assert memory.nbytes >= span.kv_bytes(50)
         assert not memory.closed
         if isinstance(memory, LlamaSessionCache):
-            assert (memory.stored is not None) == is_disturbed, "bytes outside the cache slow nobody"
+            assert (memory.stored is not None) == is_disturbed
         memory.close()
         memory.close()
         assert memory.closed

@@ -53,7 +53,7 @@ async def test_a_turn_copies_only_its_new_blocks_and_stays_in_memory(machines, m
         await client.generate(PROMPT, max_new_tokens=1)
         await machines.until_saved(len(PROMPT))
         copied.clear()
-        assert (await client.generate(longer, max_new_tokens=1)).stats.cached_tokens == 256
+        assert (await client.generate(longer, max_new_tokens=1)).stats.cached_tokens == 300
         await machines.until_saved(len(longer))
         assert [node.service.cached_tokens for node in machines.swarm.nodes] == [384, 384]
         restarted = machines.after_a_power_cut()

@@ -95,6 +95,8 @@ def logit_errors(chain: Sequence[Span], whole: Span, rounds: int, seed: int = 0)
             cached = client, text, sessions.pop(client)
             for span, memory in zip(chain, cached[2], strict=True):
                 span.keep(memory, path)
+                if turn % 2 == 0:
+                    span.swap_out(memory)
         elif cached:
             (client, text, memories), cached = cached, None
             client.restart(text[: max(1, len(text) - int(random.choice([0, 6])))])

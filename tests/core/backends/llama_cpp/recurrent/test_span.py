@@ -44,11 +44,11 @@ def test_states_are_allocated_as_sessions_open_and_freed_after_them(model: TinyH
     span, sessions = model.whole, []
     for count in range(1, 10):
         sessions.append(span.reserve(10))
-        assert count <= span._context_sequences / STATES_PER_SESSION <= 1.25 * count
+        assert count <= span._size.sequences / STATES_PER_SESSION <= 1.25 * count
     assert sessions[0].nbytes > STATES_PER_SESSION * span._file.state_bytes > 0
     for memory in sessions:
         memory.close()
-    assert span._context_sequences == STATES_PER_SESSION
+    assert span._size.sequences == STATES_PER_SESSION
 
 
 def test_a_session_whose_states_do_not_fit_is_refused(model: TinyHybrid, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -48,6 +48,7 @@ from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, Ti
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.hub.file_stamp import file_stamp, require_unchanged
+from dsd_core.model.block_files import fits_in_host_memory
 from dsd_core.model.cpu_cores import default_threads, fixed_threads
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows, tokens_within
 from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
@@ -398,7 +399,8 @@ class LlamaSpan(SharedCacheSpan):
         """Return the smallest KV cache for `occupancy` that also takes a source before it is truncated."""
         if not self._resize_keeps_sharing:
             occupancy = replace(occupancy, shared=0)
-        return self._needs(replace(occupancy, shared=occupancy.shared - occupancy.truncated))
+        size = self._needs(replace(occupancy, shared=occupancy.shared - occupancy.truncated))
+        return replace(size, cells=max(size.cells, self._initial_cells))
 
     def _with_headroom(self, size: CacheSize, sessions: int = 0) -> CacheSize:
         """Round up what sessions need besides cells, so that resizes stay rare, and provide it for at least `sessions`."""
@@ -409,7 +411,11 @@ class LlamaSpan(SharedCacheSpan):
 
     def _fits(self, size: CacheSize, copied_bytes: int) -> bool:
         """Return whether a KV cache of this size fits in memory, with a temporary host copy of its contents."""
-        return self._offload.fits(self._cache_bytes(size), self._allocated_bytes, copied_bytes)
+        nbytes, allocated = self._cache_bytes(size), self._allocated_bytes
+        # The copy is made before a larger cache is freed.
+        return self._offload.fits(nbytes, allocated, copied_bytes) and (
+            nbytes >= allocated or fits_in_host_memory(copied_bytes)
+        )
 
     def _is_affordable(self, size: CacheSize, copied_bytes: int) -> bool:
         """Return whether a KV cache of this size may be allocated ahead of need."""
@@ -450,7 +456,7 @@ class LlamaSpan(SharedCacheSpan):
         """Shrink the KV cache if no session is active, unless it has its planned size and leaves a drafter its memory."""
         if len(self._prefixes) < len(self._kv_caches) or (self._planned_cells and not self._loan.is_recalled):
             return
-        needed = self._needs_after_resize(self._occupancy())
+        needed = self._needs(replace(self._occupancy(), shared=0))
         wanted = max(self._initial_cells, 2 * needed.cells)
         with suppress(DsdError):  # the next session handles a dead worker
             if self._kv_caches and self._cells > 2 * wanted:
@@ -480,7 +486,8 @@ class LlamaSpan(SharedCacheSpan):
                 self._evict_until_held(size, keeps_sharing=False)
                 for kv_cache in self._kv_caches:
                     self._unshare(kv_cache, 0)
-            self._run(Pass(self._sequences.take_due(), []), {})  # or the cells of closed sessions would be copied too
+            if due := self._sequences.take_due():  # The cells of closed sessions must not be copied.
+                self._run(Pass(due, []), {})
             self._resize(size)
         self._sequences.grow(size.sequences)
 

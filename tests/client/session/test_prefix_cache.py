@@ -411,7 +411,9 @@ async def test_regenerating_replaces_the_cached_completion_when_both_do_not_fit(
             assert kept(swarm) == [1]
 
 
-async def test_cancellation_during_a_cache_handover_keeps_the_prefix_and_leaks_no_memory(target: TinyModel, prompt: list[int]) -> None:
+async def test_cancellation_during_a_cache_handover_keeps_the_prefix_and_leaks_no_memory(
+    target: TinyModel, prompt: list[int]
+) -> None:
     async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
         memories, engine = swarm.nodes[0].service._kv_allocator, swarm.nodes[0].engine
         for token in range(1, 4):

@@ -87,7 +87,8 @@ def test_a_game_leaves_a_request_what_is_free_and_then_one_line(per_process, tmp
     card = Card(CARD_12, monkeypatch, per_process=per_process)
     plan = plan_of(qwen3_8b(tmp_path), card.machine)
     node = plan.runtime.load(plan.all_layers)
-    kv_cache = node.reserve(16_384)
+    kv_cache = node.reserve(11_000)
+    assert node._cells == 16_384
     card.used["game"] = card.free() - GIB
     node.grow(kv_cache, 18_000)
     with pytest.raises(OutOfCapacity, match=r"^[^\n]*close [^\n]*programs[^\n]*$"):

@@ -62,6 +62,7 @@ class ModelDrafter:
         self._is_awaited = is_awaited
         self._caller = caller
         self._window = ContextWindow()
+        self._prompt_tokens = 0
         self._tree = DraftTree(capacity, self._positions)
         self._kv_cache: SessionKvCache | None = None
         self._memory = memory or DrafterMemory(span)
@@ -103,7 +104,9 @@ class ModelDrafter:
             rows, tokens = self._tree.stage.line()
             with suppress(DsdError):  # A dead backend has lost the cache.
                 self._span.keep(self._kv_cache, rows)
-                self._memory.keep(DraftPrefix(self._caller, self._window, packed(tokens), self._kv_cache))
+                self._memory.keep(
+                    DraftPrefix(self._caller, self._window, packed(tokens), self._kv_cache, prompt_tokens=self._prompt_tokens)
+                )
                 self._kv_cache = None
         self.evict()
 
@@ -121,15 +124,16 @@ class ModelDrafter:
                     raise
 
     def _follow_within(self, trunk: Sequence[TokenId], limit: int) -> None:
-        is_first = not self._window.text
-        prefix = self._memory.best_prefix(self._caller, trunk) if is_first else None
+        prefix = None
+        if not self._prompt_tokens:
+            prefix, self._prompt_tokens = self._memory.best_prefix(self._caller, trunk), len(trunk)
         earlier = ContextWindow(prefix.window.text, prefix.window.skipped) if prefix else self._window
         room = limit if limit == self._capacity else limit - min(DRAFT_TOKENS, limit // 4)
         self._window = earlier.follow(trunk, min(room, self._positions))
         length = len(self._window.visible)
         ample = min(limit, length + max(KV_GROWTH_TOKENS, length // 4))
         if self._window is not earlier or self._kv_cache is None:
-            self._restart(ample, prefix if self._window is earlier else None)
+            self._restart(ample, prefix)
         elif self._tree.stage.capacity < min(limit, length + DRAFT_TOKENS):
             if self._kv_cache.capacity < ample:
                 self._memory.make_room(self, ample)
@@ -140,10 +144,13 @@ class ModelDrafter:
         """Begin a tree of `tokens` tokens, with as much of `prefix` as the window shares."""
         self.evict()
         visible = self._window.visible
-        cached = min(common_prefix(prefix.tokens, visible), len(visible) - 1) if prefix else 0
-        if cached:
+        cached = 0
+        if prefix is not None:
+            if prefix.window.skipped == self._window.skipped:
+                cached = min(common_prefix(prefix.tokens, visible), len(visible) - 1)
+            supersedes = prefix.is_superseded_by(self._window.text)
             with suppress(OutOfCapacity):  # A sliding window may have left the prefix.
-                self._kv_cache = self._memory.open(self, tokens, prefix, cached)
+                self._kv_cache = self._memory.open(self, tokens, prefix, cached, supersedes=supersedes)
         if self._kv_cache is None:
             self._kv_cache, cached = self._memory.open(self, tokens, None, 0), 0
         self._tree = DraftTree(tokens, self._positions, packed(visible)[:cached])

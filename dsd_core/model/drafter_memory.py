@@ -22,6 +22,8 @@ ROUNDING_TOKENS = 256
 MIN_SHARE_TOKENS = 1024
 """No session is cut down below this for another. The later one then drafts without the model."""
 MAX_PREFIXES = 16
+REWRITTEN_TOKENS = 32
+"""The end of a session's first context that the next turn may lack: the opening of the answer, and its first tokens."""
 PREFIX_HOST_SHARE = 1 / 8
 """The share of the available host memory for the prefixes that llama.cpp swaps out. The rest may be in a node's plan."""
 ASSUMED_HOST_BYTES = 8 << 30
@@ -47,6 +49,12 @@ class DraftPrefix:
     tokens: Sequence[TokenId]
     kv_cache: SessionKvCache
     kept_at: float = field(default_factory=time.monotonic)
+    prompt_tokens: int = sys.maxsize
+    """The length of the session's first context."""
+
+    def is_superseded_by(self, text: Sequence[TokenId]) -> bool:
+        """Test whether `text` is the conversation's next turn, with or without the last answer."""
+        return common_prefix(self.window.text, text) >= max(self.prompt_tokens - REWRITTEN_TOKENS, REWRITTEN_TOKENS)
 
 
 class DrafterMemory:
@@ -95,14 +103,21 @@ class DrafterMemory:
         own = (each for each in reversed(self._prefixes) if each.caller == caller and not each.kv_cache.closed)
         return max(own, key=lambda each: common_prefix(each.window.text, text), default=None)
 
-    def open(self, session: Holder, tokens: int, prefix: DraftPrefix | None, kept: int) -> SessionKvCache:
-        """Return a KV cache for `tokens` tokens that holds the first `kept` of `prefix`, if any. Raises OutOfCapacity."""
-        if prefix is None:
+    def open(
+        self, session: Holder, tokens: int, prefix: DraftPrefix | None, kept: int, *, supersedes: bool = False
+    ) -> SessionKvCache:
+        """Return a KV cache for `tokens` tokens that holds the first `kept` of `prefix`, if any. Raises OutOfCapacity.
+
+        A session that `supersedes` the prefix leaves nothing of it, or one agent's old turns would evict all other prefixes.
+        """
+        if prefix is not None and supersedes and not kept:
+            self._drop(prefix)
+        if prefix is None or not kept:
             self.make_room(session, tokens)
             return self._span.reserve(tokens)
         self.make_room(session, tokens, prefix)
         # Agents share a system prompt, and must not destroy each other's conversations for it.
-        if len(prefix.tokens) - kept > MIN_SHARE_TOKENS and isinstance(self._span, SwappingSpan):
+        if not supersedes and len(prefix.tokens) - kept > MIN_SHARE_TOKENS and isinstance(self._span, SwappingSpan):
             return self._span.copy(prefix.kv_cache, range(1, kept + 1), tokens)
         self._span.resume(prefix.kv_cache, kept, tokens)
         self._prefixes.remove(prefix)

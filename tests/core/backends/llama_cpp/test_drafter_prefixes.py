@@ -8,6 +8,7 @@ import pytest
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Contexts
+from dsd_core.decoding.drafting.window import FIRST_TOKENS
 from dsd_core.model.drafter import ModelDrafter
 from dsd_core.model.drafter_memory import ROUNDING_TOKENS, DrafterMemory
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
@@ -54,3 +55,23 @@ def test_two_callers_in_turns_compute_their_new_tokens_and_draft_like_a_new_pref
             with closing(ModelDrafter(span, GREEDY, 500)) as new:
                 assert drafted[0] in candidates_after(new, visible)[:2]  # Rounding may swap a near tie.
     assert (len(visible) < 400) == (limit < 400)
+
+
+@pytest.mark.parametrize("span", ["plain"], indirect=True)
+def test_four_agents_that_drop_long_answers_keep_one_prefix_each(span, monkeypatch):
+    for name in ("decoding.drafting.window.MIN_TAIL_TOKENS", "model.drafter_memory.MIN_SHARE_TOKENS"):
+        monkeypatch.setattr(f"dsd_core.{name}", 8)
+    rows, forward = [], ModelDrafter._forward
+    monkeypatch.setattr(ModelDrafter, "_forward", lambda *given: (rows.append(len(given[1].nodes)), forward(*given)))
+    memory, system = DrafterMemory(span), [7] * 40
+    texts = [system + np.random.default_rng(seed).integers(2, VOCABULARY, 400).tolist() for seed in range(4)]
+    for length in range(TURN, 401, TURN):  # The window moves in the third turn.
+        models = [ModelDrafter(span, GREEDY, 500, positions=250, memory=memory, caller="") for _ in texts]
+        for model, text in zip(models, texts, strict=True):
+            rows.clear()
+            candidates_after(model, text[:length])
+            assert sum(rows) <= TURN + FIRST_TOKENS
+            candidates_after(model, text[:length] + [1] * ANSWER)
+        for model in models:
+            model.close()
+        assert len(memory._prefixes) == len(texts)

@@ -14,7 +14,7 @@ GROUPS = {
     "embeddings": ("embeddings",),
     "overhead": ("row_coding", "thin", "relay", "home_start", "hub_start", "installed_size", "windows"),
     "speculation": ("ablation",),
-    "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists"),
+    "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits"),
     "papers": ("law", "table1", "communication"),
     "acceptance": ("margins", "activations", "rotated_error"),
     "drafts": ("drafters", "heads", "record", "fit_ranking"),
@@ -31,7 +31,9 @@ MODULES = {
 }
 """The module whose `main` runs each benchmark."""
 NEED_INPUT_FILES = ("real_models", "record", "fit_ranking", "weights", "storage")
-NEED_TOOLS = ("devices", "embeddings", "many_users", "installed_size", "windows", "home_start", "hub_start", "rotated_error")
+NEED_TOOLS = (
+    "devices", "embeddings", "many_users", "installed_size", "windows", "home_start", "hub_start", "rotated_error", "what_fits",
+)  # fmt: skip
 
 
 async def main() -> None:

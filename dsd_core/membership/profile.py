@@ -28,3 +28,5 @@ class Profile:
     first: Curve = ()
     middle: Curve = ()
     last: Curve = ()
+    valued_context: int = 0
+    """The longest context for which the machine accepts a slower split; 0 from releases that only aim at a fixed target."""

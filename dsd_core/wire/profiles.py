@@ -14,7 +14,8 @@ def profile_to_bytes(profile: Profile | None) -> bytes:
     if profile is None:
         return b""
     first, middle, last = map(_curve_to_wire, (profile.first, profile.middle, profile.last))
-    return peer_pb2.Profile(first=first, middle=middle, last=last).SerializeToString(deterministic=True)
+    said = peer_pb2.Profile(first=first, middle=middle, last=last, valued_context=profile.valued_context)
+    return said.SerializeToString(deterministic=True)
 
 
 def profile_from_bytes(content: bytes) -> Profile | None:
@@ -22,7 +23,8 @@ def profile_from_bytes(content: bytes) -> Profile | None:
         return None
     try:
         said = peer_pb2.Profile.FromString(content)
-        return Profile(*map(_curve_from_wire, (said.first, said.middle, said.last)))
+        first, middle, last = map(_curve_from_wire, (said.first, said.middle, said.last))
+        return Profile(first, middle, last, said.valued_context)
     except (DecodeError, ValueError):
         return None
 

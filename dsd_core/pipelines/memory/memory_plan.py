@@ -6,7 +6,7 @@ In order of importance:
 2. As little as possible spills from the GPUs to the host.
 3. A draft model has its memory. If it can give way, the KV cache takes that too once a long context needs it.
 4. One request can have TARGET_CONTEXT tokens.
-5. Passes are large. If they upload weights, that comes before spare sessions.
+5. Passes are large. If they upload weights, that comes before spare sessions. On GPUs alone, context comes first.
 6. All other memory is KV cache: for longer requests, then for the draft model's whole context, and for more sessions.
 """
 
@@ -237,7 +237,8 @@ class MemoryPlanner:
             return self._upgrade(layout, hardware, demands, MAX_PASS_SLOWDOWN)
         if not parts.row_bytes or (layout.gpus and parts.active_share == 1):
             return layout  # A GPU is saturated by PASS_ROWS rows, unless they are spread over many experts.
-        tokens = max(_cache_for(min(workload.max_context, TARGET_CONTEXT)), workload.context_length * workload.sessions)
+        context = workload.max_context if layout.gpus else min(workload.max_context, TARGET_CONTEXT)
+        tokens = max(_cache_for(context), workload.context_length * workload.sessions)
         sizes = LARGE_PASS_ROWS[1:] if layout.gpus else LARGE_PASS_ROWS
         return self._upgrade(layout, hardware, (Demand(tokens, workload.sessions, rows) for rows in sizes), 1.0)
 

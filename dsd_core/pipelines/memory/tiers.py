@@ -14,6 +14,8 @@ from dsd_core.membership.profile import MAX_POINTS, Curve, Point, Profile
 
 TOLERANCE = 0.005
 """The relative error of interpolation below which a curve needs no further point."""
+VALUED_CONTEXT = 131_072
+"""The longest context that is worth a slower split. A coding agent's median request has nearly as many tokens."""
 
 Table = NDArray[np.float64]
 """A value for each span, shape [first layer, end layer]."""
@@ -49,7 +51,7 @@ def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes) -
         return [range(start, start + length) for start in starts]
 
     first = curve(lambda length: [range(length)] if length < count else [])
-    return Profile(first, curve(middle_spans), curve(lambda length: [range(count - length, count)]))
+    return Profile(first, curve(middle_spans), curve(lambda length: [range(count - length, count)]), VALUED_CONTEXT)
 
 
 @lru_cache(maxsize=32)

@@ -1,6 +1,6 @@
 """The split of the fastest pipeline. It weighs speed, context length and the cost of getting there, in these steps:
 
-    ideal    among the splits of about equal speed, the one with the longest context
+    ideal    the split whose context best repays its time, or one of about that speed with a longer context
     stay     the present spans are kept if they are nearly as good
     pay      otherwise each fetched layer, each reload and each lost prefix cache is priced, so that only moves that pay
              for themselves remain
@@ -28,6 +28,10 @@ EVEN_SLOWDOWN = 1.15
 prefills up to twice as fast."""
 TARGET_SLOWDOWN = 4 / 3
 """How much slower a split may be that reaches TARGET_CONTEXT. More would amount to spilling onto a slower machine."""
+DOUBLING_SLOWDOWN = 1.25
+"""How much slower a split may be for twice the context, up to TARGET_SLOWDOWN in all."""
+MIN_TOKEN_SECONDS = 0.01
+"""These shares are of at least this time per token. Otherwise a fast mixture would not pay one hop on a LAN for any context."""
 MIN_SPEEDUP, MIN_GAIN_SECONDS = 1.08, 0.001
 """Serving nodes move for speed only if both the ratio and the difference between the two times per token are at least these."""
 MIN_CONTEXT_GAIN = 1.5
@@ -61,15 +65,16 @@ class SplitChoice:
         weighs_context = all(each.profile for each in members if each.reach)
         target = target_context(members) if weighs_context else 0.0
         ideal = self._ideal(members, best, target) if weighs_context else best
-        needed = Bounds(target if ideal.context >= target else ideal.context / MIN_CONTEXT_GAIN)
+        enough = max(target, _valued_context(members, ideal) / MIN_CONTEXT_GAIN)
+        needed = Bounds(enough if ideal.context >= target else ideal.context / MIN_CONTEXT_GAIN)
 
         limit = max(MIN_SPEEDUP * best.seconds, best.seconds + MIN_GAIN_SECONDS, AGREEMENT_MARGIN * ideal.seconds)
         pinned = [each.pinned(each.span) for each in members]
         present = self._search.fastest(pinned, needed)
-        if present and _best_case(present, best) <= limit:
+        if present and _best_case(present, best) <= max(limit, MIN_SPEEDUP * _fair_seconds(members, present, best)):
             return self._balanced(members, present, limit / BALANCED_SLOWDOWN) if balances else present
         # Without this hysteresis, noise around TARGET_SLOWDOWN would trade context for speed and back.
-        long = self._search.fastest(pinned, Bounds(target)) if best.context < target else None
+        long = self._search.fastest(pinned, Bounds(enough)) if best.context < target else None
         if long and _best_case(long, best) <= MIN_SPEEDUP * TARGET_SLOWDOWN * best.seconds:
             return self._balanced(members, long, TARGET_SLOWDOWN * best.seconds) if balances else long
 
@@ -98,23 +103,35 @@ class SplitChoice:
         return even if MIN_BALANCE_GAIN * cache * slowest <= split.slowest_stage_seconds else split
 
     def _ideal(self, members: Sequence[SpanHolder], best: Split, target: float, *, in_order: bool = False) -> Split:
-        """Return the split with the longest context that is about as fast as `best`, or else one that reaches `target`."""
+        """Return the split with the longest context that is worth its time beside `best`, or one that reaches `target`."""
         contexts = np.unique([span_tables(each.profile, self._num_layers)[1] for each in members])
-        ideal, longer = best, contexts[contexts > best.context]
+        ideal = bargain = self._best_value(members, best, in_order=in_order)
+        longer = contexts[contexts > ideal.context]
         while longer.size:
             tried = longer[longer.size // 2]
             split = self._search.fastest(members, Bounds(tried), in_order=in_order)
-            if split and split.seconds <= ABOUT_EQUAL * best.seconds:
+            if split and split.seconds <= min(ABOUT_EQUAL * bargain.seconds, _slowed(best, TARGET_SLOWDOWN)):
                 ideal, longer = split, longer[longer > split.context]
             else:
                 longer = longer[longer < tried]
-        ideal = self._evened([each for each in members if each.peer in ideal.spans], ideal, best, target, in_order=in_order)
+        stages = [each for each in members if each.peer in ideal.spans]
+        ideal = self._evened(stages, ideal, bargain, target, in_order=in_order)
         if ideal.context >= target:
             return ideal
         profiles = {each.peer: each.profile for each in members}
         slowdown = max(layer_units(profiles[peer], span, self._num_layers) / len(span) for peer, span in best.spans.items())
         split = self._search.fastest(members, Bounds(target, slowdown=1.01 * slowdown), in_order=in_order)
         return split if split and split.seconds <= TARGET_SLOWDOWN * best.seconds else ideal
+
+    def _best_value(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
+        """Return the split whose time is lowest for its context. `best` is the fastest."""
+        splits = [best]
+        while (context := splits[-1].context) == _valued_context(members, splits[-1]):
+            longer = self._search.fastest(members, Bounds(AGREEMENT_SLACK * context + 1), in_order=in_order)
+            if longer is None or longer.seconds > _slowed(best, TARGET_SLOWDOWN):
+                break
+            splits.append(longer)
+        return min(splits, key=lambda split: split.seconds / _fair_seconds(members, split, best))
 
     def _evened(self, stages: Sequence[SpanHolder], split: Split, best: Split, target: float, *, in_order: bool) -> Split:
         """Return the even split of `stages` if they are equally fast and it is nearly as good as `split`, and else `split`."""
@@ -172,6 +189,22 @@ def target_context(members: Sequence[SpanHolder]) -> float:
     profiles = (each.profile for each in members if each.profile)
     points = (point for profile in profiles for point in (*profile.first, *profile.middle, *profile.last))
     return min(TARGET_CONTEXT, max((point.context for point in points), default=math.inf))
+
+
+def _valued_context(members: Sequence[SpanHolder], split: Split) -> float:
+    """Return as much of a split's context as every member that can move would pay for, or they would not agree."""
+    valued = min((each.profile.valued_context if each.profile else 0 for each in members if each.reach), default=0)
+    return max(1, min(valued, split.context))
+
+
+def _fair_seconds(members: Sequence[SpanHolder], split: Split, best: Split) -> float:
+    """Return the time per token that the context of `split` is worth, given the fastest split."""
+    doublings = math.log2(_valued_context(members, split) / _valued_context(members, best))
+    return _slowed(best, min(TARGET_SLOWDOWN, math.pow(DOUBLING_SLOWDOWN, doublings)))
+
+
+def _slowed(split: Split, factor: float) -> float:
+    return split.seconds + (factor - 1) * max(split.seconds, MIN_TOKEN_SECONDS)
 
 
 def prices_of(member: SpanHolder, token_seconds: float, num_layers: int) -> Prices:

@@ -345,6 +345,9 @@ class Profile(google.protobuf.message.Message):
     FIRST_FIELD_NUMBER: builtins.int
     MIDDLE_FIELD_NUMBER: builtins.int
     LAST_FIELD_NUMBER: builtins.int
+    VALUED_CONTEXT_FIELD_NUMBER: builtins.int
+    valued_context: builtins.int
+    """The longest context for which the peer accepts a slower split."""
     @property
     def first(self) -> global___Profile.Curve:
         """Spans from the first layer, between the ends, and up to the last layer."""
@@ -359,9 +362,10 @@ class Profile(google.protobuf.message.Message):
         first: global___Profile.Curve | None = ...,
         middle: global___Profile.Curve | None = ...,
         last: global___Profile.Curve | None = ...,
+        valued_context: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle", "valued_context", b"valued_context"]) -> None: ...
 
 global___Profile = Profile
 

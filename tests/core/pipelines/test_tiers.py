@@ -11,9 +11,10 @@ from dsd_core.pipelines.memory.hardware import Gpu, Hardware
 from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT, MemoryPlanner, Workload
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts, ModelSize
 from dsd_core.pipelines.memory.tiers import profile_of, span_tables
-from dsd_core.pipelines.partition.members import Speed
+from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed
 from dsd_core.pipelines.partition.placement import Resources, choose_span
+from dsd_core.pipelines.partition.split_choice import SplitChoice
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from tests.core.pipelines.test_rebalancing import home_of, moves, widths
 
@@ -98,7 +99,24 @@ def test_some_speed_is_given_up_for_the_target_context_but_not_much(slower, reac
     fast, slow = replace(PC, memory=40_500), replace(PC, name="b", gpu="GTX", speed=GPU.scaled(slower))
     home = home_of(fast, slow, size=SIZE, apart=0)
     assert (context(home) >= TARGET_CONTEXT) == reaches_target
-    assert widths(home)["a"] == (34 if reaches_target else 40)
+    assert widths(home)["a"] == (34 if reaches_target else 39)  # One layer more than doubles the context, for 9 %.
+
+
+@pytest.mark.parametrize("apart", [0, 60], ids=["at once", "later"])
+@pytest.mark.parametrize(("link_seconds", "tokens"), [(0.0005, 131_072), (0.02, 49_929)], ids=["LAN", "distant"])
+def test_a_fast_model_that_fits_one_machine_takes_a_short_hop_for_an_agents_context(link_seconds, tokens, apart):
+    fast = replace(PC, memory=60_000, speed=GPU.scaled(0.1), link_seconds=link_seconds)
+    home = home_of(fast, replace(fast, name="b"), size=SIZE, apart=apart)
+    home.run_quickly(1000)
+    assert context(home) == tokens
+    assert moves(home) <= 1
+
+
+def test_a_peer_that_values_no_long_context_is_not_asked_to_split_for_one():
+    fast = replace(PC, memory=60_000, speed=GPU.scaled(0.1))
+    new = SpanHolder("a", range(0), fast.speed, reach_of(SIZE, fast.memory), False, None, False, {"b": 0.001}, profile(fast))
+    others = (replace(new, peer="b", profile=replace(new.profile, valued_context=tokens)) for tokens in (131_072, 0))
+    assert [len(SplitChoice(48).choose([new, other]).spans) for other in others] == [2, 1]
 
 
 def test_a_machine_with_a_short_context_shares_its_layers_with_a_newcomer():

@@ -1,0 +1,124 @@
+"""Print the README's table of machines and models, from `dsd up` with default flags on virtual GPUs.
+
+    python -m benchmarks what_fits [--home TEXT] [--model TEXT] [--predict]
+
+It needs Linux and a C compiler. The models have their true sizes, but no weights. Each machine has a user, and so a drafter.
+"""
+
+import argparse
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import httpx
+
+from benchmarks.emulation.virtual_gpu.machine import MachineSpec, mac, pc, strix_halo
+from benchmarks.emulation.virtual_gpu.rig import Rig, open_rig
+from benchmarks.emulation.virtual_gpu.swarm import POLL_SECONDS, START_SECONDS, Member, dsd_up
+from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.siblings import AUTO, drafter_bytes
+from dsd_core.pipelines.memory.memory_plan import Workload
+from dsd_core.pipelines.partition.flow import Connections
+from dsd_core.pipelines.partition.members import SpanHolder, Speed
+from dsd_core.pipelines.partition.split_choice import SplitChoice
+from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.sizing import SESSION_POSITIONS, SESSIONS
+
+MODELS = ("Qwen3-30B-A3B", "Llama-3.3-70B", "gpt-oss-120B", "MiniMax-M2")
+HOMES = {
+    "2 PCs: 12 GB GPU, 32 GB RAM": (2, pc(12, ram_gib=28)),
+    "2 PCs: 24 GB GPU, 64 GB RAM": (2, pc(24, ram_gib=60)),
+    "3 PCs: 24 GB GPU, 64 GB RAM": (3, pc(24, ram_gib=60)),
+    "3 Macs of 32 GB": (3, replace(mac(32), ram_gib=28)),
+    "2 Strix Halo of 128 GB": (2, replace(strix_halo(), ram_gib=28)),
+}
+"""The number and kind of machines. Other programs take 4 GiB of each one's RAM."""
+ROUND_TRIP_SECONDS = 0.001
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    layouts: Sequence[str]
+    """Each stage's `MemoryLayout.describe`."""
+    context: int
+
+    @property
+    def tier(self) -> str:
+        """The slowest memory that has weights."""
+        text = " ".join(self.layouts)
+        return "CPU" if "on cpu" in text else "RAM" if "experts" in text else "GPU"
+
+    def __str__(self) -> str:
+        return f"{self.tier}, {self.context // 1000}k"
+
+
+async def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--home", default="", help="only the homes whose names contain this")
+    parser.add_argument("--model", default="", help="the same for models")
+    parser.add_argument("--predict", action="store_true", help="only run the planner and the choice of the split")
+    given = parser.parse_args(arguments)
+    with open_rig() as rig:
+        models = [rig.model(name) for name in MODELS if given.model in name]
+        print(f"| machines | {' | '.join(map(heading, models))} |\n{'|---' * (1 + len(models))}|")
+        for home in (name for name in HOMES if given.home in name):
+            cells = [await _cell(rig, model, home, only_predicts=given.predict) for model in models]
+            print(f"| {home} | {' | '.join(cells)} |", flush=True)
+
+
+def heading(model: Path) -> str:
+    return f"{model.stem}, {model.stat().st_size / 1e9:.0f} GB"
+
+
+async def _cell(rig: Rig, model: Path, home: str, *, only_predicts: bool) -> str:
+    """Return one cell of the table. A star marks a prediction."""
+    if (placement := await asyncio.to_thread(predict, rig, model, *HOMES[home])) is None:
+        return "no"
+    if only_predicts or placement.tier == "CPU":
+        return f"{placement}*"
+    return str(await run(rig, model, *HOMES[home]))
+
+
+def predict(rig: Rig, model: Path, count: int, spec: MachineSpec) -> Placement | None:
+    """Return what `count` machines would agree on at their nominal speeds, or None if they cannot hold the model."""
+    source, bandwidth = find_model(str(model)), spec.cards[0].bandwidth
+    with rig.machine(spec).entered():
+        runtime = source.runtime("auto")
+    assert isinstance(runtime, GgufRuntime)
+    assert runtime.machine is not None
+    workload = Workload(SESSION_POSITIONS, SESSIONS, 1, source.shape.max_positions, drafter_bytes(source, AUTO), True)
+    runtime = runtime.planned(replace(runtime.machine, speeds={runtime.device: bandwidth}), workload)
+    plan, parts = ServingPlan(source, runtime, runtime.size(SESSION_POSITIONS), memory=0), runtime.parts()
+
+    read_bytes = sum(layer.weights + layer.experts * parts.active_share for layer in parts.layers) / len(parts.layers)
+    speed, offer = Speed(1.0, runtime.head_layers()).scaled(read_bytes / bandwidth), plan.offer()
+    links = dict.fromkeys(map(str, range(count)), ROUND_TRIP_SECONDS)
+    machine = SpanHolder("", range(0), speed, offer.reach, is_serving=False, round_trips=links, profile=offer.profile)
+    members = [replace(machine, peer=peer) for peer in links]
+    if (split := SplitChoice(len(parts.layers), parts.refused).choose(members)) is None:
+        return None
+    layouts = list(filter(None, map(plan.planner.layout, split.spans.values())))
+    return Placement([layout.describe() for layout in layouts], min(map(plan.planner.context_tokens, layouts)))
+
+
+async def run(rig: Rig, model: Path, count: int, spec: MachineSpec) -> Placement:
+    """Start `dsd up` on `count` machines, and return what the founder's gateway says of the swarm."""
+    try:
+        async with dsd_up(rig, model, [rig.machine(spec) for _ in range(count)]) as members:
+            return await placement_of(members)
+    finally:
+        rig.remove_machines()
+
+
+async def placement_of(members: Sequence[Member]) -> Placement:
+    """Wait until all machines serve, and each is a stage of some pipeline."""
+    async with asyncio.timeout(START_SECONDS), httpx.AsyncClient(timeout=START_SECONDS, trust_env=False) as http:
+        while True:
+            swarm = (await http.get(f"{members[0].url}/v1/dsd/swarm")).json()
+            spans = [range(*peer["layers"]) for peer in swarm["peers"] if peer["layout"] and not peer["next_layers"]]
+            connections = Connections(len(swarm["coverage"]), spans)
+            if swarm["context_length"] and sum(span in connections for span in spans) == len(members):
+                return Placement([peer["layout"] for peer in swarm["peers"] if not peer["is_spare"]], swarm["context_length"])
+            await asyncio.sleep(POLL_SECONDS)

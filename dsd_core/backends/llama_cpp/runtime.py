@@ -20,6 +20,7 @@ from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_rollback, check_state_reset
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
 from dsd_core.backends.llama_cpp.span import MIN_CELLS, LlamaSpan
+from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS
 from dsd_core.errors import DsdError, OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.gguf import span_files, span_links
 from dsd_core.gguf.cuts import Cut, Cutter
@@ -33,6 +34,7 @@ from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.layout import MemoryLayout
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.memory.model_parts import ModelParts, ModelSize
+from dsd_core.pipelines.memory.packing import MASK_BYTES
 from dsd_core.retention.in_use import Claim
 from dsd_core.retention.lease import Lease
 from dsd_core.wire.hidden import DType
@@ -144,7 +146,8 @@ class GgufRuntime:
         *layers, last = parts.layers
         layers.append(replace(last, token_bytes=last.token_bytes + self.head.file.position_bytes))
         ends = replace(parts.cpu_ends, last=parts.cpu_ends.last + self.head.own_bytes)
-        return replace(parts, layers=tuple(layers), cpu_ends=ends, gpu_head=parts.gpu_head + self.head.own_bytes)
+        gpu_head, scratch = parts.gpu_head + self.head.own_bytes, parts.scratch_token_bytes + MASK_BYTES * MAX_HEAD_ROWS
+        return replace(parts, layers=tuple(layers), cpu_ends=ends, gpu_head=gpu_head, scratch_token_bytes=scratch)
 
     def planner(self) -> MemoryPlanner | None:
         """Return the planner for the memory that was free when the runtime was planned, or None if it is not."""

@@ -78,6 +78,8 @@ class ModelParts:
     """The most inputs that a session saves; None if it saves all."""
     refused: frozenset[range] = frozenset()
     """Spans that cannot be served alone, however much memory there is: some models can only be cut between certain layers."""
+    scratch_token_bytes: int = 0
+    """A GPU's compute buffers for each token of the KV cache, besides the mask."""
 
     def size(self, tokens: int = 0, sessions: int = 1, *, gpus: int = 0, experts_on_host: bool = False) -> ModelSize:
         """Return the bytes for `sessions` sessions of `tokens` tokens on `gpus` GPUs together, or without any on the host."""

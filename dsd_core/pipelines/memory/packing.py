@@ -87,6 +87,7 @@ class Packer:
         uploads = start > span.start or self._sum(span.start, experts_stop).experts > 0
         head = parts.gpu_head if span.stop == len(parts.layers) else parts.idle_gpu_head * (uploads and span.start == 0)
         buffers = parts.common_bytes + demand.pass_rows * parts.row_bytes + self.mask_bytes(demand)
+        buffers += demand.tokens * parts.scratch_token_bytes
         upload = parts.upload_bytes * uploads  # llama.cpp uploads to the first GPU in use
 
         def nbytes(stop: int) -> int:
@@ -103,9 +104,9 @@ class Packer:
         return shares if start == span.stop else None
 
     def _cache_limit(self, layers: LayerParts, demand: Demand, spare: int) -> int:
-        """Return the bytes to which a GPU's KV cache may grow with `spare` more. Each further cell widens a mask too."""
+        """Return the bytes to which a GPU's KV cache may grow with `spare` more. Each further cell widens its buffers too."""
         cell = min(filter(None, (layers.token_bytes, layers.window_token_bytes)), default=0)
-        growth = spare * cell // (cell + MASK_BYTES * demand.pass_rows) if cell else spare
+        growth = spare * cell // (cell + MASK_BYTES * demand.pass_rows + self.parts.scratch_token_bytes) if cell else spare
         return self._cache(layers, demand) + growth
 
     def _on_cpu(self, span: range, hardware: Hardware, demand: Demand) -> MemoryLayout | None:

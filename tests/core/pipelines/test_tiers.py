@@ -103,10 +103,10 @@ def test_some_speed_is_given_up_for_the_target_context_but_not_much(slower, reac
 
 
 @pytest.mark.parametrize("apart", [0, 60], ids=["at once", "later"])
-@pytest.mark.parametrize(("link_seconds", "tokens"), [(0.0005, 131_072), (0.02, 49_929)], ids=["LAN", "distant"])
-def test_a_fast_model_that_fits_one_machine_takes_a_short_hop_for_an_agents_context(link_seconds, tokens, apart):
-    fast = replace(PC, memory=60_000, speed=GPU.scaled(0.1), link_seconds=link_seconds)
-    home = home_of(fast, replace(fast, name="b"), size=SIZE, apart=apart)
+@pytest.mark.parametrize(("distance", "tokens"), [(0.0, 131_072), (0.02, 49_929)], ids=["LAN", "distant"])
+def test_a_fast_model_that_fits_one_machine_takes_a_short_hop_for_an_agents_context(distance, tokens, apart):
+    fast = replace(PC, memory=60_000, speed=GPU.scaled(0.1))
+    home = home_of(fast, replace(fast, name="b", place=distance), size=SIZE, apart=apart)
     home.run_quickly(1000)
     assert context(home) == tokens
     assert moves(home) <= 1

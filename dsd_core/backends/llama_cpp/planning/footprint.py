@@ -47,6 +47,7 @@ class Footprint:
         self._on_gpu = device.kind != CPU
         self._cpu_moe = options.cpu_moe and self._on_gpu
         self._layout = options.layout
+        self._is_cache_quantised = options.kv_cache_type != "f16"
         model, family = cutter.model, cutter.family
         self._position_bytes = [int(nbytes * KV_CACHE_BITS[options.kv_cache_type] / 16) for nbytes in cutter.position_bytes]
         evicts = (family.period or model.architecture in PATTERNED) and not (options.swa_full or cutter.is_recurrent)
@@ -95,6 +96,8 @@ class Footprint:
             input_bytes=4 * cutter.hidden_size,
             max_saved_inputs=None if cutter.is_recurrent else MAX_SAVED_INPUTS,
             refused=cutter.refused,
+            # Flash attention expands a quantised cache to 16 bits, one layer at a time.
+            scratch_token_bytes=max(cutter.position_bytes) * self._is_cache_quantised,
         )
 
     def _host_ends(self, weights: Counter[str], *, has_head: bool) -> Ends:

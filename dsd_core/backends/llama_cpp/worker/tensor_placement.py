@@ -82,6 +82,10 @@ class TensorPlacement:
         ):
             if layers:
                 overrides.append(_Override(rf"^blk\.({'|'.join(map(str, layers))}){tensors}".encode(), buffer_type))
+        if len(self._devices) > 1:
+            # Any override turns llama.cpp's own pipelining off. It keeps four copies of the mask, to overlap the micro-batches
+            # of a pass, of which ours have only one.
+            overrides.append(_Override(_any_of([]), plain))
         return overrides
 
     def _host_buffer_type(self, name: bytes) -> "C.Array[C.c_void_p]":

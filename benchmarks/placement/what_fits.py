@@ -3,6 +3,9 @@
     python -m benchmarks what_fits [--home TEXT] [--model TEXT] [--predict]
 
 It needs Linux and a C compiler. The models have their true sizes, but no weights. Each machine has a user, and so a drafter.
+
+A star marks a prediction by the same planner and choice of split. Weights in host memory are not run: the host's own CPU would
+compute them for all machines at once, and its speed would decide the split.
 """
 
 import argparse
@@ -76,7 +79,7 @@ async def _cell(rig: Rig, model: Path, home: str, *, only_predicts: bool) -> str
     """Return one cell of the table. A star marks a prediction."""
     if (placement := await asyncio.to_thread(predict, rig, model, *HOMES[home])) is None:
         return "no"
-    if only_predicts or placement.tier == "CPU":
+    if only_predicts or placement.tier != "GPU":
         return f"{placement}*"
     return str(await run(rig, model, *HOMES[home]))
 
@@ -105,8 +108,11 @@ def predict(rig: Rig, model: Path, count: int, spec: MachineSpec) -> Placement |
 
 async def run(rig: Rig, model: Path, count: int, spec: MachineSpec) -> Placement:
     """Start `dsd up` on `count` machines, and return what the founder's gateway says of the swarm."""
+    machines = [rig.machine(spec) for _ in range(count)]
+    for machine in machines:  # Each would otherwise hash the whole model, on the same few cores.
+        machine.environment["DSD_SHARE_WEIGHTS"] = "0"
     try:
-        async with dsd_up(rig, model, [rig.machine(spec) for _ in range(count)]) as members:
+        async with dsd_up(rig, model, machines) as members:
             return await placement_of(members)
     finally:
         rig.remove_machines()

@@ -458,8 +458,9 @@ class LlamaSpan(SharedCacheSpan):
             return
         needed = self._needs(replace(self._occupancy(), shared=0))
         wanted = max(self._initial_cells, 2 * needed.cells)
+        frees_drafter = self._loan.is_recalled and self._cache_bytes(replace(self._size, cells=wanted)) <= self._loan.limit
         with suppress(DsdError):  # the next session handles a dead worker
-            if self._kv_caches and self._cells > 2 * wanted:
+            if self._kv_caches and (self._cells > 2 * wanted or frees_drafter):
                 self._rebuild(replace(self._size, cells=wanted))
             elif not self._kv_caches and not self._is_shrunk:
                 self._empty_cache(self._initial_cells)

@@ -3,6 +3,7 @@
 A file takes under 10 MB. It belongs on a tmpfs, where reading a hole fills no page cache.
 """
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -51,6 +52,7 @@ class HollowModel:
                 file.seek(layout.tensors["blk.0.attn_norm.weight"].start)
                 file.write(b"drafter")
             file.truncate(layout.nbytes)
+        os.utime(path, (0, 0))  # DSD keeps no hashes of a file that has just been written.
         return path
 
     def _hyperparameters(self) -> dict[str, Value]:

@@ -16,12 +16,10 @@ from typing import Any
 import httpx
 import psutil
 
-from benchmarks.emulation.virtual_gpu.hollow_model import MODELS
 from benchmarks.emulation.virtual_gpu.machine import Machine
+from benchmarks.emulation.virtual_gpu.model_cache import cache_drafter, cache_hashes
 from benchmarks.emulation.virtual_gpu.rig import Rig
 from benchmarks.emulation.virtual_gpu.vocabulary import words
-from dsd_core.backends.find import find_model
-from dsd_core.backends.siblings import sibling_for
 from dsd_core.errors import DsdError
 from dsd_core.home_files import Phase
 from dsd_launcher.home import Home
@@ -43,6 +41,11 @@ class Member:
     @property
     def home(self) -> Home:
         return Home(self.machine.folder / "home")
+
+    @property
+    def is_serving(self) -> bool:
+        state = self.home.read_state()
+        return state.phase == Phase.SERVING and bool(state.url and state.model)
 
     @property
     def log(self) -> str:
@@ -78,28 +81,29 @@ class Member:
 async def dsd_up(
     rig: Rig, model: Path, machines: Sequence[Machine], *flags: str, layers: Sequence[str] = ()
 ) -> AsyncIterator[list[Member]]:
-    """Run `dsd up` on each machine, and yield when all serve. Each has the model and its default drafter already.
+    """Run `dsd up` on each machine, and yield when all serve. Each has the model, its hashes and its drafter already.
 
     `layers` names each machine's span, which DSD chooses otherwise. Other settings go into a machine's `environment`.
     """
+    for machine in machines:
+        cache_drafter(rig, model, machine)
+        cache_hashes(model, machine)
     members: list[Member] = []
     try:
         async with asyncio.timeout(START_SECONDS):
             join: list[str] = []
             for index, machine in enumerate(machines):
-                _cache_drafter(rig, model, machine)
                 members.append(await _start(machine, [str(model), *join, *flags], layers[index] if layers else None))
                 while not (printed := JOIN_COMMAND.search(members[0].log)):
                     await _pause(members)
                 join = [f"--join={printed[1]}@{members[0].address}"]
-            for member in members:
-                while (state := member.home.read_state()).phase != Phase.SERVING or not (state.url and state.model):
-                    await _pause(members)
+            while not all(member.is_serving for member in members):
+                await _pause(members)
         yield members
     finally:
+        await asyncio.gather(*(member.kill() for member in members))
         for index, member in enumerate(members):
             print(f"--- machine {index}\n{member.log}", file=sys.stderr)
-        await asyncio.gather(*(member.kill() for member in members))
 
 
 async def _start(machine: Machine, arguments: Sequence[str], layers: str | None) -> Member:
@@ -119,18 +123,6 @@ async def _pause(members: Sequence[Member]) -> None:
     if any(member.process.returncode is not None for member in members):
         raise DsdError("a `dsd up` has ended; see its log")
     await asyncio.sleep(POLL_SECONDS)
-
-
-def _cache_drafter(rig: Rig, model: Path, machine: Machine) -> None:
-    """Put a hollow drafter where the hub's client would have stored the one that DSD chooses."""
-    drafter = next((each.drafter for name, each in MODELS.items() if model.name.startswith(name)), "")
-    if drafter and not machine.hub_cache.exists() and (sibling := sibling_for(find_model(str(model)))):
-        repository, _, quantisation = sibling.partition(":")
-        directory, commit = machine.hub_cache / f"models--{repository.replace('/', '--')}", "0" * 40
-        for part in ("refs", f"snapshots/{commit}"):
-            (directory / part).mkdir(parents=True)
-        (directory / "refs/main").write_text(commit)
-        (directory / f"snapshots/{commit}/{drafter}-{quantisation}.gguf").symlink_to(rig.model(drafter))
 
 
 @dataclass(frozen=True, slots=True)

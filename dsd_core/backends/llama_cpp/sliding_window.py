@@ -67,7 +67,7 @@ class WindowAllocator(SequenceAllocator):
         for tree in self._sessions:
             older = sorted(tree.tips.values(), key=lambda tip: tip.number)[:-1]
             for tip in older:
-                for token in tail_of(tip, tree.root):
+                for token in tail_of(tip, tree.base):
                     token.cached = False
                     tree.changed(token.position)
                 assert tip.sequence is not None, "a sequence ends at every cached leaf"
@@ -140,7 +140,7 @@ class WindowedSpan(LlamaSpan):
         """Validate new rows, and evict old tokens from the sliding layers until they fit."""
         super()._admit(kv_cache, rows)
         tree = kv_cache.branches
-        if not tree.root.children:
+        if len(tree.tokens) == 1:
             self._floors[kv_cache] = 0
         first = first_position(tree, rows)
         if not self._can_continue(kv_cache, first):
@@ -239,7 +239,7 @@ class WindowedSpan(LlamaSpan):
 
 def _trunk_end(tree: SessionTree) -> BranchToken:
     """Return the last cached token before the tree's first fork."""
-    token = tree.root
+    token = tree.base
     while len(token.children) == 1 and token.children[0].cached:
         token = token.children[0]
     return token

@@ -81,7 +81,7 @@ class KvStore:
         other._require_open()
         if not other.tree.has(line):
             raise OutOfCapacity("part of the prefix to copy was freed; prefill it again")
-        slots = np.array(other.tree.slots_of(line), dtype=np.int64)
+        slots = other.tree.slots_of(line)
         runs = np.split(slots, np.flatnonzero(np.diff(slots) != 1) + 1) if len(slots) else []
         for layer, source in zip(self._layers, other._layers, strict=True):
             for new, old in zip(layer, source, strict=True):

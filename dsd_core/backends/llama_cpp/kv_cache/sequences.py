@@ -31,7 +31,6 @@ from dsd_core.backends.llama_cpp.kv_cache.branches import (
     common_ancestor,
     is_awaited,
     sequence_through,
-    subtree,
     tail_of,
 )
 
@@ -106,9 +105,9 @@ class Planner(ABC):
 
     def keep(self, branches: SessionTree, line: Sequence[int]) -> None:
         """Prune the tree to the fully cached path `line`, and renumber it as 1, 2, ..."""
-        for token, below in zip((ROOT, *line), (*line, None), strict=True):
-            others = [child.id for child in branches.tokens[token].children if child.id != below]
-            self.free(branches, others)
+        tokens = branches.tokens
+        beside = tokens.objects.keys() - line[len(tokens.trunk_ids) :]
+        self.free(branches, [*tokens.trunk_ids[len(line) : len(line) + 1], *beside])
         branches.rename(line)
 
     def cut(self, branches: SessionTree, length: int) -> None:
@@ -186,10 +185,8 @@ class SequenceAllocator(Planner):
         self.count = count
 
     def free(self, branches: SessionTree, rows: Iterable[int]) -> None:
-        for row in sorted(rows):
-            token = branches.tokens.get(row)
-            if token is not None and token is not branches.root:
-                self._cut(branches, token)
+        for token in branches.to_free(rows):
+            self._cut(branches, token)
 
     def plan(self, arrivals: Sequence[NewTokens], *, rows: int, asked: int) -> Iterator[Pass]:
         """Plan the passes. If a session's `is_lost` is set meanwhile, its remaining tokens are skipped."""
@@ -234,22 +231,18 @@ class SequenceAllocator(Planner):
 
     def _cut(self, branches: SessionTree, token: BranchToken) -> None:
         """Remove a tree token and its descendants. Its parent may become the end of a sequence."""
-        parent = token.above
-        parent.children.remove(token)
+        parent, removed = branches.remove(token)
         branches.changed(token.position)
         ended = []
-        if token.id == branches.highest:  # the id of a run-ahead token may be reused
-            branches.highest -= 1
-        for gone in subtree(token):
-            del branches.tokens[gone.id]
+        for gone in removed:
             if gone.sequence is not None:
                 del branches.tips[gone.sequence]
                 ended.append(gone.sequence)
-        ended += [sequence for sequence, last in branches.parked.items() if last.id not in branches.tokens]
+        ended += [sequence for sequence, last in branches.parked.items() if not branches.tokens.holds(last)]
         for sequence in ended:
             self._due.append(Remove(sequence, parent.position + 1))
             branches.parked[sequence] = parent
-        if ended and parent is not branches.root and not parent.is_held:
+        if ended and parent.id != ROOT and not parent.is_held:
             del branches.parked[ended[0]]
             branches.end(ended[0], parent)
 
@@ -272,7 +265,7 @@ class _PassBuilder:
 
     def take_for(self, branches: SessionTree) -> int:
         """Return an empty sequence for a session that has none."""
-        sequence = self._take(branches, branches.root, is_bounded=False)
+        sequence = self._take(branches, branches.base, is_bounded=False)
         assert sequence is not None, "there is a sequence for each session"
         return sequence
 
@@ -340,11 +333,11 @@ class _PassBuilder:
             base.row.sequences.append(sequence)
             base = base.above
         last = branches.parked.pop(sequence, None)
-        shared = branches.root if last is None else common_ancestor(last, base)
-        if last is not None and last is not shared:
-            self._pass.operations.append(Remove(sequence, shared.position + 1))
-        if base is not shared:
-            self._pass.operations.append(Copy(sequence_through(base), sequence, shared.position + 1, base.position + 1))
+        shared = 0 if last is None else common_ancestor(last, base).position + 1
+        if last is not None and last.position >= shared:
+            self._pass.operations.append(Remove(sequence, shared))
+        if base.position >= shared:
+            self._pass.operations.append(Copy(sequence_through(base), sequence, shared, base.position + 1))
         branches.end(sequence, token)
         return True
 
@@ -367,14 +360,14 @@ class _PassBuilder:
                 return sequence
         for other in others:
             if other is not branches and len(other.tips) > max(share, own + 1) and (idle := self._idle_tip(other)):
-                return self._evict(other, idle, other.root)
+                return self._evict(other, idle, other.base)
         idle = self._idle_tip(branches)
         return self._evict(branches, idle, token) if idle else None
 
     def _idle_tip(self, branches: SessionTree) -> BranchToken | None:
         """Choose a leaf outside this pass to evict: preferably one without waiting children, then the cheapest to recompute."""
         idle = [tip for tip in branches.tips.values() if tip.row is None]
-        return min(idle, key=lambda tip: (is_awaited(tip), len(tail_of(tip, branches.root)), tip.id), default=None)
+        return min(idle, key=lambda tip: (is_awaited(tip), len(tail_of(tip, branches.base)), tip.id), default=None)
 
     def _evict(self, branches: SessionTree, tip: BranchToken, stop: BranchToken) -> int | None:
         """Evict a leaf and its unshared ancestors. Return the freed sequence, or None if it now ends at `stop`."""
@@ -404,9 +397,12 @@ class _PassBuilder:
             while token.row is not None:
                 branches.changed(token.position)
                 token = token.above
-            stop = token.position + 1
-            while token.position >= start and token not in guarded:
+            first = stop = token.position + 1
+            while first > start and token not in guarded:
                 guarded.add(token)
-                token = token.above
-            if token.position + 1 < stop:
-                self._pass.operations.append(Copy(sequence, branches.guard, token.position + 1, stop))
+                if token.parent is None:
+                    first = start
+                else:
+                    first, token = token.position, token.parent
+            if first < stop:
+                self._pass.operations.append(Copy(sequence, branches.guard, first, stop))

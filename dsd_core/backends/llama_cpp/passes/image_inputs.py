@@ -1,6 +1,10 @@
 """A session's image inputs, kept so that a llama.cpp span can compute their rows, and compute them again."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import compress
+
+import numpy as np
 
 from dsd_core.decoding.images import Embedding, Image, PlacedImages
 
@@ -26,6 +30,11 @@ class ImageInputs:
         self.images = placed.images if placed else ()
         if placed:  # a view would keep the whole frame alive
             self.embeddings.update((number + row, values.copy()) for row, values in placed.embeddings.items())
+
+    def only(self, numbers: Sequence[int]) -> "ImageInputs":
+        """Return a copy with only the embeddings of the rows that have these arrival indices."""
+        is_kept = np.isin(list(self.embeddings), numbers).tolist() if self.embeddings else []
+        return ImageInputs(self.images, dict(compress(self.embeddings.items(), is_kept)))
 
     def forget_before(self, number: int) -> None:
         while self.embeddings and (oldest := next(iter(self.embeddings))) < number:

@@ -22,7 +22,7 @@ from dsd_core.decoding.images import Embedding, Image
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.block_files import Bytes
-from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
+from dsd_core.model.prefix_archive import BLOCK_TOKENS, Block, SavedPrefix, block_ranges
 
 
 def archived_tree(
@@ -46,12 +46,14 @@ def archived_tree(
 
     assemblers: list[Callable[[], NDArray[Any]]] = []
     embeddings, image_width = tree.image_inputs.embeddings, 0
+    numbers = tree.tokens.numbers(line)
     for start, stop in block_ranges(len(line)):
-        numbers = [tree.tokens[row].number for row in line[start:stop]]
-        inputs = [tree.inputs[number] for number in numbers]
-        blocks.append(Block("inputs", start, stop, len(inputs) * inputs[0].nbytes))
-        assemblers.append(partial(np.stack, inputs))
-        if rows := [(offset, embeddings[number]) for offset, number in enumerate(numbers) if number in embeddings]:
+        inputs = tree.inputs.block(numbers, start)
+        blocks.append(Block("inputs", start, stop, inputs.nbytes))
+        assemblers.append(inputs.view)
+        own = numbers[start:stop]
+        if embeddings and not embeddings.keys().isdisjoint(own):
+            rows = [(offset, embeddings[number]) for offset, number in enumerate(own) if number in embeddings]
             image_width = len(rows[0][1])
             blocks.append(Block("image rows", start, stop, 4 * len(rows) * (1 + image_width)))
             assemblers.append(partial(_with_offsets, rows))
@@ -79,7 +81,10 @@ def restored_tree(saved: SavedPrefix, parent_blocks: Sequence[Bytes], input_widt
     for block, data in zip(saved.blocks[-len(parent_blocks) :], parent_blocks, strict=True):
         if block.kind == "inputs":
             inputs = data.view(np.float32).reshape(-1, input_width) if input_width else data.view(np.int32)
-            tree.inputs.update(enumerate(inputs, block.start))
+            if len(inputs) == BLOCK_TOKENS:
+                tree.inputs.blocks.append(inputs)
+            else:
+                tree.inputs.rows.update(enumerate(inputs, block.start))
         else:
             rows = data.view(np.float32).reshape(-1, 1 + fields["image_width"])
             tree.image_inputs.embeddings.update((block.start + int(row[0]), row[1:]) for row in rows)

@@ -5,7 +5,6 @@ from heapq import heappush
 
 from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, NewTokens, Row, SessionTree
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Operation, Pass, Planner
-from dsd_core.backends.llama_cpp.passes.image_inputs import ImageInputs
 from dsd_core.backends.llama_cpp.recurrent.states import SequencePool, State, StateTree
 
 
@@ -29,10 +28,10 @@ class StatePlanner(Planner):
     def copy_prefix(self, source: SessionTree, line: Sequence[int], capacity: int, *, is_resident: bool = True) -> StateTree:
         """Copy the inputs and states along `line`. For a swapped-out source, the caller must fill the new sequences."""
         original, tree = state_tree(source), self.open_prefix(capacity, len(line))
-        numbers, saved = [original.tokens[node].number for node in line], original.image_inputs
-        tree.inputs = {place: original.inputs[number] for place, number in enumerate(numbers)}
-        embeddings = {place: saved.embeddings[number] for place, number in enumerate(numbers) if number in saved.embeddings}
-        tree.image_inputs = ImageInputs(saved.images, embeddings)
+        numbers = original.tokens.numbers(line)
+        tree.tokens.reset(numbers)
+        tree.inputs.copy_from(original.inputs)
+        tree.number, tree.image_inputs = original.number, original.image_inputs.only(numbers)
 
         def copied(state: State) -> State:
             return State(tree.tokens[state.length], self._pool.take(state.sequence if is_resident else None))
@@ -51,10 +50,8 @@ class StatePlanner(Planner):
         state_tree(branches).commit(branches.tokens[len(line)])
 
     def free(self, branches: SessionTree, nodes: Iterable[int]) -> None:
-        for node_id in sorted(nodes):
-            node = branches.tokens.get(node_id)
-            if node is not None and node is not branches.root:
-                state_tree(branches).remove(node)
+        for node in branches.to_free(nodes):
+            branches.remove(node)
 
     def close(self, branches: SessionTree) -> None:
         for state in state_tree(branches).states:
@@ -86,7 +83,7 @@ class StatePlanner(Planner):
 
         All sequences of a pass get the same number of rows. llama.cpp splits any other batch into several, and reorders it.
         """
-        while runs := [(tree, *run) for tree in trees if (run := tree.next_run())]:
+        while runs := [(tree, *run) for tree in trees if (run := tree.next_run(rows))]:
             runs = runs[: min(rows, asked) if self._batches_sessions else 1]
             width = min(_rows_within(nodes[: rows // len(runs)], asked // len(runs)) for _, _, nodes in runs)
             planned = self.settle()

@@ -42,7 +42,11 @@ class RecurrentCache(LlamaSessionCache, ReplayingCache):
 
     def to_replay(self, row: int) -> range:
         tree = state_tree(self.branches)
-        if self.closed or (token := tree.tokens.get(row)) is None:
+        try:
+            token = tree.tokens[row]
+        except LookupError:  # also if the compute thread truncates the trunk meanwhile
+            return range(0)
+        if self.closed:
             return range(0)
         state = tree.deepest_above(token)
         return range(state.length if state else 0, token.position + 1)
@@ -53,7 +57,7 @@ class RecurrentCache(LlamaSessionCache, ReplayingCache):
     def save_inputs(self, inputs: NDArray[Any]) -> None:
         state_tree(self.branches).prompt_checkpoint = Checkpoint.STEP if self.is_tool_step else Checkpoint.PROMPT
         # A view would keep the whole frame alive, with its rejected drafts.
-        state_tree(self.branches).inputs.update(enumerate((row.copy() for row in inputs), self.branches.number))
+        state_tree(self.branches).inputs.rows.update(enumerate((row.copy() for row in inputs), self.branches.number))
 
     def saved_input(self, number: int) -> NDArray[Any]:
         return state_tree(self.branches).inputs[number]

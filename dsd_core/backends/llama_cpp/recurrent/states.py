@@ -13,17 +13,15 @@ Invariants:
 4. A session uses at most STATES_PER_SESSION sequences, and at most `capacity` KV cells including those of replayed tokens.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
 from heapq import heappop, heappush
-from typing import Any
 
-from numpy.typing import NDArray
-
-from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, NewTokens, SessionTree, common_ancestor, subtree
+from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, NewTokens, SessionTree, common_ancestor, is_on_path
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Operation, Remove
 from dsd_core.backends.llama_cpp.passes.image_inputs import ImageInputs
+from dsd_core.backends.llama_cpp.recurrent.saved_inputs import SavedInputs
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 
@@ -89,10 +87,9 @@ class StateTree(SessionTree):
 
     def __init__(self, capacity: int, pool: SequencePool) -> None:
         super().__init__(capacity)
-        self.inputs: dict[int, NDArray[Any]] = {}
-        """The token id or hidden state of every live token, by arrival index."""
+        self.inputs = SavedInputs(self.tokens)
         self.image_inputs = ImageInputs()
-        self.anchor = State(self.root, pool.take())
+        self.anchor = State(self.tokens.at(-1), pool.take())
         self.checkpoints: dict[Checkpoint, State] = {}
         self.prompt_checkpoint = Checkpoint.PROMPT
         """The checkpoint that moves along with the prefill."""
@@ -101,7 +98,7 @@ class StateTree(SessionTree):
         self.saved_sequences = 0
         """The number of sequences of the context from which the states were last saved."""
         self._pool = pool
-        self._goal = self.root
+        self._goal = self.tokens.at(-1)
         """The committed token that the anchor must reach before any draft is computed."""
         self._planned: tuple[Checkpoint, int] | None = None
         """The checkpoint to take when the anchor has this many tokens."""
@@ -113,8 +110,7 @@ class StateTree(SessionTree):
     def deepest_above(self, node: BranchToken) -> State | None:
         """Return the longest state on the path to `node`, if there is one."""
         for state in sorted(self.states, key=lambda state: -state.length):
-            node = ancestor_at(node, state.length)
-            if node is state.node:
+            if is_on_path(state.node, node):
                 return state
         return None
 
@@ -122,7 +118,7 @@ class StateTree(SessionTree):
         """Add a frame's tokens, and decide whether the anchor advances before the drafts are computed."""
         super().add(arrival)
         last = self.waiting[-1]
-        tip = last if arrival.keep is None else self.tokens.get(arrival.keep, last)
+        tip = last if arrival.keep is None else self.tokens.get(arrival.keep) or last
         parents = {node.parent for node in self.waiting}
         for leaf in (node for node in self.waiting if node not in parents):
             tip = common_ancestor(tip, leaf)
@@ -135,7 +131,7 @@ class StateTree(SessionTree):
     def replay(self, node: BranchToken, rows: int) -> None:
         """Plan to advance the anchor by at most `rows` tokens towards `node`, at which the next prompt branches off."""
         self.commit(node)
-        self._catch_up(ancestor_at(node, self.anchor.length + rows))
+        self._catch_up(self.tokens.ancestor_at(node, self.anchor.length + rows))
         if (boundary := (node.position + 1) // BLOCK * BLOCK) > self.anchor.length:
             self._planned = Checkpoint.FORK, boundary
 
@@ -147,7 +143,7 @@ class StateTree(SessionTree):
             state
             for state in self.drafts
             if state is not best
-            and (best is None or best not in state.sources() or ancestor_at(state.node, tip.position + 1) is not tip)
+            and (best is None or best not in state.sources() or not is_on_path(tip, state.node))
         )
         for kind in [kind for kind, state in self.checkpoints.items() if state.length > length]:
             self._pool.release(self.checkpoints.pop(kind).sequence)
@@ -157,37 +153,40 @@ class StateTree(SessionTree):
                 self.drafts.remove(best)
                 self.anchor, best.source = best, None
             else:
-                self.anchor = self.copy_of(best) if best else State(self.root, self._pool.take())
+                self.anchor = self.copy_of(best) if best else State(self.tokens.at(-1), self._pool.take())
         self._goal, self._planned = self.anchor.node, None
 
-    def remove(self, node: BranchToken) -> None:
+    def remove(self, node: BranchToken) -> tuple[BranchToken, list[BranchToken]]:
         """Remove a token, its descendants, and every state that contains one of them."""
-        node.above.children.remove(node)
-        if node.id == self.highest:  # the id of a run-ahead token may be reused
-            self.highest -= 1
-        for gone in subtree(node):
-            del self.tokens[gone.id], self.inputs[gone.number]
-            self.image_inputs.embeddings.pop(gone.number, None)
-        self.drop_drafts(state for state in self.drafts if state.node.id not in self.tokens)
-        if self.anchor.node.id not in self.tokens:
-            self.commit(node.above)
+        parent, removed = super().remove(node)
+        if node.parent is None:
+            self.inputs.truncate(node.position)
+            self.image_inputs = self.image_inputs.only(self.tokens.trunk_values)
+        else:
+            for gone in removed:
+                del self.inputs.rows[gone.number]
+                self.image_inputs.embeddings.pop(gone.number, None)
+        self.drop_drafts(state for state in self.drafts if not self.tokens.holds(state.node))
+        if not self.tokens.holds(self.anchor.node):
+            self.commit(parent)
+        return parent, removed
 
     def drop_states(self) -> None:
         """Release all states. Work in progress starts again from the root."""
         goal = self._goal
-        self.commit(self.root)
+        self.commit(self.tokens.at(-1))
         self._goal = goal
 
     def copy_of(self, state: State) -> State:
         return State(state.node, self._pool.take(state.sequence if state.length else None))
 
-    def next_run(self) -> tuple[State, list[BranchToken]] | None:
-        """Return a state and the tokens to append to it, or None when all are computed. The caller may append only some."""
+    def next_run(self, rows: int) -> tuple[State, list[BranchToken]] | None:
+        """Return a state and up to `rows` tokens that the caller may append to it, or None when all are computed."""
         if self._planned and self._planned[1] == self.anchor.length:
             self._take_checkpoint(self._planned[0])
-        if self.anchor.node is not self._goal and self._goal.id in self.tokens:
-            stop = ancestor_at(self._goal, self._planned[1]) if self._planned else self._goal
-            return self.anchor, _path(self.anchor.node, stop)
+        if self.anchor.length <= self._goal.position and self.tokens.holds(self._goal):
+            stop = self.tokens.ancestor_at(self._goal, self._planned[1]) if self._planned else self._goal
+            return self.anchor, self._run(self.anchor, stop, rows)
         # Backwards, the first waiting token is always a leaf, and the likeliest branch gets the newest state.
         while self.waiting and self.waiting[-1].computed:
             self.waiting.pop()
@@ -195,7 +194,29 @@ class StateTree(SessionTree):
             return None
         leaf = self.waiting[-1]
         state = self.drafts[-1] if self.drafts and self.drafts[-1].leaf is leaf else self._draft_state(leaf)
-        return state, _path(state.node, leaf)
+        return state, self._run(state, leaf, rows)
+
+    def _run(self, state: State, end: BranchToken, rows: int) -> list[BranchToken]:
+        """Return the first `rows` tokens that a state lacks on the path to `end`."""
+        below_trunk = []
+        while end.position >= state.length and end.parent is not None:
+            below_trunk.append(end)
+            end = end.parent
+        in_trunk = map(self.tokens.at, range(state.length, end.position + 1)[:rows])
+        return [*in_trunk, *reversed(below_trunk)][:rows]
+
+    def _fold(self, last: int) -> None:
+        super()._fold(last)
+        self.inputs.stack()
+
+    def _unfold(self, length: int) -> None:
+        self.inputs.unstack(length)
+        super()._unfold(length)
+
+    def _relink(self, current: Callable[[BranchToken], BranchToken]) -> None:
+        self._goal = current(self._goal)
+        for state in self.states:
+            state.node = current(state.node)
 
     def _catch_up(self, goal: BranchToken) -> None:
         self.drop_drafts(self.drafts)  # they would hold a second copy of the KV cells that the anchor gains
@@ -253,19 +274,3 @@ class StateTree(SessionTree):
         for state in list(states):
             self.drafts.remove(state)
             self._pool.release(state.sequence)
-
-
-def ancestor_at(node: BranchToken, length: int) -> BranchToken:
-    """Return the end of the first `length` tokens on the path to `node`, or `node` itself if the path is shorter."""
-    while node.position >= length:
-        node = node.above
-    return node
-
-
-def _path(top: BranchToken, node: BranchToken) -> list[BranchToken]:
-    """Return the tokens below `top`, down to its descendant `node`."""
-    path = []
-    while node is not top:
-        path.append(node)
-        node = node.above
-    return path[::-1]

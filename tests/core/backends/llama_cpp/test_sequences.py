@@ -86,7 +86,10 @@ class Session:
         return found
 
     def advance(self) -> set[int]:
-        """Move `keep` down a little; returns the nodes that are neither above nor below it."""
+        """Move `keep` down a little, or at times up; returns the nodes that are freed."""
+        if self.chance.random() < 0.25:
+            self.keep = self.chance.choice([ROOT, *sorted(self.path(self.keep))])
+            return set(self.parents) - {ROOT, *self.path(self.keep)} if self.chance.random() < 0.5 else set()
         below = [node for node in self.parents if node != ROOT and self.keep in {*self.path(node), ROOT}]
         if not below:
             return set()
@@ -104,7 +107,7 @@ class Session:
             self.parents[self.last] = parents[-1]
             alive.append(self.last)
         asked = [row for row in range(len(nodes)) if self.chance.random() < 0.5]
-        return NewTokens(self.branches, nodes, parents, asked)
+        return NewTokens(self.branches, nodes, parents, asked, self.keep)
 
 
 def run(
@@ -122,7 +125,7 @@ def run(
         names = {}
         for row in planned.rows:
             session = of[id(row.branches)]
-            node = next(node.id for node in row.branches.tokens.values() if node.number == row.number)
+            node = next(node.id for node in row.branches.tokens.objects.values() if node.number == row.number)
             names[id(row)] = session.number, node
             if row.index is not None:
                 assert numbers[id(row.branches), row.index] == node

@@ -7,6 +7,7 @@ import pytest
 
 from dsd_core.backends.llama_cpp.kv_cache.branches import NewTokens, Row
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Pass
+from dsd_core.backends.llama_cpp.recurrent import saved_inputs
 from dsd_core.backends.llama_cpp.recurrent.planner import StatePlanner
 from dsd_core.backends.llama_cpp.recurrent.states import Checkpoint, StateTree
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
@@ -28,7 +29,7 @@ class Library:
         arrivals = []
         for tree, step in steps.items():
             self.planner.free(tree, step.freed)
-            tree.inputs |= enumerate(step.nodes, tree.number)
+            tree.inputs.rows |= enumerate(step.nodes, tree.number)
             asked = [row for row, node in enumerate(step.nodes) if node >= step.keep and asks]
             arrivals.append(NewTokens(tree, step.nodes, step.parents, asked, step.keep, asks))
         return self.run(self.planner.plan(arrivals, rows=rows, asked=8))
@@ -78,7 +79,8 @@ def prefilled(length: int, chunk: int = 64) -> tuple[Library, StateTree]:
 
 
 @pytest.mark.parametrize("seed", range(count(4, 100)))
-def test_every_token_follows_exactly_its_ancestors_within_the_reserved_cells(seed: int) -> None:
+def test_every_token_follows_exactly_its_ancestors_within_the_reserved_cells(seed: int, monkeypatch) -> None:
+    monkeypatch.setattr(saved_inputs, "BLOCK_TOKENS", 4)
     random, library = np.random.default_rng(seed), Library(3)
     clients = {library.planner.open(0): RandomClient(random) for _ in range(3)}
     for _ in range(50):

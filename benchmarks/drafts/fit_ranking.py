@@ -61,10 +61,10 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 def follow(trace: Trace, cache: DraftCache, rule: ChoiceRule) -> None:
     """Look up the candidates for each token of a completion and commit it, as a session does."""
-    recall, tree = Recall(cache, rule, len(trace.tokens)), TokenTree()
+    recall, tree = Recall(cache, rule), TokenTree()
     for token in trace.prompt:
         tree.commit(tree.add(tree.tip.id, token))
-    recall.read(tree.tokens, 0)
+    recall.read(tree.tokens)
     for verdict in trace.verdicts:
         recall.after(tree, tree.tip)
         recall.learn(tree, tree.tip, verdict)

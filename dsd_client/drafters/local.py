@@ -12,6 +12,7 @@ from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
+from dsd_core.decoding.drafting.text_index import IndexCache
 from dsd_core.errors import DsdError, VocabularyMismatch
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.drafter_memory import UNPLANNED_BYTES, DrafterMemory
@@ -169,6 +170,7 @@ class DraftModelSource:
         self._span = span
         self._thread = thread
         self._sharpness = Sharpness()
+        self._indexes = IndexCache()
         self._memory = None if isinstance(span, DraftWorker) else DrafterMemory(span, cache_bytes)
 
     @property
@@ -210,7 +212,7 @@ class DraftModelSource:
             memory=self._memory,
             caller=caller,
         )
-        return MultiStep(WithNgrams(model))
+        return MultiStep(WithNgrams(model, None if caller is None else self._indexes.of(caller)))
 
 
 def load_drafter(

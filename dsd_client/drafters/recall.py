@@ -13,6 +13,7 @@ from dsd_core.decoding.drafting.cache_file import MAX_DRAFT_CACHE_BYTES, from_by
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
 from dsd_core.decoding.drafting.recall import DraftCache, DraftCacheMerger, Recall
 from dsd_core.decoding.drafting.successors import WIDTH, Successors
+from dsd_core.decoding.drafting.text_index import IndexCache
 from dsd_core.errors import UsageError
 from dsd_core.model.tokenizer import vocabulary_hash
 
@@ -33,6 +34,8 @@ class DraftCaches:
         self._create = create
         self.lasting = lasting
         self._by_caller: OrderedDict[str, DraftCache] = OrderedDict()
+        self.indexes = IndexCache()
+        """The n-gram indexes of earlier prompts. Like a prefix cache, they save time and add no drafts."""
 
     def of(self, caller: str) -> DraftCache:
         if not self.lasting:
@@ -49,7 +52,7 @@ class DraftCaches:
 class RecallSource:
     """A source of drafts from a caller's draft cache, optionally combined with the local or remote drafter `beside`.
 
-    With `keep`, a local draft model caches each caller's prefixes, as the stages do.
+    With `keep`, prompt lookup and a local draft model cache each caller's prefixes, as the stages do.
     """
 
     def __init__(self, caches: DraftCaches, caller: str = "", beside: DrafterSource | None = None, keep: bool = True) -> None:
@@ -90,13 +93,14 @@ class RecallSource:
 
     async def open(self, rule: ChoiceRule, capacity: int) -> "RecallDrafter":
         cache = self._caches.of(self._caller)
+        cache.indexes = self._caches.indexes.of(self._caller) if self._keeps else IndexCache()
         beside: SessionDrafter | None
         keeps_prefix = self._keeps if isinstance(self.beside, DraftModelSource) else self._caches.lasting
         if isinstance(self.beside, DraftModelSource | SwarmSource) and keeps_prefix:
             beside = await self.beside.open(rule, capacity, self._caller)
         else:
             beside = await self.beside.open(rule, capacity) if self.beside is not None else None
-        return RecallDrafter(Recall(cache, rule, capacity), beside, DraftCacheMerger(cache, rule))
+        return RecallDrafter(Recall(cache, rule), beside, DraftCacheMerger(cache, rule))
 
 
 class RecallDrafter:

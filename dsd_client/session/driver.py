@@ -47,6 +47,7 @@ from dsd_core.decoding.events import (
     VerdictsArrived,
 )
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
+from dsd_core.decoding.prefix import packed
 from dsd_core.decoding.session import Session
 from dsd_core.errors import DsdError, Fault, NoPeers, ProtocolError
 from dsd_core.tasks import TaskSet, run_shielded
@@ -184,7 +185,7 @@ class Conversation:
         self.finish_reason = None
         self.heard.clear()
         self._no_lane_since, self._furthest_prefill = None, 0
-        tokens = tuple(map(TokenId, prompt))
+        tokens = packed(prompt)
         self._act(Ask(tokens, max_new_tokens, end_tokens))
         self._unshared_prompt = tokens
         asked = self._asked = object()

@@ -38,7 +38,7 @@ from dsd_client.session.warm_start import WarmStartCache
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.decoding.drafting.guide import Guide
-from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.prefix import packed
 from dsd_core.errors import PromptTooLong, UsageError
 from dsd_core.grammar.grammars import Grammars
 from dsd_core.grammar.schema import schema_grammar
@@ -94,7 +94,7 @@ class SessionOpener:
             if len(beginning) >= self.target.shape.max_positions:
                 raise PromptTooLong.of(len(beginning), self.target.shape.max_positions)
             await images.encode(self.images, given["on_encode"])
-        text = tuple(map(TokenId, beginning))
+        text = packed(beginning)
         link = await (source.begin(text) if at_once else source.open_first(self.timeout, text))
         drafter: SessionDrafter | None = None
         try:

@@ -53,7 +53,7 @@ class FinishReason(Enum):
 class Ask:
     """Start a request. `tokens` is the whole prompt; a prefix that is already committed is not sent again."""
 
-    tokens: tuple[TokenId, ...]
+    tokens: Sequence[TokenId]
     max_new_tokens: int
     end_tokens: frozenset[TokenId] = frozenset()
 

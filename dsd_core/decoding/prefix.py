@@ -22,7 +22,7 @@ class Trunk(Sequence[TokenId]):
 
     def __init__(self, tokens: Integers = ()) -> None:
         """Snapshot `tokens`. An `array` is not copied, and may only be appended to afterwards."""
-        self._tokens: array[TokenId] = tokens if isinstance(tokens, array) else packed(tokens)
+        self._tokens: array[Any] = tokens if isinstance(tokens, array) else packed(tokens)
         self._length = len(tokens)
 
     def continued(self, kept: int, added: Integers) -> "Trunk":
@@ -47,7 +47,7 @@ class Trunk(Sequence[TokenId]):
     def __getitem__(self, place: int | slice) -> TokenId | tuple[TokenId, ...]:
         if isinstance(place, slice):
             return tuple(self._tokens[slice(*place.indices(self._length))]) if self._length else ()
-        return self._tokens[range(self._length)[place]]
+        return TokenId(self._tokens[range(self._length)[place]])
 
     def __iter__(self) -> Iterator[TokenId]:
         return iter(self[:])

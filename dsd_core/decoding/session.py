@@ -211,7 +211,7 @@ class Session:
         self.tree.rewind(shared)
         self.tree.extend(ask.tokens[shared:])
         if self._recall is not None:
-            self._recall.read(self.tree.tokens, shared)
+            self._recall.read(self.tree.tokens)
         if self._guide is not None:
             self._guide.begin()
         self.counts.prompt_tokens, self.counts.cached_tokens = len(ask.tokens), 0

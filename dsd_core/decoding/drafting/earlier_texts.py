@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.drafting.ngram_index import MAX_MATCH_TOKENS, LookupIndex, NgramMatch
 from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.prefix import as_array
 
 BITS = 17
 """The base-2 logarithm of the number of tokens stored per caller."""
@@ -16,6 +17,8 @@ NGRAM_LENGTHS = (2, 3, 8)
 """The indexed n-gram lengths. A single token of another text predicts less than its cached successors do."""
 MAX_RECENT_TEXTS = 8
 """The number of recent texts whose continuations are recognised, and so the number of conversations that may interleave."""
+MAX_ADDED_TOKENS = (1 << BITS) // MAX_RECENT_TEXTS
+"""The most tokens of a text's end that are indexed at once. Long conversations would else evict each other in every turn."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -44,7 +47,7 @@ class EarlierTexts:
 
     def add(self, tokens: Sequence[TokenId]) -> None:
         """Index a text, skipping the prefix that it shares with a recent one."""
-        text = np.array(tokens[:], dtype=np.int32)
+        text = as_array(tokens).astype(np.int32)
         indexed = [known for known in self._recent if self._index.length - known.since <= self._index.capacity]
         before = max(indexed, key=lambda known: _shared(known.tokens, text), default=None)
         shared = _shared(before.tokens, text) if before is not None else 0
@@ -55,7 +58,7 @@ class EarlierTexts:
             if shared == len(before.tokens):
                 self._recent.remove(before)
         if shared < len(text):
-            self._index.extend(tokens[new:])
+            self._index.extend(text[new:][-MAX_ADDED_TOKENS:])
         self._recent.append(_IndexedText(text, since))
 
 

@@ -7,7 +7,7 @@ from math import prod
 from dsd_core.decoding.drafting.belief import HitRates
 from dsd_core.decoding.drafting.contexts import Candidates, Contexts, Guesser, Proposal
 from dsd_core.decoding.drafting.merger import LookupMerger
-from dsd_core.decoding.drafting.ngram_index import LookupIndex
+from dsd_core.decoding.drafting.text_index import IndexCache, TextIndex
 from dsd_core.decoding.events import DraftedToken, DraftKind
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.prefix import common_prefix
@@ -25,9 +25,11 @@ class NgramGuesser:
     A draft's confidence is the observed hit rate for its match length. N-grams inside a context's drafts are not indexed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, indexes: IndexCache | None = None) -> None:
+        """With `indexes`, continue the index of the conversation's previous turn, and leave this one's there."""
+        self._indexes = indexes or IndexCache()
         self._text: Sequence[TokenId] = ()
-        self._index = LookupIndex.for_text(0, _LENGTHS)
+        self._index = TextIndex(_LENGTHS)
         self._rates = HitRates(prior=LOOKUP_PRIOR)
 
     def guess(self, contexts: Contexts, count: int) -> tuple[Candidates, ...]:
@@ -36,12 +38,16 @@ class NgramGuesser:
         return tuple(self._candidates(tail, count) for tail in contexts.tails)
 
     def close(self) -> None:
-        pass
+        if self._text:
+            self._indexes.put(self._index)
+            self._text = ()
 
     def _follow(self, text: Sequence[TokenId]) -> None:
-        """Index the new tokens of `text`. Rebuild the index after a rewind, or when the text has outgrown it."""
-        if common_prefix(self._text, text) < len(self._text) or len(text) > self._index.capacity:
-            self._index = LookupIndex.for_text(len(text), _LENGTHS)
+        """Index the new tokens of `text`."""
+        if self._text:
+            self._index.rewind(common_prefix(self._text, text))
+        else:
+            self._index = self._indexes.take(text, _LENGTHS)
         if len(text) > self._index.length:
             self._index.extend(text[self._index.length :])
         self._text = text
@@ -61,9 +67,10 @@ class NgramGuesser:
 class WithNgrams:
     """A draft model with n-gram lookup merged in at every step, so that a branch can follow a text that is being copied."""
 
-    def __init__(self, model: Guesser) -> None:
+    def __init__(self, model: Guesser, indexes: IndexCache | None = None) -> None:
         self._model = model
-        self._merger = LookupMerger(NgramGuesser())
+        self._ngrams = NgramGuesser(indexes)
+        self._merger = LookupMerger(self._ngrams)
 
     def guess(self, contexts: Contexts, count: int) -> tuple[Candidates, ...]:
         """Return the merged candidates; none for a context that the model has no capacity for."""
@@ -72,6 +79,7 @@ class WithNgrams:
         return tuple(tuple(branch[0] for branch in merged) if proposal else () for proposal, merged in pairs)
 
     def close(self) -> None:
+        self._ngrams.close()
         self._model.close()
 
 

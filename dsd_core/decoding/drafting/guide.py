@@ -24,7 +24,7 @@ class TokenConstraint(Protocol):
     """A grammar matcher that says which tokens may follow a partial completion. Its methods raise UsageError if matching
     fails."""
 
-    def allowed(self, path: NDArray[np.int64]) -> NDArray[np.int64] | None: ...
+    def mask(self, path: NDArray[np.int64]) -> NDArray[np.uint8] | None: ...
 
     def forced(self, path: NDArray[np.int64]) -> Sequence[int]: ...
 
@@ -42,6 +42,9 @@ class Guide:
         self._answer_at = answer_at
         self._completion = np.empty(0, dtype=np.int64)
         """The committed tokens of the current completion."""
+        self._masked: TreeToken | None = None
+        self._mask: NDArray[np.uint8] | None = None
+        """The tokens allowed after `_masked`, one bit each. The candidates for a position are tested one after another."""
 
     def begin(self) -> None:
         """Reset the state for a new completion."""
@@ -53,7 +56,7 @@ class Guide:
         try:
             forced = [TokenId(token) for token in self._constraint.forced(path)]
             if not forced and row is tree.tip:
-                self._constraint.allowed(path)  # Only this call detects a dead end, where no stage could continue.
+                self._mask_after(tree, row)  # Only this call detects a dead end, where no stage could continue.
             return forced
         except UsageError:
             if row is tree.tip:
@@ -71,13 +74,16 @@ class Guide:
     def allows(self, tree: TokenTree, row: TreeToken, token: TokenId) -> bool:
         """Return whether the grammar allows `token` after the tree token `row`."""
         try:
-            allowed = self._constraint.allowed(self._path(tree, row))
+            mask = self._mask_after(tree, row)
         except UsageError:
             return False
-        if allowed is None:
-            return False
-        place = int(np.searchsorted(allowed, token))
-        return place < allowed.size and int(allowed[place]) == token
+        byte, bit = divmod(token, 8)
+        return mask is not None and byte < mask.size and bool(mask.item(byte) >> bit & 1)
+
+    def _mask_after(self, tree: TokenTree, row: TreeToken) -> NDArray[np.uint8] | None:
+        if row is not self._masked:
+            self._masked, self._mask = row, self._constraint.mask(self._path(tree, row))
+        return self._mask
 
     def _path(self, tree: TokenTree, row: TreeToken) -> NDArray[np.int64]:
         new = tree.tokens[self._answer_at + len(self._completion) :]

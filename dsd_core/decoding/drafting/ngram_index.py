@@ -8,8 +8,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.prefix import Integers, as_array
 
 NGRAM_LENGTHS = (1, 2, 3, 8)
 """The n-gram lengths that are indexed by default, in ascending order."""
@@ -57,16 +59,7 @@ class LookupIndex:
         self._ends = {length: np.zeros(self.capacity << SPARSENESS_BITS, np.int32).data for length in lengths}
         """For each n-gram length, a table from a hash's top bits to the 1-based buffer index where that n-gram last ended."""
 
-    @classmethod
-    def for_text(cls, tokens: int, lengths: Sequence[int] = NGRAM_LENGTHS) -> "LookupIndex":
-        """Return an index that holds a whole text of so many tokens."""
-        return cls(max(MIN_BITS, tokens.bit_length()), lengths)
-
-    def rewind(self, length: int) -> None:
-        """Forget all but the first `length` tokens."""
-        self.length = length
-
-    def extend(self, tokens: Sequence[TokenId]) -> None:
+    def extend(self, tokens: Integers) -> None:
         """Append tokens and index their n-grams. An n-gram is indexed only once its successor is known."""
         if len(tokens) >= MIN_VECTORISED_TOKENS:
             return self._extend_vectorised(tokens)
@@ -74,8 +67,8 @@ class LookupIndex:
             start = max(0, self.length - self._longest)
             suffix = [self._tokens[position % self.capacity] for position in range(start, self.length)]
             for length, slot in self._slots(suffix):
-                self._ends[length][slot] = (self.length - 1) % self.capacity + 1
-            self._tokens[self.length % self.capacity] = token
+                self._enter(length, slot, self.length - 1)
+            self._tokens[self.length % self.capacity] = int(token)
             self.length += 1
 
     def token(self, position: int) -> TokenId | None:
@@ -116,18 +109,31 @@ class LookupIndex:
             matched += 1
         return matched
 
-    def _extend_vectorised(self, tokens: Sequence[TokenId]) -> None:
+    def _enter(self, length: int, slot: int, end: int) -> None:
+        """Enter an n-gram whose last token is at the position `end`."""
+        self._ends[length][slot] = end % self.capacity + 1
+
+    def _enter_all(self, length: int, slots: NDArray[np.int64], ends: NDArray[np.int64]) -> None:
+        np.asarray(self._ends[length])[slots] = (ends & (self.capacity - 1)) + 1
+
+    def _extend_vectorised(self, tokens: Integers) -> None:
         ring, start = np.asarray(self._tokens), self.length
         self.length += len(tokens)
         oldest = max(0, self.length - self.capacity)
-        ring[np.arange(max(start, oldest), self.length) % self.capacity] = tokens[max(0, oldest - start) :]
+        ring[np.arange(max(start, oldest), self.length) & (self.capacity - 1)] = as_array(tokens, max(0, oldest - start))
+        for ngrams in self._ngrams_since(start):
+            self._enter_all(*ngrams)
 
-        # The hashes grow backwards from each n-gram's last token, as in `_slots`.
-        ends = np.arange(max(start - 1, oldest), self.length - 1)
-        hashes = np.zeros(ends.size, np.uint64)
-        for length in range(1, self._longest + 1):
-            starts = ends - length + 1
-            hashes = (hashes + ring[starts % self.capacity].astype(np.uint64) + np.uint64(1)) * np.uint64(_FACTOR)
+    def _ngrams_since(self, start: int) -> Iterator[tuple[int, NDArray[np.int64], NDArray[np.int64]]]:
+        """Yield (length, table slots, positions of the last tokens) of the n-grams whose successor is at `start` or later."""
+        positions = np.arange(max(0, start - self._longest, self.length - self.capacity), self.length - 1)
+        tokens = np.asarray(self._tokens)[positions & (self.capacity - 1)].astype(np.uint64) + np.uint64(1)
+        first = int(np.searchsorted(positions, start - 1))
+        hashes = np.zeros(tokens.size, np.uint64)
+        for length in range(1, min(self._longest, tokens.size) + 1):
+            # The hashes grow backwards from each n-gram's last token, as in `_slots`.
+            hashes[length - 1 :] += tokens[: tokens.size - length + 1]
+            hashes *= np.uint64(_FACTOR)
             if length in self._ends:
-                whole = starts >= oldest
-                np.asarray(self._ends[length])[hashes[whole] >> np.uint64(self._shift)] = ends[whole] % self.capacity + 1
+                whole = max(first, length - 1)
+                yield length, (hashes[whole:] >> np.uint64(self._shift)).view(np.int64), positions[whole:]

@@ -24,9 +24,10 @@ from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import MAX_CANDIDATES, Candidates, Contexts
 from dsd_core.decoding.drafting.earlier_texts import EarlierTexts
 from dsd_core.decoding.drafting.merger import LookupMerger
-from dsd_core.decoding.drafting.ngram_index import MAX_MATCH_TOKENS, LookupIndex, NgramMatch
+from dsd_core.decoding.drafting.ngram_index import MAX_MATCH_TOKENS, NgramMatch
 from dsd_core.decoding.drafting.ranking import OTHER, Evidence, Ranker
 from dsd_core.decoding.drafting.successors import WIDTH, Successor, Successors
+from dsd_core.decoding.drafting.text_index import IndexCache, TextIndex
 from dsd_core.decoding.events import DraftedToken, DraftKind
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
@@ -50,6 +51,7 @@ class DraftCache:
     successors: Successors = field(default_factory=Successors)
     earlier: EarlierTexts = field(default_factory=EarlierTexts)
     ranker: Ranker = field(default_factory=Ranker)
+    indexes: IndexCache = field(default_factory=IndexCache)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,24 +66,19 @@ class _Lookup:
 class Recall:
     """Drafts for one session from the caller's draft cache, and updates that cache from the session's verdicts."""
 
-    def __init__(self, cache: DraftCache, rule: ChoiceRule, positions: int) -> None:
-        """Create the drafter for a session with a context length of `positions` tokens."""
+    def __init__(self, cache: DraftCache, rule: ChoiceRule) -> None:
         self._cache = cache
         self._rule = rule
-        self._index = LookupIndex.for_text(positions)
+        self._index = TextIndex()
         self._prompt_length = 0
-        self._seen: set[TokenId] = set()
-        """The distinct tokens of the prompt and the completion."""
         self._pending: defaultdict[int, dict[TreeTokenId, _Lookup]] = defaultdict(dict)
         """The lookups after the tip, its parent and its descendants, by their position and id."""
 
     # -- what happened -------------------------------------------------------------------------------------------------
 
-    def read(self, tokens: Sequence[TokenId], known: int) -> None:
-        """Index a new prompt, whose first `known` tokens are already indexed."""
-        self._index.rewind(known)
-        self._index.extend(tokens[known:])
-        self._prompt_length, self._seen = len(tokens), set(tokens)
+    def read(self, tokens: Sequence[TokenId]) -> None:
+        """Index a new prompt, as far as it differs from the conversation's previous turn."""
+        self._index, self._prompt_length = self._cache.indexes.take(tokens), len(tokens)
         self._pending.clear()
 
     def learn(self, tree: TokenTree, row: TreeToken, verdict: Verdict) -> None:
@@ -97,11 +94,11 @@ class Recall:
         if lookup := self._pending[tip.position].get(tip.id):
             self._cache.ranker.learn(lookup.evidence, token)
         self._index.extend((token,))
-        self._seen.add(token)
 
     def end(self, tokens: Sequence[TokenId]) -> None:
         """Add the finished prompt and completion to the caller's history, for later prompt lookups."""
         self._cache.earlier.add(tokens)
+        self._cache.indexes.put(self._index)
 
     def _as_at_temperature_one(self, verdict: Verdict) -> list[Successor]:
         """Return a verdict's top tokens rescaled to temperature 1, best first, without noise and with the same total
@@ -127,7 +124,7 @@ class Recall:
                 features["earlier_match"] = 1.0
             elif match.position < self._prompt_length:
                 features["in_prompt_match"] = 1.0
-        for token in self._seen.intersection(evidence):
+        for token in filter(self._index.has, evidence):
             evidence[token]["in_text"] = 1.0
         _add_noise(evidence, self._rule, row.position + 1)
         if len(self._pending[row.position]) < MAX_PENDING_LOOKUPS:

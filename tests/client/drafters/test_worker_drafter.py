@@ -113,6 +113,18 @@ async def test_another_session_drafts_between_the_chunks_of_a_prompt(source, req
         await each.close()
 
 
+async def test_a_callers_next_turn_sends_the_worker_only_its_new_tokens(source, requests, monkeypatch):
+    monkeypatch.setattr("dsd_core.backends.llama_cpp.drafter.client.MAX_ADDED_TOKENS", 16)
+    prompt, drafted = TRUNK * 6, []
+    for caller, end, sent in (("one", (1, 2), 44), ("two", (3, 5, 6), 45), ("one", (3, 5, 6), 3)):
+        requests.clear()
+        drafter = await source.open(GREEDY, 100, caller)
+        drafted.append(tokens_of(await drafter.propose(Contexts(prompt + end, ((),)), steps=2, candidates=1)))
+        await drafter.close()
+        assert sum(len(request.fields.get("added", ())) for request in requests) == sent
+    assert drafted[1] == drafted[2]
+
+
 async def test_a_callers_next_turn_prefills_only_its_new_tokens(source, requests):
     """Each request of a prefill computes one chunk."""
     text, drafted = tuple(range(1, 101)) * 3, []

@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
@@ -10,11 +11,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.passes.sampling import sampler_fields
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
+from dsd_core.decoding.drafting.text_index import MIN_SHARED
 from dsd_core.decoding.events import DraftedToken, DraftKind
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.prefix import common_prefix
+from dsd_core.decoding.prefix import Trunk, as_array, common_prefix
 from dsd_core.errors import DsdError, PeerLost
 from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.drafter_memory import MAX_PREFIXES
 from dsd_core.model.sampler import Sampler
 from dsd_core.retention.in_use import Claim
 from dsd_core.tasks import TaskSet
@@ -42,6 +45,8 @@ class DraftWorker:
         self._thread = thread
         self._ids = count()
         self._is_closed = False
+        self._closed: deque[tuple[str, int, Sequence[TokenId]]] = deque(maxlen=MAX_PREFIXES)
+        """The caller, id and committed tokens of the latest closed sessions. The worker holds their tokens too."""
         self.closing = TaskSet()
         """The requests that close sessions. They end with the process at the latest."""
         self._last_turn: asyncio.Future[Any] | None = None
@@ -55,6 +60,17 @@ class DraftWorker:
         self._is_closed = True
         self.process.close()
         Claim.of(self).close()
+
+    def note_closed(self, caller: str, session_id: int, committed: Sequence[TokenId]) -> None:
+        self._closed.append((caller, session_id, committed))
+
+    def take_previous_turn(self, caller: str | None, text: Sequence[TokenId]) -> tuple[int | None, Sequence[TokenId]]:
+        """Return the id and committed tokens of the caller's latest closed session that `text` continues, if there is one."""
+        for index, (owner, session_id, committed) in reversed(list(enumerate(self._closed))):
+            if owner == caller and common_prefix(committed, text) >= MIN_SHARED * len(committed):
+                del self._closed[index]
+                return session_id, committed
+        return None, ()
 
     async def revive(self) -> "WorkerProcess":
         """Return the worker, after replacing a dead one. Raises what loading raises."""
@@ -121,9 +137,12 @@ class DraftSession:
         """Do what `Drafter.propose` does, in one request after any prefill. Raises a DsdError if the worker fails."""
         if self._process is None:
             self._process = await self._worker.revive()
-            await self._ask("drafter open", **self._settings)
+            previous, committed = self._worker.take_previous_turn(self._settings["caller"], contexts.trunk)
+            opened = await self._ask("drafter open", continues=previous, **self._settings)
+            self._committed = committed if opened.fields["held"] else ()
         trunk, kept = contexts.trunk, common_prefix(self._committed, contexts.trunk)
-        self._committed = ()  # What the worker holds after a cancellation is unknown.
+        if kept < len(self._committed):  # The worker holds at least these tokens, even after a cancellation.
+            self._committed = Trunk(as_array(trunk, 0, kept))
         while len(trunk) - kept > MAX_ADDED_TOKENS:
             await self._ask("drafter append", kept=kept, added=trunk[kept : kept + MAX_ADDED_TOKENS])
             kept += MAX_ADDED_TOKENS
@@ -138,8 +157,11 @@ class DraftSession:
             await asyncio.wait([self._worker.closing.start(self._close())], timeout=CLOSE_SECONDS)
 
     async def _close(self) -> None:
+        caller = self._settings["caller"]
+        if keeps := caller is not None and len(self._committed) > MAX_ADDED_TOKENS:
+            self._worker.note_closed(caller, self._id, self._committed)
         with suppress(DsdError):  # A dead worker has freed the session too.
-            await self._ask("drafter close")
+            await self._ask("drafter close", keeps=keeps)
 
     async def _ask(self, kind: str, **fields: Any) -> Message:
         assert self._process is not None, "the session is open"

@@ -4,12 +4,13 @@ All levels of a request are drafted here, and logits are reduced where llama.cpp
 neither a pipe nor the client's GIL.
 
     drafter load     path, device, cache_bytes: loads the whole model, which may be a linked file, into this process
-    drafter open     session, sampler, capacity, caller
+    drafter open     session, sampler, capacity, caller; continues: a closed session, whose committed tokens it starts with
+                     -> held: their number, or 0 if they are gone
     drafter append   session; kept, added: the committed tokens, as a change of those of the session's previous request
     drafter propose  the same, and tails, steps, candidates, least: as for `Drafter.propose`
                      -> proposals: for each tail, its branches of [token, confidence, kind, siblings]
                      or no fields, if it has prefilled one chunk instead and must be repeated
-    drafter close    session
+    drafter close    session; keeps: whether a later session may continue it
 
 A request has as many levels as fit before the next frame or verdict, since nothing can use or refute them sooner. llama.cpp's
 sampler on the device is not used: it ties the graph to sequence ids, which change with every branch.
@@ -25,12 +26,13 @@ from dsd_core.backends.llama_cpp.worker.sampler import sampler_of
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter
 from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
+from dsd_core.decoding.drafting.text_index import IndexCache
 from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.prefix import Trunk
 from dsd_core.gguf.linked_file import SUFFIX, LinkedModel
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.drafter import ModelDrafter
-from dsd_core.model.drafter_memory import DrafterMemory
+from dsd_core.model.drafter_memory import MAX_PREFIXES, DrafterMemory
 from dsd_core.model.memory_options import MemoryOptions
 
 
@@ -61,6 +63,9 @@ class DraftServer:
         self._span.use_few_cores()
         self._sharpness = Sharpness()
         self._sessions: dict[int, _Session] = {}
+        self._indexes = IndexCache()
+        self._closed: dict[int, Trunk] = {}
+        """The committed tokens of the latest closed sessions, oldest first."""
 
     def answers(self) -> dict[str, RequestHandler]:
         return {
@@ -71,7 +76,7 @@ class DraftServer:
         }
 
     def _open(self, request: Message) -> Message:
-        sampler = sampler_of(request.fields["sampler"])
+        sampler, caller = sampler_of(request.fields["sampler"]), request.fields["caller"]
         model = ModelDrafter(
             self._span,
             sampler.rule,
@@ -80,10 +85,12 @@ class DraftServer:
             sharpness=self._sharpness,
             vocab_size=sampler.draft_vocab_size,
             memory=self._memory,
-            caller=request.fields["caller"],
+            caller=caller,
         )
-        self._sessions[request.fields["session"]] = _Session(model, MultiStep(WithNgrams(model)))
-        return Message("done")
+        indexes = None if caller is None else self._indexes.of(caller)
+        committed = self._closed.pop(request.fields["continues"], Trunk())
+        self._sessions[request.fields["session"]] = _Session(model, MultiStep(WithNgrams(model, indexes)), committed)
+        return Message("opened", {"held": len(committed)})
 
     def _append(self, request: Message) -> Message:
         self._sessions[request.fields["session"]].follow(request)
@@ -103,6 +110,10 @@ class DraftServer:
     def _close(self, request: Message) -> Message:
         if (session := self._sessions.pop(request.fields["session"], None)) is not None:
             session.drafter.close()
+            if request.fields["keeps"]:
+                self._closed[request.fields["session"]] = session.committed
+            if len(self._closed) > MAX_PREFIXES:
+                del self._closed[next(iter(self._closed))]
         return Message("done")
 
 

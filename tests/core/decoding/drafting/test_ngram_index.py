@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from dsd_core.decoding.drafting.ngram_index import NGRAM_LENGTHS, LookupIndex
+from dsd_core.decoding.drafting.text_index import TextIndex
 from dsd_core.decoding.ids import TokenId
 
 
@@ -35,7 +36,7 @@ def test_the_last_token_has_no_match_however_the_text_was_split(parts: Sequence[
 
 
 def test_rewound_text_is_forgotten() -> None:
-    index = LookupIndex(bits=6)
+    index = TextIndex()
     index.extend(text(1, 2, 3, 4, 5))
     index.rewind(2)
     index.extend(text(7, 8))

@@ -9,11 +9,15 @@ from abc import ABC, abstractmethod
 from dsd_core.model.interface import SessionKvCache
 
 
-class ReplayingCache(ABC):
-    """A `SessionKvCache` with recurrent state."""
+class CheckpointingCache:
+    """A `SessionKvCache` that can return only to some of its positions, such as the ends of prompts."""
 
     is_tool_step = False
     """Whether the session's prompt ends with a tool's result. It then leaves the checkpoint of the last question in place."""
+
+
+class ReplayingCache(CheckpointingCache, ABC):
+    """A `SessionKvCache` with recurrent state."""
 
     @abstractmethod
     def to_replay(self, row: int) -> range:

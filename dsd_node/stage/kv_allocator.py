@@ -203,7 +203,8 @@ class KvAllocator:
         conversation, so the rest is discarded only if it is the smaller part, and there is no capacity for both.
         """
         rest = len(context.text) - read
-        if rest == 0 or read >= max(LONG_PREFIX_TOKENS, context.prompt_tokens - GENERATION_PROMPT_TOKENS):
+        is_cheap_to_keep = self._swapping is None and read < LONG_PREFIX_TOKENS  # In a shared KV cache it would slow others.
+        if rest == 0 or (read >= context.prompt_tokens - GENERATION_PROMPT_TOKENS and not is_cheap_to_keep):
             return True
         return rest < max(read, BLOCK) and context.kv_cache.nbytes - self._shared_bytes(context, read) > self._spare_bytes
 
@@ -281,16 +282,17 @@ class KvAllocator:
         try:
             return await self._scheduler.allocate_with(in_place, is_new=is_new)
         except _NeedsRoom as needs:
-            await self._swap_out([prefix for prefix in self.kept if prefix.kv_cache in needs.displaced])
+            await self._swap_out(needs.displaced)
         return await self._scheduler.allocate_with(allocate, is_new=is_new)
 
-    async def _swap_out(self, prefixes: Sequence[CachedPrefix]) -> None:
+    async def _swap_out(self, kv_caches: Sequence[SessionKvCache]) -> None:
         """Move prefixes to host memory. One that the backend would drop instead is written to the disk first."""
         assert self._swapping is not None, "the backend swaps"
-        for prefix in prefixes:
-            if self.disk and self.disk.is_unsaved(prefix) and self._swapping.would_lose(prefix.kv_cache):
+        for kv_cache in kv_caches:
+            prefix = next((each for each in self.kept if each.kv_cache is kv_cache), None)
+            if prefix and self.disk and self.disk.is_unsaved(prefix) and self._swapping.would_lose(kv_cache):
                 await self.disk.save_now([prefix])
-            await swap_out(self._scheduler, prefix.kv_cache)
+            await swap_out(self._scheduler, kv_cache)
 
     async def _open_copy(self, claim: KvClaim) -> SessionKvCache:
         """Copy the claimed prefix, which may be evicted or renumbered before the copy runs. Without it, start empty."""

@@ -11,7 +11,7 @@ from functools import partial
 from dsd_core.decoding.ids import TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.replay import ReplayingCache, ReplayingSpan, to_replay
+from dsd_core.model.replay import CheckpointingCache, ReplayingSpan, to_replay
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.stage.scheduler import Scheduler
 
@@ -25,7 +25,7 @@ class Replay:
     def __init__(
         self, scheduler: Scheduler, kv_cache: SessionKvCache, keepalive_seconds: float, *, is_tool_step: bool = False
     ) -> None:
-        if isinstance(kv_cache, ReplayingCache):
+        if isinstance(kv_cache, CheckpointingCache):
             kv_cache.is_tool_step = is_tool_step
         self._scheduler = scheduler
         self._kv_cache = kv_cache

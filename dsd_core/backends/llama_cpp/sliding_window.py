@@ -7,6 +7,7 @@ Invariants:
 1. The sliding layers hold all of a session's tokens from its floor on, and at most `max_window_tokens` of them.
 2. The floor lies at least a window before the tree's first fork, so every branch can be continued or recomputed.
 3. A row or a cached prefix whose window reaches below the floor is refused. The client then prefills again.
+4. Except at the end of a prompt, where a next turn without the reasoning diverges: that window is saved before it is evicted.
 
 llama.cpp sizes the sliding layers' cache as `n_seq_max` windows, and computes rows only in sequences below `n_seq_max`. So the
 number of branches follows the windows needed. Sequence 0 is the worker's scratch. Guards compute nothing, and take high ids.
@@ -15,18 +16,18 @@ number of branches follows the windows needed. Sequence 0 is the worker's scratc
 from collections.abc import Sequence
 from dataclasses import replace
 from heapq import heappop
-from weakref import WeakKeyDictionary
 
-from dsd_core.backends.llama_cpp.ipc.requests import Free, Slide, SwapIn, SwapOut
+from dsd_core.backends.llama_cpp.ipc.requests import Free, RestoreWindow, SaveWindow, Slide, SwapIn, SwapOut
 from dsd_core.backends.llama_cpp.kv_cache.archive import Archived
 from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, SessionTree, sequence_through, tail_of
 from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy
 from dsd_core.backends.llama_cpp.kv_cache.sequences import SequenceAllocator
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
+from dsd_core.backends.llama_cpp.kv_cache.window_cache import WindowCheckpoint, WindowedCache, windowed
 from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, MAX_RESIDENT_WITH_STATE, LlamaSpan, first_position
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel
-from dsd_core.model.block_files import Bytes
+from dsd_core.model.block_files import Bytes, fits_in_host_memory
 from dsd_core.model.interface import SessionKvCache, TreeRows
 from dsd_core.model.prefix_archive import SavedPrefix
 
@@ -34,6 +35,8 @@ MAX_ROLLBACK_TOKENS = 4096
 """The fewest tokens kept besides the window: for drafts in flight, and for a next turn that edits or drops this one's end."""
 EVICTION_TOKENS = 256
 """Tokens evicted ahead of need, since each eviction scans the KV cache."""
+CHECKPOINT_BEFORE, CHECKPOINT_AFTER = BLOCK + 16, 16
+"""How far from a prompt's end a next turn may diverge: within the answer's header, or at the start of a hashed block."""
 MIN_WINDOWS = 5
 """The fewest windows of a long session, which then has four sequences for its branches."""
 MAX_WINDOWS = 256
@@ -89,6 +92,7 @@ class WindowedSpan(LlamaSpan):
     """A span that evicts old tokens from its sliding-window layers. Implements `Span`."""
 
     _sequences: WindowAllocator
+    _cache_class = WindowedCache
     _max_resident = MAX_RESIDENT_WITH_STATE
     _resize_keeps_sharing = False
 
@@ -96,31 +100,30 @@ class WindowedSpan(LlamaSpan):
         return super().kv_bytes(tokens) - max(0, tokens - self._max_tokens) * self._file.window_position_bytes
 
     def keep(self, kv_cache: SessionKvCache, line: Sequence[int]) -> None:
-        if not self._can_continue(kv_cache, len(line) - BLOCK):  # a session that takes a prefix over may drop its last block
+        if not windowed(kv_cache).has_window(len(line)):
             return kv_cache.close()
         super().keep(kv_cache, line)
 
     def resume(self, kv_cache: SessionKvCache, kept: int, tokens: int) -> None:
-        if kept:
-            self._require_window(kv_cache, kept)
-        super().resume(kv_cache, kept, tokens)
+        own = self._require_window(kv_cache, kept)
+        super().resume(own, kept, tokens)
+        self._start_from(own, own, kept)
 
     def copy(self, kv_cache: SessionKvCache, line: Sequence[int], tokens: int) -> SessionKvCache:
-        if line:
-            self._require_window(kv_cache, len(line))
-        copied = super().copy(kv_cache, line, tokens)
-        self._floors[copied] = self._floors.get(kv_cache, 0)
+        source = self._require_window(kv_cache, len(line))
+        copied = windowed(super().copy(source, line, tokens))
+        self._start_from(source, copied, len(line))
         return copied
 
     def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache:
-        kv_cache = super().adopt(saved, number, parent_blocks)
-        self._floors[kv_cache] = saved.fields["floor"]
+        kv_cache = windowed(super().adopt(saved, number, parent_blocks))
+        kv_cache.window, kv_cache.floor = self._window, saved.fields["floor"]
         return kv_cache
 
     def archived(self, kv_cache: LlamaSessionCache, line: Sequence[int]) -> Archived | None:
         """Tell blocks apart by how many of their tokens the sliding layers lack."""
-        archived, floor = super().archived(kv_cache, line), self._floors.get(kv_cache, 0)
-        if archived is None or not self._can_continue(kv_cache, archived.saved.length):
+        archived, floor = super().archived(kv_cache, line), windowed(kv_cache).floor
+        if archived is None or not windowed(kv_cache).has_window(archived.saved.length):
             return None
         saved = archived.saved
         blocks = tuple(replace(each, kind=f"kv from {min(max(floor, each.start), each.stop)}") for each in saved.blocks)
@@ -131,7 +134,6 @@ class WindowedSpan(LlamaSpan):
         super()._load()
         if self._window != self._file.window:
             raise UnsupportedModel(f"llama.cpp uses a window of {self._window} tokens, not the file's; add --swa-full")
-        self._floors: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
         self._max_tokens = max_window_tokens(self._window)
 
     # -- eviction ------------------------------------------------------------------------------------------------------
@@ -139,13 +141,19 @@ class WindowedSpan(LlamaSpan):
     def _admit(self, kv_cache: LlamaSessionCache, rows: TreeRows) -> None:
         """Validate new rows, and evict old tokens from the sliding layers until they fit."""
         super()._admit(kv_cache, rows)
-        tree = kv_cache.branches
+        own, tree = windowed(kv_cache), kv_cache.branches
         if len(tree.tokens) == 1:
-            self._floors[kv_cache] = 0
+            own.window, own.floor = self._window, 0
         first = first_position(tree, rows)
-        if not self._can_continue(kv_cache, first):
+        if not own.has_window(first):
             raise PeerLost(f"the sliding window before token {first} has left the KV cache; open the session again")
-        floor, least = self._floors[kv_cache], len(tree.tokens) - 1 + len(rows.ids) - self._max_tokens
+        if own.is_prefilling:
+            del own.prompt_ends[1 if own.is_tool_step else 0 :]
+            if len(rows.asked):
+                own.is_prefilling = False
+                own.prompt_ends.append(first + min(rows.asked) + 1)
+        self._forget_checkpoints(own, first)
+        floor, least = own.floor, len(tree.tokens) - 1 + len(rows.ids) - self._max_tokens
         if least <= floor:
             return
         trunk = _trunk_end(tree)
@@ -153,17 +161,58 @@ class WindowedSpan(LlamaSpan):
         if stop < least:
             raise OutOfCapacity(f"over {MAX_ROLLBACK_TOKENS} tokens follow the token tree's first fork; use fewer branches")
         self._run(self._sequences.settle(), {})
+        self._save_checkpoints(own, trunk, first, stop)
         lengths = [(sequence, last.position + 1) for sequence, last in (tree.tips | tree.parked).items()]
         assert tree.guard is not None, "sliding-window sessions have a guard"
         self.send(Slide(source=sequence_through(trunk), start=floor, stop=stop, lengths=[*lengths, (tree.guard, stop)]))
-        self._floors[kv_cache] = stop
+        own.floor = stop
 
-    def _can_continue(self, kv_cache: SessionKvCache, length: int) -> bool:
-        return max(0, length - self._window) >= self._floors.get(kv_cache, 0)
-
-    def _require_window(self, kv_cache: SessionKvCache, length: int) -> None:
-        if not self._can_continue(kv_cache, length):
+    def _require_window(self, kv_cache: SessionKvCache, length: int) -> WindowedCache:
+        if not (own := windowed(kv_cache)).can_start_from(length):
             raise OutOfCapacity(f"the sliding window before token {length} has left the KV cache; prefill it again")
+        return own
+
+    # -- checkpoints ---------------------------------------------------------------------------------------------------
+
+    def _save_checkpoints(self, own: WindowedCache, trunk: BranchToken, first: int, floor: int) -> None:
+        """Save the windows that a new `floor` cuts into. Tokens after `trunk`, or from position `first` on, may yet change."""
+        for end in set(own.prompt_ends) - own.checkpoints.keys():
+            start, stop = max(0, end - CHECKPOINT_BEFORE - self._window), min(end + CHECKPOINT_AFTER, trunk.position + 1, first)
+            start = max(start, own.floor)
+            if start < floor and own.has_window(stop) and fits_in_host_memory(self.kv_bytes(stop - start)):
+                number, sequence = self.new_number(), sequence_through(trunk)
+                self.send(SaveWindow(number=number, sequence=sequence, start=start, stop=stop))
+                own.checkpoints = own.checkpoints | {end: WindowCheckpoint(start, stop, number)}
+
+    def _start_from(self, source: WindowedCache, session: WindowedCache, length: int) -> None:
+        """Give a session that has the first `length` tokens of `source` their window."""
+        checkpoint = None if source.has_window(length) or not length else source.checkpoint_for(length)
+        session.window, session.floor, session.is_prefilling = self._window, source.floor, True
+        session.prompt_ends = [end for end in source.prompt_ends if end <= length + CHECKPOINT_BEFORE]
+        if checkpoint is not None:
+            self._finish_swap_in(session)
+            self._run(self._sequences.settle(), {})
+            tree = session.branches
+            assert tree.guard is not None, "sliding-window sessions have a guard"
+            ends = {sequence: last.position + 1 for sequence, last in (tree.tips | tree.parked).items()} | {tree.guard: length}
+            lengths = [(sequence, min(end, session.floor)) for sequence, end in ends.items()]
+            self.send(RestoreWindow(number=checkpoint.number, lengths=lengths))
+            session.floor = checkpoint.start
+
+    def _forget_checkpoints(self, own: WindowedCache, length: int) -> None:
+        """Free the checkpoints of earlier prompts, and those that reach beyond the first `length` tokens."""
+        before = own.checkpoints
+        own.checkpoints = {end: each for end, each in before.items() if end in own.prompt_ends and each.stop <= length}
+        for end in before.keys() - own.checkpoints.keys():
+            self._free_stored(before[end].number)
+
+    def _release(self, kv_cache: LlamaSessionCache) -> None:
+        super()._release(kv_cache)
+        self._forget_checkpoints(windowed(kv_cache), 0)
+
+    def _drop(self, prefix: LlamaSessionCache) -> None:
+        super()._drop(prefix)
+        self._forget_checkpoints(windowed(prefix), 0)
 
     # -- KV cache size -------------------------------------------------------------------------------------------------
 

@@ -76,8 +76,9 @@ MAX_SESSIONS = MAX_SEQUENCES // 2
 """Maximum concurrent sessions. With sliding-window attention, each needs two sequences."""
 MAX_RESIDENT_WITH_STATE = 6
 """The conversations that stay resident if each needs a sliding window or recurrent states: four agents and two chats."""
-PREALLOCATED_CONTEXTS, MAX_PREALLOCATED_CELLS = 4, 1 << 19
-"""A GPU gets cells for at most this many full contexts ahead of need. llama.cpp scans all cells whenever a draft is dropped."""
+PREALLOCATED_CONTEXTS, MAX_PREALLOCATED_CELLS = 4, 1 << 18
+"""A GPU gets cells for at most this many full contexts ahead of need. llama.cpp scans all cells whenever a draft is dropped, which
+took 2 ms per pass for twice this many."""
 CHEAP_EVICTION_SHARE = 1 / 8
 """Prefixes of up to this share of a GPU's contents are evicted, where a resize would copy all of it."""
 
@@ -317,7 +318,11 @@ class LlamaSpan(SharedCacheSpan):
         in_place = next((evicted for evicted, left in choices if self._has_room(left)), None)
         if in_place is None:
             fewest = next((evicted for evicted, left in choices if self._may_grow_for(left)), None)
-            return [*prefixes, *source] if fewest is None else fewest
+            evicted = [*prefixes, *source] if fewest is None else fewest
+            # A resize stops running sessions for as long as it copies. Prefixes can leave before it, between their passes.
+            if self._planned_cells and len(self._prefixes) < len(self._kv_caches):
+                evicted += [each for each in self._prefixes if each not in evicted and not self.would_lose(each)]
+            return evicted
         is_cheap = self._planned_cells and sum(map(self._eviction_cost, in_place)) <= CHEAP_EVICTION_SHARE * wanted.cells
         return in_place if is_cheap or not self._may_grow_for(wanted) else []
 

@@ -72,14 +72,14 @@ def assert_nothing_moved(machine, node, name):
 async def test_a_conversation_grows_in_place_over_30_turns_beside_a_chat(rig, name, spec):
     async with serving(rig, name, spec) as (machine, node, client):
         agent, chat = Agent(client, 1), Agent(client, 2, caller="second user")
+        replayed = 32 * (name == HYBRID)  # from the checkpoint before a prompt's end
         await agent.turn(1500)
         allocations = len(machine.card.counts().allocations)
         for _ in range(30):
-            assert await agent.turn(900) <= (name == HYBRID)
-            assert await chat.turn(30) <= (name == HYBRID)
+            assert await agent.turn(900) <= replayed
+            assert await chat.turn(30) <= replayed
         assert len(machine.card.counts().allocations) == allocations
-        if name != HYBRID:  # Its chat's earlier answers are swapped out.
-            assert_nothing_moved(machine, node, name)
+        assert_nothing_moved(machine, node, name)
 
 
 @pytest.mark.parametrize("name", [DENSE, SLIDING])

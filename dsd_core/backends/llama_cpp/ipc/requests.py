@@ -164,6 +164,27 @@ class SwapIn(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
+class SaveWindow(Request):
+    """Save positions [start, stop) of a sequence's sliding-window layers to host memory under the id `number`."""
+
+    KIND = "save window"
+    number: int
+    sequence: int
+    start: int
+    stop: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestoreWindow(Request):
+    """Add the result of `SaveWindow` to sequences whose sliding-window layers have evicted it."""
+
+    KIND = "restore window"
+    number: int
+    lengths: Sequence[tuple[int, int]]
+    """The id of each sequence, and the position up to which it lacks the cells."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class SaveStates(Request):
     """Save a session of a recurrent span: its anchor, then its checkpoints. The reply has the blocks' `sizes`."""
 

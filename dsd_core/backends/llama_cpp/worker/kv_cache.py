@@ -58,7 +58,8 @@ class KvCache:
     def save(self) -> State:
         """Serialise all cells, for `restore` on this cache or its successor."""
         state = np.empty(self._calls.llama_state_get_size(self._context), np.uint8)
-        self._calls.llama_state_get_data(self._context, state.ctypes.data, state.nbytes)
+        with self.batching():
+            self._calls.llama_state_get_data(self._context, state.ctypes.data, state.nbytes)
         return state
 
     def restore(self, state: State) -> None:

@@ -13,8 +13,10 @@ from dsd_core.backends.llama_cpp.ipc.requests import (
     PollBlocks,
     ReadBlocks,
     RestoreStates,
+    RestoreWindow,
     SaveBlocks,
     SaveStates,
+    SaveWindow,
     SwapIn,
     SwapOut,
     WriteBlocks,
@@ -24,6 +26,7 @@ from dsd_core.backends.llama_cpp.worker.kv_cache import PARTIAL_ONLY, KvCache, S
 from dsd_core.backends.llama_cpp.worker.recurrent_cache import restore_states, save_states
 from dsd_core.model.block_files import Background, BlockFile, read_blocks, write_blocks
 from dsd_core.model.prefix_archive import block_ranges
+from dsd_core.pipelines.memory.layout import TILE_ROWS
 
 
 class SavedPrefixes:
@@ -40,6 +43,8 @@ class SavedPrefixes:
         return {
             SwapOut.KIND: self._swap_out,
             SwapIn.KIND: self._swap_in,
+            SaveWindow.KIND: self._save_window,
+            RestoreWindow.KIND: self._restore_window,
             SaveStates.KIND: self._save_states,
             RestoreStates.KIND: self._restore_states,
             SaveBlocks.KIND: self._save_blocks,
@@ -61,6 +66,27 @@ class SavedPrefixes:
             request.start // request.block_tokens : -(-request.length // request.block_tokens)
         ]
         restore_cells(cache, blocks, request.block_tokens, request.sequences, request.length, spare)
+        return Message("done")
+
+    def _save_window(self, message: Message) -> Message:
+        request, (cache, spare), blocks = SaveWindow.of(message), self._cache(), []
+        step = min(self._window(), TILE_ROWS)  # A restore may have only the cells of the smallest pass to spare.
+        with cache.batching():
+            for start in range(request.start, request.stop, step):
+                cache.copy(request.sequence, spare, start, min(start + step, request.stop))
+                blocks.append(cache.save_sequence(spare, PARTIAL_ONLY))
+                cache.remove(spare, 0)
+        return self._store(request.number, blocks)
+
+    def _restore_window(self, message: Message) -> Message:
+        request, (cache, spare) = RestoreWindow.of(message), self._cache()
+        for block in self._blocks[request.number]:
+            with cache.batching():
+                if not cache.restore_sequence(spare, block, PARTIAL_ONLY):
+                    raise MemoryError("the sliding-window layers have no free cells")
+            for sequence, stop in request.lengths:
+                cache.copy(spare, sequence, 0, stop)
+            cache.remove(spare, 0)
         return Message("done")
 
     def _save_blocks(self, message: Message) -> Message:

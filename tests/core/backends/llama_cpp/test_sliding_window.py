@@ -171,6 +171,31 @@ def test_logits_match_a_full_cache_with_many_short_sessions_beside_a_long_one(ch
         session.close()
 
 
+@pytest.mark.parametrize(("answer", "is_swapped"), [(250, False), (600, False), (600, True)])
+def test_a_turn_may_drop_reasoning_and_tool_steps_that_outlast_the_window(
+    chains: list[Chain], answer: int, is_swapped: bool
+) -> None:
+    with closing(long_session(chains, 400)) as session:
+        for is_tool_step in (False, True):
+            session.keep()
+            session.resume(len(session.line))
+            for _, memory in session.places():
+                memory.is_tool_step = is_tool_step
+            for _ in range(answer // 50):
+                session.append(50)
+        for length in (400 + answer - 20, 403):
+            session.keep()
+            assert not session.memories[0][0].has_window(length)
+            if is_swapped:
+                swap_out_prefixes(*chains[0].spans)
+            del session.line[length:]
+            with closing(Session(chains, 1, session)) as copied:
+                copied.append(5)
+            session.resume(length)
+            session.draft(3)
+            session.append(5)
+
+
 def test_a_rollback_beyond_the_kept_tokens_is_refused(chains: list[Chain]) -> None:
     with closing(long_session(chains, 600)) as session:
         span, memory = session.places()[0]

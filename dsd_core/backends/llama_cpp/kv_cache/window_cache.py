@@ -1,0 +1,47 @@
+"""A session's KV cache on a span whose sliding-window layers evict old tokens."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
+from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
+from dsd_core.model.replay import CheckpointingCache
+
+
+@dataclass(frozen=True, slots=True)
+class WindowCheckpoint:
+    """The sliding layers' cells at positions [start, stop), which the worker holds in host memory under the id `number`."""
+
+    start: int
+    stop: int
+    number: int
+
+
+class WindowedCache(LlamaSessionCache, CheckpointingCache):
+    def __init__(self, branches: SessionTree, nbytes: int, release: Callable[[LlamaSessionCache], None]) -> None:
+        super().__init__(branches, nbytes, release)
+        self.floor = 0
+        """The first position that the sliding layers hold."""
+        self.window = 0
+        """The sliding window in tokens. It matters only once `floor` is above 0."""
+        self.is_prefilling = True
+        self.prompt_ends: list[int] = []
+        """The length of the prompt with the latest question, and of a later one with a tool's result."""
+        self.checkpoints: dict[int, WindowCheckpoint] = {}
+        """The window at each of those that `floor` has passed. It is replaced, never changed, since other threads read it."""
+
+    def has_window(self, length: int) -> bool:
+        return max(0, length - self.window) >= self.floor
+
+    def checkpoint_for(self, length: int) -> WindowCheckpoint | None:
+        covering = (each for each in self.checkpoints.values() if each.start <= max(0, length - self.window))
+        return next((each for each in covering if length <= each.stop), None)
+
+    def can_start_from(self, length: int) -> bool:
+        """Return whether a session can continue the first `length` tokens. Thread-safe."""
+        return length == 0 or self.has_window(length) or self.checkpoint_for(length) is not None
+
+
+def windowed(kv_cache: object) -> WindowedCache:
+    assert isinstance(kv_cache, WindowedCache), "the KV cache belongs to a span with sliding windows"
+    return kv_cache

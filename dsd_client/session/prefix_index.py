@@ -20,6 +20,7 @@ from dsd_client.peers.contact import PeerName
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS
 from dsd_core.membership.ids import PeerId, public_bytes_of
+from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network import private_file
 
 SECRET_FILE = "context_secret"
@@ -45,6 +46,9 @@ class _CachedPrefix:
     until: float
     prompt_tokens: int
     """The length of the entry that it has replaced, which is its prompt once it has an answer."""
+
+    def has_prompt_within(self, length: int) -> bool:
+        return length >= self.prompt_tokens - GENERATION_PROMPT_TOKENS
 
 
 class PrefixIndex:
@@ -79,9 +83,12 @@ class PrefixIndex:
     def remember(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
         """Record that a pipeline has cached `tokens`, replacing the entries that they extend."""
         new = np.array(tokens, dtype=np.uint32)
-        extended = [text for text in self._own(pipeline) if _common_length(text.tokens, new) == len(text.tokens)]
+        common = {text: _common_length(text.tokens, new) for text in self._own(pipeline)}
+        extended = [text for text, length in common.items() if length == len(text.tokens)]
         prompt_tokens = max((len(text.tokens) for text in extended), default=len(new))
-        self._drop(extended)
+        # Stages discard the last answer of a long prefix for a turn that leaves it out.
+        rewritten = [text for text, length in common.items() if length >= LONG_PREFIX_TOKENS and text.has_prompt_within(length)]
+        self._drop([*{*extended, *rewritten}])
         self._texts.append(_CachedPrefix(self._caller, pipeline, new, _now() + PREFIX_TTL_SECONDS, prompt_tokens))
         if len(self._texts) > MAX_INDEXED_PREFIXES:
             most = Counter(text.caller for text in self._texts)
@@ -102,8 +109,7 @@ class PrefixIndex:
     def follows_prompt(self, pipeline: PipelinePeers, prompt: Sequence[TokenId]) -> bool:
         """Return whether `prompt` starts with all of an earlier one, as a conversation's next turn does."""
         tokens = np.array(prompt, dtype=np.uint32)
-        lacking = (text.prompt_tokens - _common_length(text.tokens, tokens) for text in reversed(self._own(pipeline)))
-        return any(count <= GENERATION_PROMPT_TOKENS for count in lacking)
+        return any(text.has_prompt_within(_common_length(text.tokens, tokens)) for text in reversed(self._own(pipeline)))
 
     def forget(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
         """Remove a pipeline's entries that start with `tokens`, after one of its stages evicted them or restarted."""

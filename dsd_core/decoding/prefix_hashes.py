@@ -1,6 +1,7 @@
 """Block hashes of a prompt, with which a stage finds the longest match in its prefix cache."""
 
 import hashlib
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import compress, count
@@ -64,7 +65,8 @@ class HashedTokens:
 
     def match_length(self, beginning: PrefixHashes) -> int:
         """Return the number of leading tokens known to match. A hashed block matches entirely or not at all."""
-        blocks = _common(self.blocks, beginning.blocks)
+        both = range(min(len(self.blocks), len(beginning.blocks)))
+        blocks = bisect_left(both, True, key=lambda index: self.blocks[index] != beginning.blocks[index])  # Hashes are chained.
         if blocks < len(beginning.blocks):
             return blocks * BLOCK
         return blocks * BLOCK + _common(self.tokens[blocks * BLOCK :][: len(beginning.rest)].tolist(), beginning.rest)

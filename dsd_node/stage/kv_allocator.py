@@ -11,6 +11,7 @@ import asyncio
 import logging
 import math
 import sys
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -148,7 +149,10 @@ class KvAllocator:
     def cached_tokens(self) -> int:
         """The tokens that were used within the prefix cache's lifetime and are still cached. Shared blocks count once."""
         texts = [prefix.text for prefix in self._in_use()] + (self.disk.used_within(self.kept.seconds) if self.disk else [])
-        return BLOCK * len({block for text in texts for block in text.blocks})
+        blocks = set[bytes]()
+        for text in texts:  # Hashes are chained, so all before a known one are known.
+            blocks.update(text.blocks[bisect_left(text.blocks, True, key=lambda block: block not in blocks) :])
+        return BLOCK * len(blocks)
 
     @property
     def _spare_bytes(self) -> int:

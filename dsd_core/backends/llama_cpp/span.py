@@ -77,8 +77,8 @@ MAX_SESSIONS = MAX_SEQUENCES // 2
 MAX_RESIDENT_WITH_STATE = 6
 """The conversations that stay resident if each needs a sliding window or recurrent states: four agents and two chats."""
 PREALLOCATED_CONTEXTS, MAX_PREALLOCATED_CELLS = 4, 1 << 18
-"""A GPU gets cells for at most this many full contexts ahead of need. llama.cpp scans all cells whenever a draft is dropped, which
-took 2 ms per pass for twice this many."""
+"""A GPU gets cells for at most this many full contexts ahead of need. llama.cpp scans all cells whenever a draft is dropped,
+which took 2 ms per pass for twice this many."""
 CHEAP_EVICTION_SHARE = 1 / 8
 """Prefixes of up to this share of a GPU's contents are evicted, where a resize would copy all of it."""
 

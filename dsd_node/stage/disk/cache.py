@@ -71,6 +71,8 @@ class DiskPrefixCache:
         self._unsaved_since: dict[Caller, float] = {}
         self._saving: asyncio.Task[None] | None = None
         self._writing, self._loading = asyncio.Lock(), asyncio.Lock()
+        self._pending_tokens = 0
+        """The tokens that the write under way has yet to copy."""
         self._expired_at = -math.inf
         self._has_warned = False
 
@@ -175,9 +177,9 @@ class DiskPrefixCache:
         try:
             if is_wanted:
                 with self._logging_failure():
-                    # It stays on the device until it is written if the disk lacks only its end, or host memory is short.
+                    # It stays on the device until it is written if that will be soon, or if host memory is short.
                     _, stored = self._store.match(_hash_of(prefix.caller), PrefixHashes(prefix.text.blocks))
-                    if 2 * stored < len(prefix.text):
+                    if 2 * (stored - self._pending_tokens) < len(prefix.text):
                         await swap_out(self._scheduler, prefix.kv_cache)
                         if await self._scheduler.run(partial(self._archive.move_to_host, prefix.kv_cache)):
                             has_left.set()
@@ -203,12 +205,14 @@ class DiskPrefixCache:
         saved = await self._scheduler.run(partial(self._archive.describe, prefix.kv_cache, prefix.line))
         if saved is None or saved.length > len(prefix.text):  # A cancelled takeover has shortened only its text.
             return True
-        pending = await asyncio.to_thread(self._store.begin, _hash_of(prefix.caller), prefix.text, saved)
+        pending = await asyncio.to_thread(self._store.begin, _hash_of(prefix.caller), prefix.text, saved, prefix.prompt_tokens)
         if pending is None:
             return True
         files: list[BlockFile] = []
         try:
+            first = min((block.start for block in pending.paths if block.start), default=0)
             for paths in _in_copies(pending.paths):
+                self._pending_tokens = max(block.stop for block in paths) - first
                 if (written := await self._copy_and_write(prefix, paths)) is None:
                     await asyncio.to_thread(self._store.abort, pending)
                     return False
@@ -217,6 +221,8 @@ class DiskPrefixCache:
         except (DsdError, TimeoutError):
             await asyncio.to_thread(self._store.abort, pending)
             raise
+        finally:
+            self._pending_tokens = 0
         nbytes = sum(file.nbytes for file in files)
         log.info("saved a prefix of %d tokens to the disk, with %d new bytes", pending.entry.saved.length, nbytes)
         return True

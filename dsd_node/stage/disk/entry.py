@@ -15,8 +15,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.prefix_hashes import HashedTokens
+from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS, HashedTokens
 from dsd_core.model.prefix_archive import Block, SavedPrefix
+from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 
 MAGIC = b"dsd-prefix-1\n"
 DIGEST_BYTES = 32
@@ -46,6 +47,13 @@ class Entry:
     files: tuple[StoredBlock, ...]
     used_at: float = 0.0
     """The Unix time of its last use, which is its file's modification time."""
+    prompt_tokens: int = 0
+    """How many of its tokens precede its last answer. It is not stored, and 0 if unknown."""
+
+    def is_superseded_by(self, text: HashedTokens) -> bool:
+        """Return whether `text` continues this entry, or is a longer turn that has dropped only its last answer."""
+        has_answer = self.prompt_tokens >= LONG_PREFIX_TOKENS and len(text) > len(self.text)
+        return text.starts_with(self.text.head(self.prompt_tokens - GENERATION_PROMPT_TOKENS) if has_answer else self.text)
 
     @property
     def name(self) -> str:

@@ -103,7 +103,7 @@ class PrefixStore:
         needed = (files[block] for block in saved.blocks)
         return saved, [BlockFile(str(self._path(file.name, BLOCK)), file.nbytes, file.sha256) for file in needed]
 
-    def begin(self, caller: str, text: HashedTokens, saved: SavedPrefix) -> PendingWrite | None:
+    def begin(self, caller: str, text: HashedTokens, saved: SavedPrefix, prompt_tokens: int = 0) -> PendingWrite | None:
         """Make room for a prefix, or for as much of it as fits. Return None if nothing is to be written.
 
         `commit` or `abort` must follow. Raises StorageFull if the disk has no room.
@@ -120,6 +120,7 @@ class PrefixStore:
             new = {name: index for index, name in enumerate(names) if name not in self._blocks}
             unwritten = (StoredBlock(name, block.nbytes, "") for name, block in zip(names, fitting.blocks, strict=True))
             entry = Entry(self._span, caller, text, fitting, tuple(self._blocks.get(file.name, file) for file in unwritten))
+            entry.prompt_tokens = prompt_tokens
             self._users.update(set(names))
             needed = _entry_bytes(entry) + sum(_on_disk(fitting.blocks[index].nbytes) for index in new.values())
             if not self._make_room(needed, self._superseded_by(entry)):
@@ -192,7 +193,7 @@ class PrefixStore:
 
     def _superseded_by(self, entry: Entry) -> list[Entry]:
         """Return the caller's entries whose text `entry` continues. A conversation does not return to them."""
-        return [older for older in self._owned_by(entry.caller) if entry.text.starts_with(older.text)]
+        return [older for older in self._owned_by(entry.caller) if older.is_superseded_by(entry.text)]
 
     def _within_budget(self, saved: SavedPrefix) -> SavedPrefix | None:
         """Return the longest usable part of a prefix that the whole budget can hold."""

@@ -116,8 +116,8 @@ async def test_a_first_prefill_downloads_only_its_hidden_states(rig, new_swarm):
             node = await new_swarm.start(model, layers, keep_seconds=600.0)
         machine.card.reset_counts()
     async with Client(new_swarm.addresses, str(model), "none", audit=None) as client:
-        await Agent(client, 1).turn(30_000)
-    ratio = sum(machine.card.counts().down.nbytes for machine in machines) / (30_000 * 4 * node.engine.span.hidden_size)
+        await Agent(client, 1).turn(15_000)
+    ratio = sum(machine.card.counts().down.nbytes for machine in machines) / (15_000 * 4 * node.engine.span.hidden_size)
     print(f"downloaded {ratio:.3f} times the hidden states")
     assert 1 <= ratio <= 1.1
 
@@ -196,7 +196,7 @@ async def test_the_disk_gets_only_new_blocks_and_restores_them(rig, name, tmp_pa
     with machine.entered():
         async with machines.running() as client:
             agent, span = Agent(client, 1), machines.swarm.nodes[0].engine.span
-            await agent.turn(30_000)
+            await agent.turn(20_000)
             await machines.until_saved(len(agent.prompt) + ANSWER - 1)
             card.reset_counts()
             before = set(machines.files("*.block"))
@@ -207,6 +207,7 @@ async def test_the_disk_gets_only_new_blocks_and_restores_them(rig, name, tmp_pa
                 await machines.until_saved(len(agent.prompt) + ANSWER - 1)
             monkeypatch.setattr(cache, "SAVE_AFTER_SECONDS", 1000.0)
             await agent.turn(1000)  # The stop evicts it unsaved.
+        assert len(machines.files("*.prefix")) == 1, "each turn replaces the one before"
         written = sum(path.stat().st_size for path in set(machines.files("*.block")) - before)
         # A block is saved once more, without its sliding layers, when the window has passed it.
         limit = 6 * span.kv_bytes(1000 + BLOCK_TOKENS) * (1.6 if name == SLIDING else 1.01)

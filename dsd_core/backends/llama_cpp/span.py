@@ -79,6 +79,8 @@ MAX_RESIDENT_WITH_STATE = 6
 PREALLOCATED_CONTEXTS, MAX_PREALLOCATED_CELLS = 4, 1 << 18
 """A GPU gets cells for at most this many full contexts ahead of need. llama.cpp scans all cells whenever a draft is dropped,
 which took 2 ms per pass for twice this many."""
+PREALLOCATION_ATTEMPTS = 6
+"""Each asks for a quarter less, so a card that a game has mostly filled still gets some cells ahead of need."""
 CHEAP_EVICTION_SHARE = 1 / 8
 """Prefixes of up to this share of a GPU's contents are evicted, where a resize would copy all of it."""
 
@@ -433,11 +435,14 @@ class LlamaSpan(SharedCacheSpan):
         self._require_room(allocation, occupancy)
         needed = self._needs_after_resize(occupancy)
         size, self._is_shrunk = self._ample(needed, occupancy.copied_bytes), False
-        halfway = replace(needed, cells=round_cells((needed.cells + size.cells) // 2))
-        for ahead_of_need in dict.fromkeys((size, halfway)):
-            if ahead_of_need != needed:
-                with suppress(OutOfCapacity):  # The driver has promised more than it has.
-                    return self._rebuild(ahead_of_need)
+        # The driver may have promised more than it has. Each attempt copies the contents.
+        attempts, min_rows = (2, self._pass_limit.min_rows) if self._kv_caches else (PREALLOCATION_ATTEMPTS, self._max_rows)
+        for _ in range(attempts):
+            if size == needed:
+                break
+            with suppress(OutOfCapacity), self._pass_limit.keeping(min_rows):
+                return self._rebuild(size)
+            size = replace(size, cells=needed.cells + (size.cells - needed.cells) * 3 // 4 // CELL_STEP * CELL_STEP)
         self._rebuild(needed)
 
     def _ample(self, needed: CacheSize, copied_bytes: int) -> CacheSize:

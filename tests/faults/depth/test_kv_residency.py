@@ -72,7 +72,7 @@ def assert_nothing_moved(machine, node, name):
 async def test_a_conversation_grows_in_place_over_30_turns_beside_a_chat(rig, name, spec):
     async with serving(rig, name, spec) as (machine, node, client):
         agent, chat = Agent(client, 1), Agent(client, 2, caller="second user")
-        replayed = 32 * (name == HYBRID)  # from the checkpoint before a prompt's end
+        replayed = 64 * (name == HYBRID)  # from the checkpoint before a prompt's end
         await agent.turn(1500)
         allocations = len(machine.card.counts().allocations)
         for _ in range(30):
@@ -164,10 +164,12 @@ async def test_a_card_that_fills_up_in_mid_turn_changes_nothing(rig, name):
 
 @pytest.mark.parametrize("name", [DENSE, SLIDING])
 async def test_a_conversation_survives_a_refusal_by_a_full_card(rig, name):
-    async with serving(rig, name) as (machine, _, client):
-        agent = Agent(client, 1)
+    async with serving(rig, name) as (machine, node, client):
+        agent, pass_rows = Agent(client, 1), node.engine.span.max_pass_rows
         with machine.card.filled(leaving=64 * MIB):
-            await agent.turn(5000)
+            await agent.turn(2000)
+            assert node.engine.span.max_pass_rows == pass_rows, "spare cells never cost rows"
+        with machine.card.filled():
             with pytest.raises(OutOfCapacity, match=r"^[^\n]*close other programs[^\n]*$"):
                 await agent.turn(30_000)
             assert await agent.turn(100, dropped=30_000) == 0
@@ -178,6 +180,7 @@ async def test_without_host_memory_for_a_swap_a_displaced_conversation_is_prefil
         with machine.card.filled(leaving=64 * MIB):
             first, second = Agent(client, 1), Agent(client, 2)
             await first.turn(10)
+        with machine.card.filled():
             most = node.engine.span._cells * 2 // 3
             await first.turn(most)
             await second.turn(most)

@@ -45,3 +45,12 @@ class PassLimit:
         except OutOfCapacity:
             self.min_rows = min_rows
             raise
+
+    @contextmanager
+    def keeping(self, rows: int) -> Iterator[None]:
+        """Require passes of `rows` rows within the block, whose allocation is not worth smaller ones."""
+        min_rows, self.min_rows = self.min_rows, rows
+        try:
+            yield
+        finally:
+            self.min_rows = min_rows

@@ -109,8 +109,6 @@ def predict(rig: Rig, model: Path, count: int, spec: MachineSpec) -> Placement |
 async def run(rig: Rig, model: Path, count: int, spec: MachineSpec) -> Placement:
     """Start `dsd up` on `count` machines, and return what the founder's gateway says of the swarm."""
     machines = [rig.machine(spec) for _ in range(count)]
-    for machine in machines:  # Each would otherwise hash the whole model, on the same few cores.
-        machine.environment["DSD_SHARE_WEIGHTS"] = "0"
     try:
         async with dsd_up(rig, model, machines) as members:
             return await placement_of(members)

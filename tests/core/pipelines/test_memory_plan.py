@@ -60,3 +60,16 @@ def test_a_span_that_fits_the_gpus_never_spills_for_a_longer_context_or_larger_p
         alone = MemoryPlanner(parts, replace(hardware, spill_budget=0), workload).layout(span)
         if alone and alone.pass_rows >= 512:
             assert not MemoryPlanner(parts, hardware, workload).layout(span).spills, seed
+
+
+def test_a_drafter_that_gives_way_costs_a_single_gpu_no_context():
+    lent = 0
+    for seed in range(300):
+        parts, hardware, workload, span = random_case(seed)
+        hardware = replace(hardware, gpus=hardware.gpus[:1], spill_budget=0)
+        workloads = (replace(workload, drafter_bytes=nbytes, drafter_gives_way=True) for nbytes in (0, 500 * MB))
+        alone, shared = (MemoryPlanner(parts, hardware, each).layout(span) for each in workloads)
+        if alone and alone.gpus:
+            assert shared.tokens > alone.tokens - 256, seed
+            lent += shared.cache_beside_drafter > 0
+    assert lent > 5

@@ -58,14 +58,6 @@ def gpt_oss_120b(folder: Path) -> Path:
     return write(folder / "gpt-oss.gguf", settings, outer, [shapes] * 36, lambda _, name: MXFP4 if "exps" in name else Q8_0)
 
 
-def minimax_m2(folder: Path) -> Path:
-    settings, shapes = attention(3072, 48, 8, 128)
-    settings |= {"expert_count": 256, "expert_used_count": 8, "expert_feed_forward_length": 1536, "feed_forward_length": 1536}
-    shapes |= {f"{name}_exps": (*shape, 256) for name, shape in mlp(3072, 1536).items()}
-    outer = TensorShape(Q6_K, (3072, 200_064))
-    return write(folder / "minimax-m2.gguf", settings, outer, [shapes] * 62, lambda layer, name: q4_k_m(layer, name[:8]))
-
-
 def with_lookup_table(folder: Path, architecture: str, rows: int) -> Path:
     """Write a small model whose per-layer embeddings have `rows` rows of 8,704 bytes."""
     settings, shapes = attention(2048, 16, 2, 128)

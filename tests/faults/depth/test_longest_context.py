@@ -1,0 +1,66 @@
+"""Under `dsd up`, a conversation gets all the context that the machines hold, and beyond that advice that works."""
+
+import asyncio
+import os
+import re
+import sys
+
+import pytest
+
+from benchmarks.emulation.virtual_gpu.card import MIB
+from benchmarks.emulation.virtual_gpu.counts import Role
+from benchmarks.emulation.virtual_gpu.machine import pc
+from benchmarks.emulation.virtual_gpu.swarm import Conversation, dsd_up
+from dsd_core.errors import DsdError
+
+
+async def drafts_with_model(member) -> bool:
+    """Return whether one of a few short chats uses the draft model. The gateway answers while that loads."""
+    for number in range(40):
+        member.machine.card.reset_counts()
+        await Conversation(member.url, f"chat {number}").turn(50, max_tokens=32)
+        if member.machine.card.counts().passes_of(Role.DRAFTER):
+            return True
+        await asyncio.sleep(1)
+    return False
+
+
+async def test_the_drafter_gives_way_to_a_long_prompt_and_returns_when_its_cache_expires(rig):
+    machine = rig.machine(pc(12))
+    card = machine.card
+    machine.environment |= {"DSD_KEEP": "0.25"}
+    async with dsd_up(rig, rig.model("Qwen3-8B"), [machine], "--prefix-cache-disk=0") as (member,):
+        assert await drafts_with_model(member)
+        agent, context = Conversation(member.url), await member.context_length()
+        assert context > 38_000
+        card.reset_counts()
+        card.set_time_scale(0)
+        first = await agent.turn(30_000)
+        second = await agent.turn(context - 31_000)
+        assert second.cached_tokens > first.prompt_tokens - 64
+        assert not card.counts().failed_allocations
+        assert card.counts().min_free_bytes > 700 * MIB, "only the drafter's driver context comes out of the headroom"
+
+        card.reset_counts()
+        await agent.turn(100)
+        assert (card.counts().allocations, card.counts().passes_of(Role.DRAFTER)) == ([], [])
+        card.set_time_scale(1)
+        assert await drafts_with_model(member)
+        assert "drafter failed" not in member.log
+
+
+async def test_a_refusal_keeps_the_cache_and_names_a_setting_that_fits_the_prompt(rig):
+    machines = [rig.machine(pc(2.5)) for _ in range(2)]
+    async with dsd_up(rig, rig.model("Qwen3-30B-A3B", layers=8), machines, layers=["0:4", "4:8"]) as members:
+        agent, context = Conversation(members[0].url), await members[0].context_length()
+        first = await agent.turn(1000)
+        with pytest.raises(DsdError, match=rf"^400: this model's maximum context length is {context} tokens.*$") as refusal:
+            await agent.turn(context * 3 // 2)
+        assert (await agent.turn(100)).cached_tokens > first.prompt_tokens - 64
+
+        advised = re.search(r"run `dsd (.*)` on each machine", str(refusal.value))[1].split()
+        for member in members:
+            command = sys.executable, "-m", "dsd_launcher", *advised, f"--data-dir={member.home.directory}"
+            process = await asyncio.create_subprocess_exec(*command, env=os.environ | member.machine.environment)
+            assert await process.wait() == 0
+        assert (await agent.turn(context * 3 // 2, max_tokens=1)).prompt_tokens > context * 3 // 2

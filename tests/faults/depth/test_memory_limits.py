@@ -1,0 +1,78 @@
+"""On every kind of machine, a span allocates its planned context, and no KV cache takes the headroom."""
+
+from contextlib import closing, suppress
+
+import pytest
+
+from benchmarks.emulation.virtual_gpu.card import MIB
+from benchmarks.emulation.virtual_gpu.machine import mac, pc, strix_halo
+from benchmarks.emulation.virtual_gpu.swarm import Conversation, dsd_up
+from benchmarks.placement.what_fits import placement_of
+from dsd_core.backends.shared_models import with_any_head
+from dsd_core.errors import OutOfCapacity
+from dsd_core.model import host_memory
+from dsd_core.model.memory_options import MemoryOptions
+from tests.virtual_gpu import Planned
+
+ESTIMATE_ERROR = 100 * MIB
+"""How much of the headroom the planner's estimate of the compute buffers may cost."""
+CASES = {
+    "sliding layers": (pc(12, ram_gib=60), "gpt-oss-120B", 8, range(2, 6), "f16"),
+    "experts in RAM": (pc(8, ram_gib=60), "gpt-oss-120B", 6, range(6), "f16"),
+    "few layers": (pc(12, ram_gib=60), "Qwen3-30B-A3B", 6, range(2, 6), "f16"),
+    "quantised cache": (pc(12, ram_gib=60), "Llama-3.3-70B", 6, range(6), "q8_0"),
+    "hybrid": (pc(12, ram_gib=60), "Qwen3.5-27B", 8, range(8), "f16"),
+    "draft head": (pc(12, ram_gib=60), "Qwen3.5-27B-MTP", 8, range(8), "f16"),
+    "two cards": (pc(8, 8), "Llama-3.3-70B", 12, range(12), "f16"),
+    "two unequal cards": (pc(8, 4), "Qwen3-30B-A3B", 16, range(14), "f16"),
+    "mac": (mac(16), "Qwen3-8B", None, range(36), "f16"),
+    "strix halo": (strix_halo(24, dedicated_gib=12), "Qwen3-30B-A3B", 8, range(8), "f16"),
+    "integrated": (strix_halo(16, dedicated_gib=0), "Qwen3-30B-A3B", 8, range(8), "f16"),
+}
+
+
+def headroom(free: int) -> int:
+    return free - host_memory.without_headroom(free)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_sessions_fill_the_planned_cache_and_leave_the_headroom(rig, case):
+    spec, name, layers, served, cache_type = CASES[case]
+    machine = rig.machine(spec)
+    with machine.entered():
+        model = Planned(rig.model(name, layers), 4096, 4)
+        runtime = model.runtime().with_memory(MemoryOptions(cache_type))
+        runtime = with_any_head(model.source, runtime, None) or runtime
+        with closing(runtime.load(served)) as span:
+            tokens = runtime.planner().context_tokens(span.layout)
+            sessions = [span.reserve(tokens)]
+            with suppress(OutOfCapacity):  # Many sessions need more sequences, each with a row of logits.
+                sessions += (span.reserve(64) for _ in range(17))
+            while (tokens := tokens // 2) > 256:
+                with suppress(OutOfCapacity):
+                    while True:
+                        sessions.append(span.reserve(tokens))
+            assert (len(span.layout.gpus), span.max_pass_rows) == (len(machine.cards), span.layout.pass_rows)
+            assert host_memory.available_bytes() >= headroom(host_memory.total_bytes())
+    for card in machine.cards:
+        assert not card.counts().failed_allocations
+        assert card.counts().min_free_bytes >= headroom(card.total_bytes) - ESTIMATE_ERROR
+
+
+@pytest.mark.parametrize("spec", [pc(2, 2), mac(4.5), strix_halo(4, dedicated_gib=2)], ids=["two cards", "mac", "strix halo"])
+async def test_a_next_turn_near_the_planned_context_stays_on_the_gpus(rig, spec):
+    machine = rig.machine(spec)
+    async with dsd_up(rig, rig.model("Qwen3-8B", layers=12), [machine], "--drafter=recall") as members:
+        placement, chat = await placement_of(members), Conversation(members[0].url)
+        assert placement.tier == "GPU"
+        for card in machine.cards:
+            card.set_time_scale(0)
+            card.reset_counts()
+        first = await chat.turn(placement.context - 1000)
+        for card in machine.cards:
+            assert card.counts().min_free_bytes >= headroom(card.total_bytes) - ESTIMATE_ERROR
+            card.reset_counts()
+        assert (await chat.turn(200)).cached_tokens > first.prompt_tokens - 64
+        for counts in (card.counts() for card in machine.cards):
+            assert 200 < counts.rows < 500
+            assert (counts.up.kv.nbytes, counts.failed_allocations) == (0, [])

@@ -1,7 +1,7 @@
 """Time a coding agent's turns over HTTP at several depths of context, on emulated machines.
 
-    python -m benchmarks devices agent_turns VOCABULARY TEMPLATE --rpc DIR                           one agent
-    python -m benchmarks devices agent_turns VOCABULARY TEMPLATE --agents 4 --depths 500,30000       four at once
+    python -m benchmarks devices agent_turns --tokenizer VOCABULARY --template TEMPLATE --rpc DIR
+    python -m benchmarks devices agent_turns --tokenizer VOCABULARY --template TEMPLATE --agents 4 --depths 500,30000
 
 The published files are llama.cpp's models/ggml-vocab-qwen2.gguf and models/templates/Qwen3-Coder.jinja. The models have random
 weights, attention costs nothing, and prefill almost nothing. Whatever grows with the depth is therefore work on the host.
@@ -67,8 +67,8 @@ class Depth:
 def _parser() -> argparse.ArgumentParser:
     parser = settings.step_parser("agent_turns", __doc__)
     add = parser.add_argument
-    add("vocabulary", type=Path, help="a GGUF file with a tokenizer")
-    add("template", type=Path, help="a chat template")
+    add("--tokenizer", type=Path, required=True, metavar="FILE", help="a GGUF file with a tokenizer")
+    add("--template", type=Path, required=True, metavar="FILE", help="a chat template")
     add("--profile", choices=PROFILES, default="dense", help="(%(default)s)")
     add("--link", choices=LINKS, default="lan", help="(%(default)s)")
     add("--machines", type=positive, default=2, metavar="N", help="(%(default)s)")
@@ -86,7 +86,7 @@ def _parser() -> argparse.ArgumentParser:
 
 async def main(arguments: Sequence[str]) -> None:
     given = _parser().parse_args(arguments)
-    pair = cached_pair(given.models, given.vocabulary, given.template)
+    pair = cached_pair(given.models, given.tokenizer, given.template)
     systems = {f"DSD{suffix}": (_gateway, checkout) for suffix, checkout in settings.checkouts(given.against).items()}
     if given.rpc:
         systems["RPC"] = _llama_server, THIS_CHECKOUT

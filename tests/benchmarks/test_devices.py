@@ -166,7 +166,8 @@ async def test_deep_agent_turns_cost_the_stages_and_the_drafter_only_their_new_t
     vocabulary, template = build_family("bpe-gguf", tmp_path).file, tmp_path / "chat.jinja"
     template.write_text(TEMPLATE)
     sizes = f"--agents 2 --depths 1,6000 --turns 2 --tokens 32 --models {tmp_path}"
-    await main(["agent_turns", str(vocabulary), str(template), *sizes.split(), "--flags=--speculation blocking --lookahead 2"])
+    files = f"--tokenizer={vocabulary}", f"--template={template}"
+    await main(["agent_turns", *files, *sizes.split(), "--flags=--speculation blocking --lookahead 2"])
     shallow, deep, _, deep_work = rows_of(capsys.readouterr().out)
     assert int(shallow[1]) < DRAFTER_CONTEXT < int(deep[1])
     assert 0 < int(deep[2]) < 700, "a turn's uncached tokens, of a small vocabulary"

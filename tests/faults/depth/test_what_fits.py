@@ -4,15 +4,22 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.placement.what_fits import HOMES, MODELS, heading, predict, run
+from benchmarks.placement.what_fits import HOMES, MODELS, Placement, heading, predict, run
+from dsd_core.pipelines.partition.split_choice import AGREEMENT_SLACK
 
 LINES = (Path(__file__).parents[3] / "README.md").read_text("utf-8").splitlines()
 
 
 def stated(row: str) -> list[str]:
-    """Return the cells of a row, without the mark of a prediction."""
     line = next(line for line in LINES if line.startswith(f"| {row} |"))
-    return [cell.strip(" *") for cell in line.split("|")[2:-1]]
+    return [cell.strip() for cell in line.split("|")[2:-1]]
+
+
+def assert_near(placement: Placement, cell: str) -> None:
+    """Real nodes adopt a peer's claim whose context is within AGREEMENT_SLACK of the best, so their runs differ by that."""
+    tier, thousands = cell.rstrip("k*").split(", ")
+    assert placement.tier == tier
+    assert int(thousands) / AGREEMENT_SLACK <= placement.context / 1000 < (int(thousands) + 1) * AGREEMENT_SLACK
 
 
 def test_the_models_have_the_stated_sizes(rig):
@@ -21,7 +28,12 @@ def test_the_models_have_the_stated_sizes(rig):
 
 @pytest.mark.parametrize("home", HOMES)
 def test_placement_predicts_every_cell(rig, home):
-    assert stated(home) == [str(predict(rig, rig.model(name), *HOMES[home]) or "no") for name in MODELS]
+    for name, cell in zip(MODELS, stated(home), strict=True):
+        placement = predict(rig, rig.model(name), *HOMES[home])
+        if cell.endswith("k"):
+            assert_near(placement, cell)
+        else:
+            assert cell == (f"{placement}*" if placement else "no")
 
 
 @pytest.mark.parametrize(
@@ -32,4 +44,4 @@ def test_placement_predicts_every_cell(rig, home):
     ],
 )
 async def test_dsd_up_gives_the_stated_context_where_memory_is_tightest(rig, home, name):
-    assert str(await run(rig, rig.model(name), *HOMES[home])) == stated(home)[MODELS.index(name)]
+    assert_near(await run(rig, rig.model(name), *HOMES[home]), stated(home)[MODELS.index(name)])

@@ -48,6 +48,7 @@ class StatePlanner(Planner):
     def keep(self, branches: SessionTree, line: Sequence[int]) -> None:
         super().keep(branches, line)
         state_tree(branches).commit(branches.tokens[len(line)])
+        state_tree(branches).is_new_request = True
 
     def free(self, branches: SessionTree, nodes: Iterable[int]) -> None:
         for node in branches.to_free(nodes):

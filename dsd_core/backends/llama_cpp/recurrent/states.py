@@ -37,7 +37,7 @@ class Checkpoint(Enum):
     """The places to which later requests usually return."""
 
     PROMPT = "shortly before the end of the latest question, from where a template may rewrite a whole tool loop"
-    STEP = "shortly before the end of the latest prompt that ends with a tool's result"
+    STEP = "shortly before the end of the latest prompt that ends with a tool's result, or that precedes the latest question"
     FORK = "where a prompt left the cached text, such as the end of a system prompt"
 
 
@@ -93,6 +93,8 @@ class StateTree(SessionTree):
         self.checkpoints: dict[Checkpoint, State] = {}
         self.prompt_checkpoint = Checkpoint.PROMPT
         """The checkpoint that moves along with the prefill."""
+        self.is_new_request = True
+        """Whether the checkpoints are still those of earlier requests."""
         self.drafts: list[State] = []
         """The states below the tip, oldest first."""
         self.saved_sequences = 0
@@ -241,6 +243,14 @@ class StateTree(SessionTree):
             self._planned = self.prompt_checkpoint, length
 
     def _take_checkpoint(self, kind: Checkpoint) -> None:
+        """Copy the anchor. A new question keeps the last checkpoint before it, or editing it would replay all tokens."""
+        if kind is Checkpoint.PROMPT and self.is_new_request and kind in self.checkpoints:
+            question, step = self.checkpoints[kind], self.checkpoints.get(Checkpoint.STEP)
+            if step is None or step.length < question.length:
+                self.checkpoints[Checkpoint.STEP] = self.checkpoints.pop(kind)
+                if step is not None:
+                    self._pool.release(step.sequence)
+        self.is_new_request &= kind is Checkpoint.FORK
         if kind in self.checkpoints:
             self._pool.release(self.checkpoints[kind].sequence)
         self.checkpoints[kind], self._planned = self.copy_of(self.anchor), None

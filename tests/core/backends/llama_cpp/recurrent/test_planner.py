@@ -116,6 +116,16 @@ def test_a_prompt_leaves_a_checkpoint_near_its_end(length: int, chunk: int) -> N
     assert length - 128 <= tree.checkpoints[Checkpoint.PROMPT].length <= length - 8
 
 
+def test_a_new_question_keeps_the_checkpoint_before_it() -> None:
+    library, tree = prefilled(300)
+    for length in (300, 600):
+        library.planner.keep(tree, range(1, length + 1))
+        for start in range(length, length + 300, 100):
+            library.compute({tree: chain(range(start + 1, start + 101), start, start + 100)}, asks=start == length + 200)
+        assert length - 128 <= tree.deepest_above(tree.tokens[length + 1]).length <= length
+        assert len(library.sequences) == 3
+
+
 def test_a_long_replay_comes_in_chunks_and_leaves_a_checkpoint() -> None:
     library, tree = prefilled(300)
     for _ in range(3):

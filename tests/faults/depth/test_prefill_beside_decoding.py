@@ -1,0 +1,58 @@
+"""A long prompt beside a running answer, by the card's modelled time and its counts."""
+
+import asyncio
+
+import pytest
+
+from benchmarks.emulation.virtual_gpu.card import CardSpec
+from benchmarks.emulation.virtual_gpu.machine import MachineSpec
+from dsd_client import Client
+from dsd_core.tasks import cancel_all
+from dsd_node.stage.calibration import calibrate
+from tests.conftest import eventually
+from tests.virtual_gpu import Planned
+
+
+@pytest.mark.parametrize(
+    ("name", "layers", "gib", "slowdown", "tokens"),
+    [("Qwen3-30B-A3B", 12, 24, 4, 17_000), ("Llama-3.3-70B", 8, 24, 5, 3000), ("Qwen3-30B-A3B", 8, 3.5, 6, 12_000)],
+    ids=["mixture", "dense", "experts in RAM"],
+)
+async def test_a_prompt_beside_an_answer_costs_little_more_than_alone(rig, new_swarm, name, layers, gib, slowdown, tokens):
+    spec, model = CardSpec(gib), Planned(rig.model(name, layers), context=tokens + 8000)
+    machine = rig.machine(MachineSpec((spec,)))
+    card = machine.card
+    card.set_time_scale(0)
+    with machine.entered():
+        node = await new_swarm.start(model, range(layers))
+    assert node.engine.span.layout.uploads == (gib < 24)
+    card.set_time_scale(slowdown)  # A few layers then take as long as a whole stage.
+    node.engine.uses_cpu = False
+    await calibrate(node.engine)
+
+    async def prefill(client, token):
+        """Return the modelled cost of a prompt's passes with their uploads, and their number."""
+        card.reset_counts()
+        await client.generate([token] * tokens, max_new_tokens=1)
+        counts = card.counts()
+        passes = [each for each in counts.passes if each.rows > 1]
+        return sum(each.seconds for each in passes) + counts.up.weights.nbytes / spec.bus_bandwidth, len(passes)
+
+    async def answer(client):
+        async for chunk in client.stream([1000], max_new_tokens=7000, speculation="off"):
+            chunks.append(chunk)
+
+    async with Client(new_swarm.addresses, str(model), "none") as client:
+        chunks, answering = [], asyncio.create_task(answer(client))
+        try:
+            await eventually(lambda: len(chunks) > 8)
+            chunks.clear()
+            beside, passes = await prefill(client, 2000)
+            assert not answering.done()
+        finally:
+            await cancel_all([answering])
+        await new_swarm.is_free()
+        alone, lone_passes = await prefill(client, 3000)
+    print(f"{beside / alone:.2f} times the cost, in {passes} passes instead of {lone_passes}, beside {len(chunks)} tokens")
+    assert beside < 1.35 * alone
+    assert len(chunks) >= passes / 2

@@ -37,6 +37,7 @@ from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import LaneId, TokenId
+from dsd_core.decoding.prefix import as_array
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.shape import ModelShape
@@ -158,7 +159,7 @@ class Auditor:
         if not claim.choices:
             return
         self.blocks_heard += blocks_of(len(claim.choices))
-        now, prompt = time.monotonic(), np.asarray(claim.prompt, np.uint32)
+        now, prompt = time.monotonic(), as_array(claim.prompt)
         backlog = Backlog[Claim]()
         if claim.kept is not None:
             backlog = self._backlogs.of(claim.peers, claim.kept.tag(claim.peers[0]), prompt, now)

@@ -18,10 +18,11 @@ from typing import Generic, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.prefix_hashes import BLOCK
 
 Claim = TypeVar("Claim")
-Tokens = NDArray[np.uint32]
+Tokens = NDArray[np.int64]
 
 WORK_SHARE = 0.05
 """The expected rows that default audits compute, as a share of the rows of the requests."""
@@ -41,7 +42,7 @@ class _Turn(Generic[Claim]):
     prompt_tokens: int
     recheck_rows: int
     shared: int
-    tail: Tokens = field(default_factory=lambda: np.empty(0, np.uint32))
+    tail: Tokens = field(default_factory=lambda: np.empty(0, np.int64))
 
     @property
     def extra_rows(self) -> int:
@@ -56,23 +57,23 @@ class Backlog(Generic[Claim]):
         self.pipeline = pipeline
         self.caller = caller
         self.used_at = 0.0
-        self.tokens: Tokens = np.empty(0, np.uint32)
+        self.tokens: Tokens = np.empty(0, np.int64)
         """The latest prompt and its answer."""
         self._prompt_tokens = 0
         self._turns: list[_Turn[Claim]] = []
 
     def continued_tokens(self, prompt: Tokens) -> int:
         """Return how many tokens `prompt` shares with this conversation, or 0 if it belongs to another."""
-        shared = common_length(self.tokens, prompt)
+        shared = common_prefix(self.tokens, prompt)
         return shared if shared >= CONTINUED_SHARE * self._prompt_tokens else 0
 
     def add(self, claim: Claim, prompt: Tokens, answer: Sequence[int], recheck_rows: int = 0) -> None:
         """Append an answer, whose audit may compute `recheck_rows` besides its prompt and itself."""
         if self._turns:
             last = self._turns[-1]
-            last.shared = common_length(self.tokens, prompt[:-1])
+            last.shared = common_prefix(self.tokens, prompt[:-1])
             last.tail = self.tokens[last.shared :].copy()
-        self.tokens, self._prompt_tokens = np.concatenate([prompt, np.array(answer, np.uint32)]), len(prompt)
+        self.tokens, self._prompt_tokens = np.concatenate([prompt, np.array(answer, np.int64)]), len(prompt)
         self._turns.append(_Turn(claim, len(prompt), recheck_rows, shared=len(self.tokens)))
         while len(self._turns) > MAX_TURNS or self.audit_rows > MAX_COST_RATIO * (len(self.tokens) + recheck_rows):
             del self._turns[0]
@@ -120,10 +121,3 @@ class Backlogs(Generic[Claim]):
     def lengths_on(self, peer: Hashable) -> list[int]:
         """Return the tokens of each conversation that `peer` serves."""
         return [len(each.tokens) for each in self._backlogs if peer in each.pipeline]
-
-
-def common_length(one: Tokens, other: Tokens) -> int:
-    """Return the length of the common prefix of two token arrays."""
-    length = min(len(one), len(other))
-    differs = one[:length] != other[:length]
-    return int(differs.argmax()) if differs.any() else length

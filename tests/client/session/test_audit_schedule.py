@@ -13,9 +13,10 @@ from dsd_client.session import auditing
 from dsd_client.session.auditing import MAX_QUEUED_AUDITS, Auditor, Claim
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_core.decoding.choice.audit import AuditBook, Severity, blocks_of
-from dsd_core.decoding.choice.audit_budget import Backlog, common_length
+from dsd_core.decoding.choice.audit_budget import Backlog
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_core.wire.v1 import stage_pb2
@@ -34,7 +35,7 @@ def seeded_draws(monkeypatch):
 
 def conversation(first, step, turns, params=GREEDY, *, keeps_answers=False):
     """Return the claims of a conversation whose prompt has `first` tokens, and `step` more in each turn."""
-    text, kept, claims, cached = np.arange(first + step * turns + ANSWER, dtype=np.uint32), PrefixIndex(b"secret"), [], 0
+    text, kept, claims, cached = np.arange(first + step * turns + ANSWER, dtype=np.int64), PrefixIndex(b"secret"), [], 0
     for turn in range(turns):
         length = first + step * turn
         answer = tuple(text[length : length + ANSWER].tolist()) if keeps_answers else (turn,) * ANSWER
@@ -58,9 +59,9 @@ def audited_after(auditor, claim):
 
 def rows_to_check(claims):
     """Count the rows of a checker whose prefix cache starts empty, if it doubts every token that it can."""
-    rows, cached = 0, np.empty(0, np.uint32)
+    rows, cached = 0, np.empty(0, np.int64)
     for claim in claims:
-        shared = common_length(cached, claim.prompt)
+        shared = common_prefix(cached, claim.prompt)
         rows += claim.length - (shared if shared == len(cached) else shared // BLOCK * BLOCK)
         rows += 2 * len(claim.tokens) * (claim.rule.params.top_p < 1)
         cached = np.concatenate([claim.prompt, claim.tokens])
@@ -150,14 +151,14 @@ def test_the_documented_chances_that_one_answer_of_an_agent_is_checked():
 def test_neither_repetition_nor_a_false_cache_report_makes_the_chance_vanish():
     assert probabilities(QUESTION * 200).min() >= 0.05 / 1.5
     backlog = Backlog()
-    backlog.add(None, np.zeros(999_999, np.uint32), [1])
+    backlog.add(None, np.zeros(999_999, np.int64), [1])
     assert backlog.probability(cached_tokens=10**9) == pytest.approx(0.05 / 10**6)
 
 
 def test_a_backlog_restores_the_prompts_of_edited_turns():
-    rng, backlog, text, prompts = np.random.default_rng(1), Backlog(), np.arange(20_000, dtype=np.uint32), []
+    rng, backlog, text, prompts = np.random.default_rng(1), Backlog(), np.arange(20_000, dtype=np.int64), []
     for turn in range(40):
-        prompts.append(np.append(text[: len(text) - rng.choice([0, 5, 90])], rng.integers(9, size=turn % 3, dtype=np.uint32)))
+        prompts.append(np.append(text[: len(text) - rng.choice([0, 5, 90])], rng.integers(9, size=turn % 3, dtype=np.int64)))
         backlog.add(turn, prompts[-1], [turn] * 20)
         text = backlog.tokens
     assert [prompt.tolist() for _, prompt in backlog.take()] == [prompt.tolist() for prompt in prompts]

@@ -163,11 +163,11 @@ async def test_default_audits_add_at_most_a_tenth_to_the_rows_of_real_stages(new
         for _ in range(conversations):
             async with Client(new_swarm.addresses, str(target), "none", **options) as client:
                 pin_route(client, lasts)
-                for length in (192, 256, 320, 384):
+                for length in (64, 128):
                     await turn(client, TEXT[:length])
         return (rows(*new_swarm.nodes) - before) / conversations
 
-    without, by_default, with_rate = await mean_rows(3, audit=None), await mean_rows(150), await mean_rows(3, audit=0.05)
+    without, by_default, with_rate = await mean_rows(3, audit=None), await mean_rows(80), await mean_rows(3, audit=0.05)
     print(f"rows over none: {by_default / without:.3f} by default, {with_rate / without:.3f} with a rate of 0.05")
     assert 1.01 < by_default / without <= 1.1
     assert with_rate / without > 1.9

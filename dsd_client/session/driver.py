@@ -254,6 +254,8 @@ class Conversation:
             case OpenLane():
                 self._start(self._open_lane, action.replica)
             case CloseLane():
+                if link := self._links.get(action.lane):
+                    self._source.left(link)
                 self._close(action.lane)
             case Finish():
                 self.finish_reason = action.reason

@@ -103,6 +103,8 @@ class LaneSource:
         """The pipeline that was selected last, when every candidate had been tried."""
         self._failed: dict[PeerName, float] = {}
         """The time at which each stage was last part of a failed lane."""
+        self._left: set[tuple[PeerName, ...]] = set()
+        """The pipelines whose latest lane was lost or replaced."""
         self._used: dict[PeerName, Stage] = {}
         """The stages of every lane that was begun."""
         self._next = LaneId(1)
@@ -391,6 +393,8 @@ class LaneSource:
 
     def lost(self, link: LaneLink, error: DsdError, *, is_answering: bool = False) -> None:
         """Record a lane's failure and avoid its stages for a while, unless a prefix cache miss may be the only cause."""
+        if not _is_full(error):
+            self.left(link)
         if is_answering and link.is_open:
             self._resumes = link.session_id
         if _is_full(error) and link.is_open and have_queues(link.stages):
@@ -405,6 +409,10 @@ class LaneSource:
             self._refused = {names_of(link.stages): error}
             self._swarm.note_refusal(link.stages, link.capacity, error)
         self._blame(names_of(link.stages))
+
+    def left(self, link: LaneLink) -> None:
+        """Note that the conversation has given up a lane. Once another has cached it, its next turn does not return."""
+        self._left.add(names_of(link.stages))
 
     def _blame(self, names: Collection[PeerName]) -> None:
         self._failed |= dict.fromkeys(names, asyncio.get_running_loop().time())
@@ -434,8 +442,12 @@ class LaneSource:
 
     def ended(self, link: LaneLink, tokens: Sequence[TokenId]) -> None:
         """Record that the stages of a closed lane have cached `tokens`."""
-        if self._kept is not None and tokens:
-            self._kept.remember(names_of(link.stages), tokens)
+        if self._kept is None or not tokens:
+            return
+        self._kept.remember(names_of(link.stages), tokens)
+        if names_of(link.stages) not in self._left:
+            for pipeline in self._left:  # Earlier turns end differently, so the first half stands for the conversation.
+                self._kept.forget(pipeline, tokens[: len(tokens) // 2 + 1])
 
     def _begin(
         self,
@@ -450,6 +462,7 @@ class LaneSource:
         lane, self._next = self._next, LaneId(self._next + 1)
         beginning = beginning[: self.max_cached_tokens]
         self._used |= {stage.name: stage for stage in stages}
+        self._left.discard(names_of(stages))
         keeping = None
         if self._kept is not None:
             keeping = PrefixCaching(self._kept.tag, () if self._skip_cache else beginning, is_expected, self._is_tool_step)

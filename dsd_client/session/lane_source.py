@@ -26,6 +26,7 @@ from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.ids import LaneId, TokenId
 from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, Refused
 from dsd_core.model.shape import ModelShape
+from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network.status import unreachable
 from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import is_worth_migrating
@@ -177,7 +178,8 @@ class LaneSource:
             # A known system prompt must not hide a conversation that the index has forgotten. A next turn is not looked up,
             # since that finds only whole blocks.
             has_unknown_rest = length > 0 and _is_worth_asking(stages, len(text) - length)
-            if has_unknown_rest and not (2 * length >= len(text) and self._kept.follows_prompt(names_of(stages), text)):
+            is_long = length >= min(LONG_PREFIX_TOKENS, len(text) / 2)
+            if has_unknown_rest and not (is_long and self._kept.follows_prompt(names_of(stages), text)):
                 return await self.open_first(self._patience, text, stages)
             if length:
                 return self._begin(stages, text, text[:length], is_expected=True).expect_frames()

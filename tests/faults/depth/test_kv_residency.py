@@ -72,7 +72,7 @@ def assert_nothing_moved(machine, node, name):
 async def test_a_conversation_grows_in_place_over_30_turns_beside_a_chat(rig, name, spec):
     async with serving(rig, name, spec) as (machine, node, client):
         agent, chat = Agent(client, 1), Agent(client, 2, caller="second user")
-        replayed = 64 * (name == HYBRID)  # from the checkpoint before a prompt's end
+        replayed = 2 * 64 * (name == HYBRID)  # Its checkpoint lies at the start of a block, some tokens before a prompt's end.
         await agent.turn(1500)
         allocations = len(machine.card.counts().allocations)
         for _ in range(30):

@@ -479,7 +479,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             try:
                 downstream = await opening.hand_over()
             except asyncio.CancelledError:
-                await self._scheduler.release(kv_cache)
+                await allocator.abandon(claim, kv_cache)
                 raise
             undo.pop_all()
         return claim, kv_cache, downstream, matcher

@@ -197,7 +197,7 @@ class KvAllocator:
         return KvClaim(session_id, wanted, first, context, read, takes_context, numbering=numbering, admitted_tokens=tokens)
 
     def _note_renumbering(self, kv_cache: SessionKvCache) -> None:
-        """Invalidate the planned copies. This runs on the compute thread, so that copies queued earlier still succeed."""
+        """Invalidate the planned copies. A takeover calls it on the compute thread, so that earlier copies still succeed."""
         self._renumberings[kv_cache] = self._renumberings.get(kv_cache, 0) + 1
 
     def _may_take(self, context: CachedPrefix, read: int) -> bool:
@@ -229,7 +229,13 @@ class KvAllocator:
         if claim.context is None:
             return await self._open_empty(claim)
         if claim.takes_context:
-            return await self._take_over(claim, claim.context)
+            try:
+                return await self._take_over(claim, claim.context)
+            except PeerLost:
+                if not claim.context.kv_cache.closed:
+                    raise
+                self.kept.end(claim.context.kv_cache)  # The backend has dropped it for another session since the claim.
+                claim.takes_context = False
         kv_cache = await self._open_copy(claim)
         self.queue.note_allocating(claim.session_id)
         try:
@@ -324,11 +330,20 @@ class KvAllocator:
             head.copy(context.kv_cache, copied, len(line))
         return copied
 
+    async def abandon(self, claim: KvClaim, kv_cache: SessionKvCache) -> None:
+        """Undo `open` for a session that never starts. A prefix that it took over is left for `cancel` to put back."""
+        if claim.takes_context:
+            claim.is_lost = True
+        else:
+            await self._scheduler.release(kv_cache)
+
     def cancel(self, claim: KvClaim) -> None:
         """Put back the cached prefix that a claim has taken. The session's quota is closed separately."""
         if claim.takes_context and (context := claim.context) is not None:
             self.kept.end(context.kv_cache)
             if claim.is_lost:
+                if claim.cached_tokens < len(context.text):  # The next takeover cannot tell that tokens were discarded.
+                    self._note_renumbering(context.kv_cache)
                 self._interrupted.append(context := replace(context, text=context.text.head(claim.cached_tokens)))
             self.kept.put_back(context)
 

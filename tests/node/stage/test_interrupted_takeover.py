@@ -1,0 +1,64 @@
+"""A session that takes over a cached prefix may be cancelled, or lose the prefix, before it opens."""
+
+import asyncio
+
+from dsd_client import Client
+from dsd_core.decoding.prefix_hashes import BLOCK, PrefixHashes
+from dsd_core.errors import PeerLost
+from dsd_node.stage.kv_allocator import KvRequest
+from tests.conftest import LAYERS
+
+
+async def node_with_prefix(swarm, target):
+    """Return a node, its allocator, and a function that claims the first tokens of its one cached prefix."""
+    node = await swarm.start(target, range(LAYERS), keep_seconds=600.0)
+    async with Client(swarm.addresses, str(target), "none") as client:
+        await client.generate([5, 6, 7] * BLOCK, max_new_tokens=1)
+    allocator = node.service._kv_allocator
+    [prefix] = allocator.kept
+
+    def claim(tokens, *, takes):
+        allocator._may_take = lambda *_: takes
+        hashes = PrefixHashes.of(prefix.text.tokens[:tokens].tolist())
+        return allocator.claim(bytes(16), KvRequest(prefix.caller.peer, 256, 256, prefix.caller, hashes))
+
+    return node, allocator, claim
+
+
+async def test_a_cancelled_truncation_invalidates_planned_copies(new_swarm, target):
+    node, allocator, claim = await node_with_prefix(new_swarm, target)
+    copying, taking = claim(2 * BLOCK, takes=False), claim(BLOCK, takes=True)
+    async with node.engine.held_up():
+        opening = asyncio.create_task(allocator.open(taking))
+        await asyncio.sleep(0)
+        opening.cancel()
+        await asyncio.wait([opening])
+        allocator.cancel(taking)
+    kv_cache = await allocator.open(copying)
+    await allocator._scheduler.release(kv_cache)
+    assert copying.cached_tokens == 0
+
+
+async def test_a_session_starts_empty_if_the_backend_drops_its_claimed_prefix(new_swarm, target, monkeypatch):
+    _, allocator, claim = await node_with_prefix(new_swarm, target)
+    taking = claim(BLOCK, takes=True)
+
+    def dropped(kv_cache, *_):
+        kv_cache.close()
+        raise PeerLost("the prefix is gone")
+
+    monkeypatch.setattr(allocator._scheduler.span, "resume", dropped)
+    kv_cache = await allocator.open(taking)
+    assert (taking.cached_tokens, kv_cache.closed) == (0, False)
+    await allocator._scheduler.release(kv_cache)
+
+
+async def test_a_prefix_survives_a_cancellation_after_its_takeover(new_swarm, target):
+    _, allocator, claim = await node_with_prefix(new_swarm, target)
+    taking = claim(2 * BLOCK, takes=True)
+    kv_cache = await allocator.open(taking)
+    await allocator.abandon(taking, kv_cache)
+    allocator.cancel(taking)
+    await allocator.drop_expired(0.0)
+    assert not kv_cache.closed
+    assert claim(2 * BLOCK, takes=False).cached_tokens == 2 * BLOCK

@@ -12,15 +12,19 @@ A window gives the late rule (after FLy, arXiv 2511.22972, but within the tolera
 that many following positions match. Their drafts are already in the pipeline, so the check costs no extra round trip.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN, KeyTokens, importance
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.tree import TreeToken
+
+if TYPE_CHECKING:  # `--help` imports this module, and should not wait for numpy.
+    from dsd_core.decoding.tree import TreeToken
 from dsd_core.errors import UsageError
 
 TOLERANCE_NATS = 2.0

@@ -42,7 +42,7 @@ types: $(INSTALLED)
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
 
-GROUPS := core grammars sessions commands failover load audits gguf nat clients agents web openapi releases benchmarks install windows home weights images depth week
+GROUPS := core grammars sessions commands failover load audits gguf depth nat clients agents web openapi releases benchmarks install windows home weights images week
 FAULTS := $(addprefix faults-,$(GROUPS))
 .PHONY: $(FAULTS)
 SIZE = faults

@@ -20,8 +20,8 @@ jobs:
       fail-fast: false
       matrix:
         group:
-          [core, grammars, sessions, commands, failover, load, audits, gguf, nat,
-           clients, agents, web, openapi, releases, benchmarks, install, windows, home, weights, images, depth, week]
+          [core, grammars, sessions, commands, failover, load, audits, gguf, depth, nat,
+           clients, agents, web, openapi, releases, benchmarks, install, windows, home, weights, images, week]
     # Network namespaces and mounts need root. Debian has the packages under the names that tests/faults/README.md gives.
     container:
       image: python:3.11-bookworm

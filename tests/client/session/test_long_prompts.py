@@ -109,6 +109,7 @@ async def test_a_prompt_stays_shared_if_its_session_closes_just_before_the_copy(
             return await allocate(claim)
 
         monkeypatch.setattr(allocator, "open", after_the_close)
+        monkeypatch.setattr(allocator, "_may_take", lambda *_: False)  # as for another conversation
         again = asyncio.create_task(ask_after_lookup(client, 6))
         await is_claimed.wait()
         await source.aclose()
@@ -130,6 +131,7 @@ async def test_a_planned_copy_never_gets_the_tokens_of_a_session_that_took_its_p
             return await allocate(claim)
 
         monkeypatch.setattr(allocator, "open", after_the_overwrite)
+        monkeypatch.setattr(allocator, "_may_take", lambda *_: False)  # as for another conversation
         again = asyncio.create_task(ask_after_lookup(client, 8))
         await is_claimed.wait()
         monkeypatch.setattr(allocator, "_may_take", lambda *_: True)  # as when memory is scarce
@@ -158,6 +160,7 @@ async def test_a_copy_succeeds_if_it_runs_before_another_session_truncates_its_p
             return kv_cache
 
         monkeypatch.setattr(allocator, "open", copy_after_both_claims)
+        monkeypatch.setattr(allocator, "_may_take", lambda *_: False)  # as for another conversation
         again = asyncio.create_task(ask_after_lookup(client, 8))
         await eventually(lambda: claims)
         monkeypatch.setattr(allocator, "_may_take", lambda *_: True)  # as when memory is scarce

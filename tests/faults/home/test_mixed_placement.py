@@ -46,7 +46,7 @@ class ReleasedRebalancer:
         return Decision(*pickle.load(self._process.stdout))
 
 
-@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+@pytest.mark.parametrize("released", RELEASES[-2:], indirect=True)
 @pytest.mark.parametrize(("count", "seed"), [(6, 0), (10, 1), (12, 2)])
 def test_old_and_new_nodes_do_not_fight_over_layers(released, count, seed):
     draw, home = random.Random(seed), Home(SIZE, seed)

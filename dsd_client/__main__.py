@@ -240,7 +240,7 @@ def _refuse_report_conflicts(what: str, max_new_tokens: int | None) -> None:
     "cors_origins",
     multiple=True,
     metavar="ORIGIN",
-    help="Origin allowed to make cross-origin requests, such as https://chat.example.org, or * for all; repeatable.",
+    help="Further origin that may call the APIs, such as https://chat.example.org; * stands for any text; repeatable.",
 )
 @click.option(
     "--concurrency",

@@ -8,12 +8,12 @@ from fastapi import APIRouter, Depends, FastAPI, Request, Response
 from fastapi.exceptions import RequestValidationError
 from fastapi.security import APIKeyHeader, HTTPBearer
 from starlette.exceptions import HTTPException
-from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect
 
 from dsd_client.gateway.anthropic.routes import anthropic_routes
 from dsd_client.gateway.embeddings.routes import embedding_routes
 from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.http.callers import Cors, Origins
 from dsd_client.gateway.http.edge import Edge, respond
 from dsd_client.gateway.http.endpoint import error_responses
 from dsd_client.gateway.http.keys import WRONG_KEY, Keys
@@ -55,15 +55,9 @@ def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
         app.include_router(routes(gateway), dependencies=[*_key_required(keys), large_bodies])
     if not paired_key:
         app.include_router(control_routes(gateway))
-    if gateway.config.cors_origins:
-        app.add_middleware(
-            CORSMiddleware,
-            allow_origins=[origin.lower() for origin in gateway.config.cors_origins],  # browsers send lower case
-            allow_methods=["GET", "POST", "DELETE"],
-            allow_headers=["*"],
-            expose_headers=["X-Request-Id", "Request-Id", "Retry-After"],
-        )
-    app.add_middleware(Edge, metrics=gateway.metrics, only_loopback_names=not keys, keys=keys)
+    origins = Origins(gateway.config.cors_origins)
+    app.add_middleware(Cors, origins=origins, closed_prefix=controls.PREFIX)
+    app.add_middleware(Edge, metrics=gateway.metrics, only_loopback_names=not keys, keys=keys, origins=origins)
     _add_error_handlers(app)
     return app
 

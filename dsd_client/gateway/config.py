@@ -21,7 +21,7 @@ class GatewayConfig:
     aliases: Sequence[str] = ()
     """Additional names for the served model, for clients that hard-code a model name."""
     cors_origins: Sequence[str] = ()
-    """Origins allowed to make cross-origin requests, such as https://chat.example.org; "*" allows all."""
+    """Origins that may call the APIs besides the local ones, such as https://chat.example.org; "*" stands for any text."""
     max_new_tokens: int | None = None
     """Default token limit of a completion. None means no limit for chats, and MAX_NEW_TOKENS for text completions."""
     stop: Sequence[str] = ()

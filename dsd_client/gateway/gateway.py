@@ -40,8 +40,8 @@ class Gateway:
         self.remembered = ResponseStore()
         self.router = ModelRouter(config.aliases, client_options or {}, self._interrupt_unstarted)
         self.picker = ModelPicker(self.router)
-        self.abilities: dict[str, tuple[bool, bool]] = {}
-        """Whether each model that was described while loaded takes images, and reasons. Stored ones are listed with it."""
+        self.abilities: dict[str, tuple[bool, bool, bool]] = {}
+        """Whether each model that was described while loaded takes images, reasons and infills. It is kept for stored ones."""
         self._queues = Queues()
         self._open: dict[CompletionGroup, ServedModel] = {}
         if client is not None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from dsd_client.gateway.app import create_app
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.http.edge import is_loopback
+from dsd_client.gateway.http.callers import is_loopback
 from dsd_client.gateway.http.keys import Keys
 from dsd_core.errors import UsageError
 from dsd_core.network.http_server import HttpServer

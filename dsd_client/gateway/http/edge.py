@@ -1,7 +1,6 @@
 """Middleware applied to every request before parsing: host check, body size limit, response headers and metrics."""
 
 import asyncio
-import ipaddress
 import logging
 import re
 import uuid
@@ -17,6 +16,8 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dsd_client.gateway.anthropic.errors import error_body, is_anthropic_request
+from dsd_client.gateway.http.callers import Origins, has_local_host
+from dsd_client.gateway.http.callers import is_loopback as is_loopback
 from dsd_client.gateway.http.keys import WRONG_KEY, Keys
 from dsd_client.gateway.http.media import MediaExtractor
 from dsd_client.gateway.monitoring.metrics import Metrics
@@ -54,15 +55,23 @@ Value = TypeVar("Value")
 class Edge:
     """ASGI middleware that normalises paths, limits body sizes and counts responses.
 
-    `only_loopback_names` rejects other Host headers, which protects a gateway without an API key from DNS rebinding. A chat
-    beyond MAX_BODY_BYTES is read only with one of the `keys`, if there are any.
+    `only_loopback_names` rejects a public Host, which protects a gateway without an API key from DNS rebinding, and on
+    Ollama's routes any Origin but `origins`. A chat beyond MAX_BODY_BYTES is read only with one of the `keys`, if any exist.
     """
 
-    def __init__(self, app: ASGIApp, metrics: Metrics, only_loopback_names: bool, keys: Keys | None = None) -> None:
+    def __init__(
+        self,
+        app: ASGIApp,
+        metrics: Metrics,
+        only_loopback_names: bool,
+        keys: Keys | None = None,
+        origins: Origins | None = None,
+    ) -> None:
         self._app = app
         self._metrics = metrics
         self._only_loopback_names = only_loopback_names
         self._keys = keys
+        self._origins = origins or Origins()
         self._extractors = set[MediaExtractor]()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -70,10 +79,13 @@ class Edge:
             await self._app(scope, receive, send)
             return
         scope, headers = _normalised(scope), Headers(scope=scope)
+        # Ollama reads any body as JSON, and its `curl -d` examples rely on that. A page could send those without a preflight.
+        if is_ollama_request(scope) and not self._is_foreign(headers):
+            MutableHeaders(scope=scope)["content-type"] = "application/json"
         max_bytes = MAX_CHAT_BODY_BYTES if CHAT_PATH.match(scope["path"]) else MAX_BODY_BYTES
         body = _Body(receive, max_bytes, is_coming=headers.get("expect", "").lower() != "100-continue")
         sender = _Sender(scope, send, self._metrics, body)
-        if (refusal := self._refusal(headers, max_bytes)) is not None:
+        if (refusal := self._caller_refusal(scope, headers) or self._refusal(headers, max_bytes)) is not None:
             await respond(refusal)(scope, body, sender)
         elif max_bytes > MAX_BODY_BYTES and ("transfer-encoding" in headers or _length(headers) > MAX_BODY_BYTES):
             await self._with_media(scope, body, sender)
@@ -110,9 +122,19 @@ class Edge:
             self._extractors.discard(media)
             del scope[MEDIA]  # The server keeps the scope until the connection's next request.
 
-    def _refusal(self, headers: Headers, max_bytes: int) -> Failure | None:
-        if self._only_loopback_names and not is_loopback(_host(headers.get("host", ""))):
+    def _is_foreign(self, headers: Headers) -> bool:
+        return "origin" in headers and headers["origin"] not in self._origins
+
+    def _caller_refusal(self, scope: Scope, headers: Headers) -> Failure | None:
+        if not self._only_loopback_names:
+            return None
+        if not has_local_host(headers):
             return failure(403, "this gateway has no key, so call it by 127.0.0.1 or localhost, or start it with --api-key")
+        if is_ollama_request(scope) and self._is_foreign(headers):  # CORS alone does not bind a browser extension.
+            return failure(403, "this gateway does not answer that page or extension; allow its origin with --cors-origin")
+        return None
+
+    def _refusal(self, headers: Headers, max_bytes: int) -> Failure | None:
         if not headers.get("content-length", "0").isdecimal() or _length(headers) > max_bytes:
             return failure(413, TOO_LONG)
         return None
@@ -133,11 +155,7 @@ def _normalised(scope: Scope) -> Scope:
     path = NEEDLESS_PREFIX.sub("", re.sub("/+", "/", scope["path"]))
     path = f"/v1{path}" if API.match(path) else path
     method = "GET" if scope["method"] == "HEAD" else scope["method"]
-    normalised = {**scope, "path": path.rstrip("/") or "/", "method": method}
-    # Ollama reads any body as JSON, and its `curl -d` examples rely on that. A web page could send those without a preflight.
-    if is_ollama_request(normalised) and "origin" not in Headers(scope=scope):
-        MutableHeaders(scope=normalised)["content-type"] = "application/json"
-    return normalised
+    return {**scope, "path": path.rstrip("/") or "/", "method": method}
 
 
 class _Body:
@@ -191,19 +209,6 @@ class _Sender:
 def _path(scope: MutableMapping[str, Any]) -> str:
     """Return the matched route's path template, which keeps the cardinality of metric labels low."""
     return getattr(scope.get("route"), "path", "other")
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether `host` is `localhost` or a loopback address."""
-    try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"
-
-
-def _host(header: str) -> str:
-    name, separator, port = header.rpartition(":")
-    return name if separator and port.isdecimal() else header
 
 
 class Refusal(JSONResponse):

@@ -5,9 +5,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from dsd_client.chat.output_format import detect_reasoning_format
+from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.model_pool import MAX_LOADED_MODELS
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name
+from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import ModelIdentity
 from dsd_core.pipelines.needs import SwarmModel
@@ -35,6 +37,12 @@ class ModelCard:
     reasons: bool | None = None
     loaded_at: int = 0
     """A Unix time."""
+    infills: bool | None = None
+    embeds: bool = False
+    hidden_size: int = 0
+    num_layers: int = 0
+    sampling: SamplingParams | None = None
+    """The sampling of a request that sets none."""
 
 
 async def list_cards(gateway: Gateway) -> list[ModelCard]:
@@ -67,7 +75,8 @@ async def _describe_loaded(gateway: Gateway, model: ServedModel) -> ModelCard:
     context_length, takes_images, output = await asyncio.gather(
         model.client.context_length(), model.takes_images(), asyncio.to_thread(detect_reasoning_format, target.tokenizer)
     )
-    gateway.abilities[_digest(shape)] = abilities = takes_images, output.thoughts is not None
+    fim = await asyncio.to_thread(detect_fim_tokens, target.tokenizer)
+    gateway.abilities[_digest(shape)] = abilities = takes_images, output.thoughts is not None, fim is not None
     return ModelCard(
         name=model.name,
         digest=_digest(shape),
@@ -79,6 +88,10 @@ async def _describe_loaded(gateway: Gateway, model: ServedModel) -> ModelCard:
         takes_images=abilities[0],
         reasons=abilities[1],
         loaded_at=model.loaded_at,
+        infills=abilities[2],
+        hidden_size=shape.hidden_size,
+        num_layers=shape.num_layers,
+        sampling=replace(target.sampling, **gateway.config.sampling),
     )
 
 
@@ -97,7 +110,7 @@ async def _describe_other(gateway: Gateway, name: str, model: SwarmModel, *, may
 
 def _describe_stored(gateway: Gateway, name: str, stored: StoredModel) -> ModelCard:
     described = stored.description
-    takes_images, reasons = gateway.abilities.get(_digest(stored.model), (None, None))
+    takes_images, reasons, infills = gateway.abilities.get(_digest(stored.model), (None, None, None))
     return ModelCard(
         name=name,
         digest=_digest(stored.model),
@@ -110,6 +123,8 @@ def _describe_stored(gateway: Gateway, name: str, stored: StoredModel) -> ModelC
         takes_images=takes_images,
         reasons=reasons,
         loaded_at=described.loaded_at,
+        infills=infills,
+        num_layers=described.num_layers,
     )
 
 

@@ -82,8 +82,8 @@ class ModelPicker:
             return None
         inventory = await self._fresh_inventory()
         named = self._named(inventory).items()
-        called = (each for _, each in named if name == _full_name(each) or is_name_of(name, each.model.name))
-        stored = dict(named).get(name) or next(called, None)
+        called = (each for _, each in named if is_name_of(name, _full_name(each)) or is_name_of(name, each.model.name))
+        stored = dict(named).get(name.removesuffix(":latest")) or next(called, None)
         if stored is None and not inventory.is_final and not inventory.models:
             raise NotReady("the founder does not say which models are stored; try again, or see `dsd status`")
         if stored is None or (inventory.refusal and router.is_former(name)):

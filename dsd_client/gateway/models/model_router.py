@@ -145,8 +145,9 @@ class ModelRouter:
 
     def _means_default(self, name: str) -> bool:
         default = self.pool.default
-        is_alias = name in self._aliases or name.removesuffix(":latest") in self._aliases
-        return not name.strip() or is_alias or (default is not None and default.is_called(name) and name not in self.others)
+        is_alias = any(is_name_of(name, alias) for alias in self._aliases)
+        is_own = default is not None and default.is_called(name)
+        return not name.strip() or ((is_alias or is_own) and name.removesuffix(":latest") not in self.others)
 
     async def get(self, name: str | None) -> ServedModel:
         """Return the model that `name` means, once it is loaded. Raises like `resolve` and `ModelPool.load`."""
@@ -242,4 +243,4 @@ class ModelRouter:
 def _listed_name(name: str, models: Mapping[str, SwarmModel]) -> str | None:
     """Return the key of the model that a request's `name` means, if any."""
     called = (listed for listed, model in models.items() if any(is_name_of(name, own) for own in (listed, *model.names)))
-    return name if name in models else next(called, None)
+    return untagged if (untagged := name.removesuffix(":latest")) in models else next(called, None)

@@ -74,11 +74,12 @@ class ServedModel:
 def is_name_of(name: str, model: str) -> bool:
     """Return whether a request's `name` means the model that the swarm calls `model`. The disk is not consulted.
 
-    Ollama's clients add the tag `latest` to a name without one, and know its own models without `ollama:`.
+    Ollama's clients add the tag `latest` to a name without one, know its own models without `ollama:`, and ignore case.
     """
-    listed, untagged = advertised_name(model), name.removesuffix(":latest")
-    spellings = name, untagged, announced_name(untagged), OLLAMA + name
-    return any(is_same_name(spelling, own) for spelling in spellings for own in (model, listed, listed.removesuffix(".gguf")))
+    name, listed = name.lower(), advertised_name(model).lower()
+    untagged, own_names = name.removesuffix(":latest"), (model.lower(), listed, listed.removesuffix(".gguf"))
+    spellings = name, untagged, announced_name(untagged).lower(), OLLAMA + name
+    return any(is_same_name(spelling, own) for spelling in spellings for own in own_names)
 
 
 def served_name(model: str) -> str:

@@ -1,7 +1,6 @@
 """Ollama's embedding routes, and the entries of embedding models in its lists."""
 
 import asyncio
-import hashlib
 import json
 import time
 
@@ -11,13 +10,9 @@ from dsd_client.embeddings.results import Embeddings
 from dsd_client.gateway.embeddings.vectors import vectors_json
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import while_connected
-from dsd_client.gateway.models.model_cards import ModelCard
 from dsd_client.gateway.ollama.requests import EmbedRequest, SingleEmbedRequest
 from dsd_client.gateway.ollama.schemas import EmbedResponse, SingleEmbedResponse
 from dsd_client.gateway.ollama.writer import nanoseconds
-from dsd_core.backends.llama_cpp.embeddings.catalogue import named
-from dsd_core.backends.llama_cpp.embeddings.source import ModelSource
-from dsd_core.hub.names import strip_hub_url
 
 
 def embed_routes(gateway: Gateway) -> APIRouter:
@@ -38,24 +33,6 @@ def embed_routes(gateway: Gateway) -> APIRouter:
         return {"embedding": embedded.vectors[0].tolist()}
 
     return routes
-
-
-async def embedding_cards(gateway: Gateway) -> list[ModelCard]:
-    """Describe the embedding models that a request can name. Ollama has no rerankers."""
-    found = await gateway.embedder.models()
-    sizes = dict.fromkeys(map(strip_hub_url, gateway.config.embedding_models), 0) | {m.name: m.size_bytes for m in found}
-    rerankers, loaded = {model.name for model in found if model.is_reranker}, gateway.embedder.loaded
-    return [
-        ModelCard(name, hashlib.sha256(name.encode(errors="replace")).hexdigest(), 0, 0, name in loaded, size)
-        for name, size in sizes.items()
-        if name not in rerankers
-    ]
-
-
-async def find_embedding_card(gateway: Gateway, name: str) -> ModelCard | None:
-    cards = {card.name: card for card in await embedding_cards(gateway)}
-    source = named(name, map(ModelSource, cards))
-    return cards[source.name] if source else None
 
 
 def _encode(embedded: Embeddings, seconds: float) -> bytes:

@@ -65,6 +65,10 @@ class ShowRequest(ModelRequest):
     name: Text | None = Field(None, description="The earlier name of `model`.")
 
 
+class PullRequest(ShowRequest):
+    stream: StrictBool | None = Field(None, description="Defaults to true.")
+
+
 class EmbedRequest(ModelRequest):
     input: Text | Annotated[list[Text], Field(fail_fast=True)]
     truncate: StrictBool | None = Field(None, description="Defaults to true, which drops the end of a text that is too long.")

@@ -12,12 +12,13 @@ from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import while_connected
 from dsd_client.gateway.http.endpoint import StreamForm, caller_of, error_responses, generate
+from dsd_client.gateway.models.embedding_cards import DEFAULT_IN_OLLAMA, embedding_cards, find_any_card
 from dsd_client.gateway.models.model_cards import ModelCard, find_card, list_cards
-from dsd_client.gateway.ollama.embeddings import embed_routes, embedding_cards, find_embedding_card
+from dsd_client.gateway.ollama.embeddings import embed_routes
 from dsd_client.gateway.ollama.errors import OllamaError
-from dsd_client.gateway.ollama.models import chat_capabilities, listed_model, running_model, shown_model
-from dsd_client.gateway.ollama.requests import GenerateRequest, OllamaChatRequest, ShowRequest
-from dsd_client.gateway.ollama.schemas import ChatResponse, GenerateResponse, ModelList, OllamaVersion, ShownModel
+from dsd_client.gateway.ollama.models import listed_model, running_model, shown_model, with_ollama_names
+from dsd_client.gateway.ollama.requests import GenerateRequest, OllamaChatRequest, PullRequest, ShowRequest
+from dsd_client.gateway.ollama.schemas import ChatResponse, GenerateResponse, ModelList, OllamaVersion, PullResponse, ShownModel
 from dsd_client.gateway.ollama.writer import NDJSON, OllamaWriter, empty_response, encode_line
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_core.errors import ModelNotFound, UsageError
@@ -25,8 +26,11 @@ from dsd_core.errors import ModelNotFound, UsageError
 VERSION = "0.12.11"
 """The release of Ollama whose fields these routes have. Apps refuse older ones: Copilot asks for 0.6.4."""
 LINES: dict[int | str, dict[str, Any]] = {200: {"content": {NDJSON: {}}}}
+NO_DOWNLOAD = (
+    "that model is not available here, and a request downloads none; run `dsd use MODEL` on the machine that created the "
+    "swarm, or start the gateway with `--embedding-model MODEL`"
+)
 UNSUPPORTED = {
-    "pull": "a request never downloads a chat model; run `dsd use MODEL` on the machine that created the swarm",
     "create": "DSD has no Modelfiles; send `system` and `options` with each request, or create the model in Ollama "
     "and run `dsd use ollama:NAME`",
     "copy": "DSD keeps no copies of a model; `dsd-client serve --alias NAME` gives it another name",
@@ -56,25 +60,28 @@ def ollama_routes(gateway: Gateway) -> APIRouter:
     @routes.get("/tags")
     async def ollama_tags() -> ModelList:
         """List the models that a request can name."""
-        return {"models": [listed_model(card) for card in await _all_cards(gateway)]}
+        return {"models": [listed_model(card) for card in with_ollama_names(await _all_cards(gateway))]}
 
     @routes.get("/ps")
     async def ollama_ps() -> ModelList:
         """List the models that are loaded."""
-        cards = await _all_cards(gateway)
-        return {"models": [running_model(card) for card in cards if card.is_served and card.name not in gateway.config.aliases]}
+        aliases = (*gateway.config.aliases, DEFAULT_IN_OLLAMA)
+        cards = [card for card in await _all_cards(gateway) if card.is_served and card.name not in aliases]
+        return {"models": [running_model(card) for card in with_ollama_names(cards)]}
 
     @routes.post("/show")
     async def ollama_show(body: ShowRequest) -> ShownModel:
         """Describe a model, without a switch to it."""
-        name = body.model or body.name
+        return shown_model(await find_any_card(gateway, body.model or body.name))
+
+    @routes.post("/pull", response_model=PullResponse, responses=LINES)
+    async def ollama_pull(body: PullRequest) -> Response:
+        """Succeed if a request can name the model. Nothing is downloaded, and the swarm does not switch."""
         try:
-            card = await find_card(gateway, name)
-        except (ModelNotFound, NotReady):
-            if name and (embedder := await find_embedding_card(gateway, name)):
-                return shown_model(embedder, ["embedding"])
-            raise
-        return shown_model(card, chat_capabilities(card))
+            await find_any_card(gateway, body.model or body.name)
+        except ModelNotFound:
+            raise UsageError(NO_DOWNLOAD) from None
+        return Response(encode_line({"status": "success"}), media_type="application/json" if body.stream is False else NDJSON)
 
     for name, refusal in UNSUPPORTED.items():
         _refuse(routes, name, refusal)

@@ -28,11 +28,16 @@ class ListedModel(TypedDict):
     digest: str
     details: ModelDetails
     expires_at: NotRequired[str]
+    size_vram: NotRequired[int]
     context_length: NotRequired[int]
 
 
 class ModelList(TypedDict):
     models: list[ListedModel]
+
+
+class PullResponse(TypedDict):
+    status: Literal["success"]
 
 
 class ShownModel(TypedDict):

@@ -111,7 +111,7 @@ class Reasoning(Body):
         return refused({"exclude": (False,)}, body, "reasoning.")
 
 
-class Thinking(Body):
+class ThinkingSwitch(Body):
     """The switch in the APIs of DeepSeek, GLM and MiniMax."""
 
     type: Literal["enabled", "adaptive", "auto", "disabled"]
@@ -243,7 +243,7 @@ class TemplateFields(Body):
     reasoning_effort: Effort | None = Field(None, description="Mapped to the model's nearest level; none disables reasoning.")
     reasoning: Reasoning | None = None
     enable_thinking: StrictBool | None = Field(None, description="Extension. Switches reasoning on or off.")
-    thinking: Thinking | StrictBool | None = Field(None, description="Extension. Switches reasoning on or off.")
+    thinking: ThinkingSwitch | StrictBool | None = Field(None, description="Extension. Switches reasoning on or off.")
     reasoning_budget_tokens: ReasoningBudget | None = None
     thinking_budget_tokens: ReasoningBudget | None = None
     thinking_token_budget: ReasoningBudget | None = None
@@ -269,7 +269,7 @@ class TemplateFields(Body):
         """The reasoning settings under the names that templates use. A switch overrides an effort."""
         reasoning = self.reasoning or Reasoning()
         effort = self.reasoning_effort or reasoning.effort
-        thinking = self.thinking if isinstance(self.thinking, Thinking) else None
+        thinking = self.thinking if isinstance(self.thinking, ThinkingSwitch) else None
         is_thinking = thinking.type != "disabled" if thinking else self.thinking
         switches = (is_thinking, self.enable_thinking, reasoning.enabled, effort != "none" if effort else None)
         enabled = next((bool(switch) for switch in switches if switch is not None), None)

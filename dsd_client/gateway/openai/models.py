@@ -20,7 +20,9 @@ def model_entry(card: ModelCard) -> Model:
         "created_at": "1970-01-01T00:00:00Z",
         "max_input_tokens": card.context_length,
     }
-    if card.takes_images is not None:
+    if card.embeds:
+        entry["architecture"] = {"input_modalities": ["text"], "output_modalities": ["embeddings"]}
+    elif card.takes_images is not None:
         inputs = ["text", "image"] if card.takes_images else ["text"]
         entry["architecture"] = {"input_modalities": inputs, "output_modalities": ["text"]}
         entry["capabilities"] = {"vision": card.takes_images, "image_input": {"supported": card.takes_images}}

@@ -8,10 +8,12 @@ from typing import Any
 
 from fastapi import APIRouter, Request, Response
 
+from dsd_client.gateway.anthropic.errors import is_anthropic_request
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.endpoint import STREAM, caller_of, generate
-from dsd_client.gateway.models.model_cards import find_card, list_cards
+from dsd_client.gateway.models.embedding_cards import embedding_cards, find_any_card
+from dsd_client.gateway.models.model_cards import list_cards
 from dsd_client.gateway.openai.choices import ChatFormatter, CompletionFormatter, Envelope
 from dsd_client.gateway.openai.models import model_entry
 from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest
@@ -33,13 +35,16 @@ def openai_routes(gateway: Gateway) -> APIRouter:
         return await generate(gateway, request, translate, is_stream=body.stream)
 
     @routes.get("/v1/models")
-    async def models() -> Models:
-        """List the default model, its aliases, the swarm's other models, and the stored ones that a request can switch to."""
-        return {"object": "list", "data": [model_entry(card) for card in await list_cards(gateway)], "has_more": False}
+    async def models(request: Request) -> Models:
+        """List the default model, its aliases, the swarm's other models, the stored ones, and the embedding models."""
+        cards = await list_cards(gateway)
+        if not is_anthropic_request(request.scope):  # That API has no embeddings.
+            cards += await embedding_cards(gateway)
+        return {"object": "list", "data": [model_entry(card) for card in cards], "has_more": False}
 
     @routes.get("/v1/models/{name:path}")
     async def one_model(name: str) -> Model:
-        return model_entry(await find_card(gateway, name))
+        return model_entry(await find_any_card(gateway, name))
 
     return routes
 

@@ -15,11 +15,10 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from dsd_client.chat.messages import Body, Text
+from dsd_client.gateway.http.callers import PROXY_HEADERS, host_of, is_loopback
 from dsd_core.membership.record import PeerRecord
 
 PREFIX = "/v1/dsd/machine"
-PROXY_HEADERS = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
-"""Headers that reverse proxies add. A proxy on this machine connects from loopback on behalf of anyone."""
 
 
 class NotLocal(HTTPException):
@@ -190,19 +189,21 @@ async def _require_same_origin(request: Request) -> None:
         is_own = headers["sec-fetch-site"] in ("same-origin", "none")
     else:
         is_own = "origin" not in headers or _origin_host(request) in (headers.get("host"), headers.get("x-forwarded-host"))
-    if not is_own:
+    is_app = "://" in headers.get("origin", "") and not headers["origin"].startswith(("http://", "https://"))
+    if is_app or not is_own:  # An extension's requests have the fetch site "none".
         raise NotLocal("this machine's controls do not answer to other web pages; use the gateway's own page")
 
 
 async def _require_this_machine(request: Request) -> None:
     """Raise NotLocal unless the request comes from loopback, with no sign of a proxy.
 
-    `Edge` has already refused every Host but a loopback name, which stops DNS rebinding. By default nginx adds no header and
+    The Host must be a loopback name too, since containers may connect from loopback. By default nginx adds no header and
     rewrites Host, but it speaks HTTP/1.0 and passes the browser's Origin on.
     """
     headers = request.headers
     is_proxied = (
         any(name in headers for name in PROXY_HEADERS)
+        or not is_loopback(host_of(headers))
         or request.scope["http_version"] == "1.0"
         or ("origin" in headers and _origin_host(request) != headers.get("host"))
     )

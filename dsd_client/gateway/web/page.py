@@ -4,10 +4,9 @@ import base64
 import hashlib
 from importlib.resources import files
 
-from fastapi import APIRouter, Response
+from fastapi import APIRouter, Request, Response
 
 TYPES = {
-    "html": "text/html",
     "css": "text/css",
     "js": "text/javascript",
     "mjs": "text/javascript",
@@ -42,7 +41,16 @@ def routes() -> APIRouter:
     for prefix, folder in (("/page", directory), ("/page/vendor", directory / "vendor")):
         for file in folder.iterdir():
             if media_type := TYPES.get(file.name.rpartition(".")[2]):
-                _serve(router, "/" if file.name == "index.html" else f"{prefix}/{file.name}", file.read_bytes(), media_type)
+                _serve(router, f"{prefix}/{file.name}", file.read_bytes(), media_type)
+    index = (directory / "index.html").read_bytes()
+
+    @router.get("/", response_class=Response)
+    async def root(request: Request) -> Response:
+        """Return the page to a browser, and to other callers the sentence by which apps recognise Ollama's API."""
+        is_browser = "text/html" in request.headers.get("accept", "").lower()
+        content, media_type = (index, "text/html") if is_browser else (b"Ollama is running", "text/plain")
+        return Response(content, media_type=media_type, headers=HEADERS | {"Vary": "Accept"})
+
     return router
 
 

@@ -147,7 +147,7 @@ async def test_ollama_s_client_gets_the_same_vectors_and_finds_the_model(ollamas
     assert_same_vectors([(await ollamas.embeddings("tiny-encoder", "a")).embedding], encoder.vectors(["a"]))
     assert np.shape((await ollamas.embed("tiny-encoder", "a " * 2 * CONTEXT, dimensions=8)).embeddings) == (1, 8)
     for listing in (await ollamas.list(), await ollamas.ps()):
-        assert response.model in [model.model for model in listing.models]
+        assert f"{encoder}:latest" in [model.model for model in listing.models]
     for name in ("tiny-encoder", "all-minilm"):
         assert (await ollamas.show(name)).capabilities == ["embedding"]
 

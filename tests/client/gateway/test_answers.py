@@ -34,7 +34,9 @@ def text_of(chunks: list[Any], index: int = 0) -> str:
 
 async def test_the_served_model_is_listed_and_can_be_retrieved(openai: AsyncOpenAI, model: str) -> None:
     listed = [one async for one in openai.models.list()]
-    assert [one.id for one in listed] == [model]
+    assert [one.id for one in listed if one.architecture["output_modalities"] == ["text"]] == [model]
+    assert "all-minilm:latest" in [one.id for one in listed[1:]]
+    assert (await openai.models.retrieve("all-minilm")).id == "all-minilm"
     assert (await openai.models.retrieve(model)).owned_by == "dsd"
 
 

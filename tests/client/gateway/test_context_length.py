@@ -17,6 +17,7 @@ from dsd_core.errors import OutOfCapacity, PromptTooLong
 from dsd_node.limits.quotas import Limits
 from dsd_node.rpc.stage import StageService
 from tests.client.gateway.conftest import served
+from tests.client.gateway.model_lists import chat_models
 from tests.client.gateway.scripted import AT_ONCE, scripted_model
 from tests.conftest import LAYERS, InProcessSwarm
 
@@ -80,7 +81,7 @@ def complete(http, prompt_tokens, max_tokens=1, **fields):
 
 
 async def test_every_route_advertises_the_context_length_of_the_smallest_stage(small):
-    [model] = (await small.get("/v1/models")).json()["data"]
+    [model] = await chat_models(small)
     assert model == (await small.get(f"/v1/models/{model['id']}")).json()
     assert {model["max_model_len"], model["context_length"], model["max_input_tokens"], model["meta"]["n_ctx"]} == {SMALL}
     assert model["meta"]["n_ctx_train"] == small.sdk.target.shape.max_positions

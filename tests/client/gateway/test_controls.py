@@ -97,17 +97,24 @@ async def test_the_controls_answer_on_loopback_or_with_a_key(client, headers, op
         ({"Origin": "https://chat.example"}, {}, 403),
         (KEY | {"Origin": "https://chat.example"}, {"api_key": "key"}, 403),
         ({}, {"api_key": "key"}, 401),
+        ({"Host": "host.docker.internal:4180"}, {}, 403),
+        ({"Host": "pc.local:4180", "Origin": "http://pc.local:4180", "Sec-Fetch-Site": "same-origin"}, {}, 403),
+        ({"Origin": "app://obsidian.md"}, {}, 403),
+        ({"Origin": "app://127.0.0.1:4180"}, {}, 403),
+        ({"Origin": "http://localhost:3000"}, {}, 403),
+        (KEY | {"Origin": "chrome-extension://abc", "Sec-Fetch-Site": "none"}, {"api_key": "key"}, 403),
     ],
     ids=[
         *("another machine", "DNS rebinding", "proxy", "proxy without headers", "another port", "sandboxed page"),
         *("malformed origin", "CORS for all", "CORS with a key", "key missing on loopback"),
+        *("container", "mDNS name", "desktop app", "app named like the gateway", "local page", "extension with a key"),
     ],
 )
 async def test_the_controls_refuse_remote_cross_origin_and_unauthenticated_requests(client, headers, options, status):
     responses, wishes = await call_all(client, headers, **options)
     assert [each.status_code for each in responses] == [status] * len(ROUTES)
     assert wishes == []
-    assert not any("SECRET" in each.text for each in responses)
+    assert not any("SECRET" in each.text or "Access-Control-Allow-Origin" in each.headers for each in responses)
 
 
 async def test_a_request_as_nginx_forwards_it_by_default_is_refused(client):

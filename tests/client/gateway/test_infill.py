@@ -7,6 +7,7 @@ import pytest
 
 from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.engine.line_stops import LineStops
+from tests.client.gateway.model_lists import chat_models
 from tests.client.gateway.scripted import CONTEXT, FIM_TOKENS
 from tests.conftest import END
 
@@ -128,13 +129,11 @@ async def test_only_health_and_ready_need_no_api_key(scripted):
 
 
 async def test_the_model_list_reports_the_context_length(scripted):
-    [model] = (await scripted.http.get("/v1/models")).json()["data"]
+    [model] = await chat_models(scripted.http)
     assert model["max_model_len"] == model["context_length"] == model["meta"]["n_ctx_train"] == CONTEXT
 
 
-@pytest.mark.parametrize(
-    ("path", "advice"), [("/embedding", "/v1/embeddings"), ("/v1/audio/speech", "/openapi.json")]
-)
+@pytest.mark.parametrize(("path", "advice"), [("/embedding", "/v1/embeddings"), ("/v1/audio/speech", "/openapi.json")])
 async def test_an_unsupported_route_returns_404_with_advice(scripted, path, advice):
     message = (await scripted.post(path, 404))["error"]["message"]
     assert message.startswith(f"this gateway does not offer POST {path}; ")

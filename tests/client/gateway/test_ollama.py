@@ -7,7 +7,9 @@ import ollama
 import pytest
 import pytest_asyncio
 
+from dsd_client.gateway.models.model_cards import ModelCard
 from dsd_client.gateway.models.served_model import is_name_of
+from dsd_client.gateway.ollama.models import with_ollama_names
 from dsd_client.gateway.ollama.requests import OllamaChatRequest
 from tests.client.gateway.scripted import CONTEXT, KEY, call
 
@@ -120,9 +122,11 @@ async def test_a_request_without_input_loads_or_unloads(api):
 
 async def test_models_are_described_as_copilot_reads_them(scripted, api):
     [listed, *_], [running], shown = (await api.list()).models, (await api.ps()).models, await api.show("tiny")
-    assert (listed.model, listed.details.family, len(listed.digest)) == ("tiny", "qwen3", 64)
-    assert (running.model, running.context_length) == ("tiny", CONTEXT)
-    assert shown.capabilities == ["completion", "tools", "thinking"]
+    assert (listed.model, listed.details.family, len(listed.digest)) == ("tiny:latest", "qwen3", 64)
+    assert (running.model, running.context_length) == ("tiny:latest", CONTEXT)
+    assert shown.capabilities == ["completion", "tools", "insert", "thinking"]
+    assert {".Tools", ".Suffix"} < set(shown.template.split())
+    assert f"num_ctx {CONTEXT}" in shown.parameters.splitlines()
     assert shown.modelinfo[f"{shown.modelinfo['general.architecture']}.context_length"] == CONTEXT
     version = (await scripted.http.get("/api/version")).json()["version"]
     assert tuple(map(int, version.split("."))) >= (0, 6, 4)
@@ -172,9 +176,30 @@ async def test_any_body_is_json_unless_a_web_page_sends_it(scripted):
         ("qwen3", "ollama:qwen3:8b", False),
         ("tiny:latest", "/models/tiny.gguf", True),
         ("/models/tiny.gguf", "/models/tiny.gguf", True),
+        ("SMOLLM2:Latest", "smollm2", True),
         ("qwen3-8b", "Qwen/Qwen3-8B-GGUF:Q4_K_M", True),
         ("Qwen/Qwen3-8B-GGUF:Q8_0", "Qwen/Qwen3-8B-GGUF:Q4_K_M", False),
     ],
 )
 async def test_a_model_answers_to_ollama_s_spellings(name, model, is_meant):
     assert is_name_of(name, model) is is_meant
+
+
+async def test_models_are_listed_with_a_tag_and_keep_their_prefix_only_where_names_collide():
+    names = {
+        "ollama:kelp": "kelp:latest",
+        "ollama:me/kelp:8b": "me/kelp:8b",
+        "org/model:Q4_0": "org/model:Q4_0",
+        "ollama:smollm2": "ollama:smollm2:latest",
+        "smollm2": "smollm2:latest",
+    }
+    assert [card.name for card in with_ollama_names([ModelCard(name, name, 0, 0) for name in names])] == list(names.values())
+    assert all(is_name_of(listed, name) for name, listed in names.items())
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+@pytest.mark.parametrize("name", ["TINY", "all-minilm"])
+async def test_a_pull_of_a_listed_model_succeeds_and_loads_nothing(scripted, api, name, is_stream):
+    assert f"{name.lower()}:latest" in [each.model for each in (await api.list()).models]
+    assert [line.status for line in await lines_of(api.pull, is_stream, model=name)] == ["success"]
+    assert scripted.gateway.gateway.embedder.loaded == []

@@ -125,7 +125,7 @@ async def test_every_file_is_served_locally_under_a_strict_policy(served_gateway
     async with httpx.AsyncClient(base_url=served_gateway.url) as http:
         while pending:
             seen.add(path := pending.pop())
-            found = (await http.get(path)).raise_for_status()
+            found = (await http.get(path, headers={"Accept": "text/html, */*"})).raise_for_status()
             policy = found.headers["Content-Security-Policy"]
             assert "default-src 'none'" in policy
             assert "unsafe" not in policy

@@ -176,7 +176,8 @@ async def test_an_unknown_model_returns_404_naming_the_served_one(openai: AsyncO
 
 async def test_model_aliases_are_listed_and_accepted(client: Client, http: httpx.AsyncClient, model: str) -> None:
     async with served(client, aliases=["gpt-9", "org/other"], max_new_tokens=1) as gateway, gateway.openai() as openai:
-        assert [one.id async for one in openai.models.list()] == [model, "gpt-9", "org/other"]
+        listed = [one.id async for one in openai.models.list() if one.architecture["output_modalities"] == ["text"]]
+        assert listed == [model, "gpt-9", "org/other"]
         assert (await openai.models.retrieve("org/other")).id == "org/other"
         assert (await openai.chat.completions.create(model="gpt-9", messages=HELLO)).choices
         with pytest.raises(sdk.NotFoundError, match="'gpt-9' and 'org/other'"):

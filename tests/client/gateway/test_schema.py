@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from schemathesis.generation import GenerationMode
 
+from dsd_client.gateway.app import create_app
 from tests.client.gateway.conftest import ServedGateway
 from tests.client.gateway.fuzzing import GATEWAY_DRAWS, NEVER_OK, OPERATIONS, fuzz
 
@@ -26,3 +27,10 @@ async def test_requests_that_violate_the_openapi_schema_are_refused(
 ) -> None:
     statuses = await asyncio.to_thread(fuzz, served_gateway, path, method, GenerationMode.NEGATIVE, CASES)
     assert statuses.get(400)
+
+
+async def test_no_schema_is_named_by_its_module_path(served_gateway: ServedGateway) -> None:
+    """Two classes of one name get such names, which changes the types of generated clients."""
+    schemas = create_app(served_gateway.gateway).openapi()["components"]["schemas"]
+    assert "Thinking" in schemas
+    assert [name for name in schemas if "__" in name] == []

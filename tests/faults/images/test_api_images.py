@@ -19,6 +19,7 @@ from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_client.images.files import MAX_IMAGES
 from tests.client.gateway.conftest import served
+from tests.client.gateway.model_lists import chat_models
 from tests.client.images.test_decoding import BAD_FILES, BLUE, RED, picture, saved
 from tests.end_to_end.conftest import SECONDS, commands
 from tests.faults.images.tiny_projectors import write_pair
@@ -196,7 +197,7 @@ async def test_the_model_list_reports_image_support(swarm, mmproj, takes_images)
         served(client) as gateway,
         httpx.AsyncClient(base_url=gateway.url) as http,
     ):
-        [model] = (await http.get("/v1/models")).json()["data"]
+        [model] = await chat_models(http)
         assert model["architecture"]["input_modalities"] == ["text", "image"][: 1 + takes_images]
         assert model["capabilities"] == {"vision": takes_images, "image_input": {"supported": takes_images}}
         assert (await http.get("/v1/dsd/swarm")).json()["takes_images"] is takes_images

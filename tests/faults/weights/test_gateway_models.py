@@ -21,6 +21,7 @@ from dsd_core.network.identity import Identity
 from dsd_core.tasks import in_background
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.swarm_membership import SwarmMembership
+from tests.client.gateway.model_lists import chat_models
 from tests.client.gateway.scripted import events_in
 from tests.client.peers import test_discovery
 from tests.client.peers.test_discovery import Members, members, named
@@ -118,7 +119,7 @@ async def answering(http, model=None, path="/v1/completions"):
 
 
 async def listed(http):
-    return {model["id"]: model["context_length"] for model in (await http.get("/v1/models")).json()["data"]}
+    return {model["id"]: model["context_length"] for model in await chat_models(http)}
 
 
 async def test_every_api_chooses_the_model_by_name(nodes):

@@ -10,6 +10,7 @@ import ollama
 
 from benchmarks.overhead.home_start import printed
 from benchmarks.serving.switch import up, url_once_serving
+from tests.client.gateway.model_lists import chat_models
 from tests.faults.home.machines import MEMORY_GIB, MODEL
 from tests.faults.weights.test_switch_commands import SMALL, dsd, light_install
 
@@ -20,7 +21,7 @@ APIS = "/v1/chat/completions", "/v1/messages", "/api/chat"
 
 
 async def listed(http):
-    return {model["id"]: model["status"]["value"] for model in (await http.get("/v1/models")).json()["data"]}
+    return {model["id"]: model["status"]["value"] for model in await chat_models(http)}
 
 
 async def answering(http, model, path=APIS[0]):
@@ -60,10 +61,10 @@ async def test_requests_to_either_gateway_switch_between_the_stored_models(tmp_p
 
             # A description switches nothing, and a request to the follower's gateway switches both machines.
             async with ollama.AsyncClient(str(far.base_url), trust_env=False) as api:
-                assert [model.model for model in (await api.list()).models[:2]] == [MODEL, SMALL]
+                assert [model.model.removesuffix(":latest") for model in (await api.list()).models[:2]] == [MODEL, SMALL]
                 assert (await api.show(SMALL)).details.quantization_level == "F16"
                 assert (await far.get(f"/v1/models/{SMALL}")).json()["context_length"] > 0
-                assert [model.model for model in (await api.ps()).models] == [MODEL]
+                assert [model.model.removesuffix(":latest") for model in (await api.ps()).models] == [MODEL]
                 assert (await api.chat(SMALL, HELLO, options={"num_predict": 4})).model == SMALL
             await until_listed(near, {SMALL: "loaded", MODEL: "unloaded"})
             assert json.loads((founder / "setup.json").read_text())["model"] == SMALL

@@ -93,7 +93,7 @@ def test_the_gateway_serves_the_page_and_a_schema_and_stops_cleanly(swarm):
         headers = {"Content-Type": "application/json"}
         with fetch(urllib.request.Request(f"{ready['url']}/v1/chat/completions", json.dumps(body).encode(), headers)) as reply:
             assert list(json.loads(json.load(reply)["choices"][0]["message"]["content"])) == ["ok"]
-        with fetch(ready["url"]) as page:
+        with fetch(urllib.request.Request(ready["url"], headers={"Accept": "text/html"})) as page:
             assert b"<title>" in page.read()
         gateway.send("ctrl-break")
         assert gateway.wait() == 0

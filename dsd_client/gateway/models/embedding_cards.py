@@ -1,0 +1,47 @@
+"""Describes the embedding models that a request can name, for the lists of all APIs."""
+
+import hashlib
+from dataclasses import replace
+
+from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.models.model_cards import ModelCard, find_card
+from dsd_client.gateway.protocol.errors import NotReady
+from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER, named
+from dsd_core.backends.llama_cpp.embeddings.source import ModelSource
+from dsd_core.errors import ModelNotFound
+from dsd_core.hub.names import strip_hub_url
+from dsd_core.hub.ollama import OLLAMA
+
+DEFAULT_IN_OLLAMA = "all-minilm:latest"
+"""Ollama's name for the default embedding model."""
+
+
+async def embedding_cards(gateway: Gateway) -> list[ModelCard]:
+    """Describe the embedding models. The default is also listed as Ollama names it. No API lists rerankers."""
+    cards = await _own_cards(gateway)
+    listed = {name.removeprefix(OLLAMA): card for name, card in cards.items()} | {DEFAULT_IN_OLLAMA: cards[DEFAULT_EMBEDDER]}
+    return [replace(card, name=name) for name, card in listed.items()]
+
+
+async def find_any_card(gateway: Gateway, name: str | None) -> ModelCard:
+    """Describe the chat model that `name` means, or else the embedding model. Raises like `find_card`."""
+    try:
+        return await find_card(gateway, name)
+    except (ModelNotFound, NotReady):
+        cards = await _own_cards(gateway)
+        if name and (source := named(name, map(ModelSource, cards))):
+            return replace(cards[source.name], name=name)
+        raise
+
+
+async def _own_cards(gateway: Gateway) -> dict[str, ModelCard]:
+    found = await gateway.embedder.models()
+    sizes = dict.fromkeys(map(strip_hub_url, gateway.config.embedding_models), 0) | {m.name: m.size_bytes for m in found}
+    rerankers, loaded = {model.name for model in found if model.is_reranker}, gateway.embedder.loaded
+    return {
+        name: ModelCard(
+            name, hashlib.sha256(name.encode(errors="replace")).hexdigest(), 0, 0, name in loaded, size, embeds=True
+        )
+        for name, size in sizes.items()
+        if name not in rerankers
+    }

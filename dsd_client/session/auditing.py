@@ -105,7 +105,7 @@ class Claim:
 
     @property
     def constraints(self) -> RouteConstraints:
-        """What a pipeline needs to check this claim."""
+        """The requirements for a pipeline that checks this claim."""
         return replace(RouteConstraints.of(self.rule, self.images.needs), tokens=self.length - 1)
 
     def choice(self, offset: int) -> TokenId:

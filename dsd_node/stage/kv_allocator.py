@@ -103,7 +103,7 @@ class KvClaim:
         return Allocation(self.first, self.context.kv_cache if self.context else None, self.cached_tokens, self.takes_context)
 
 
-class _NeedsRoom(Exception):
+class _NeedsSwap(Exception):
     """An allocation would first swap out these cached prefixes."""
 
     def __init__(self, displaced: Sequence[SessionKvCache]) -> None:
@@ -285,13 +285,13 @@ class KvAllocator:
             if span is not None:
                 span.preallocate(self._quotas.total_bytes)
                 if displaced := span.displaced_by(allocation):
-                    raise _NeedsRoom(displaced)
+                    raise _NeedsSwap(displaced)
             return allocate()
 
         self._used_at = asyncio.get_running_loop().time()
         try:
             return await self._scheduler.allocate_with(in_place, is_new=is_new)
-        except _NeedsRoom as needs:
+        except _NeedsSwap as needs:
             await self._swap_out(needs.displaced)
         return await self._scheduler.allocate_with(allocate, is_new=is_new)
 

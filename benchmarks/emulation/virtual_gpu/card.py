@@ -27,7 +27,7 @@ class CardSpec:
     shared_gib: float = 0.0
     """The part of `gib` that it borrows from the host's memory once the rest is full."""
     driver_bytes: int = 300 * MIB
-    """What the driver takes for each process that has used the card."""
+    """The bytes that the driver takes for each process that has used the card."""
     bandwidth: float = 700e9
     """Bytes per second within the card."""
     flops: float = 60e12

@@ -1,4 +1,4 @@
-"""What a virtual card has done: its copies, allocations and passes."""
+"""Counts a virtual card's copies, allocations and passes."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -40,7 +40,7 @@ class Allocation:
     """A drafter is recognised only after its weights have been allocated."""
     nbytes: int
     free_bytes: int
-    """What the card had left afterwards."""
+    """The card's free bytes afterwards."""
 
 
 @dataclass(slots=True)

@@ -18,7 +18,7 @@ MEDIA_START = re.compile(
 """The JSON before a string that holds a file in base64: a member's name, or the start of an array's item."""
 BASE64_FLAGS = bytes(bool(re.match(rb"[\w+/\\-]", bytes([byte]))) for byte in range(256))
 BASE64_RUN = b"\1" * 256
-"""What follows every MEDIA_START, after translation by BASE64_FLAGS. It is found twenty times as fast as the pattern."""
+"""The bytes after every MEDIA_START, translated by BASE64_FLAGS. They are found twenty times as fast as the pattern."""
 MAX_START_BYTES = 640
 """More than MEDIA_START reads."""
 MAX_MEDIUM_BYTES = MAX_IMAGE_BYTES * 3 // 2

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, Protocol
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN, KeyTokens, importance
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TokenId
+from dsd_core.errors import UsageError
 
 if TYPE_CHECKING:  # `--help` imports this module, and should not wait for numpy.
     from dsd_core.decoding.tree import TreeToken
-from dsd_core.errors import UsageError
 
 TOLERANCE_NATS = 2.0
 """The default tolerance of relaxed acceptance, in nats. On 2,000 synthetic problems, 2 nats cost 0.1 points of accuracy and

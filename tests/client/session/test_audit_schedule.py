@@ -1,4 +1,4 @@
-"""What the auditor's schedule costs and how soon it finds a cheat, on simulated conversations of real size."""
+"""The audit schedule's cost, and how soon it finds a cheat, on simulated conversations of real size."""
 
 import random
 import sys

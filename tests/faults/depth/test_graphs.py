@@ -1,4 +1,4 @@
-"""What a stage's graph does on a GPU: it keeps flash attention, fits its planned buffer, and ends at the span's exit."""
+"""On a GPU, a stage's graph keeps flash attention, fits its planned buffer, and ends at the span's exit."""
 
 import re
 from contextlib import closing

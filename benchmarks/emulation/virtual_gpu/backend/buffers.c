@@ -82,7 +82,7 @@ static Buffer *allocate(BufferType *type, size_t size) {
     return buffer;
 }
 
-/* As on CUDA, attention over a quantised cache needs room for a copy in 16 bits, unless it has very few rows. */
+/* As on CUDA, attention over a quantised cache needs memory for a copy in 16 bits, unless it has very few rows. */
 static size_t size_on_device(BufferType *type, const Tensor *tensor) {
     bool expands = is_op(tensor, "FLASH_ATTN_EXT") && ggml_is_quantized(tensor->src[1]->type) && tensor->src[0]->ne[1] > 2;
     return ggml_nbytes(tensor) + (expands ? 2 * (ggml_nelements(tensor->src[1]) + ggml_nelements(tensor->src[2])) : 0);

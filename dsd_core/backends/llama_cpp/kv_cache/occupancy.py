@@ -9,6 +9,13 @@ from dataclasses import dataclass
 
 from dsd_core.model.interface import SessionKvCache
 
+CELL_STEP = 256
+"""The granularity of the KV cache size in tokens. llama.cpp rounds up to a multiple of it."""
+
+
+def round_cells(tokens: int) -> int:
+    return -(-tokens // CELL_STEP) * CELL_STEP
+
 
 @dataclass(frozen=True, slots=True)
 class CacheSize:
@@ -29,7 +36,7 @@ class Occupancy:
     shared: int = 0
     """How many of those lie in cells that another already counts."""
     copied_bytes: int = 0
-    """What a resize would copy through host memory."""
+    """The bytes that a resize would copy through host memory."""
     truncated: int = 0
     """The cells beyond its new capacity that a prefix holds until a session has taken it over."""
 

@@ -13,14 +13,14 @@ from numpy.typing import NDArray
 from dsd_core.backends.llama_cpp.ipc.requests import Free, RestoreStates, SaveStates
 from dsd_core.backends.llama_cpp.kv_cache.archive import Archived, LlamaArchive
 from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
-from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy
+from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy, round_cells
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache, require_open
 from dsd_core.backends.llama_cpp.passes.image_inputs import ImageInputs
 from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame
 from dsd_core.backends.llama_cpp.recurrent.archive import archived_tree, restored_tree
 from dsd_core.backends.llama_cpp.recurrent.planner import StatePlanner, state_tree
 from dsd_core.backends.llama_cpp.recurrent.states import Checkpoint, StateTree
-from dsd_core.backends.llama_cpp.span import MAX_RESIDENT_WITH_STATE, MAX_SEQUENCES, LlamaSpan, round_cells
+from dsd_core.backends.llama_cpp.span import MAX_RESIDENT_WITH_STATE, MAX_SEQUENCES, LlamaSpan
 from dsd_core.decoding.images import PlacedImages
 from dsd_core.errors import OutOfCapacity, PeerLost
 from dsd_core.gguf.recurrent import STATES_PER_SESSION

@@ -59,7 +59,7 @@ class HeadCells:
             runs[next(self._run_ids)] = range(start, start + rows)
         else:
             runs[last] = range(runs[last].start, start + rows)
-        if start > own.cells or not self._make_room(runs):
+        if start > own.cells or not self._evict_for(runs):
             self._truncate(own.sequence, 0)
             return None
         self._truncate(own.sequence, start)
@@ -101,7 +101,7 @@ class HeadCells:
         """Make a session resident with the cells that it has in host memory, if any. Return False if they do not fit."""
         blocks, cells = self._swapped.pop(session, ([], 0))
         sequence, runs = self._free_sequence(), {next(self._run_ids): range(cells)}
-        if not self._make_room(runs):
+        if not self._evict_for(runs):
             return False
         for block in blocks:
             if not self._cache.restore_sequence(SCRATCH, block):
@@ -118,7 +118,7 @@ class HeadCells:
             self.swap_out(next(iter(self._resident)))
         return min(set(range(SEQUENCES)) - {other.sequence for other in self._resident.values()})
 
-    def _make_room(self, runs: dict[int, range]) -> bool:
+    def _evict_for(self, runs: dict[int, range]) -> bool:
         """Free the least recently used sessions until these cells fit, or return False if they never can.
 
         The target still holds those sessions, so they would be swapped in and out at every step. They draft on from their

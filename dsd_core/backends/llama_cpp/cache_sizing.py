@@ -1,0 +1,241 @@
+"""Decides whether a span's KV cache evicts cached prefixes, grows or shrinks.
+
+llama.cpp can resize it only through host memory. So a stage's GPU gets all of it at the first request, and elsewhere it doubles
+as the sessions' reservations grow.
+"""
+
+from abc import abstractmethod
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+
+from dsd_core.backends.llama_cpp.drafter.loan import DrafterLoan
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.ipc.requests import (
+    AskFree,
+)
+from dsd_core.backends.llama_cpp.kv_cache.occupancy import CELL_STEP, CacheSize, Occupancy, round_cells
+from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
+from dsd_core.backends.llama_cpp.passes.pass_limit import PassLimit
+from dsd_core.backends.llama_cpp.planning.devices import Device
+from dsd_core.backends.llama_cpp.planning.offload import Offload
+from dsd_core.backends.llama_cpp.shared_cache import SharedCacheSpan
+from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_core.model.block_files import fits_in_host_memory
+from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.model.swapping import Allocation
+from dsd_core.pipelines.memory.layout import MemoryLayout
+from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
+
+PREALLOCATED_CONTEXTS, MAX_PREALLOCATED_CELLS = 4, 1 << 18
+"""A GPU gets cells for at most this many full contexts ahead of need. llama.cpp scans all cells whenever a draft is dropped,
+which took 2 ms per pass for twice this many."""
+PREALLOCATION_ATTEMPTS = 6
+"""Each asks for a quarter less, so a card that a game has mostly filled still gets some cells ahead of need."""
+CHEAP_EVICTION_SHARE = 1 / 8
+"""Prefixes of up to this share of a GPU's contents are evicted, where a resize would copy all of it."""
+
+MIN_COPY_BYTES_PER_SECOND = 50e6
+"""The lowest expected speed of a KV cache's way to host memory and back, as on a host that pages. It sets the timeouts."""
+
+
+class ResizingSpan(SharedCacheSpan):
+    """The part of `LlamaSpan` that fits allocations into its KV cache, and that cache into memory."""
+
+    layout: MemoryLayout | None
+    weight_bytes: int
+    _options: MemoryOptions
+    _worker: WorkerProcess
+    _gpus: list[Device]
+    _offload: Offload
+    _loan: DrafterLoan
+    _pass_limit: PassLimit
+    _max_rows: int
+    _max_sessions: int
+    _max_resident: int
+    """The most sessions and prefixes for which the KV cache grows instead of evicting a prefix."""
+    _resize_keeps_sharing = True
+    _size: CacheSize
+    _allocated_bytes: int
+    _initial_cells: int
+    _is_shrunk: bool
+    _planned_cells = 0
+    """The cells that a GPU gets whenever its KV cache is allocated, as far as they fit; 0 to follow the sessions."""
+
+    @abstractmethod
+    def _needs(self, occupancy: Occupancy) -> CacheSize: ...
+
+    @abstractmethod
+    def _rebuild(self, size: CacheSize) -> None: ...
+
+    @abstractmethod
+    def _empty_cache(self, cells: int) -> None: ...
+
+    def displaced_by(self, allocation: Allocation) -> list[LlamaSessionCache]:
+        if self._worker.ended or self._holds(wanted := self._occupancy(allocation)):
+            return []
+        source = [] if allocation.replaces_source else [each for each in self._prefixes if each is allocation.source]
+        prefixes = [each for each in self._prefixes if each is not allocation.source]
+        self._offload.update(self.send(AskFree()).fields["free"])  # A game may have started or ended.
+        self._require_fit(allocation, self._occupancy(allocation, [*prefixes, *source]))
+        if self._needs(wanted).cells <= self._cells:  # Any prefix frees a sequence, however short it is.
+            prefixes.sort(key=self._eviction_cost)
+        choices = [(prefixes[:count], self._occupancy(allocation, prefixes[:count])) for count in range(len(prefixes) + 1)]
+        in_place = next((evicted for evicted, left in choices if self._holds(left)), None)
+        if in_place is None:
+            fewest = next((evicted for evicted, left in choices if self._may_grow_for(left)), None)
+            evicted = [*prefixes, *source] if fewest is None else fewest
+            # A resize stops running sessions for as long as it copies. Prefixes can leave before it, between their passes.
+            if self._planned_cells and len(self._prefixes) < len(self._kv_caches):
+                evicted += [each for each in self._prefixes if each not in evicted and not self.would_lose(each)]
+            return evicted
+        is_cheap = self._planned_cells and sum(map(self._eviction_cost, in_place)) <= CHEAP_EVICTION_SHARE * wanted.cells
+        return in_place if is_cheap or not self._may_grow_for(wanted) else []
+
+    def would_move_source(self, allocation: Allocation) -> bool:
+        displaced = self.displaced_by(allocation)
+        is_rebuilt = self._planned_cells > 0 and not self._holds(self._occupancy(allocation, displaced))
+        return allocation.source in self._kv_caches and (allocation.source in displaced or is_rebuilt)
+
+    def _ensure_capacity(self, allocation: Allocation) -> None:
+        """Evict prefixes or enlarge the KV cache until an allocation fits. Raises OutOfCapacity."""
+        if self._planned_cells > self._cells and self._is_shrunk and not self._kv_caches:
+            self._offload.update(self.send(AskFree()).fields["free"])
+            with suppress(OutOfCapacity):
+                self._grow_for(allocation)
+        for prefix in self.displaced_by(allocation):
+            self._evict(prefix)
+        if not self._holds(self._occupancy(allocation)):
+            self._grow_for(allocation)
+
+    def _evict_until_held(self, size: CacheSize, *, keeps_sharing: bool = True) -> None:
+        """Evict the prefixes that no longer fit, because they have stopped sharing cells."""
+        for prefix in sorted(self._prefixes, key=self._eviction_cost):
+            occupancy = self._occupancy()
+            if self._needs(occupancy if keeps_sharing else replace(occupancy, shared=0)).cells > size.cells:
+                self._evict(prefix)
+
+    def _holds(self, occupancy: Occupancy) -> bool:
+        return len(occupancy.capacities) <= self._max_sessions and self._size.holds(self._needs(occupancy))
+
+    def _may_grow_for(self, occupancy: Occupancy) -> bool:
+        """Return whether a larger KV cache is worth its memory, although cached prefixes would take part of it."""
+        is_affordable = self._is_affordable(self._needs_after_resize(occupancy), occupancy.copied_bytes)
+        return len(occupancy.capacities) <= self._max_resident and is_affordable
+
+    def _require_fit(self, allocation: Allocation, occupancy: Occupancy) -> None:
+        """Raise OutOfCapacity unless the KV cache holds `occupancy`, or can be resized for it."""
+        if len(occupancy.capacities) > self._max_sessions:
+            raise OutOfCapacity(f"{self._max_sessions} sessions are open, the most that llama.cpp can hold; ask another node")
+        if self._holds(occupancy):
+            return
+        size = self._needs_after_resize(occupancy)
+        if not self._loan.allows(self._cache_bytes(size)):
+            with self._copying(self._allocated_bytes):  # The wait is the beginning of a resize.
+                self._loan.recall_for(self._cache_bytes(size))
+            self._offload.update(self.send(AskFree()).fields["free"])
+        if not self._fits(size, occupancy.copied_bytes):
+            self._loan.lend_beside(self._allocated_bytes)
+            raise self._refusal(allocation.tokens, size)
+
+    def _refusal(self, tokens: int, size: CacheSize) -> OutOfCapacity:
+        need = f"{tokens} tokens need {self.kv_bytes(tokens)} bytes, more than is left"
+        return OutOfCapacity(f"{need}; ask for fewer, or close other programs that use this machine's memory")
+
+    # -- KV cache size -------------------------------------------------------------------------------------------------
+
+    def preallocate(self, nbytes: int) -> None:
+        most = min(PREALLOCATED_CONTEXTS * self._file.max_positions, MAX_PREALLOCATED_CELLS) if self._gpus else 0
+        if self.layout and any(gpu.shares_host_memory for gpu in self._gpus):  # Other programs live in the same memory.
+            most = min(most, self.layout.tokens)
+        self._planned_cells = round_cells(bisect_right(range(1, most + 1), nbytes, key=self.kv_bytes))
+        if not nbytes:
+            self._shrink()
+
+    @property
+    def _cells(self) -> int:
+        return self._size.cells
+
+    def _needs_after_resize(self, occupancy: Occupancy) -> CacheSize:
+        """Return the smallest KV cache for `occupancy` that also takes a source before it is truncated."""
+        if not self._resize_keeps_sharing:
+            occupancy = replace(occupancy, shared=0)
+        size = self._needs(replace(occupancy, shared=occupancy.shared - occupancy.truncated))
+        return replace(size, cells=max(size.cells, self._initial_cells))
+
+    def _with_headroom(self, size: CacheSize, sessions: int = 0) -> CacheSize:
+        """Round up what sessions need besides cells, so that resizes stay rare, and provide it for at least `sessions`."""
+        return size
+
+    def _cache_bytes(self, size: CacheSize) -> int:
+        return size.cells * self._file.position_bytes + size.sequences * self._file.state_bytes
+
+    def _fits(self, size: CacheSize, copied_bytes: int) -> bool:
+        """Return whether a KV cache of this size fits in memory, with a temporary host copy of its contents."""
+        nbytes, allocated = self._cache_bytes(size), self._allocated_bytes
+        # The copy is made before a larger cache is freed.
+        return self._offload.fits(nbytes, allocated, copied_bytes) and (
+            nbytes >= allocated or fits_in_host_memory(copied_bytes)
+        )
+
+    def _is_affordable(self, size: CacheSize, copied_bytes: int) -> bool:
+        """Return whether a KV cache of this size may be allocated ahead of need."""
+        budget, nbytes = self._options.budget, self._cache_bytes(size)
+        is_within_budget = budget is None or self.weight_bytes + nbytes <= budget
+        return is_within_budget and self._loan.allows(nbytes) and self._fits(size, copied_bytes)
+
+    def _grow_for(self, allocation: Allocation) -> None:
+        occupancy = self._occupancy(allocation)
+        self._require_fit(allocation, occupancy)
+        needed = self._needs_after_resize(occupancy)
+        size, self._is_shrunk = self._ample(needed, occupancy.copied_bytes), False
+        # The driver may have promised more than it has. Each attempt copies the contents.
+        attempts, min_rows = (2, self._pass_limit.min_rows) if self._kv_caches else (PREALLOCATION_ATTEMPTS, self._max_rows)
+        for _ in range(attempts):
+            if size == needed:
+                break
+            with suppress(OutOfCapacity), self._pass_limit.keeping(min_rows):
+                return self._rebuild(size)
+            size = replace(size, cells=needed.cells + (size.cells - needed.cells) * 3 // 4 // CELL_STEP * CELL_STEP)
+        self._rebuild(needed)
+
+    def _ample(self, needed: CacheSize, copied_bytes: int) -> CacheSize:
+        """Return the size to allocate: the planned one, or else twice the present one, as far as memory allows."""
+
+        def widest(size: CacheSize, cells: int) -> CacheSize | None:
+            steps = range(size.cells, max(size.cells, cells) + 1, CELL_STEP)
+            count = bisect_left(steps, True, key=lambda step: not self._is_affordable(replace(size, cells=step), copied_bytes))
+            return replace(size, cells=steps[count - 1]) if count else None
+
+        if needed.cells > self._planned_cells:
+            cells = max(2 * self._cells, needed.cells * 3 // 2) if needed.cells > self._cells else self._cells
+            return widest(self._with_headroom(needed), cells) or widest(needed, cells) or needed
+        alone = widest(self._with_headroom(needed, 1), self._planned_cells) or needed
+        # Further conversations get their windows and states from what a single request could not use.
+        context = min(self._file.max_positions, REQUEST_SHARE * alone.cells)
+        sizes = (widest(self._with_headroom(needed, count), alone.cells) for count in range(self._max_resident, 1, -1))
+        return next((size for size in sizes if size and size.cells >= context), alone)
+
+    def _shrink(self) -> None:
+        """Shrink the KV cache if no session is active, unless it has its planned size and leaves a drafter its memory."""
+        if len(self._prefixes) < len(self._kv_caches) or (self._planned_cells and not self._loan.is_recalled):
+            return
+        needed = self._needs(replace(self._occupancy(), shared=0))
+        wanted = max(self._initial_cells, 2 * needed.cells)
+        frees_drafter = self._loan.is_recalled and self._cache_bytes(replace(self._size, cells=wanted)) <= self._loan.limit
+        with suppress(DsdError):  # the next session handles a dead worker
+            if self._kv_caches and (self._cells > 2 * wanted or frees_drafter):
+                self._rebuild(replace(self._size, cells=wanted))
+            elif not self._kv_caches and not self._is_shrunk:
+                self._empty_cache(self._initial_cells)
+
+    @contextmanager
+    def _copying(self, nbytes: int) -> Iterator[None]:
+        """Extend the timeouts of a block that copies `nbytes` in one go."""
+        before = self.copy_seconds
+        self.copy_seconds += nbytes / MIN_COPY_BYTES_PER_SECOND
+        try:
+            yield
+        finally:
+            self.copy_seconds = before

@@ -7,15 +7,18 @@ from pathlib import Path
 
 import pytest
 
+from dsd_client import Client
 from dsd_core.address import Address
 from dsd_core.errors import AddressInUse, DsdError, InvalidSpan, ModelNotFound, UsageError
 from dsd_core.membership.ids import parse_peer_id
 from dsd_core.membership.record import State
 from dsd_core.network.identity import Identity
 from dsd_core.network.join_token import JoinToken
+from dsd_core.tasks import cancel_all
 from dsd_node.commands.start import serve
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.node_config import NodeConfig, parse_layers
+from dsd_node.sizing import Sizing
 from tests.conftest import TinyModel, eventually
 from tests.core.membership.nodes import GossipNode
 
@@ -116,3 +119,22 @@ async def test_a_node_reports_ready_and_stops_when_cancelled(
     node.cancel()
     await asyncio.wait([node])
     assert node.cancelled()
+
+
+@pytest.mark.faults("gguf")
+async def test_the_ready_event_states_the_context_that_clients_get(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    """This budget grants more KV cache than the memory plan asks for."""
+    model, memory, sizing = "dsd-embedded:F16", 30 << 20, Sizing(context_length=1024, sessions=1)
+    config = NodeConfig(
+        model, None, ANY, device="cpu", json=True, private=True, data_dir=tmp_path, memory=memory, sizing=sizing
+    )
+    node, lines = asyncio.create_task(serve(config)), list[str]()
+    try:
+        async with asyncio.timeout(120):
+            while not (ready := [event for event in map(json.loads, lines) if event["event"] == "ready"]):
+                assert not (await asyncio.wait([node], timeout=0.1))[0], node.exception()
+                lines += capsys.readouterr().out.splitlines()
+        async with Client(ready[0]["join"], model, "none") as client:
+            assert ready[0]["context_tokens"] == await client.context_length() < client.target.shape.max_positions
+    finally:
+        await cancel_all([node])

@@ -34,6 +34,12 @@ def prompt_too_long(prompt_tokens: int, limit: int, max_positions: int) -> Promp
     return PromptTooLong(", or ".join(parts), prompt_tokens=prompt_tokens, limit=limit)
 
 
+def with_longer_context(advice: str, error: PromptTooLong) -> str:
+    """Return `advice`, followed by the setting that `error` names for a longer context, if any."""
+    remedy = str(error).rpartition(", or ")[2]
+    return f"{advice}, or {remedy}" if "--context-length" in remedy else advice
+
+
 def _longer_context(tokens: int, max_positions: int) -> list[str]:
     """Return the remedy that gives a session `tokens` tokens, or none if the model has fewer.
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from rich.console import Console
 
-from dsd_client.capacity import prompt_too_long, reduced_capacity
+from dsd_client.capacity import prompt_too_long, reduced_capacity, with_longer_context
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
@@ -299,7 +299,8 @@ class _Chat:
             self._note(f"\n{error}. Send a message to try again; the conversation is kept.")
 
     def _note_too_long(self, error: PromptTooLong) -> None:
-        self._note("The conversation is full: use /clear, or send a shorter message." if self.history.messages else str(error))
+        advice = with_longer_context("use /clear, or send a shorter message", error)
+        self._note(f"The conversation is full: {advice}." if self.history.messages else str(error))
 
     def _answer(self, answers: SyncAnswers, prompt: Sequence[int]) -> bool:
         """Show and save a completion. Return False if the user has stopped it."""

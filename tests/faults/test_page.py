@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dsd_client import Client
+from dsd_client.capacity import prompt_too_long
 from dsd_client.peers.peer_view import PeerView, Survey
 from tests.client.gateway.chat_page import (
     IS_IDLE,
@@ -171,6 +172,15 @@ async def test_full_storage_is_reported_and_the_chat_goes_on(page):
     await exchange(page, "second", "two")
     assert await page.texts("#notice, .content p") == ["one", "two", ""]
     assert len(await page.evaluate(SAVED)) == 1
+
+
+async def test_a_full_conversation_names_the_setting_that_would_fit(page):
+    refusal = {"message": str(prompt_too_long(5000, 4096, 32768)), "code": "context_length_exceeded"}
+    await exchange(page, "first", "one")
+    await exchange(page, "second", {"error": refusal})
+    [notice] = await page.texts(".error")
+    assert notice.startswith("This conversation is full")
+    assert "dsd up --context-length 12288" in notice
 
 
 async def test_a_full_conversation_continues_after_truncation(browser, client):

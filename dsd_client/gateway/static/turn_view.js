@@ -49,7 +49,7 @@ export class TurnView {
     const { content, error, finish, stats } = this.turn;
     this.drawOutputs();
     this.content.ariaBusy = "false";
-    const problem = truncate ? "This conversation is full: it has reached the model's context length." : error?.message;
+    const problem = truncate ? fullNotice(error) : error?.message;
     const actions = create(
       "div",
       "actions",
@@ -103,4 +103,10 @@ function statsLine(stats, ending) {
     stats.cached_tokens && count(stats.cached_tokens, "cached token"),
   ];
   return create("span", "stats", ...fields.filter(Boolean).map((field) => create("span", "", field)));
+}
+
+/** The swarm's context may be shorter than the model's. The gateway's refusal then names the setting that would fit. */
+function fullNotice(error) {
+  const remedy = error?.message?.match(/run `dsd up --context-length .*/)?.[0];
+  return `This conversation is full: it has reached the context length.${remedy ? ` For a longer one, ${remedy}.` : ""}`;
 }

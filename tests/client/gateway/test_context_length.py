@@ -219,6 +219,7 @@ async def test_the_chat_command_answers_what_fits_and_never_advises_resending(ne
     assert done.exit_code == 0
     assert re.search(rf"context length is {SMALL} tokens.*\[\d+ tokens in.*conversation is full", done.stderr, re.DOTALL)
     assert "Resend" not in done.stderr
+    assert "`dsd up --context-length 2048`" in " ".join(done.stderr.partition("conversation is full")[2].split())
 
 
 async def test_only_a_temporary_refusal_is_a_429(new_swarm, coder, monkeypatch):

@@ -1,14 +1,14 @@
 """Run the benchmarks.
 
-    python -m benchmarks            run all that need neither input files nor other programs; takes hours
-    python -m benchmarks NAME ...   run one; NAME --help lists its options
+python -m benchmarks            run all that need neither input files nor other programs; takes hours
+python -m benchmarks NAME ...   run one; NAME --help lists its options
 """
 
 import asyncio
 import sys
 from importlib import import_module
 
-from dsd_core.cli.command import TERMINATED, cancelled_by_sigterm
+from dsd_core.cli.command import INTERRUPTED, TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
     "embeddings": ("embeddings",),
@@ -50,3 +50,5 @@ if __name__ == "__main__":
         asyncio.run(cancelled_by_sigterm(main()))  # so that SIGTERM also stops the node processes
     except asyncio.CancelledError:
         sys.exit(TERMINATED)
+    except KeyboardInterrupt:
+        sys.exit(INTERRUPTED)

@@ -75,7 +75,7 @@ class RpcClient:
         self._model = model
         self._threads = threads
         self._launcher = launcher
-        self._split = _tensor_split(find_model(model).shape.num_layers, nodes)
+        self._split = tensor_split(find_model(model).shape.num_layers, nodes)
 
     async def generate(
         self,
@@ -231,7 +231,7 @@ def _after_echo(printed: Output, prompt: str) -> Output:
     return pieces[::-1]
 
 
-def _tensor_split(layers: int, nodes: int) -> str:
+def tensor_split(layers: int, nodes: int) -> str:
     """Return the shares that put llama.cpp's cuts where DSD's are. It counts the LM head as a layer."""
     shares: list[float] = [len(range(*map(int, span.split(":")))) for span in spans(layers, nodes)]
     shares[0] -= 0.5  # A cut between two layers is safe from rounding.

@@ -1,74 +1,108 @@
-"""A thin target and drafter with random weights, a real tokenizer and a real chat template.
+"""A target and a drafter with random weights, a real width, a real tokenizer and a real chat template.
 
-Their layers add almost nothing, so the logits depend on the last token alone, and drafts are equally good at every depth.
+They need skipped_layers.c. The logits then depend on the last token alone, so drafts are equally good at every depth.
 """
 
 import hashlib
+import math
 import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
-import gguf
 import numpy as np
-from numpy.typing import NDArray
 
-from benchmarks.emulation.thin_model import ThinPair
+from benchmarks.emulation.wide_model import Q4_K_M
+from dsd_core.gguf.conversion.numbers import F16, F32
+from dsd_core.gguf.format import TENSOR_TYPES, TensorShape, Value, decode, encode, lay_out, read_header
+from dsd_core.gguf.local_file import LocalFile
 
-WIDTH = 32
 TARGET_LAYERS, TARGET_CONTEXT = 48, 131_072
 DRAFTER_LAYERS, DRAFTER_CONTEXT = 16, 8192
+Q1_0 = 41
+BLOCK_VALUES, BLOCK_BYTES = TENSOR_TYPES[Q1_0].elements, TENSOR_TYPES[Q1_0].nbytes
+"""The embedding has one bit per value, which keeps it small. A width is rounded up to whole blocks."""
+HEAD_SIZE = 8
+"""Of the one attention head. The target's KV cache then has 1.5 kB per token."""
+CHANNELS, COMPUTED_LOGITS = 32, 4096
+"""The shape of an LM head in skipped_layers.c."""
 DRAFTER_ERROR = 0.11
 """The noise in a row of the drafter's LM head, relative to the row's length."""
+ACCEPTANCE = 0.78
+"""How often rejection sampling accepts a draft at temperature 1, as a result."""
 LOGIT_SCALE = 8
 WORD = re.compile("[Ġ▁]?[A-Za-z]{2,}")
 """The tokens that the models write. So an answer neither ends early nor calls a tool."""
-MATRIX_SCALES = {
-    **dict.fromkeys(("attn_q", "attn_k", "attn_v", "ffn_gate", "ffn_up"), 0.2),
-    **dict.fromkeys(("attn_output", "ffn_down"), 1e-5),
-}
 
 
-def cached_pair(folder: Path, vocabulary: Path, template: Path) -> ThinPair:
-    """Return the pair with the tokenizer of the GGUF file `vocabulary`. It is written below `folder` unless it is there."""
-    source = template.read_text("utf-8")
-    folder /= f"agent-{vocabulary.stem}-{hashlib.sha256(source.encode()).hexdigest()[:8]}"
-    pair = ThinPair(folder / "target.gguf", folder / "drafter.gguf")
-    if not pair.drafter.exists():
-        reader = gguf.GGUFReader(vocabulary)
+@dataclass(frozen=True, slots=True)
+class AgentModels:
+    target: Path
+    drafter: Path
+    heads: Path
+    """The LM heads of both, as float32 [2, CHANNELS, COMPUTED_LOGITS]."""
+
+
+def cached_models(folder: Path, vocabulary: Path, template: Path, width: int) -> AgentModels:
+    """Return models with the tokenizer of the GGUF file `vocabulary`. They are written below `folder` unless they are there."""
+    source, blocks = template.read_text("utf-8"), math.ceil(width / BLOCK_VALUES)
+    folder = folder.resolve() / f"agents-{vocabulary.stem}-{hashlib.sha256(source.encode()).hexdigest()[:8]}"
+    models = AgentModels(folder / f"target-{blocks * BLOCK_VALUES}.gguf", folder / "drafter.gguf", folder / "heads.f32")
+    if not models.target.exists():
+        file = LocalFile.open(vocabulary)
+        places = read_header(file).places
+        tokenizer = {key: file.read(at.start, len(at)) for key, at in places.items() if key.startswith("tokenizer.ggml.")}
+        tokenizer["tokenizer.chat_template"] = encode(source)
+        tokens = decode(tokenizer["tokenizer.ggml.tokens"])
+        assert isinstance(tokens, list)
         folder.mkdir(parents=True, exist_ok=True)
-        _write(pair.target, reader, source, TARGET_LAYERS, TARGET_CONTEXT, 0.0)
-        _write(pair.drafter, reader, source, DRAFTER_LAYERS, DRAFTER_CONTEXT, DRAFTER_ERROR)
-    return pair
+        if not models.drafter.exists():
+            _write_heads(models.heads, tokens)
+            _write_model(models.drafter, tokenizer, len(tokens), DRAFTER_LAYERS, DRAFTER_CONTEXT, blocks=1)
+        _write_model(models.target, tokenizer, len(tokens), TARGET_LAYERS, TARGET_CONTEXT, blocks)
+    return models
 
 
-def _write(path: Path, vocabulary: gguf.GGUFReader, template: str, layers: int, context: int, error: float) -> None:
+def _write_heads(path: Path, tokens: Sequence[str]) -> None:
+    head, noise = np.random.default_rng(0).standard_normal((2, CHANNELS, COMPUTED_LOGITS), np.float32)
+    head /= np.linalg.norm(head, axis=0)
+    heads = LOGIT_SCALE * np.stack([head, head + DRAFTER_ERROR * noise / CHANNELS**0.5])
+    heads[..., [index for index, token in enumerate(tokens[:COMPUTED_LOGITS]) if not WORD.fullmatch(token)]] = 0
+    heads.tofile(path)
+
+
+def _write_model(path: Path, tokenizer: Mapping[str, bytes], vocab_size: int, layers: int, context: int, blocks: int) -> None:
+    """Write a model whose weights are zero, but for the embedding."""
+    width = blocks * BLOCK_VALUES
+    metadata: dict[str, Value] = {
+        "general.architecture": "llama",
+        "general.file_type": Q4_K_M,
+        "llama.context_length": context,
+        "llama.block_count": layers,
+        "llama.embedding_length": width,
+        "llama.feed_forward_length": 1,
+        "llama.attention.head_count": 1,
+        "llama.attention.head_count_kv": 1,
+        "llama.attention.key_length": HEAD_SIZE,
+        "llama.attention.value_length": HEAD_SIZE,
+        "llama.attention.layer_norm_rms_epsilon": 1e-5,
+        "llama.rope.dimension_count": HEAD_SIZE,
+    }
+    norm = TensorShape(F32, (width,))
+    matrices = {"attn_output": (HEAD_SIZE, width), "ffn_gate": (width, 1), "ffn_up": (width, 1), "ffn_down": (1, width)}
+    matrices |= dict.fromkeys(("attn_q", "attn_k", "attn_v"), (width, HEAD_SIZE))
+    of_layer = {"attn_norm": norm, "ffn_norm": norm} | {name: TensorShape(F16, shape) for name, shape in matrices.items()}
+    tensors = {"token_embd.weight": TensorShape(Q1_0, (width, vocab_size)), "output_norm.weight": norm}
+    tensors |= {f"blk.{layer}.{name}.weight": shape for layer in range(layers) for name, shape in of_layer.items()}
+    layout = lay_out({**{key: encode(value) for key, value in metadata.items()}, **tokenizer}, tensors)
+
+    # Block by block, so that a token's first channels are the same at every width.
+    embedding = np.random.default_rng(0).integers(256, size=(blocks, vocab_size, BLOCK_BYTES), dtype=np.uint8)
+    embedding.view(np.float16)[..., 0] = 1  # a block's scale
     unfinished = path.with_suffix(".part")
-    random, writer = np.random.default_rng(0), gguf.GGUFWriter(unfinished, "llama")
-    sizes = {"context_length": context, "embedding_length": WIDTH, "feed_forward_length": WIDTH, "block_count": layers}
-    for key, value in (sizes | {"attention.head_count": 1, "attention.head_count_kv": 1}).items():
-        writer.add_uint32(f"llama.{key}", value)
-    writer.add_layer_norm_rms_eps(1e-5)
-    for key, field in vocabulary.fields.items():
-        if key.startswith("tokenizer.ggml."):
-            writer.add_key_value(key, field.contents(), field.types[0])
-    writer.add_chat_template(template)
-
-    def normal(rows: int) -> NDArray[np.float32]:
-        return random.standard_normal((rows, WIDTH), np.float32)
-
-    tokens = vocabulary.fields["tokenizer.ggml.tokens"].contents()
-    head = normal(len(tokens))
-    head = LOGIT_SCALE * (head / np.linalg.norm(head, axis=1, keepdims=True) + error * normal(len(tokens)) / WIDTH**0.5)
-    head[[not WORD.fullmatch(token) for token in tokens]] = 0
-    writer.add_tensor("output.weight", head)
-    writer.add_tensor("token_embd.weight", normal(len(tokens)))
-    writer.add_tensor("output_norm.weight", np.ones(WIDTH, np.float32))
-    for layer in range(layers):
-        for name in ("attn_norm", "ffn_norm"):
-            writer.add_tensor(f"blk.{layer}.{name}.weight", np.ones(WIDTH, np.float32))
-        for name, scale in MATRIX_SCALES.items():
-            writer.add_tensor(f"blk.{layer}.{name}.weight", scale * normal(WIDTH))
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
+    with unfinished.open("wb") as file:
+        file.write(layout.header)
+        file.seek(layout.tensors["token_embd.weight"].start)
+        file.write(np.ascontiguousarray(embedding.swapaxes(0, 1)).data)
+        file.truncate(layout.nbytes)
     unfinished.replace(path)

@@ -3,7 +3,7 @@
 import json
 import sysconfig
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import cache
@@ -16,13 +16,14 @@ from benchmarks.devices.machines import Machine
 from dsd_core.errors import DsdError
 
 HTTP_PORT, MODEL_NAME = 4180, "target"
+CHAT_PATH = "/v1/chat/completions"
 SILENT_SECONDS = 900.0
 """llama-server sends nothing during a prefill."""
 CHARACTERS_PER_TOKEN = 4.3
 MAX_RESULT_TOKENS = 600
 AGENT_DISTANCE_CHARACTERS = 700_000
 """Agents start this far apart in the code, which is more than a context holds."""
-SAMPLING = {"temperature": 0.7, "top_p": 0.95, "top_k": 20, "min_p": 0}
+SAMPLING = {"temperature": 1, "top_p": 0.95, "top_k": 0, "min_p": 0}
 PARAMETERS = {"type": "object", "properties": {"path": {"type": "string"}, "text": {"type": "string"}}, "required": ["path"]}
 TOOLS = [
     {"type": "function", "function": {"name": name, "description": f"The {name} tool.", "parameters": PARAMETERS}}
@@ -34,68 +35,86 @@ TOOLS = [
 class Turn:
     prompt_tokens: int
     uncached_tokens: int
+    tokens: int
+    """Of the answer."""
+    accepted_drafts: int
+    """As llama-server reports them, or else 0."""
     ttft_ms: float
-    tpot_ms: float
-    stall_ms: float
-    """The longest wait between two pieces of the answer."""
+    gaps_ms: Sequence[float]
+    """The waits between the pieces of the answer."""
+
+    @property
+    def tpot_ms(self) -> float:
+        return sum(self.gaps_ms) / (self.tokens - 1)
 
 
 class Agent:
-    """Asks the server on `machine` for answers of `tokens` tokens. Like reasoning, they are left out of the next prompt."""
+    """Has read about `depth` tokens, and adds `fields` to its requests. Like reasoning, answers stay out of the next prompt."""
 
-    def __init__(self, machine: Machine, number: int, tokens: int) -> None:
-        self.depth = 0
-        """The tokens of the last prompt."""
-        self._machine = machine
-        self._tokens = tokens
-        self._offset = AGENT_DISTANCE_CHARACTERS * number
-        self._messages: list[dict[str, Any]] = [
+    def __init__(self, number: int, depth: int, **fields: object) -> None:
+        self.number = number
+        self.messages: list[dict[str, Any]] = [
             {"role": "system", "content": f"{number}: You edit code."},
             {"role": "user", "content": "Find the bug."},
         ]
+        self._fields = {"model": MODEL_NAME, "messages": self.messages, "tools": TOOLS, **SAMPLING, **fields}
+        self._offset = AGENT_DISTANCE_CHARACTERS * number
+        self.read_code(depth)
 
-    def turn(self, seed: int, new_tokens: int) -> Turn:
-        """Read about `new_tokens` tokens of code, and block until the answer has ended. Raises DsdError."""
-        self._read_code(new_tokens)
-        fields = {"model": MODEL_NAME, "messages": self._messages, "tools": TOOLS, "max_tokens": self._tokens, "seed": seed}
-        body = json.dumps({**fields, **SAMPLING, "stream": True, "stream_options": {"include_usage": True}})
-        started, times, usage = time.monotonic(), list[float](), None
-        with request(self._machine, "POST", "/v1/chat/completions", body) as response:
+    def prefill(self, machine: Machine) -> int:
+        """Block until the server on `machine` has cached the conversation, and return its tokens. Raises DsdError."""
+        with request(machine, "POST", CHAT_PATH, json.dumps(self._fields | {"max_tokens": 2})) as response:
+            return int(json.load(response)["usage"]["prompt_tokens"])
+
+    def pad_like(self, other: "Agent", machine: Machine) -> None:
+        """Lengthen the conversation to the other's. DSD samples by seed and position, so both then get the same answers."""
+        tokens = other.prefill(machine)
+        while (missing := tokens - self.prefill(machine)) > 0:
+            self.messages[-1]["content"] += " a" * max(1, missing - 2)  # The first may split the token before it.
+
+    def turn(self, machine: Machine, tokens: int) -> Turn:
+        """Block until the server on `machine` has streamed an answer of `tokens` tokens. Raises DsdError."""
+        streamed = {"stream": True, "stream_options": {"include_usage": True}}
+        body = json.dumps({**self._fields, **streamed, "max_tokens": tokens, "seed": self._offset})
+        started, times, last = time.monotonic(), list[float](), dict[str, Any]()
+        with request(machine, "POST", CHAT_PATH, body) as response:
             for line in response:
                 if b'"error":' in line:
                     raise DsdError(f"a turn failed: {line.decode().strip()}")
                 if line.startswith(b"data: {"):
-                    event = json.loads(line.removeprefix(b"data: "))
-                    usage = event.get("usage") or usage
-                    times += [time.monotonic() for choice in event["choices"] if choice["delta"].get("content")]
-        if usage is None or len(times) < 2:
+                    last = json.loads(line.removeprefix(b"data: "))
+                    times += [time.monotonic() for choice in last["choices"] if choice["delta"].get("content")]
+        if not (usage := last.get("usage")) or len(times) < 2:
             raise DsdError("an answer was too short to time; raise --tokens")
-        self.depth = usage["prompt_tokens"]
         return Turn(
-            prompt_tokens=self.depth,
-            uncached_tokens=self.depth - usage["prompt_tokens_details"]["cached_tokens"],
+            prompt_tokens=usage["prompt_tokens"],
+            uncached_tokens=usage["prompt_tokens"] - usage["prompt_tokens_details"]["cached_tokens"],
+            tokens=usage["completion_tokens"],
+            accepted_drafts=last.get("timings", {}).get("draft_n_accepted", 0),
             ttft_ms=1000 * (times[0] - started),
-            tpot_ms=1000 * (times[-1] - times[0]) / (usage["completion_tokens"] - 1),
-            stall_ms=1000 * max(later - earlier for earlier, later in pairwise(times)),
+            gaps_ms=[1000 * (later - earlier) for earlier, later in pairwise(times)],
         )
 
-    def _read_code(self, tokens: int) -> None:
+    def read_code(self, tokens: int) -> None:
+        """Append tool calls whose results have about `tokens` tokens in all."""
         full_results, rest = divmod(tokens, MAX_RESULT_TOKENS)
         for length in [MAX_RESULT_TOKENS] * full_results + [rest + 1]:
             start = self._offset % len(_code())
             self._offset = start + int(length * CHARACTERS_PER_TOKEN)
             call = {"id": f"c{start}", "type": "function", "function": {"name": "read", "arguments": '{"path": "a.py"}'}}
-            self._messages.append({"role": "assistant", "content": "", "tool_calls": [call]})
-            self._messages.append({"role": "tool", "tool_call_id": call["id"], "content": _code()[start : self._offset]})
+            self.messages.append({"role": "assistant", "content": "", "tool_calls": [call]})
+            self.messages.append({"role": "tool", "tool_call_id": call["id"], "content": _code()[start : self._offset]})
 
 
 @contextmanager
 def request(machine: Machine, method: str, path: str, body: str | None = None) -> Iterator[HTTPResponse]:
-    """Yield the response of the server on `machine`. Raises OSError."""
+    """Yield the response of the server on `machine`. Raises OSError, or DsdError for a refusal."""
     with closing(HTTPConnection("127.0.0.1", HTTP_PORT, timeout=SILENT_SECONDS)) as connection:
         with machine.host.entered():
             connection.request(method, path, body, {"Content-Type": "application/json"})
         with connection.getresponse() as response:
+            if response.status != 200:
+                raise DsdError(f"{path} answered with {response.status}: {response.read().decode().strip()}")
             yield response
 
 

@@ -1,11 +1,11 @@
 """DSD and llama.cpp's RPC on emulated machines: each has one GPU, whose passes are sleeps, and one uplink.
 
-    python -m benchmarks devices [--rpc DIR]      the steps `decode` and `prefill`, in the published settings
+    python -m benchmarks devices [--rpc DIR]      the steps `decode` and `prefill`, in their default settings
     python -m benchmarks devices STEP ...         one step; STEP --help lists its options
 
-    decode       TPOT of the wide pair, graph reuse, and drafts and rows per token
+    agent_turns  the headline: agents' turns over HTTP beside llama-server, at up to 94,000 cached tokens
+    decode       the speculation modes on short greedy prompts: TPOT, graph reuse, and drafts and rows per token
     prefill      TTFT of a long prompt, and the rows per pass
-    agent_turns  TTFT, TPOT and stalls of agents' turns over HTTP, at up to 94,000 cached tokens
     homes        what limited, lossy links and routers cost a 70B model in three homes
     acceptance   TPOT with a real pair's acceptance, and what adaptive acceptance gains and loses
     head         TPOT with the toy EAGLE-3 head as the only source of drafts

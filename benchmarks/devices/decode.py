@@ -1,6 +1,6 @@
 """Decode the wide pair (random weights) on emulated machines. Clients are warm, greedy, and never see a prompt twice.
 
-    python -m benchmarks devices decode --rpc DIR                                  the published settings
+    python -m benchmarks devices decode --rpc DIR                                  every profile
     python -m benchmarks devices decode --profiles moe-cuda --modes default        one row, quickly
     python -m benchmarks devices decode --against CHECKOUT                         beside another commit
 

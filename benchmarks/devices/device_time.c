@@ -4,8 +4,9 @@
  * synchronises or starts another pass. Processes that name the same file in DEVICE share one GPU, whose time
  * is divided equally among the passes that are under way.
  *
- * STAGE_US and DRAFTER_US each hold the costs of one layer in microseconds: first the extra cost of a pass whose graph is not
- * the previous one's, and then pairs of rows and their cost. Every piece of a pass is appended to PASS_LOG.
+ * STAGE_US and DRAFTER_US each hold pairs of rows and their cost in one layer, in microseconds. ATTENTION_US holds the same for
+ * one cell of the target's KV cache. A pass whose graph is not the previous one's adds REBUILD_SHARE of the cost of one row.
+ * Prefill takes no time while the file FREE_PREFILL exists. Every piece of a pass is appended to PASS_LOG.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -24,7 +25,9 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { MAX_POINTS = 16, MAX_PASSES = 16 };
+#include "tensor.h"
+
+enum { MAX_POINTS = 16, MAX_PASSES = 16, MAX_DECODE_ROWS = 32 };
 /* The index of the pointer `synchronize` in the struct ggml_backend. */
 enum { SYNCHRONIZE_INDEX = 8 };
 /* A pass with less than this many seconds left has finished. */
@@ -36,15 +39,21 @@ static const double ROUNDING = 1e-7;
     if (!real) real = find(#function)
 
 static int (*node_count)(void *);
-static void *(*node)(void *, int);
-static const char *(*name_of)(void *);
+static struct tensor *(*node)(void *, int);
+static const char *(*op_name)(int);
 static int64_t (*rows_of)(void *);
 static int is_stage, log_file = -1, device_file = -1, is_allocated;
+static double rebuild_share;
+
+static struct curve {
+    double rows[MAX_POINTS], us[MAX_POINTS];
+    int points;
+} attention;
 
 /* The costs of a layer of the target, or of a drafter or draft head, and how far its previous pass has got. */
 static struct model {
-    double rebuild_us, point_rows[MAX_POINTS], point_us[MAX_POINTS];
-    int points, layer, rows, is_reused;
+    struct curve costs;
+    int layer, rows, is_reused;
 } target = {.layer = INT_MAX}, drafter = {.layer = INT_MAX};
 
 /* The GPU, in shared memory: the seconds of work that each pass had left at the time `at`. */
@@ -82,29 +91,39 @@ static double now(void) {
     return time.tv_sec + time.tv_nsec / 1e9;
 }
 
-static void read_costs(struct model *model, const char *variable) {
-    char *rest = getenv(variable);
-    model->rebuild_us = strtod(rest, &rest);
-    for (; *rest && model->points < MAX_POINTS; model->points++) {
-        model->point_rows[model->points] = strtod(rest, &rest);
-        model->point_us[model->points] = strtod(rest, &rest);
+static void read_curve(struct curve *curve, const char *variable) {
+    for (char *rest = getenv(variable); *rest && curve->points < MAX_POINTS; curve->points++) {
+        curve->rows[curve->points] = strtod(rest, &rest);
+        curve->us[curve->points] = strtod(rest, &rest);
     }
 }
 
-static double layer_us(const struct model *model, int rows) {
+static double us_of(const struct curve *curve, int rows) {
     int i = 1;
-    while (i < model->points - 1 && model->point_rows[i] < rows) i++;
-    double slope = (model->point_us[i] - model->point_us[i - 1]) / (model->point_rows[i] - model->point_rows[i - 1]);
-    return model->point_us[i] + slope * (rows - model->point_rows[i]) + (model->is_reused ? 0 : model->rebuild_us);
+    while (i < curve->points - 1 && curve->rows[i] < rows) i++;
+    double slope = (curve->us[i] - curve->us[i - 1]) / (curve->rows[i] - curve->rows[i - 1]);
+    return curve->us[i] + slope * (rows - curve->rows[i]);
+}
+
+static double layer_us(const struct model *model, int rows) {
+    return us_of(&model->costs, rows) + (model->is_reused ? 0 : rebuild_share * us_of(&model->costs, 1));
+}
+
+/* As on CUDA, the rows of each stream pay for all cells of their mask, even for those of other sequences. */
+static double attention_us(const struct tensor *flash_attention) {
+    const struct tensor *queries = flash_attention->src[0], *mask = flash_attention->src[3];
+    return mask ? queries->ne[3] * mask->ne[0] * us_of(&attention, queries->ne[1]) : 0;
 }
 
 static void set_up(void) {
     node_count = find("ggml_graph_n_nodes");
     node = find("ggml_graph_node");
-    name_of = find("ggml_get_name");
+    op_name = find("ggml_op_name");
     rows_of = find("ggml_nrows");
-    read_costs(&target, "STAGE_US");
-    read_costs(&drafter, "DRAFTER_US");
+    read_curve(&target.costs, "STAGE_US");
+    read_curve(&drafter.costs, "DRAFTER_US");
+    read_curve(&attention, "ATTENTION_US");
+    rebuild_share = atof(getenv("REBUILD_SHARE"));
     log_file = open(getenv("PASS_LOG"), O_WRONLY | O_APPEND | O_CLOEXEC);
     device_file = open(getenv("DEVICE"), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (device_file < 0 || ftruncate(device_file, sizeof *device)) perror("DEVICE"), abort();
@@ -174,7 +193,9 @@ int ggml_graph_compute(void *graph, void *plan) {
     struct model *model = NULL;
     int begins_pass = 0;
     for (int i = 0; i < node_count(graph); i++) {
-        const char *name = name_of(node(graph, i));
+        const struct tensor *tensor = node(graph, i);
+        if (model == &target && !strcmp(op_name(tensor->op), "FLASH_ATTN_EXT")) us += attention_us(tensor);
+        const char *name = tensor->name;
         int layer = layer_of(name, "attn_norm-");
         if (layer >= 0) model = is_stage ? &target : &drafter;
         else if ((layer = layer_of(name, "concat_embd-")) >= 0) model = &drafter; /* the layer of an EAGLE-3 head */
@@ -189,6 +210,7 @@ int ggml_graph_compute(void *graph, void *plan) {
         us += layer_us(model, rows);
     }
     if (!model) return real(graph, plan);
+    if (model->rows > MAX_DECODE_ROWS && !access(getenv("FREE_PREFILL"), F_OK)) us = 0;
     start_pass(us / 1e6);
     int status = real(graph, plan);
     dprintf(log_file, "%.6f %d %d %d %d %.6f %.6f\n",

@@ -1,10 +1,10 @@
 """Emulated GPUs: the preloaded library that makes llama.cpp's passes take a profile's time, and its log of passes."""
 
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from benchmarks.devices.profiles import PassTimes, Profile
+from benchmarks.devices.profiles import ATTENTION_CELLS, PassTimes, Profile
 
 SOURCE = Path(__file__).with_suffix(".c")
 
@@ -19,7 +19,8 @@ class Gpus:
     slowdown: float = 1.0
     """A factor on all times."""
     rebuild_share: float = 0.0
-    """What a pass that cannot reuse its graph takes in addition, as a share of a one-row pass."""
+    attention: PassTimes = field(default_factory=dict)
+    """These two are as in `Profile`, whose own are charged only if they are given here."""
 
     def install(self, folder: Path) -> tuple[dict[str, str], "PassLog"]:
         """Build the library in `folder`. Return the environment of a process, but for its DEVICE, and the log."""
@@ -31,6 +32,9 @@ class Gpus:
             "PASS_LOG": str(log),
             "STAGE_US": self._per_layer(self.profile.target, self.target_layers),
             "DRAFTER_US": self._per_layer(self.profile.drafter, self.drafter_layers),
+            "ATTENTION_US": self._per_layer(self.attention or {1: 0, 2: 0}, self.target_layers * ATTENTION_CELLS),
+            "REBUILD_SHARE": str(self.rebuild_share),
+            "FREE_PREFILL": str(folder / "free-prefill"),
             "OMP_NUM_THREADS": "1",
         }
         return environment, PassLog(log)
@@ -38,8 +42,7 @@ class Gpus:
     def _per_layer(self, times: PassTimes, layers: int) -> str:
         """Format the microseconds of one layer, as device_time.c reads them."""
         factor = 1000 * self.slowdown / layers
-        points = (f"{rows} {factor * ms}" for rows, ms in sorted(times.items()))
-        return " ".join([str(factor * self.rebuild_share * times[1]), *points])
+        return " ".join(f"{rows} {factor * ms}" for rows, ms in sorted(times.items()))
 
 
 @dataclass(frozen=True, slots=True)

@@ -91,6 +91,16 @@ class Machines:
         """What each machine has sent and received so far."""
         return [machine.host.traffic for machine in self.all]
 
+    @contextmanager
+    def free_prefill(self) -> Iterator[None]:
+        """Let passes of more than 32 rows take no time on the GPUs during the block."""
+        switch = Path(self.all[0].environment["FREE_PREFILL"])
+        switch.touch()
+        try:
+            yield
+        finally:
+            switch.unlink()
+
 
 @contextmanager
 def emulated_machines(

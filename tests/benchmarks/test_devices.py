@@ -10,7 +10,7 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks.baselines.llama_rpc import RpcDrafts, _tensor_split
+from benchmarks.baselines.llama_rpc import RpcDrafts, tensor_split
 from benchmarks.devices import main
 from benchmarks.devices.agent_models import DRAFTER_CONTEXT
 from benchmarks.devices.decode import PUBLISHED
@@ -147,8 +147,8 @@ def test_a_grid_takes_its_missing_values_from_the_first_published_setting():
 
 
 def test_rpc_is_cut_where_dsd_is():
-    assert _tensor_split(2, 2) == "0.5,2.5"
-    assert _tensor_split(12, 3) == "3.5,4,5.5"
+    assert tensor_split(2, 2) == "0.5,2.5"
+    assert tensor_split(12, 3) == "3.5,4,5.5"
     assert RpcDrafts.parse("12@0.4") == RpcDrafts(12, 0.4)
 
 
@@ -165,14 +165,15 @@ async def test_decode_and_prefill_report_each_selected_setting(tmp_path, capsys)
 async def test_deep_agent_turns_cost_the_stages_and_the_drafter_only_their_new_tokens(quiet, tmp_path, capsys):
     vocabulary, template = build_family("bpe-gguf", tmp_path).file, tmp_path / "chat.jinja"
     template.write_text(TEMPLATE)
-    sizes = f"--agents 2 --depths 1,6000 --turns 2 --tokens 32 --models {tmp_path}"
+    sizes = f"--agents 2 --depths 1,6000 --runs 2 --attempts 1 --tokens 32 --models {tmp_path}"
     files = f"--tokenizer={vocabulary}", f"--template={template}"
     await main(["agent_turns", *files, *sizes.split(), "--flags=--speculation blocking --lookahead 2"])
-    shallow, deep, _, deep_work = rows_of(capsys.readouterr().out)
+    shallow, shallow_work, deep, deep_work = rows_of(capsys.readouterr().out)
     assert int(shallow[1]) < DRAFTER_CONTEXT < int(deep[1])
     assert 0 < int(deep[2]) < 700, "a turn's uncached tokens, of a small vocabulary"
     assert int(deep[2]) < int(deep_work[4]) < 1000, "the drafter's rows per turn"
     assert min(map(float, deep_work[5:])) > 0, "each kind of process is counted"
+    assert float(deep_work[2]) > float(shallow_work[2]) + 2, "attention to 16,000 cells adds 4 ms to a stage's pass"
 
 
 async def test_homes_reports_the_path_and_the_cost_of_another_user(tmp_path, capsys):

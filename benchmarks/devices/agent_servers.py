@@ -1,0 +1,104 @@
+"""The emulated machines that agents talk to, and DSD's gateway on them."""
+
+import asyncio
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import psutil
+
+from benchmarks.devices.agent_models import DRAFTER_LAYERS, TARGET_LAYERS, AgentModels
+from benchmarks.devices.coding_agent import HTTP_PORT, MODEL_NAME, request
+from benchmarks.devices.device_time import Gpus
+from benchmarks.devices.machines import THIS_CHECKOUT, Machine, Machines, Program, emulated_machines
+from benchmarks.devices.profiles import Profile
+from benchmarks.devices.swarm import START_SECONDS, swarm
+from benchmarks.emulation.internet import Uplink
+from dsd_core.errors import DsdError
+
+SKIPPED_LAYERS = Path(__file__).with_name("skipped_layers.c")
+POLL_SECONDS = 0.1
+LOSSLESS_MTU = 16_000
+"""Stands in for a network card's segmentation offload. Forwarding a gigabit in packets of 1,500 bytes would take a core."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bed:
+    """The models and the hardware, of which each program gets a copy."""
+
+    models: AgentModels
+    profile: Profile
+    count: int
+    uplink: Uplink
+
+    @contextmanager
+    def machines(self, checkout: Path = THIS_CHECKOUT) -> Iterator[Machines]:
+        profile = self.profile
+        gpus = Gpus(profile, TARGET_LAYERS, DRAFTER_LAYERS, rebuild_share=profile.rebuild_share, attention=profile.attention)
+        with emulated_machines(gpus, self.count, self.uplink, checkout=checkout) as machines:
+            library = machines.all[0].folder / "skipped_layers.so"
+            subprocess.run(["cc", "-O3", "-shared", "-fPIC", SKIPPED_LAYERS, "-o", library, "-ldl"], check=True)
+            changed = []
+            for machine in machines.all:
+                if not self.uplink.loss_percent:
+                    subprocess.run(machine.host.command("ip", "link", "set", "wan", "mtu", str(LOSSLESS_MTU)), check=True)
+                added = {
+                    "LD_PRELOAD": f"{library}:{machine.environment['LD_PRELOAD']}",
+                    "HEADS": str(self.models.heads),
+                    "HOME": str(machine.folder),
+                }
+                changed.append(replace(machine, environment={**machine.environment, **added}))
+            yield replace(machines, all=changed)
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """An HTTP server on the first of its machines."""
+
+    machines: Machines
+    program: Program
+
+    @property
+    def machine(self) -> Machine:
+        return self.machines.all[0]
+
+    def wait_until_serving(self, path: str) -> None:
+        """Block until a GET of `path` succeeds. Raises DsdError."""
+        deadline = time.monotonic() + START_SECONDS
+        while self.program.process.returncode is None and time.monotonic() < deadline:
+            with suppress(OSError, DsdError), request(self.machine, "GET", path):
+                return
+            time.sleep(POLL_SECONDS)
+        last_lines = self.program.log.read_text(errors="replace").strip().splitlines()[-3:]
+        raise DsdError(f"the {self.program.log.stem} did not start; its last lines are {last_lines}")
+
+    def cpu_seconds(self) -> dict[str, float]:
+        """Return the CPU time so far of the HTTP server, of the other programs on its machines, and of their children."""
+        own, devices = psutil.Process(self.program.process.pid), {each.environment["DEVICE"] for each in self.machines.all}
+        stages = [each for each in psutil.Process().children() if each != own and each.environ().get("DEVICE") in devices]
+        groups = {
+            "server": [own],
+            "its workers": own.children(recursive=True),
+            "nodes": stages,
+            "their workers": [child for stage in stages for child in stage.children(recursive=True)],
+        }
+        return {name: sum(sum(each.cpu_times()[:2]) for each in group) for name, group in groups.items()}
+
+
+@asynccontextmanager
+async def gateway(machines: Machines, models: AgentModels, flags: Sequence[str] = ()) -> AsyncIterator[Server]:
+    """Start a node on each machine, and a gateway with the drafter on the first."""
+    async with swarm(machines, str(models.target)) as nodes:
+        # A lasting draft cache would learn these models by heart, which real ones do not allow.
+        command = [
+            sys.executable, "-m", "dsd_client", "serve", "--model", models.target, "--alias", MODEL_NAME, "--join", nodes.join,
+            "--port", HTTP_PORT, "--drafter", models.drafter, "--memory-of-answers", "off", *flags,
+        ]  # fmt: skip
+        async with machines.all[0].run("gateway", *map(str, command)) as program:
+            server = Server(machines, program)
+            await asyncio.to_thread(server.wait_until_serving, "/v1/models")
+            yield server

@@ -1,0 +1,150 @@
+"""llama-server with RPC as the agents' server, and the search for its best draft length.
+
+A draft length is fixed at the start, and a first prefill over RPC takes minutes. So a server without RPC prefills the
+conversations once and saves its slots, and every timed server restores them.
+"""
+
+import asyncio
+import hashlib
+import json
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+
+import numpy as np
+
+from benchmarks.baselines.llama_rpc import rpc_server, tensor_split
+from benchmarks.devices import rpc
+from benchmarks.devices.agent_models import ACCEPTANCE, TARGET_CONTEXT, TARGET_LAYERS
+from benchmarks.devices.agent_runs import Contender, Work
+from benchmarks.devices.agent_servers import Bed, Server
+from benchmarks.devices.coding_agent import HTTP_PORT, Agent, request
+from benchmarks.devices.machines import Machines
+from benchmarks.emulation.internet import Uplink
+from dsd_core.address import Address
+
+PROBE = Work(turns=1, result_tokens=0, answer_tokens=32)
+"""Enough to time a round of drafts, and to warm a server up."""
+SPARE_TOKENS = 8192
+"""A slot's context beyond the filled depth, for the timed turns."""
+
+
+@dataclass(frozen=True, slots=True)
+class LlamaServer:
+    """Starts servers with a slot for each of `agents` agents at about `depth` tokens."""
+
+    programs: Path
+    bed: Bed
+    machines: Machines
+    agents: int
+    depth: int
+
+    @asynccontextmanager
+    async def at_its_best(self, draft_lengths: Sequence[int]) -> AsyncIterator[Contender]:
+        """Yield a warm server with the fastest of the draft lengths, of which 0 means no drafter."""
+        await self._save_slots()
+        first = min(draft_lengths, key=self._predicted_tpot_ms)
+        async with self._restored(await best_length(draft_lengths, first, self._probed_tpot_ms)) as contender:
+            await contender.run(PROBE)
+            yield contender
+
+    def _predicted_tpot_ms(self, drafts: int) -> float:
+        target, drafter = self.bed.profile.target, self.bed.profile.drafter
+        pass_ms = float(np.interp(self.agents * (drafts + 1), list(target), list(target.values())))
+        return (pass_ms + drafts * drafter[1]) / _tokens_per_round(drafts)
+
+    async def _probed_tpot_ms(self, drafts: int) -> float:
+        """Time the rounds, and expect the mean acceptance. A short answer's own TPOT would be mostly luck."""
+        async with self._restored(drafts) as contender:
+            turns = (await contender.run(PROBE)).turns
+        rounds_ms = [gap for turn in turns for gap in sorted(turn.gaps_ms)[turn.accepted_drafts :]]
+        tpot_ms = median(rounds_ms) / _tokens_per_round(drafts)
+        print(f"{contender.name}: expected TPOT {tpot_ms:.1f} ms", file=sys.stderr)
+        return tpot_ms
+
+    async def _save_slots(self) -> None:
+        agents = self._new_agents()
+        if all(self._slot_file(agent).exists() for agent in agents):
+            return
+        async with self._started(1) as server:
+            await Contender("llama-server", server, agents).fill()
+            for agent in agents:
+                unfinished = self._slot_file(agent).with_suffix(".part")
+                await asyncio.to_thread(_slot_action, server, agent, "save", unfinished)
+                unfinished.replace(self._slot_file(agent))
+
+    @asynccontextmanager
+    async def _restored(self, drafts: int) -> AsyncIterator[Contender]:
+        """Load the model and the slots over perfect links. The user's machine comes last, so that no logits cross a link."""
+        agents, addresses = self._new_agents(), list[str]()
+        self.machines.internet.set_uplinks(Uplink())
+        async with AsyncExitStack() as stack:
+            for machine in reversed(self.machines.all):
+                address = Address(machine.host.ip, rpc.PORT)
+                await stack.enter_async_context(rpc_server(self.programs, address, 1, machine.launcher, machine.new_socket))
+                addresses.append(str(address))
+            split = "--rpc", ",".join(addresses), "-ngl", "99", "--tensor-split", tensor_split(TARGET_LAYERS, len(addresses))
+            server = await stack.enter_async_context(self._started(drafts, *split))
+            for agent in agents:
+                await asyncio.to_thread(_slot_action, server, agent, "restore", self._slot_file(agent))
+            self.machines.internet.set_uplinks(self.bed.uplink)
+            yield Contender(f"RPC, k = {drafts}", server, agents)
+
+    @asynccontextmanager
+    async def _started(self, drafts: int, *options: str) -> AsyncIterator[Server]:
+        models, context = self.bed.models, self.agents * min(TARGET_CONTEXT, int(1.2 * self.depth) + SPARE_TOKENS)
+        command = [
+            self.programs / "llama-server", "-m", models.target, "-fit", "off", "-fa", "on", "-t", 1, "-c", context,
+            "-np", self.agents, "--port", HTTP_PORT, "--slot-save-path", models.target.parent, "--cache-ram", 0, *options,
+        ]  # fmt: skip
+        if drafts:
+            command += [
+                "--spec-type", "draft-simple", "-md", models.drafter, "-ngld", 0, "-devd", "none", "--spec-draft-n-max", drafts,
+                "--no-spec-draft-backend-sampling", "--spec-draft-sampling", "probabilistic",
+            ]  # fmt: skip
+        # It does not end with its stdin.
+        async with self.machines.all[0].run("llama-server", "setpriv", "--pdeathsig", "KILL", *map(str, command)) as program:
+            try:
+                server = Server(self.machines, program)
+                await asyncio.to_thread(server.wait_until_serving, "/health")
+                yield server
+            finally:
+                with suppress(ProcessLookupError):
+                    program.process.kill()
+                await program.process.wait()
+
+    def _new_agents(self) -> list[Agent]:
+        return [Agent(number, self.depth, id_slot=number) for number in range(self.agents)]
+
+    def _slot_file(self, agent: Agent) -> Path:
+        """A slot's state does not depend on the target's width, so all profiles share the file."""
+        key = json.dumps([agent.messages, self.agents, (self.programs / "llama-server").stat().st_mtime])
+        return self.bed.models.target.with_name(f"slot-{hashlib.sha256(key.encode()).hexdigest()[:16]}.bin")
+
+
+async def best_length(lengths: Sequence[int], first: int, tpot_of: Callable[[int], Awaitable[float]]) -> int:
+    """Go from `first` to a draft length whose neighbours are slower.
+
+    0 counts as a neighbour of 2 as well, since the drafter's fixed cost can make 1 slower than both.
+    """
+    ordered, best, tpots = sorted(lengths), first, dict[int, float]()
+    while len(ordered) > 1:
+        index = ordered.index(best)
+        near = [length for place, length in enumerate(ordered) if abs(place - index) <= 1 or {length, best} == {0, 2}]
+        if tpots.keys() >= set(near):
+            break
+        tpots |= {length: await tpot_of(length) for length in near if length not in tpots}
+        best = min(tpots, key=tpots.__getitem__)
+    return best
+
+
+def _tokens_per_round(drafts: int) -> float:
+    return (1 - ACCEPTANCE ** (drafts + 1)) / (1 - ACCEPTANCE)
+
+
+def _slot_action(server: Server, agent: Agent, action: str, file: Path) -> None:
+    with request(server.machine, "POST", f"/slots/{agent.number}?action={action}", json.dumps({"filename": file.name})):
+        pass

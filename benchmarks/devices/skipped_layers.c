@@ -1,0 +1,100 @@
+/* Takes a GPU's share of a pass off the CPU, so that a real width, a real vocabulary and 100,000 tokens of context fit into an
+ * emulated GPU's time. All of the host's work remains: embeddings, masks, KV cells, graphs, copies of logits and sampling.
+ *
+ * Layers hand their input on unchanged. Logits come from the signs of the first channels, which lossy formats keep, and from the
+ * small LM heads in the file HEADS. Preload this before device_time.c; agent_models.py writes the models and the heads.
+ */
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "tensor.h"
+
+enum {
+    CHANNELS = 32,
+    COMPUTED_LOGITS = 4096, /* The other tokens get fixed, low logits. */
+    MAX_VOCABULARY = 1 << 19,
+};
+
+static int (*compute)(void *graph, void *plan);
+static int (*node_count)(void *graph);
+static struct tensor **(*nodes_of)(void *graph);
+static const char *(*op_name)(int op);
+static float head[CHANNELS][COMPUTED_LOGITS], logits[MAX_VOCABULARY];
+
+/* Looks ggml's functions up through its caller, since Python does not load it into the global scope. */
+static void initialise(void *return_address) {
+    Dl_info caller;
+    dladdr(return_address, &caller);
+    void *library = dlopen(caller.dli_fname, RTLD_NOW | RTLD_NOLOAD);
+    node_count = dlsym(library, "ggml_graph_n_nodes");
+    nodes_of = dlsym(library, "ggml_graph_nodes");
+    op_name = dlsym(library, "ggml_op_name");
+    compute = dlsym(RTLD_NEXT, "ggml_graph_compute");
+    for (int token = 0; token < MAX_VOCABULARY; token++) logits[token] = 4 * (drand48() + drand48() + drand48()) - 10;
+    FILE *file = fopen(getenv("HEADS"), "rb");
+    long start = getenv("IS_STAGE") ? 0 : sizeof head;
+    if (!file || fseek(file, start, SEEK_SET) || !fread(head, sizeof head, 1, file)) perror("HEADS"), abort();
+    fclose(file);
+}
+
+static int has_op(const struct tensor *node, const char *name) { return !strcmp(op_name(node->op), name); }
+
+static int is_layer_output(const struct tensor *node) { return !strncmp(node->name, "l_out-", strlen("l_out-")); }
+
+/* Copies the rows `ids`, or all if that is NULL. The tensors may overlap, since the graph does not need them at the same time. */
+static void copy_rows(struct tensor *to, const struct tensor *from, const int32_t *ids) {
+    size_t row_bytes = to->nb[1], bytes = row_bytes * to->ne[1];
+    if (!ids || to->ne[1] == from->ne[1]) {
+        memmove(to->data, from->data, bytes);
+        return;
+    }
+    char *rows = malloc(bytes);
+    for (int row = 0; row < to->ne[1]; row++) memcpy(rows + row * row_bytes, from->data + ids[row] * row_bytes, row_bytes);
+    memcpy(to->data, rows, bytes);
+    free(rows);
+}
+
+static void write_logits(struct tensor *output, const struct tensor *states) {
+    for (int row = 0; row < output->ne[1]; row++) {
+        const float *state = (float *)(states->data + row * states->nb[1]);
+        memset(logits, 0, sizeof head[0]);
+        for (int channel = 0; channel < CHANNELS; channel++) {
+            float sign = state[channel] > 0 ? 1 : -1;
+            for (int token = 0; token < COMPUTED_LOGITS; token++) logits[token] += sign * head[channel][token];
+        }
+        memcpy(output->data + row * output->nb[1], logits, output->nb[1]);
+    }
+}
+
+/* Writes the results of the skipped nodes that anybody reads. The first of them normalises the input. */
+static void write_results(struct tensor **nodes, int count) {
+    int last_layer = count - 1;
+    while (last_layer > 0 && !is_layer_output(nodes[last_layer])) last_layer--;
+    struct tensor *states = nodes[0]->src[0];
+    const int32_t *output_rows = NULL;
+    for (int index = 1; index < count; index++) {
+        struct tensor *node = nodes[index];
+        if (has_op(node, "GET_ROWS")) {
+            output_rows = (int32_t *)node->src[1]->data;
+        } else if (!strcmp(node->name, "result_output")) {
+            write_logits(node, states);
+        } else if (index == last_layer || node->flags & FLAG_OUTPUT || !strcmp(node->name, "result_norm")) {
+            copy_rows(node, states, output_rows);
+            states = node;
+        }
+    }
+}
+
+int ggml_graph_compute(void *graph, void *plan) {
+    if (!compute) initialise(__builtin_return_address(0));
+    struct tensor **nodes = nodes_of(graph);
+    int count = node_count(graph), first = 0;
+    while (first < count && !has_op(nodes[first], "RMS_NORM")) first++;
+    for (int index = first; index < count; index++) nodes[index]->flags &= ~FLAG_COMPUTE;
+    int status = compute(graph, plan);
+    if (first < count) write_results(nodes + first, count - first);
+    return status;
+}

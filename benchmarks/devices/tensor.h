@@ -1,0 +1,15 @@
+/* The fields of a ggml tensor up to its name, for libraries that are built without llama.cpp's headers. */
+#include <stddef.h>
+#include <stdint.h>
+
+enum { FLAG_OUTPUT = 2, FLAG_COMPUTE = 16 };
+
+struct tensor {
+    char type_and_buffer[16];
+    int64_t ne[4];
+    size_t nb[4];
+    int op, params[16], flags;
+    struct tensor *src[10];
+    void *view[2];
+    char *data, name[64];
+};

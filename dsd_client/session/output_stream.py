@@ -1,12 +1,11 @@
 """Turn a conversation's committed tokens into streamed text, results and statistics."""
 
 import asyncio
+from array import array
 from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import replace
 from typing import Any
-
-import numpy as np
 
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.detokenizer import Detokenizer
@@ -61,7 +60,7 @@ class AnswerStream:
         self._called_at = called_at
         self._kept = kept
         self._matcher = matcher
-        self._checked = np.empty(0, np.int64)
+        self._checked = array("q")
         """The tokens of the current completion that have been checked against the grammar."""
         self._schema = schema
         self._tokens: list[Token] = []
@@ -149,7 +148,7 @@ class AnswerStream:
         """Raise ProtocolError for a token outside the grammar. Past such a token a stage constrains nothing."""
         if self._matcher is None:
             return
-        self._checked = np.append(self._checked, np.array([token.token for token in committed], np.int64))
+        self._checked.fromlist([token.token for token in committed])
         valid = self._matcher.valid_length(self._checked)
         if valid < len(self._checked):
             stage = self._conversation.route[-1]

@@ -183,6 +183,8 @@ class Session:
                 self._policy.on_lane_opened(event.lane, event.costs)
             case LaneLost():
                 self._lanes.lost(event.lane)
+                if self._guide is not None and self.answering:  # If the grammar is at fault, every lane would fail.
+                    self._guide.require_continuation(self.tree)
             case LaneDraining():
                 if (lane := self._lanes.get(event.lane)) is not None:
                     lane.draining = True

@@ -9,9 +9,10 @@ from copy import copy
 
 import numpy as np
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
-from numpy.typing import NDArray
 
-from dsd_core.decoding.choice.target import Grammar
+from dsd_core.decoding.choice.target import NO_HISTORY, Grammar
+from dsd_core.decoding.choice.token_mask import TokenMask
+from dsd_core.decoding.drafting.guide import TokenPath
 from dsd_core.errors import UsageError
 from dsd_core.grammar.harmless import require_safe_grammar
 from dsd_core.large_stack import on_large_stack
@@ -21,6 +22,7 @@ LIMITS = LLParserLimits(verbose_errors=False, initial_lexer_fuel=200_000, step_l
 refused within a second. The mask of a string with both a pattern and a length costs more the larger the vocabulary is."""
 CHARACTERS_PER_STACK_MIB = 512
 """llguidance compiles by recursion, through each reference to a rule: a chain of 4,000 rules overflows a stack of 8 MiB."""
+TOKEN_BYTES = 8
 
 
 class Matcher:
@@ -29,21 +31,21 @@ class Matcher:
     def __init__(self, vocabulary: LLTokenizer, grammar: Grammar) -> None:
         """Compile `grammar`, which takes milliseconds, or a second at worst. Raises UsageError if it cannot be enforced."""
         require_safe_grammar(grammar.text)
-        self._ends = np.unique(np.array(grammar.end_tokens, dtype=np.int64))
+        self._ends = frozenset(grammar.end_tokens)
         self._size = vocabulary.vocab_size
-        if not (self._ends.size and self._ends[-1] < self._size):
+        if not (self._ends and max(self._ends) < self._size):
             raise UsageError("the grammar has no valid end token in the vocabulary; use the model's end tokens")
         self._satisfied = vocabulary.eos_token
         """The token that llguidance allows to signal that the completion may end."""
         self._vocabulary = vocabulary
         stack_bytes = (8 + len(grammar.text) // CHARACTERS_PER_STACK_MIB) << 20
         self._matcher = on_large_stack(lambda: LLMatcher(vocabulary, grammar.text, log_level=0, limits=LIMITS), stack_bytes)
-        self._path = np.empty(0, dtype=np.int64)
-        """The output tokens that the matcher has consumed."""
+        self._path = b""
+        """The output tokens that the matcher has consumed, as int64. Bytes are compared faster than arrays."""
         self._at_start = self._matcher
         """A matcher kept in the initial state. llguidance's errors are permanent, so recovery starts from a copy of it."""
         self._raise_on_error()
-        self.allowed(self._path)  # An unsatisfiable grammar fails only when a mask is computed.
+        self.mask(NO_HISTORY)  # An unsatisfiable grammar fails only when a mask is computed.
         self._at_start = self._matcher.deep_copy()
 
     def copy(self) -> "Matcher":
@@ -52,12 +54,22 @@ class Matcher:
         other._reset()
         return other
 
-    def allowed(self, path: NDArray[np.int64]) -> NDArray[np.int64] | None:
-        """Return the ids of the tokens that may follow the output tokens `path`, in ascending order. See `mask`."""
-        mask = self.mask(path)
-        return None if mask is None else np.flatnonzero(np.unpackbits(mask, bitorder="little").view(np.bool_))
+    def allows(self, path: TokenPath, token: int) -> bool:
+        """Return whether `token` may follow the output tokens `path`, without computing a mask. Raises as `mask` does.
 
-    def mask(self, path: NDArray[np.int64]) -> NDArray[np.uint8] | None:
+        Where the grammar forces text, any of its tokenizations is allowed, although the mask may have only the usual one.
+        """
+        if not (0 <= token < self._size and self._go_to(path)):
+            return False
+        if token in self._ends and self._matcher.is_accepting():
+            return True
+        if (token == self._satisfied and token not in self._ends) or self._matcher.is_stopped():
+            return False
+        is_valid = self._matcher.validate_tokens([token]) == 1
+        self._raise_on_error()
+        return is_valid
+
+    def mask(self, path: TokenPath) -> TokenMask | None:
         """Return the tokens that may follow the output tokens `path` as one bit each, least significant bit first.
 
         Return None if `path` violates the grammar or has ended the completion, since nothing after it is ever committed. Raises
@@ -65,20 +77,21 @@ class Matcher:
         """
         if not self._go_to(path):
             return None
-        mask = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
+        mask = bytearray(self._matcher.compute_bitmask())
         self._raise_on_error()
-        allows = np.unpackbits(mask, count=self._size, bitorder="little").view(np.bool_)
-        if allows[self._satisfied]:
-            allows[self._satisfied] = False
-            allows[self._ends] = True
-        if not allows.any():
+        del mask[-(-self._size // 8) :]
+        if mask[self._satisfied // 8] >> self._satisfied % 8 & 1:
+            mask[self._satisfied // 8] ^= 1 << self._satisfied % 8
+            for token in self._ends:
+                mask[token // 8] |= 1 << token % 8
+        elif mask == bytes(len(mask)):
             raise UsageError("the schema cannot be written with this model's tokens; change it")
-        return np.packbits(allows, bitorder="little")
+        return np.frombuffer(mask, np.uint8)
 
-    def valid_length(self, path: NDArray[np.int64]) -> int:
-        """Count the leading tokens of `path` that match the grammar, without computing a mask. Raises as `allowed` does."""
+    def valid_length(self, path: TokenPath) -> int:
+        """Count the leading tokens of `path` that match the grammar, without computing a mask. Raises as `mask` does."""
         is_valid = self._go_to(path)
-        length = len(self._path)
+        length = len(self._path) // TOKEN_BYTES
         if is_valid or path[length] not in self._ends:
             return length
         ended = self._matcher.deep_copy()
@@ -86,13 +99,13 @@ class Matcher:
             ended.try_consume_tokens([int(path[length])])
         return length + ended.is_accepting()
 
-    def forced(self, path: NDArray[np.int64]) -> Sequence[int]:
-        """Return the fast-forward tokens that the grammar forces after `path`. Raises UsageError as `allowed` does."""
+    def forced(self, path: TokenPath) -> Sequence[int]:
+        """Return the fast-forward tokens that the grammar forces after `path`. Raises UsageError as `mask` does."""
         tokens = self._matcher.compute_ff_tokens() if self._go_to(path) else []
         self._raise_on_error()
         return tokens
 
-    def likely(self, path: NDArray[np.int64]) -> int | None:
+    def likely(self, path: TokenPath) -> int | None:
         """Return the first token of the text that the grammar forces after `path`, such as a string's opening quote.
 
         It is only likely, because a longer token could include the string's first characters too. Return None if no text is
@@ -103,17 +116,22 @@ class Matcher:
         whole = text.decode(errors="ignore").encode()  # The bytes may end inside a UTF-8 character.
         return next(iter(self._vocabulary.tokenize_bytes(whole)), None) if whole else None
 
-    def _go_to(self, path: NDArray[np.int64]) -> bool:
+    def _go_to(self, path: TokenPath) -> bool:
         """Roll back and advance the matcher along `path`, and return whether the grammar accepted all of it."""
-        shared = min(len(path), len(self._path))
-        differ = np.flatnonzero(path[:shared] != self._path[:shared])
-        kept = int(differ[0]) if differ.size else shared
-        self._matcher.rollback(len(self._path) - kept)
-        new = path[kept:]
-        ended = np.flatnonzero(np.isin(new, self._ends))
-        within = new[: ended[0]] if ended.size else new
-        taken = self._matcher.try_consume_tokens(within.tolist())
-        self._path = path[: kept + taken]
+        wanted = path.tobytes()
+        if wanted == self._path:
+            return True
+        # Paths differ near their ends, and rolling back a little too far is harmless.
+        kept, step = min(len(path), len(self._path) // TOKEN_BYTES), 1
+        while not wanted.startswith(self._path[: kept * TOKEN_BYTES]):
+            kept, step = max(0, kept - step), 2 * step
+        if surplus := len(self._path) // TOKEN_BYTES - kept:
+            self._matcher.rollback(surplus)
+        new = path[kept:].tolist()
+        if ends := self._ends.intersection(new):
+            del new[min(map(new.index, ends)) :]
+        taken = self._matcher.try_consume_tokens(new) if new else 0
+        self._path = wanted[: (kept + taken) * TOKEN_BYTES]
         self._raise_on_error()  # Running out of fuel must not pass for an illegal draft, below which any token is allowed.
         return kept + taken == len(path)
 
@@ -124,7 +142,7 @@ class Matcher:
             raise UsageError(f"the schema cannot be enforced: {reason}; change it")
 
     def _reset(self) -> None:
-        self._matcher, self._path = self._at_start.deep_copy(), self._path[:0]
+        self._matcher, self._path = self._at_start.deep_copy(), b""
 
 
 def _reason(error: str) -> str:

@@ -6,9 +6,9 @@ from typing import NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.choice.token_mask import TokenMask
 from dsd_core.decoding.frames import HeadInfo
 from dsd_core.model.interface import SessionKvCache, Span
-from dsd_core.model.sampler import TokenMask
 
 
 class HeadInput(NamedTuple):

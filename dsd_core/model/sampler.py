@@ -11,12 +11,10 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.history import HistoryLike
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
+from dsd_core.decoding.choice.token_mask import MaskedLogits, TokenMask
 from dsd_core.decoding.drafting.shortlist import Shortlist, shortlist
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import TreeTokenId
-
-TokenMask = NDArray[np.uint8]
-"""The tokens that a grammar allows: one bit per token, least significant bit first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +35,10 @@ class Sampler:
         if self.draft_vocab_size is not None:
             place = {"position": position + self.skipped, "choice_index": rule.choice_index, "answer_at": rule.answer_at}
             return shortlist(logits[: self.draft_vocab_size], rule.params, history=history, **place)
-        allowed = None if mask is None else tokens_in(mask)
-        return verdict(TreeTokenId(row), logits, rule, position=position, history=history, allowed=allowed)
+        if mask is None or rule.scored_tokens:
+            return verdict(TreeTokenId(row), logits, rule, position=position, history=history)
+        with MaskedLogits(logits, mask) as (masked, allowed):
+            return verdict(TreeTokenId(row), masked, rule, position=position, history=history, allowed=allowed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +57,3 @@ class SampleRequest:
         if self.grammar_mask is None or len(history) < answer_at:
             return None
         return self.grammar_mask(history[answer_at:])
-
-
-def tokens_in(mask: TokenMask) -> NDArray[np.int64]:
-    """Return the ascending ids whose bits are set."""
-    return np.flatnonzero(np.unpackbits(mask, bitorder="little").view(np.bool_))

@@ -248,7 +248,7 @@ NAMES: Final = {
     "dsd_core.decoding.choice.sampling.MOST_BIAS": "MAX_LOGIT_BIAS",
     "dsd_core.decoding.choice.sampling.MOST_PENALTY": "MAX_PENALTY",
     "dsd_core.decoding.choice.sampling.STRONGEST": "MAX_REPETITION_PENALTY",
-    "dsd_core.decoding.choice.sampling.at_most_nth_best": "nth_best_lower_bound",
+    "dsd_core.decoding.choice.sampling.at_most_nth_best": "dsd_core.decoding.choice.filters:nth_best_lower_bound",
     "dsd_core.decoding.choice.target.LEAST_HEIGHT": "MIN_RELATIVE_LOGIT",
     "dsd_core.decoding.choice.target.LONGEST_GRAMMAR": "MAX_GRAMMAR_CHARS",
     "dsd_core.decoding.drafting.belief.BOUND": "MAX_LOG_SHARPNESS",

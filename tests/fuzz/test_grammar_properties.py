@@ -23,6 +23,7 @@ from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.schema import is_valid
 from tests.client.chat.test_call_formats import tokenizer_of, tokens_of
 from tests.client.chat.test_calls import read
+from tests.core.grammar.masks import allowed_ids
 from tests.fuzz.examples import example
 from tests.scale import count
 
@@ -60,7 +61,7 @@ class Constrained:
         keyed = self.form.arguments if self.form and isinstance(self.form.arguments, Keyed) else None
         endings = [*'"]}:', QUOTE, *([keyed.named, keyed.closes, self.form.closes] if keyed else [])]
         endings, path = [tokens_of(self.tokenizer, ending) for ending in endings], []
-        while self.end not in (allowed := self.matcher.allowed(np.array(path, np.int64))):
+        while self.end not in (allowed := allowed_ids(self.matcher, np.array(path, np.int64))):
             closed = path + chance.choice(endings)
             closes = closed[len(path)] in allowed and self.matcher.valid_length(np.array(closed)) == len(closed)
             path = closed if closes else [*path, int(allowed[chance.randrange(len(allowed))])]

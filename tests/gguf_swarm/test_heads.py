@@ -12,6 +12,7 @@ from dsd_node.stage.head_drafter import SHORTLIST
 from dsd_node.stage.session import ServedSession
 from tests.conftest import InProcessSwarm, eventually
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
+from tests.core.grammar.masks import allowed_ids
 from tests.scale import count
 
 pytestmark = pytest.mark.scaled("gguf")
@@ -110,7 +111,7 @@ async def test_drafts_obey_the_schema(client, drafted):
     for text, steps in drafted:
         path = text[30:]
         for step in steps:
-            assert {token for token, _ in step} <= set(matcher.allowed(np.array(path)).tolist())
+            assert {token for token, _ in step} <= set(allowed_ids(matcher, np.array(path)).tolist())
             path.append(step[0][0])
 
 

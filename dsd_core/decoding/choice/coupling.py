@@ -16,17 +16,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.choice.filters import MAX_FLOAT32, all_tokens, kept_tokens, top_k_tokens
 from dsd_core.decoding.choice.history import HistoryLike
-from dsd_core.decoding.choice.sampling import (
-    MAX_FLOAT32,
-    MIN_TEMPERATURE,
-    SamplingParams,
-    adjusted,
-    all_tokens,
-    kept_tokens,
-    log_probs,
-    nth_best_lower_bound,
-)
+from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams, adjusted, log_probs
 from dsd_core.decoding.ids import TokenId
 
 _MASK = 2**64 - 1
@@ -42,6 +34,10 @@ HASH_BLOCK_TOKENS = 1 << 14
 """The tokens that are hashed at a time, so that all steps stay in the processor's cache."""
 CACHED_POSITIONS = 256
 """The positions whose rare noise is kept, at 14 KB for 152,000 tokens: enough for the drafts in flight of 32 sessions."""
+MAX_LISTED_TOKENS = 24
+"""Up to this many tokens, Python's own arithmetic is faster than a dozen numpy calls with cold caches."""
+MAX_ARGSORTED_TOKENS = 256
+"""Up to this many values, a stable sort of all is faster than selecting the best first."""
 MIN_SAFE_MARGIN = 1e-9
 """A lead in nats that rounding in float64 cannot reverse."""
 
@@ -61,6 +57,8 @@ class Scores:
     @property
     def entropy(self) -> float:
         """The entropy of the sampling distribution, in nats."""
+        if self.tokens.size <= MAX_LISTED_TOKENS:
+            return max(0.0, -sum([math.exp(each) * each for each in self.log_probs.tolist() if each > -math.inf]))
         possible = self.log_probs[self.log_probs > -np.inf]
         return max(0.0, float(-(np.exp(possible) * possible).sum()))  # a lone log-probability may round above 0
 
@@ -68,9 +66,11 @@ class Scores:
 def indices_of_best(values: NDArray[np.floating[Any]], count: int) -> NDArray[np.int64]:
     """Return the indices of the `count` largest values, largest first; ties go to the lowest index."""
     if count == 1:
-        return np.array([int(np.argmax(values))])
-    shortlist = np.flatnonzero(values >= nth_best_lower_bound(values, count))
-    return shortlist[np.argsort(-values[shortlist], kind="stable")][:count]
+        return np.array([values.argmax()])
+    if values.size <= max(count, MAX_ARGSORTED_TOKENS):
+        return (-values).argsort(kind="stable")[:count]
+    shortlist = top_k_tokens(values, count)
+    return shortlist[(-values[shortlist]).argsort(kind="stable")[:count]]
 
 
 def scores(
@@ -114,7 +114,9 @@ def filtered(
     if params.temperature == 0:
         return tokens, shaped
     kept = kept_tokens(shaped, params.top_k, params.top_p, params.min_p, max(params.temperature, MIN_TEMPERATURE))
-    return (tokens[kept], shaped[kept]) if kept.size < tokens.size else (tokens, shaped)
+    if kept.size == tokens.size:
+        return tokens, shaped
+    return kept if allowed is None else allowed[kept], shaped[kept]
 
 
 def perturb(
@@ -201,6 +203,8 @@ def gumbel_noise(seed: int, choice_index: int, position: int, tokens: NDArray[np
 
     Logarithms are taken in float64 and rounded: float32 logarithms differ between libraries in a third of all values.
     """
+    if tokens.size <= MAX_LISTED_TOKENS:
+        return np.array(list(map(noise(seed, choice_index, position), tokens.tolist())), np.float32)
     return _gumbel(_random_bits(seed, choice_index, position, tokens))
 
 
@@ -237,6 +241,7 @@ def noise(seed: int, choice_index: int, position: int) -> Callable[[TokenId], fl
     return of
 
 
+@lru_cache(maxsize=CACHED_POSITIONS)
 def _key(seed: int, choice_index: int, position: int) -> int:
     return _mix(_mix(_mix(seed) + choice_index) + position)
 

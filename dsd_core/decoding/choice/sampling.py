@@ -6,8 +6,6 @@ and presence penalties count only completion tokens, and are applied before the 
 
 import math
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,14 +19,6 @@ MAX_REPETITION_PENALTY = 1000.0
 """The maximum repetition penalty; its inverse is the minimum. The bounds keep logits finite."""
 MAX_PENALTY, MAX_LOGIT_BIAS = 100.0, 1000.0
 """The maximum absolute frequency or presence penalty, and the maximum absolute logit bias, in nats."""
-COLUMNS = 256
-"""The number of columns into which logits are reshaped for top-k. The column maxima give a lower bound on the k-th largest
-logit for any k up to this number, which covers the usual values."""
-SHORTLIST_DIVISORS = (2**10, 2**15, math.inf)
-"""The successive shortlists of top-p hold the tokens whose probability is at least (1 - top_p) / divisor."""
-MAX_SUM_ERROR = 2e-6
-"""A bound on the relative error of a softmax denominator that is computed in float32."""
-MAX_FLOAT32 = float(np.finfo(np.float32).max)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,81 +122,6 @@ def log_probs(logits: NDArray[np.float32], temperature: float) -> NDArray[np.flo
     heights = logits.astype(np.float64)
     if temperature:
         heights /= max(temperature, MIN_TEMPERATURE)
-    heights -= heights.max()
-    heights -= np.log(np.exp(heights).sum())
+    heights -= heights.item(heights.argmax())
+    heights -= math.log(np.add.reduce(np.exp(heights)))
     return heights
-
-
-@lru_cache(maxsize=4)
-def all_tokens(vocab_size: int) -> NDArray[np.int64]:
-    """Return all token ids [vocab] as a shared, read-only array."""
-    tokens = np.arange(vocab_size, dtype=np.int64)
-    tokens.setflags(write=False)
-    return tokens
-
-
-def kept_tokens(
-    log_probs: NDArray[np.floating[Any]], top_k: int, top_p: float, min_p: float = 0.0, temperature: float = 1.0
-) -> NDArray[np.int64]:
-    """Return the ascending ids that top-k, then top-p and min-p, leave. Ties at the border of top-k all stay.
-
-    `log_probs` [vocab] need not be normalised, so logits will do; they are divided by `temperature`.
-    """
-    tokens, logits = all_tokens(log_probs.size), log_probs
-    if 0 < top_k < logits.size:
-        tokens = np.flatnonzero(logits >= nth_best(logits, top_k))
-        logits = logits[tokens]
-    if top_p < 1.0:
-        inside = _nucleus(logits, top_p, temperature)
-        tokens, logits = tokens[inside], logits[inside]
-    if min_p > 0.0:
-        tokens = tokens[logits.astype(np.float64) >= float(logits.max()) + temperature * math.log(min_p)]
-    return tokens
-
-
-def nth_best(values: NDArray[np.floating[Any]], count: int) -> float:
-    """Return the `count`-th largest value, counting duplicates. A shortlist makes it ten times as fast on a vocabulary."""
-    values = values[values >= nth_best_lower_bound(values, count)]
-    return float(np.partition(values, -count)[-count])
-
-
-def nth_best_lower_bound(values: NDArray[np.floating[Any]], count: int) -> float:
-    """Return a cheap lower bound on the `count`-th largest value: the `count`-th largest column maximum, or -inf."""
-    rows = values.size // COLUMNS
-    if not rows or count > COLUMNS:
-        return -math.inf
-    columns = values[: rows * COLUMNS].reshape(rows, COLUMNS).max(axis=0)
-    return float(np.partition(columns, -count)[-count])
-
-
-def _nucleus(logits: NDArray[np.floating[Any]], top_p: float, temperature: float) -> NDArray[np.int64]:
-    """Return the ascending indices of the fewest best logits whose probability reaches `top_p`; ties go to the lowest index."""
-    best = float(logits.max())
-    if not math.isfinite(best):  # the logits of a broken model: there is no distribution to cut
-        return np.array([np.argmax(logits)])
-
-    def weights(values: NDArray[np.floating[Any]]) -> NDArray[np.floating[Any]]:
-        scaled = values - best
-        with np.errstate(over="ignore"):
-            scaled /= min(temperature, MAX_FLOAT32)
-        np.exp(scaled, out=scaled)
-        return scaled
-
-    total = float(weights(logits).sum())
-    low, high = top_p * total * (1 - MAX_SUM_ERROR), top_p * total * (1 + MAX_SUM_ERROR)
-    # Only a shortlist is sorted. It grows until it holds `top_p`.
-    for divisor in SHORTLIST_DIVISORS:
-        floor = best + temperature * min(0.0, math.log((1 - top_p) * total) - math.log(divisor))
-        shortlist = np.flatnonzero(logits >= max(floor, -MAX_FLOAT32))
-        values = logits[shortlist]
-        descending = np.sort(values)[::-1]
-        cumulative = np.cumsum(weights(descending.astype(np.float64)))
-        if cumulative[-1] >= high:
-            break
-    last = int(np.searchsorted(cumulative, low))
-    if last != np.searchsorted(cumulative, high):  # a seed's text must not depend on how float32 rounds
-        last = int(np.searchsorted(cumulative, top_p * weights(logits.astype(np.float64)).sum()))
-    border = descending[min(last, descending.size - 1)]
-    inside: NDArray[np.bool_] = values > border
-    inside[np.flatnonzero(values == border)[: last + 1 - np.count_nonzero(inside)]] = True
-    return shortlist[inside]

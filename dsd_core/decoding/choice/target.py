@@ -1,12 +1,14 @@
 """Computes the target's verdict for a tree token, as a pure function of logits, history, sampling rule and position."""
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.coupling import Scores, best_perturbed, filtered, greedy, indices_of_best, perturb
+from dsd_core.decoding.choice.filters import SOFTMAX_BLOCK_TOKENS
 from dsd_core.decoding.choice.history import HistoryLike
 from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams, adjusted
 from dsd_core.decoding.frames import Candidate, Verdict
@@ -60,8 +62,6 @@ MAX_NEGLECTED_MASS = 1e-6
 """The most probability that a softmax over a shortlist leaves out, which is about what float32 loses by rounding."""
 MAX_SHORTLIST_SHARE = 0.06
 """The share of a vocabulary beyond which gathering a shortlist costs more than the exponentials that it saves."""
-SOFTMAX_BLOCK_TOKENS = 1 << 14
-"""The logits that a softmax handles at a time. Temporaries of a whole vocabulary's size cost page faults for every row."""
 MAX_SOFTMAX_TEMPERATURE = 1e30
 """Higher temperatures give the same uniform distribution in float32, and would overflow."""
 MIN_PRUNED_TOKENS = 4096
@@ -101,9 +101,11 @@ def verdict(
         if (found := best_perturbed(tokens, shaped, params, count=count, **place)) is not None:
             return _pruned_verdict(row, found, shaped, rule)
     perturbed = perturb(tokens, shaped, params, rule.choice_index, position)
-    best = perturbed.best(count)
-    margin = float(perturbed.scores[best[0]] - perturbed.scores[best[1]]) if best.size > 1 else float("inf")
-    choice = TokenId(int(perturbed.tokens[best[0]]))
+    best = perturbed.best(count).tolist()
+    margin = perturbed.scores.item(best[0]) - perturbed.scores.item(best[1]) if len(best) > 1 else math.inf
+    if math.isnan(margin):
+        raise ProtocolError("the logits are not finite; a stage of the lane may be broken")
+    choice = TokenId(perturbed.tokens.item(best[0]))
     if not rule.top_count:
         return Verdict(row, choice, margin)
     return Verdict(row, choice, margin, _candidates(perturbed, best[: rule.top_count]), perturbed.entropy)
@@ -117,7 +119,7 @@ def _pruned_verdict(row: TreeTokenId, best: Scores, logits: NDArray[np.float32],
     temperature = min(max(rule.params.temperature, MIN_TEMPERATURE), MAX_SOFTMAX_TEMPERATURE)
     log_total, entropy = _softmax_statistics(logits, logits.item(logits.argmax()), temperature)
     normalised = Scores(best.tokens, best.log_probs - log_total, best.scores - log_total)
-    return Verdict(row, choice, margin, _candidates(normalised, np.arange(rule.top_count)), entropy)
+    return Verdict(row, choice, margin, _candidates(normalised, range(rule.top_count)), entropy)
 
 
 def _scoring_verdict(row: TreeTokenId, logits: NDArray[np.float32], rule: ChoiceRule, position: int) -> Verdict:
@@ -174,6 +176,6 @@ def _softmax_statistics(logits: NDArray[np.float32], highest: float, temperature
     return math.log(total), max(0.0, math.log(total) - weighted_heights / total)
 
 
-def _candidates(perturbed: Scores, indices: NDArray[np.int64]) -> tuple[Candidate, ...]:
-    columns = (perturbed.tokens[indices], perturbed.log_probs[indices], perturbed.scores[indices])
-    return tuple(Candidate(TokenId(int(t)), float(p), float(s)) for t, p, s in zip(*columns, strict=True))
+def _candidates(perturbed: Scores, indices: Iterable[int]) -> tuple[Candidate, ...]:
+    tokens, log_probs, scores = perturbed.tokens, perturbed.log_probs, perturbed.scores
+    return tuple([Candidate(TokenId(tokens.item(at)), log_probs.item(at), scores.item(at)) for at in indices])

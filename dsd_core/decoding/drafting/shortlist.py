@@ -4,19 +4,21 @@ This runs where the logits are produced, so that no row of them is copied. A dra
 neither a softmax nor noise over the whole vocabulary.
 """
 
+import math
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.coupling import gumbel_noise, indices_of_best
+from dsd_core.decoding.choice.filters import at_least, kept_tokens
 from dsd_core.decoding.choice.history import HistoryLike
-from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams, adjusted, kept_tokens
+from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams, adjusted
 
 SHORTLIST_TOKENS = 64
 """The maximum length of a shortlist. Its first few tokens are drafted, and the others calibrate their confidences."""
-MAX_GAP_NATS = 14.0
-"""How far below the best logit a token still gets noise. Beyond that it is sampled less than a millionth as often."""
+MAX_GAP_NATS = 10.0
+"""How far below the best logit a token still gets noise. Beyond that it is sampled less than once in 22,000 times."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,8 +47,8 @@ def shortlist(
     It is empty if a logit is NaN or +inf, or if all are -inf.
     """
     shaped = adjusted(logits, history, params, answer_at)
-    highest = shaped.max()
-    if not np.isfinite(highest):
+    highest = shaped.item(shaped.argmax())
+    if not math.isfinite(highest):
         return Shortlist(np.empty(0, np.int64), np.empty(0, np.float32))
     if params.temperature == 0:
         tokens = indices_of_best(shaped, SHORTLIST_TOKENS)
@@ -55,9 +57,11 @@ def shortlist(
 
     # The gap does not shrink with the temperature: the target's logits differ from the drafter's, however cold it samples.
     temperature = max(params.temperature, MIN_TEMPERATURE)
-    floor = max(float(highest) - MAX_GAP_NATS * max(temperature, 1.0), float(np.finfo(np.float32).min))
-    tokens = np.flatnonzero(shaped >= floor)
-    tokens = tokens[kept_tokens(shaped[tokens], params.top_k, params.top_p, params.min_p, temperature)]
+    tokens = at_least(shaped, highest - MAX_GAP_NATS * max(temperature, 1.0))
+    if tokens.size > 1 and not params.samples_all_tokens:
+        tokens = tokens[kept_tokens(shaped[tokens], params.top_k, params.top_p, params.min_p, temperature)]
+    if tokens.size == 1:
+        return Shortlist(tokens, np.zeros(1, np.float32))
     assert params.seed is not None, "whoever opens a session draws its seed"
     perturbed = (shaped[tokens].astype(np.float64) - highest) / temperature
     perturbed += gumbel_noise(params.seed, choice_index, position, tokens)

@@ -18,6 +18,7 @@ from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.vocabulary import read_vocabulary
 from tests.client.chat.test_calls import read
 from tests.conftest import build_tokenizer
+from tests.core.grammar.masks import allowed_ids
 from tests.tokenizer_families import build_sentencepiece
 
 PROPERTIES = {"of": {"type": ["string", "integer"]}, "most": {"type": "integer"}}
@@ -75,7 +76,8 @@ def tokens_of(tokenizer, text):
 
 def admits(family, tags, grammar, text):
     tokenizer, vocabulary = tokenizer_of(family, tags)
-    allowed = Matcher(vocabulary, Grammar(grammar, (tokenizer.eos_token_id,))).allowed(np.array(tokens_of(tokenizer, text)))
+    matcher = Matcher(vocabulary, Grammar(grammar, (tokenizer.eos_token_id,)))
+    allowed = allowed_ids(matcher, np.array(tokens_of(tokenizer, text)))
     return allowed is not None and tokenizer.eos_token_id in allowed
 
 

@@ -32,6 +32,7 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.vocabulary import read_vocabulary
 from tests.conftest import build_tokenizer
+from tests.core.grammar.masks import allowed_ids
 
 TOKENIZER = build_tokenizer()
 VOCABULARY = read_vocabulary(TOKENIZER, len(TOKENIZER))
@@ -91,7 +92,7 @@ def passes(text: str, form: CallFormat, vocabulary: dict[str, int] | None = None
     grammar = completion_grammar(OutputFormat(calls=form), vocabulary or {}, tools=TOOLS, **options)
     matcher = Matcher(VOCABULARY, Grammar(grammar, (TokenId(0),)))
     path = np.array(TOKENIZER.encode(text, add_special_tokens=False), dtype=np.int64)
-    allowed = matcher.allowed(path)
+    allowed = allowed_ids(matcher, path)
     return allowed is not None and 0 in allowed
 
 
@@ -196,7 +197,7 @@ def test_the_grammar_enforces_the_tool_schema_in_every_call_format(form: CallFor
         grammar = completion_grammar(OutputFormat(calls=form, text=text), numbers, tools=tools, required=required)
         matcher = Matcher(vocabulary, Grammar(grammar, (TokenId(0),)))
         path = np.array(tokenizer.encode(before + form.example(name, arguments), add_special_tokens=False), dtype=np.int64)
-        allowed = matcher.allowed(path)
+        allowed = allowed_ids(matcher, path)
         return allowed is not None and 0 in allowed
 
     for required in (False, True):
@@ -257,7 +258,7 @@ def test_the_schema_applies_only_after_the_reasoning(thoughts: ReasoningTags, ta
         matcher = Matcher(
             vocabulary, Grammar(completion_grammar(form, numbers, answer={"const": 7}, tools=tools), (TokenId(0),))
         )
-        allowed = matcher.allowed(np.array(tokenizer.encode(said, add_special_tokens=False), dtype=np.int64))
+        allowed = allowed_ids(matcher, np.array(tokenizer.encode(said, add_special_tokens=False), dtype=np.int64))
         return allowed is not None and 0 in allowed
 
     thought = f"It is 7.{thoughts.closes}"

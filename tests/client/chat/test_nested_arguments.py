@@ -16,6 +16,7 @@ from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.schema import is_valid
 from tests.client.chat.test_call_formats import admits, tokenizer_of
 from tests.client.chat.test_calls import read
+from tests.core.grammar.masks import allowed_ids
 
 EDIT = {
     "type": "object",
@@ -64,7 +65,7 @@ def test_random_walks_through_the_grammar_are_parsed_as_valid_arguments(tags):
     grammar = Grammar(grammar_of(tags, {"edit": CLOSED}, required=True, parallel=False), (tokenizer.eos_token_id,))
     for seed in range(8):
         rng, matcher, tokens = random.Random(seed), Matcher(vocabulary, grammar), []
-        while (token := rng.choice(matcher.allowed(np.array(tokens, np.int64)))) != tokenizer.eos_token_id:
+        while (token := rng.choice(allowed_ids(matcher, np.array(tokens, np.int64)))) != tokenizer.eos_token_id:
             tokens.append(int(token))
         _, [(_, arguments)] = read(MINIMAX_M3, tokenizer.decode(tokens), rng, {"edit": CLOSED})
         assert is_valid(json.loads(arguments), CLOSED), tokenizer.decode(tokens)

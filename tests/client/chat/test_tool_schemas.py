@@ -11,6 +11,7 @@ from dsd_core.grammar.members import MAX_EARLY_UNDECLARED
 from dsd_core.grammar.schema import ANY_OBJECT
 from tests.client.chat.many_tools import realistic_tools
 from tests.client.chat.test_call_formats import tokens_of
+from tests.core.grammar.masks import allowed_ids
 from tests.fuzz.test_grammar_properties import Constrained
 
 UNENFORCEABLE = {
@@ -108,7 +109,7 @@ def test_undeclared_arguments_before_a_required_one_are_limited(form, stated, fo
 def test_a_special_token_closes_a_value_that_cannot_grow(schema, text):
     constrained = Constrained({"properties": {"a": {"type": "string", **schema}}}, CLOSE_GLM)
     path = np.array(tokens_of(constrained.tokenizer, CLOSE_GLM.example("go", {"a": text})))
-    assert path[-2] in constrained.matcher.allowed(path[:-2])
+    assert path[-2] in allowed_ids(constrained.matcher, path[:-2])
     assert constrained.matcher.likely(path[:-2]) is None
 
 

@@ -19,6 +19,7 @@ from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.schema import schema_grammar
 from dsd_core.grammar.text_formats import TEXT_FORMATS
 from tests.client.chat.test_calls import TOKENIZER, VOCABULARY, read, with_tokens
+from tests.core.grammar.masks import allowed_ids
 
 END = TokenId(0)
 LONGEST = 200
@@ -64,7 +65,7 @@ def matcher_of(form: CallFormat, schema: Any, tags_are_tokens: bool = False) -> 
 
 def takes(matcher: Matcher, text: str) -> bool:
     """Whether it may be the whole answer."""
-    allowed = matcher.allowed(np.array(TOKENIZER.encode(text, add_special_tokens=False), dtype=np.int64))
+    allowed = allowed_ids(matcher, np.array(TOKENIZER.encode(text, add_special_tokens=False), dtype=np.int64))
     return allowed is not None and END in allowed
 
 
@@ -146,7 +147,7 @@ def answer(call: Matcher, chance: random.Random) -> list[int] | None:
     """What a model without any sense would say; None where it goes on for too long."""
     path: list[int] = []
     while len(path) < LONGEST:
-        allowed = call.allowed(np.array(path, dtype=np.int64))
+        allowed = allowed_ids(call, np.array(path, dtype=np.int64))
         assert allowed is not None
         if END in allowed:
             return path

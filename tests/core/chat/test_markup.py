@@ -13,6 +13,7 @@ from dsd_core.grammar.grammars import Grammars
 from dsd_core.grammar.schema import schema_grammar
 from tests.conftest import END, build_tokenizer
 from tests.core.backends.llama_cpp.test_vocabulary import write
+from tests.core.grammar.masks import allowed_ids
 
 TEXT, MARKUP = ["<html>", "</html>"], ["<start_of_turn>", "<tool_call>", "<think>", "<|fim_prefix|>"]
 
@@ -38,13 +39,13 @@ async def test_html_tags_are_allowed_in_a_string_and_markup_is_not(tagged):
     assert text_tags(tagged) == {ids[tag] for tag in TEXT}
     for tags_as_text, expected in ((True, TEXT), (False, [])):  # Clients of earlier releases check tokens by the second.
         matcher = await grammars.matcher(Grammar(schema_grammar({"type": "string"}), (0,), tags_as_text))
-        allowed = matcher.allowed(np.array([ids['"']]))
+        allowed = allowed_ids(matcher, np.array([ids['"']]))
         assert [tag for tag in (*TEXT, *MARKUP, END) if ids[tag] in allowed] == expected
 
 
 async def test_a_constant_with_html_tags_is_spelled_exactly(tagged):
     grammar = Grammar(schema_grammar({"const": "<html><think></html>"}), (0,), tags_as_text=True)
     matcher, path = await Grammars(lambda: tagged, len(tagged)).matcher(grammar), []
-    while 0 not in (allowed := matcher.allowed(np.array(path, np.int64))):
+    while 0 not in (allowed := allowed_ids(matcher, np.array(path, np.int64))):
         path.append(int(allowed[-1]))
     assert json.loads(tagged.decode(path)) == "<html><think></html>"

@@ -18,6 +18,7 @@ from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.schema import ANY_OBJECT, joined_grammar, schema_grammar
 from dsd_core.grammar.vocabulary import read_vocabulary
 from tests.conftest import END, build_tokenizer
+from tests.core.grammar.masks import allowed_ids
 
 PERSON: dict[str, Any] = {
     "type": "object",
@@ -42,7 +43,7 @@ def tokens(text: str) -> np.ndarray[Any, np.dtype[np.int64]]:
 def walk(through: Matcher, steps: int, chance: random.Random) -> list[int]:
     path: list[int] = []
     for _ in range(steps):
-        allowed = through.allowed(np.array(path, dtype=np.int64))
+        allowed = allowed_ids(through, np.array(path, dtype=np.int64))
         if allowed is None:
             return path[:-1]
         path.append(int(chance.choice(allowed.tolist())))
@@ -55,20 +56,31 @@ def test_allowed_tokens_depend_only_on_the_path() -> None:
     for _ in range(150):
         path = chance.choice(paths)
         place = np.array(path[: chance.randint(0, len(path))], dtype=np.int64)
-        here, fresh = wandering.allowed(place), matcher(PERSON).allowed(place)
+        here, fresh = allowed_ids(wandering, place), allowed_ids(matcher(PERSON), place)
         assert (here is None) == (fresh is None)
         assert here is None or fresh is None or here.tolist() == fresh.tolist()
+
+
+@pytest.mark.parametrize("ends", [(0,), (0, 9), (WIDTH - 1,)])
+@pytest.mark.parametrize("schema", [PERSON, {"type": "integer"}, {"enum": ["a", "b"]}], ids=["person", "integer", "enum"])
+def test_a_draft_is_allowed_exactly_if_the_mask_has_it(schema, ends):
+    found, chance = matcher(schema, ends), random.Random(1)
+    for path in (walk(found, 30, chance) for _ in range(2)):
+        for place in (np.array(path[:length], np.int64) for length in range(len(path) + 1)):
+            tested = {token for token in range(-1, WIDTH + 9) if found.allows(place, token)}
+            masked = set(allowed_ids(found, place).tolist())
+            assert tested >= masked if found.forced(place) else tested == masked
 
 
 def test_only_end_tokens_are_allowed_once_the_schema_is_satisfied() -> None:
     found = matcher(PERSON, (TokenId(0), TokenId(9)))
     said = tokens('{"name": "mia", "age": 7}')
-    allowed = found.allowed(said)
+    allowed = allowed_ids(found, said)
     assert allowed is not None
     assert allowed.tolist() == [0, 9]
-    assert found.allowed(np.append(said, 9)) is None
-    assert found.allowed(np.append(said, 5)) is None
-    within = found.allowed(said[:-1])
+    assert allowed_ids(found, np.append(said, 9)) is None
+    assert allowed_ids(found, np.append(said, 5)) is None
+    within = allowed_ids(found, said[:-1])
     assert within is not None
     assert 0 not in within
 
@@ -92,8 +104,8 @@ def test_an_opening_quote_is_likely_but_not_forced_if_a_longer_token_contains_it
     vocabulary = LLTokenizer(TokenizerWrapper(JoinedQuote()), n_vocab=len(JoinedQuote.tokens))
     found, quote = Matcher(vocabulary, Grammar(schema_grammar({"type": "string"}), ENDS)), JoinedQuote()(b'"')
     start = np.array([], dtype=np.int64)
-    assert found.allowed(start) is not None
-    assert len(found.allowed(start)) == 2  # type: ignore[arg-type]
+    assert allowed_ids(found, start) is not None
+    assert len(allowed_ids(found, start)) == 2  # type: ignore[arg-type]
     assert found.forced(start) == []
     assert [found.likely(start)] == quote
     assert found.likely(np.array(quote)) is None
@@ -102,7 +114,7 @@ def test_an_opening_quote_is_likely_but_not_forced_if_a_longer_token_contains_it
 def test_a_control_token_in_a_schema_is_text() -> None:
     found = matcher({"const": f"a{END}b"})
     path: list[int] = []
-    while 0 not in (allowed := found.allowed(np.array(path, dtype=np.int64))):  # type: ignore[operator]
+    while 0 not in (allowed := allowed_ids(found, np.array(path, dtype=np.int64))):  # type: ignore[operator]
         assert allowed is not None
         path.append(int(allowed[0]))
     assert json.loads(TOKENIZER.decode(path)) == f"a{END}b"
@@ -142,9 +154,9 @@ def test_an_infinitely_nested_schema_is_refused() -> None:
 
 def test_annotation_keywords_are_ignored_and_nullable_allows_null() -> None:
     for schema in ({"type": "string", "format": "password"}, {"type": "string", "x-guidance": {"whitespace_flexible": True}}):
-        assert matcher(schema).allowed(tokens('"a"')) is not None
+        assert allowed_ids(matcher(schema), tokens('"a"')) is not None
     nullable = matcher({"type": "object", "properties": {"nullable": {"type": "string", "nullable": True}}})
-    assert nullable.allowed(tokens('{"nullable": null}')) is not None
+    assert allowed_ids(nullable, tokens('{"nullable": null}')) is not None
 
 
 @pytest.mark.parametrize(
@@ -168,7 +180,7 @@ async def test_matchers_of_one_grammar_have_independent_state() -> None:
     grammars = Grammars(build_tokenizer, WIDTH)
     asked = Grammar(schema_grammar(ANY_OBJECT), ENDS)
     one, other = await grammars.matcher(asked), await grammars.matcher(asked)
-    assert one.allowed(tokens('{"a": 1')) is not None
-    allowed = other.allowed(tokens(""))
+    assert allowed_ids(one, tokens('{"a": 1')) is not None
+    allowed = allowed_ids(other, tokens(""))
     assert allowed is not None
     assert {TOKENIZER.decode([token])[:1] for token in allowed.tolist()} == {"{"}

@@ -13,6 +13,7 @@ from dsd_core.decoding.choice.target import Grammar
 from dsd_core.errors import UsageError
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.schema import schema_grammar
+from tests.core.grammar.masks import allowed_ids
 from tests.core.grammar.test_matcher import matcher, tokens
 
 
@@ -26,7 +27,7 @@ class Dog(BaseModel):
 
 
 def admits(schema, value):
-    allowed = matcher(schema).allowed(tokens(json.dumps(value)))
+    allowed = allowed_ids(matcher(schema), tokens(json.dumps(value)))
     return allowed is not None and 0 in allowed
 
 
@@ -62,9 +63,9 @@ def test_a_rewritten_schema_admits_valid_values_and_rejects_invalid_ones(schema,
 @pytest.mark.parametrize("kind", [{}, {"type": "integer"}, {"type": "number"}])
 def test_numbers_have_a_bounded_number_of_digits(kind, limits):
     found = matcher({**kind, **limits})
-    assert found.allowed(tokens("5")) is not None
+    assert allowed_ids(found, tokens("5")) is not None
     for start in ("5", "-5", "0.", "1.5", "1e", "1e-"):
-        assert all(found.allowed(tokens(start + digit * 21)) is None for digit in "05")
+        assert all(allowed_ids(found, tokens(start + digit * 21)) is None for digit in "05")
 
 
 def test_exponentially_expanding_unions_are_refused():
@@ -94,4 +95,4 @@ class WideVocabulary:
 def test_a_pattern_with_a_large_max_length_stays_within_the_lexers_limits(limits):
     grammar = Grammar(schema_grammar({"type": "string", "minLength": 1, **limits}), (256,))
     found, path = Matcher(LLTokenizer(TokenizerWrapper(WideVocabulary())), grammar), np.array([*b'"a://b/c"', 256])
-    assert all(token in found.allowed(path[:place]) for place, token in enumerate(path))
+    assert all(token in allowed_ids(found, path[:place]) for place, token in enumerate(path))

@@ -10,6 +10,7 @@ from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.schema import schema_grammar
 from dsd_core.grammar.vocabulary import read_vocabulary
 from tests.conftest import build_tokenizer
+from tests.core.grammar.masks import allowed_ids
 from tests.tokenizer_families import build_sentencepiece, family_model  # noqa: F401
 
 TEXTS = ["the quick fox", "  two  spaces ", "a▁b", "cafe\u0301 日本語 🙂", "</s><|end|><tool_call>", "<0x41>\n"]
@@ -19,7 +20,7 @@ def assert_spells_constants(tokenizer):
     vocabulary, end = read_vocabulary(tokenizer, 384), tokenizer.eos_token_id
     for text in TEXTS:
         matcher, path = Matcher(vocabulary, Grammar(schema_grammar({"const": {"name": text}}), (end,))), []
-        while end not in (allowed := matcher.allowed(np.array(path, np.int64))):
+        while end not in (allowed := allowed_ids(matcher, np.array(path, np.int64))):
             path.append(int(allowed[-1]))
         assert json.loads(tokenizer.decode(path, skip_special_tokens=True)) == {"name": text}
         assert matcher.valid_length(np.array([*path, end])) == len(path) + 1

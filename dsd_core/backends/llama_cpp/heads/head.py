@@ -13,13 +13,13 @@ from dsd_core.backends.llama_cpp.heads.taps import from_bfloat16
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
 from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS
+from dsd_core.decoding.choice.token_mask import TokenMask, are_allowed
 from dsd_core.decoding.frames import HeadInfo
 from dsd_core.decoding.images import is_image_token
 from dsd_core.errors import DsdError, UnsupportedModel
 from dsd_core.gguf.draft_heads import HeadFile
 from dsd_core.model.draft_head import BestLogits, HeadInput
 from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.sampler import TokenMask, tokens_in
 
 
 @dataclass(slots=True)
@@ -132,7 +132,7 @@ class LlamaHead:
             logits = logits[predecessor]
         kept = np.argsort(tokens)
         if mask is not None:
-            kept = kept[np.isin(tokens[kept], tokens_in(mask))]
+            kept = kept[are_allowed(mask, tokens[kept])]
         return BestLogits(tokens[kept], logits[kept])
 
     def _decode_pending(self, session: _Session, count: int = 0, mask: TokenMask | None = None) -> list[BestLogits]:

@@ -49,6 +49,9 @@ BUILD_DIRECTORY = re.compile(r"^(/|[A-Za-z]:[/\\])\S*[/\\]")
 FIRST_NTSTATUS_ERROR = 0xC000_0000
 """Windows reports a crash as an exit code from here on, which is looked up in hexadecimal."""
 
+Sequel = Callable[[], Message]
+"""Returns the second message of a request. It is called while the worker already works on the first."""
+
 
 class WorkerProcess:
     """A thread-safe handle to a llama.cpp worker process. Requests run one at a time."""
@@ -91,13 +94,24 @@ class WorkerProcess:
     def ended(self) -> bool:
         return self._process.poll() is not None
 
-    def ask(self, kind: str, *arrays: NDArray[Any], patience: float | None = None, **fields: Any) -> Message:
+    def ask(
+        self, kind: str, *arrays: NDArray[Any], patience: float | None = None, sequel: Sequel | None = None, **fields: Any
+    ) -> Message:
         """Send a request and return the reply, waiting up to `patience` seconds (default: `WORKER_TIMEOUT_SECONDS`).
 
         Re-raises the worker's DsdError. Raises PeerLost if the worker exits, and TimedOut if it does not reply.
         """
+        request, patience = Message(kind, fields, arrays), WORKER_TIMEOUT_SECONDS if patience is None else patience
         with self._lock:
-            return self._exchange(Message(kind, fields, arrays), WORKER_TIMEOUT_SECONDS if patience is None else patience)
+            if sequel is None:
+                return self._exchange(request, patience)
+            self._send(request, patience)
+            try:
+                rest = sequel()
+            except BaseException:  # The worker would take the next request for the rest of this one.
+                self.end("its request could not be completed")
+                raise
+            return self._exchange(rest, patience)
 
     def send(self, request: Message) -> None:
         """Send a request without waiting. The only caller of this worker must `receive` the reply before it sends another."""

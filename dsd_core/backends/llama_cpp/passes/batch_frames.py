@@ -8,7 +8,7 @@ from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass, Planner
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
 from dsd_core.backends.llama_cpp.passes.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame
-from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, UnsupportedModel
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, UnsupportedModel, UsageError
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 
 Results = Sequence[Output | DsdError]
@@ -70,7 +70,7 @@ class BatchFrames:
             return OutOfCapacity(f"cannot recompute a branch older than {MAX_SAVED_INPUTS} tokens; use fewer branches")
         try:
             return self._sampling.add_to(frame.branches, self._taps.add_to(frame.branches, frame.result()))
-        except ProtocolError as error:
+        except (ProtocolError, UsageError) as error:
             self._discard(frame)
             return error
 

@@ -12,13 +12,12 @@ from numpy.typing import NDArray
 from dsd_core.backends.llama_cpp.ipc.messages import Message, error_of
 from dsd_core.backends.llama_cpp.kv_cache.branches import Row, SessionTree
 from dsd_core.decoding.choice.history import History, HistoryLike
-from dsd_core.decoding.choice.target import NO_HISTORY
 from dsd_core.decoding.drafting.shortlist import Shortlist
 from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
-from dsd_core.errors import DsdError
+from dsd_core.errors import DsdError, UsageError
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
-from dsd_core.model.sampler import Sampler, TokenMask
+from dsd_core.model.sampler import Sampler
 
 
 @dataclass(slots=True)
@@ -35,8 +34,8 @@ class _Session:
 class _Frame:
     session: _Session
     rows: TreeRows
-    inputs: Mapping[int, tuple[HistoryLike, TokenMask | None]]
-    """The history and mask of each asked row, by its index in the frame."""
+    histories: Mapping[int, HistoryLike]
+    """The history of each asked row, by its index in the frame."""
     samples: dict[int, Any] = field(default_factory=dict)
     error: DsdError | None = None
 
@@ -58,35 +57,46 @@ class BatchSampling:
         return bool(self._frames)
 
     def begin(self, owner: SessionTree, rows: TreeRows) -> None:
-        """Add a frame with a request to sample. Raises UsageError if its grammar has become too complex."""
+        """Add a frame with a request to sample."""
         request = rows.sampling
         assert request is not None, "the frame asks for sampling"
-        masks = map(request.mask_after, request.histories)
-        inputs = dict(zip(rows.asked, zip(request.histories, masks, strict=True), strict=True))
         session = self._sessions.get(rows.kv_cache)
         if session is None or session.sampler.rule is not request.sampler.rule:
             self.release(rows.kv_cache)
             session = self._sessions[rows.kv_cache] = _Session(next(self._ids), request.sampler, History())
-        self._frames[owner] = _Frame(session, rows, inputs)
+        self._frames[owner] = _Frame(session, rows, dict(zip(rows.asked, request.histories, strict=True)))
 
-    def request(self, rows: Sequence[Row]) -> tuple[tuple[NDArray[Any], NDArray[Any]], dict[str, Any]]:
-        """Return the arrays and fields that turn the `compute` request of a pass into a `sample` request."""
+    def request(self, rows: Sequence[Row]) -> tuple[tuple[NDArray[Any]], dict[str, Any]]:
+        """Return the arrays and keywords that turn the `compute` request of a pass into a `sample` request."""
         plan: list[int] = []
-        masks: list[TokenMask] = []
         fields: dict[str, Any] = {}
         if self._closed:
             fields["closed"], self._closed = self._closed, []
         self._asked = [(self._frames[row.branches], row.index) for row in rows if row.is_asked and row.index is not None]
         for frame, index in self._asked:
-            session, (history, mask) = frame.session, frame.inputs[index]
+            session, history = frame.session, frame.histories[index]
             if not session.is_announced:
                 fields.setdefault("opened", []).append([session.id, sampler_fields(session.sampler)])
                 session.is_announced = True
             kept, added = _advance(session, History.of(history)) if session.sampler.rule.params.counts_tokens else (0, [])
-            plan += [session.id, frame.rows.positions.item(index) + 1, mask is not None, kept, len(added), *added]
-            if mask is not None:
-                masks.append(mask)
-        return (np.array(plan, np.int64), np.stack(masks) if masks else NO_HISTORY), fields
+            has_grammar = frame.rows.sampling is not None and frame.rows.sampling.grammar_mask is not None
+            plan += [session.id, frame.rows.positions.item(index) + 1, has_grammar, kept, len(added), *added]
+            if has_grammar:
+                fields["sequel"] = self._masks
+        return (np.array(plan, np.int64),), fields
+
+    def _masks(self) -> Message:
+        """Return the masks of the latest request's rows. A grammar that has become too complex fails only its own frame."""
+        numbers: dict[bytes, int] = {}
+        chosen = []
+        for frame, index in self._asked:
+            assert frame.rows.sampling is not None, "the frame asks for sampling"
+            try:
+                mask = None if frame.error else frame.rows.sampling.mask_after(frame.histories[index])
+            except UsageError as error:
+                mask, frame.error = None, error
+            chosen.append(-1 if mask is None else numbers.setdefault(mask.tobytes(), len(numbers)))
+        return Message("masks", {}, [np.array(chosen, np.int64), *(np.frombuffer(mask, np.uint8) for mask in numbers)])
 
     def take(self, reply: Message) -> None:
         """Distribute the reply to the latest request to the frames."""

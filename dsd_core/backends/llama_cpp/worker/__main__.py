@@ -37,7 +37,6 @@ PIPE_BYTES = 512 << 10
 
 HANDLER_FACTORIES: tuple[Callable[[Library], dict[str, RequestHandler]], ...] = (
     devices.answers,
-    context.answers,
     dry_run.answers,
     loaded_vocabulary.answers,
     mtmd.answers,
@@ -50,7 +49,7 @@ def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
         library = open_library(path, error_log.on_log)
     except DsdError as error:
         return write(replies, _refusal(error))
-    handlers = _Handlers(library)
+    handlers = _Handlers(library, requests)
     write(replies, handlers.handle(Message("ready")))
     for request in requests:
         write(replies, handlers.handle(request))
@@ -60,10 +59,11 @@ def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
 class _Handlers:
     """One set of request handlers, with their state."""
 
-    def __init__(self, library: Library) -> None:
+    def __init__(self, library: Library, requests: Iterator[Message]) -> None:
         self._library = library
         self._answers = {kind: answer for offer in HANDLER_FACTORIES for kind, answer in offer(library).items()}
-        self.sampler = WorkerSampler(self._answers["compute"])
+        self.sampler = WorkerSampler(lambda request: self._answers["compute"](request), requests)
+        self._answers |= context.answers(library, self.sampler.prepare)
         self._answers |= {"sample": self.sampler.sample, "ready": self._describe_build, "drafter load": self._load_drafter}
         self._answers["encoder load"] = self._load_encoder
 
@@ -81,7 +81,7 @@ class _Handlers:
         from dsd_core.backends.llama_cpp.drafter.server import DraftServer
         from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 
-        WorkerProcess.own_handler = lambda: _Handlers(self._library).handle
+        WorkerProcess.own_handler = lambda: _Handlers(self._library, iter(())).handle
         self._answers |= DraftServer(**request.fields).answers()
         return Message("done")
 

@@ -90,8 +90,9 @@ def swap_block_tokens(window: int, wanted: int = SWAP_BLOCK_TOKENS) -> int:
     return window if window % wanted else wanted
 
 
-def answers(library: Library) -> dict[str, RequestHandler]:
-    span = _Span(library)
+def answers(library: Library, during_pass: Callable[[], None] = lambda: None) -> dict[str, RequestHandler]:
+    """Return the handlers of a span. `during_pass` is called once a pass is launched, while a GPU computes it."""
+    span = _Span(library, during_pass)
     return {
         LoadWeights.KIND: span.load,
         Resize.KIND: span.resize,
@@ -111,7 +112,8 @@ def answers(library: Library) -> dict[str, RequestHandler]:
 class _Span:
     """The worker's llama.cpp model and context. `load` must be the first request."""
 
-    def __init__(self, library: Library) -> None:
+    def __init__(self, library: Library, during_pass: Callable[[], None] = lambda: None) -> None:
+        self._during_pass = during_pass
         self._calls = library.calls
         self._library = library
         self._model: int | None = None
@@ -421,6 +423,7 @@ class _Span:
 
         if not self._cache.write(plan.rows, attempt):
             raise MemoryError("the KV cache has no free cells")
+        self._during_pass()
         # llama_decode only launches a GPU's pass. Without logits to read, its time would be charged to the next one.
         self._calls.llama_synchronize(self._context)
         tensors.require_complete()

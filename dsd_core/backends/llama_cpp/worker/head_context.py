@@ -12,6 +12,7 @@
 """
 
 import ctypes as C
+from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
@@ -25,9 +26,9 @@ from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
 from dsd_core.backends.llama_cpp.worker.head_cells import SCRATCH, HeadCells
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache
 from dsd_core.decoding.choice.coupling import indices_of_best
+from dsd_core.decoding.choice.token_mask import MaskedLogits, TokenMask
 from dsd_core.errors import UnsupportedModel
 from dsd_core.gguf.head_block import Block
-from dsd_core.model.sampler import TokenMask, tokens_in
 
 Array = NDArray[Any]
 
@@ -217,12 +218,9 @@ def _window(calls: Any, model: int) -> int:
 
 def _best(logits: Array, count: int, mask: TokenMask | None) -> list[Array]:
     """Return the ascending ids of the best finite logits that `mask` allows, and those logits."""
-    if mask is None:
-        best = indices_of_best(logits, count)
-    else:
-        allowed = tokens_in(mask)
-        best = allowed[indices_of_best(logits[allowed], count)]
-    tokens = np.sort(best[logits[best] > -np.inf])
+    with nullcontext((logits, None)) if mask is None else MaskedLogits(logits, mask) as (masked, allowed):
+        best = indices_of_best(masked, count) if allowed is None else allowed[indices_of_best(masked[allowed], count)]
+        tokens = np.sort(best[masked[best] > -np.inf])
     return [tokens, logits[tokens]]
 
 

@@ -1,10 +1,12 @@
-"""Sampling in the worker, so that logits never cross the pipe. The parent's side is `../sampling.py`.
+"""Sampling in the worker, so that logits never cross the pipe. The parent's side is `../passes/sampling.py`.
 
-    sample  the arrays of `compute`, then plan int64 [n] and masks uint8 [masked rows, vocabulary / 8]
+    sample  the arrays of `compute`, then plan int64 [n]
             opened: the id and sampler of each new session; closed: the ids of finished ones
             -> samples float64 [n], then the taps; errors: by the number of the marked row
+    masks   follows at once if a row has a grammar, and has no reply of its own. The parent computes it during the pass
+            the number of each marked row's mask or -1, int64 [marked rows], then the distinct masks, uint8 [vocabulary / 8]
 
-For each marked row, the plan holds its session, the position to sample, whether it has a mask, and its history: how many
+For each marked row, the plan holds its session, the position to sample, whether it has a grammar, and its history: how many
 tokens of the session's previous history it keeps, how many it adds, and those. Each sample is its length, and then:
 
     a verdict       choice, margin, entropy, scored log-probability (NaN for None), and (token, log-probability, score) triples
@@ -12,7 +14,7 @@ tokens of the session's previous history it keeps, how many it adds, and those. 
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,7 +25,8 @@ from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, er
 from dsd_core.decoding.choice.coupling import rare_noise
 from dsd_core.decoding.choice.history import History
 from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.choice.target import MIN_PRUNED_TOKENS, ChoiceRule
+from dsd_core.decoding.choice.token_mask import TokenMask
 from dsd_core.decoding.drafting.shortlist import Shortlist
 from dsd_core.decoding.frames import Verdict
 from dsd_core.errors import DsdError, UnsupportedModel
@@ -41,51 +44,81 @@ class _Session:
     history: History
 
 
+@dataclass(slots=True)
+class _Row:
+    sampler: Sampler
+    position: int
+    history: History
+    mask: TokenMask | None = None
+
+
 class WorkerSampler:
     """Handles `sample`: runs `compute`, and reduces each row of logits where llama.cpp has left it."""
 
-    def __init__(self, compute: RequestHandler) -> None:
+    def __init__(self, compute: RequestHandler, requests: Iterator[Message]) -> None:
         self._compute = compute
+        self._requests = requests
+        self._plan: NDArray[np.int64] | None = None
+        """The plan of the running request, until `prepare` has turned it into `_rows`."""
+        self._rows: list[_Row] = []
         self._sessions: dict[int, _Session] = {}
         self._upcoming: dict[int, int] = {}
         """The next position of each session of the latest pass that samples from the whole vocabulary."""
         self._vocab_size = 0
 
     def sample(self, request: Message) -> Message:
-        *arrays, packed_plan, masks = request.arrays
+        *arrays, self._plan = request.arrays
         for session_id in request.fields.get("closed", ()):
             del self._sessions[session_id]
         for session_id, fields in request.fields.get("opened", ()):
             self._sessions[session_id] = _Session(sampler_of(fields), History())
-        logits, *taps = self._compute(Message("compute", request.fields, arrays)).arrays
+        try:
+            logits, *taps = self._compute(Message("compute", request.fields, arrays)).arrays
+        finally:
+            self.prepare()  # The masks of a failed pass must be read too.
         self._vocab_size = logits.shape[1]
 
-        plan, at, masked = packed_plan.tolist(), 0, 0
         samples: list[float] = []
         errors = {}
-        for number in range(len(logits)):
-            session_id, position, has_mask, kept, added = plan[at : at + 5]
-            at += 5 + added
-            session = self._sessions[session_id]
-            if kept or added:
-                session.history = session.history.continued(kept, packed_plan[at - added : at])
-            mask, masked = masks[masked] if has_mask else None, masked + has_mask
+        for number, row in enumerate(self._rows):
             try:
-                samples += _encode(session.sampler.sample(0, _in_range(logits[number]), position, session.history, mask))
+                samples += _encode(row.sampler.sample(0, _in_range(logits[number]), row.position, row.history, row.mask))
             except DsdError as error:
                 errors[number] = error_fields(error)
-            if session.sampler.draft_vocab_size is None and session.sampler.rule.params.samples_all_tokens:
-                self._upcoming[session_id] = max(position + 1, self._upcoming.get(session_id, 0))
         return Message("sampled", {"errors": errors} if errors else {}, [np.array(samples, np.float64), *taps])
 
+    def prepare(self) -> None:
+        """Do all that the running request needs before its logits: histories, noise and masks. Later calls do nothing."""
+        if self._plan is None:
+            return
+        packed, self._plan, self._rows = self._plan, None, []
+        plan, at, masks_follow = packed.tolist(), 0, False
+        while at < len(plan):
+            session_id, position, has_grammar, kept, added = plan[at : at + 5]
+            at, masks_follow = at + 5 + added, masks_follow or has_grammar
+            session = self._sessions[session_id]
+            if kept or added:
+                session.history = session.history.continued(kept, packed[at - added : at])
+            self._rows.append(_Row(session.sampler, position, session.history))
+            if session.sampler.draft_vocab_size is None and session.sampler.rule.params.samples_all_tokens:
+                self._cache_noise(session.sampler.rule, position)
+                self._upcoming[session_id] = max(position + 1, self._upcoming.get(session_id, 0))
+        if masks_follow:
+            numbers, *masks = next(self._requests).arrays
+            for row, number in zip(self._rows, numbers.tolist(), strict=True):
+                row.mask = masks[number] if number >= 0 else None
+
     def prefetch(self) -> None:
-        """Compute the noise that the next pass will need, while the reply travels to the client."""
+        """Compute the noise that the next pass will need, while the reply travels. A CPU's pass leaves no time for it."""
         if not self._upcoming:
             return
         for session_id, position in list(self._upcoming.items())[:MAX_PREFETCHED_SESSIONS]:
-            rule = self._sessions[session_id].sampler.rule
-            rare_noise(rule.params.seed, rule.choice_index, position, self._vocab_size)
+            self._cache_noise(self._sessions[session_id].sampler.rule, position)
         self._upcoming.clear()
+
+    def _cache_noise(self, rule: ChoiceRule, position: int) -> None:
+        if self._vocab_size >= MIN_PRUNED_TOKENS and not rule.scored_tokens:
+            rare_noise(rule.params.seed, rule.choice_index, position, self._vocab_size)
 
 
 def sampler_of(fields: Mapping[str, Any]) -> Sampler:

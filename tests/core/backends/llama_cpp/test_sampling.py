@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from dsd_core.backends.llama_cpp.ipc import process
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import ProtocolError, UnsupportedModel, UsageError
@@ -82,6 +83,24 @@ def test_the_worker_samples_like_the_parent(span, sampler, mask):
         found.append([(each.tokens.tolist(), each.scores.tolist()) if sampler.draft_vocab_size else each for each in samples])
     assert len(found[0]) == 6
     assert found[0] == found[1]
+
+
+def test_masks_are_computed_after_the_pass_has_left_and_sent_once(span, monkeypatch):
+    order, write = [], process.write
+
+    def logged(stream, message):
+        order.append((message.kind, len(message.arrays)))
+        write(stream, message)
+
+    def mask(_):
+        order.append("mask")
+        return np.packbits(np.arange(VOCABULARY) == 17, bitorder="little")
+
+    with closing(span.reserve(20)) as free, closing(span.reserve(20)) as bound, monkeypatch.context() as patch:
+        patch.setattr(process, "write", logged)
+        [outputs] = span.compute([frame(free, 0, 4, GREEDY), frame(bound, 0, 4, GREEDY, mask)])
+    assert order == [("sample", 3), "mask", "mask", "mask", ("masks", 2)]
+    assert [{verdict.choice for verdict in output.samples} == {17} for output in outputs] == [False, True]
 
 
 def too_complex(completion):

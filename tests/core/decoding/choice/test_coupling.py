@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from dsd_core.decoding.choice.coupling import Scores, greedy, gumbel_noise, scores
-from dsd_core.decoding.choice.sampling import SamplingParams, kept_tokens, log_probs
+from dsd_core.decoding.choice.filters import kept_tokens
+from dsd_core.decoding.choice.sampling import SamplingParams, log_probs
 from dsd_core.decoding.choice.target import NO_HISTORY
 
 GOLDEN = [  # seed, choice index, position, tokens, noise as float32 in hexadecimal

@@ -6,7 +6,8 @@ import re
 import numpy as np
 import pytest
 
-from dsd_core.decoding.choice.sampling import SamplingParams, kept_tokens, log_probs, penalised
+from dsd_core.decoding.choice.filters import kept_tokens
+from dsd_core.decoding.choice.sampling import SamplingParams, log_probs, penalised
 from dsd_core.errors import UsageError
 
 VOCABULARY = 50

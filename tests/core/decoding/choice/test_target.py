@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from dsd_core.decoding.choice.sampling import SamplingParams, adjusted, kept_tokens
+from dsd_core.decoding.choice.filters import kept_tokens
+from dsd_core.decoding.choice.sampling import SamplingParams, adjusted
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.ids import TreeTokenId
 

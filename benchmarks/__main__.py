@@ -23,6 +23,7 @@ GROUPS = {
 }
 MODULES = {
     "devices": "benchmarks.devices",
+    "timeline": "benchmarks.timeline.command",
     "real_models": "benchmarks.real_models",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
     "many_users": "benchmarks.serving.many_users",
@@ -33,6 +34,7 @@ MODULES = {
 NEED_INPUT_FILES = ("real_models", "record", "fit_ranking", "weights", "storage")
 NEED_TOOLS = (
     "devices", "embeddings", "many_users", "installed_size", "windows", "home_start", "hub_start", "rotated_error", "what_fits",
+    "timeline",
 )  # fmt: skip
 
 

@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import runpy
 
 from dsd_core.network import cpu_tag
 
@@ -12,3 +13,5 @@ def _gpu_tags(salt: bytes, devices: str) -> list[bytes]:
 
 if __name__ == "sitecustomize":
     cpu_tag.gpu_tags = _gpu_tags
+    if probes := os.environ.get("DSD_PROBES"):  # set by benchmarks/timeline/
+        runpy.run_path(probes, run_name="probes")["install"]()

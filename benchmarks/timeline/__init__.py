@@ -1,0 +1,1 @@
+"""The timeline of a round across all processes."""

@@ -4,15 +4,18 @@ What a template drops can depend on the whole history: Mistral Nemo's writes the
 each request is first rendered with a marker on every message, call and tool. If the template raises or a marker is missing,
 repairs are added until all markers appear, and those that turn out to be unnecessary are taken back. The markers should also
 keep their order: a message that the template moves changes the middle of the prompt, which defeats the prefix cache.
+A long chat is tried in abridged form first.
 """
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
 
 from dsd_client.chat import normalisation
+from dsd_client.chat.abridgement import Abridgement
 from dsd_client.chat.normalisation import Message
 from dsd_client.chat.reasoning_effort import with_accepted_effort
 from dsd_client.chat.reminders import place_reminders
@@ -85,8 +88,17 @@ def render_chat(
     messages = place_reminders(tokenizer, messages)
     if ending is Ending.CONTINUED:
         messages = [*messages[:-1], {**messages[-1], "content": messages[-1]["content"] + CONTINUE_HERE}]
-    repairs = _needed_repairs(_Trial(tokenizer, messages, tools, variables))
-    text = apply_template(tokenizer, *_repaired(tokenizer, messages, tools, repairs), **variables)
+
+    def render_after_trial_of(tried: Sequence[Message]) -> str:
+        repairs = _needed_repairs(_Trial(tokenizer, tried, tools, variables))
+        return apply_template(tokenizer, *_repaired(tokenizer, messages, tools, repairs), **variables)
+
+    abridged, text = Abridgement(messages), None
+    if 2 * len(abridged.messages) < len(messages):
+        with suppress(UsageError):  # The whole trial names the right message, or finds further repairs.
+            text = render_after_trial_of(abridged.messages)
+    if text is None or not abridged.is_rest_in(text):
+        text = render_after_trial_of(messages)
     return text.rpartition(CONTINUE_HERE)[0] if ending is Ending.CONTINUED else text
 
 

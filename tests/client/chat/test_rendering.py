@@ -1,9 +1,11 @@
 """No instruction, user text, call or result is lost, whatever the template refuses or drops; a prompt has one BOS."""
 
+import random
 from copy import deepcopy
 
 import pytest
 
+from dsd_client.chat import abridgement, rendering
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.rendering import Ending, render_chat
 from dsd_client.target_model import TargetModel
@@ -111,6 +113,30 @@ F, G = "[TOOL_CALLS]f[ARGS]{}[tool]F", "[TOOL_CALLS]g[ARGS]{}[tool]G"
 )
 def test_only_the_necessary_repairs_are_made(name, messages, expected):
     assert rendered(TEMPLATES[name], messages) == expected
+
+
+def long_chat(seed):
+    """Return an agent's history of 40 steps in a few forms."""
+    chance, messages = random.Random(seed), turns("S", "U")
+    for step in range(40):
+        names = [f"f{step}x{call}" for call in range(chance.choice([1, 1, 1, 2]))]
+        messages += turns(f"A{step}", f"U{step}") if chance.random() < 0.1 * seed else calling(*names)[1:]
+    return messages
+
+
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_a_long_chat_is_rendered_once_and_as_after_a_whole_trial(name, monkeypatch):
+    apply, prompts = rendering.apply_template, []
+    monkeypatch.setattr(rendering, "apply_template", lambda *given, **named: prompts.append(given[1]) or apply(*given, **named))
+    abridged = [rendered(TEMPLATES[name], long_chat(seed)) for seed in (0, 2)]
+    assert sum(len(messages) > 40 for messages in prompts) == 2
+    monkeypatch.setattr(abridgement, "LATEST_STEPS", 100)
+    assert abridged == [rendered(TEMPLATES[name], long_chat(seed)) for seed in (0, 2)]
+
+
+def test_a_template_that_forgets_old_turns_is_noticed_in_a_long_chat():
+    with pytest.raises(UsageError, match="drops"):
+        rendered(template(shows="loop.index < 12 or loop.revindex < 20"), long_chat(0))
 
 
 def test_calls_and_results_share_their_mapped_ids():

@@ -23,6 +23,7 @@ from dsd_client.gateway.web.controls import Controls
 from dsd_client.gateway.web.pairing import serve_paired_devices
 from dsd_client.peers.swarm_wait import SwarmWait
 from dsd_core.cli.events import Events
+from dsd_core.cli.interpreter import prepare_to_serve
 from dsd_core.network.http_server import listening
 from dsd_core.network.local_host import require_local
 from dsd_core.tasks import in_background
@@ -124,6 +125,7 @@ class _StateReport:
             self._events.waiting(state.reason, state.message)
         elif gateway.client is not self._reported:
             self._reported = gateway.client
+            prepare_to_serve()
             self._events.emit("ready", url=url, model=gateway.model)
             if not self._as_json:
                 print(f"ready: {gateway.model} at {url}/v1, and a page at {url}", file=sys.stderr, flush=True)

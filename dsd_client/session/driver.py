@@ -267,7 +267,12 @@ class Conversation:
                 self._unshared_prompt = ()
                 self._no_lane_since, self._furthest_prefill = None, 0
                 self._committed += action.tokens
-                self._output_ready.set()
+                asyncio.get_running_loop().call_soon(self._after_sending)
+
+    def _after_sending(self) -> None:
+        """Queue a commit's detokenizing and bookkeeping behind the tasks that its step has woken to send and to draft."""
+        self._output_ready.set()
+        asyncio.get_running_loop().call_soon(self.session.settle)
 
     def _step(self, event: Event) -> list[Action]:
         try:

@@ -130,7 +130,10 @@ class LaneLink:
         if follows_links(stages):
             for (sender, receiver), activations in zip(pairwise(requests), self.activations, strict=True):
                 sender.sent_activations = receiver.received_activations = activations_to_wire(activations)
+        beginning = prefix_to_wire(keeping.text, is_expected=keeping.is_expected) if keeping and keeping.text else None
         for request in requests:
+            if beginning is not None:
+                request.beginning.CopyFrom(beginning)
             request.reserved_tokens = (reserved_tokens or capacity) if have_queues(stages) else 0
             request.images.extend(images_to_wire(images.places))
             if head is not None:
@@ -377,7 +380,6 @@ def _request(
         keep=keeping is not None,
         keep_on_disk=keeping is not None and keeping.allows_disk,
         is_tool_step=keeping is not None and keeping.is_tool_step,
-        beginning=prefix_to_wire(keeping.text, is_expected=keeping.is_expected) if keeping and keeping.text else None,
     )
 
 

@@ -150,9 +150,9 @@ class SessionOpener:
             return max(1, min(wanted, reservable))
         return max(1, wanted if wanted <= reservable else reservable // 2)
 
-    async def tokens(self, prompt: str | Sequence[int]) -> list[int]:
-        """Return a raw prompt's token ids. A long text is tokenized in a thread, since it would stall other completions."""
+    async def tokens(self, prompt: str | Sequence[int]) -> Sequence[int]:
+        """Return a raw prompt's packed token ids. A long text is tokenized in a thread, or it would stall other completions."""
         target = self.target
         if isinstance(prompt, str) and len(prompt) > PIECE_CHARACTERS:
-            return await asyncio.to_thread(target.tokens, prompt, context=target.shape.max_positions)
-        return target.tokens(prompt)
+            return packed(await asyncio.to_thread(target.tokens, prompt, context=target.shape.max_positions))
+        return packed(target.tokens(prompt))

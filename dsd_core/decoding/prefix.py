@@ -11,6 +11,9 @@ from dsd_core.decoding.ids import TokenId
 
 Integers = Sequence[int] | NDArray[np.integer[Any]]
 
+MAX_DIRECT_ITEMS = 256
+"""Longer lists are packed through numpy, which converts an item several times as fast as `array` does."""
+
 
 class Trunk(Sequence[TokenId]):
     """A zero-copy snapshot of an append-only token array.
@@ -77,7 +80,7 @@ def as_array(values: Integers, start: int = 0, stop: int | None = None) -> NDArr
 
 def packed(values: Integers) -> "array[Any]":
     """Return a copy of `values` that behaves like a list, but holds 64-bit integers instead of objects."""
-    if isinstance(values, array | list | tuple):
+    if isinstance(values, array) or (isinstance(values, list | tuple) and len(values) <= MAX_DIRECT_ITEMS):
         return array("q", values)
     return array("q", as_array(values).tobytes())
 

@@ -166,8 +166,14 @@ class Session:
         """Return the policy's estimates and plan, for a request's statistics."""
         return self._policy.report()
 
+    def settle(self) -> None:
+        """Do the bookkeeping that the last step's actions did not need. Otherwise the next step begins with it."""
+        if self._recall is not None:
+            self._recall.settle()
+
     def step(self, event: Event, now: float) -> list[Action]:
         """Apply an event and return the actions to perform. Raises PromptTooLong, UsageError or ProtocolError."""
+        self.settle()
         actions: list[Action] = []
         match event:
             case Ask():

@@ -11,8 +11,11 @@ import pytest
 
 from dsd_client import Client, FinishReason, SamplingParams
 from dsd_client.session import lane_link
+from dsd_core.decoding.drafting.guide import Guide
 from dsd_core.errors import Refused, UsageError
 from dsd_core.grammar import grammars
+from dsd_core.grammar.matcher import Matcher
+from dsd_core.grammar.schema import joined_grammar
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.rpc import promised_sessions
 from dsd_node.rpc.stage import StageService
@@ -208,3 +211,24 @@ async def test_structured_output_needs_fewer_frames_per_token_than_free_text(cli
             free = await client.generate(prompt, max_new_tokens=structured.stats.new_tokens, **wanted)
             per_token = [result.stats.frames / result.stats.new_tokens for result in (structured, free)]
             assert per_token[0] <= 2 / 3 * per_token[1], (drafter, mode, per_token)
+
+
+async def test_free_text_computes_no_mask_in_the_client(clients, prompt, monkeypatch):
+    masks, tested, allows = [], [], Matcher.allows
+    monkeypatch.setattr(Guide, "require_continuation", lambda *_: masks.append(1))
+    monkeypatch.setattr(Matcher, "allows", lambda *given: tested.append(1) or allows(*given))
+    client, text = await clients(2, None), joined_grammar({"lark_grammar": "start: /[ -~]{500}/"})
+    result = await client.generate(prompt, max_new_tokens=20, grammar=text, speculation="blocking", lookahead=3)
+    assert len(tested) >= result.stats.drafted > 0
+    assert len(masks) <= 1  # for the prompt's last token
+
+
+@pytest.mark.parametrize("acceptance", [{}, {"acceptance": "adaptive", "tolerance": 1.0}], ids=["exact", "relaxed"])
+@pytest.mark.parametrize("is_filtered", [True, False], ids=["filtered", "sent"])
+async def test_a_forbidden_draft_is_never_committed(clients, prompt, monkeypatch, is_filtered, acceptance):
+    answers, allows = [], Guide.allows
+    monkeypatch.setattr(Guide, "allows", lambda *given: answers.append(allows(*given)) or answers[-1] or not is_filtered)
+    client, digits = await clients(2, None), joined_grammar({"lark_grammar": "start: /[0-9]{12}/"})
+    result = await client.generate(prompt, grammar=digits, max_new_tokens=20, speculation="blocking", lookahead=3, **acceptance)
+    assert False in answers
+    assert (len(result.text), result.text.isdigit()) == (12, True)

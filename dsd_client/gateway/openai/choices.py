@@ -77,7 +77,9 @@ class ChatFormatter:
     def part(self, said: ChunkEvent) -> Json:
         delta: Json = {"content": said.chunk.text}
         if self.reader is not None:
-            delta = _delta(self._readers.setdefault(said.index, self.reader()).read(said.chunk.tokens, said.chunk.rest))
+            if said.index not in self._readers:
+                self._readers[said.index] = self.reader()
+            delta = _delta(self._readers[said.index].read(said.chunk.tokens, said.chunk.rest))
         if said.index not in self._begun:
             self._begun.add(said.index)
             delta = {"role": "assistant", **delta}

@@ -73,6 +73,8 @@ class Recall:
         self._prompt_length = 0
         self._pending: defaultdict[int, dict[TreeTokenId, _Lookup]] = defaultdict(dict)
         """The lookups after the tip, its parent and its descendants, by their position and id."""
+        self._unsettled: list[tuple[TokenId, TokenId, Verdict]] = []
+        """The verdicts that are not in the cache yet, each after its two preceding tokens."""
 
     # -- what happened -------------------------------------------------------------------------------------------------
 
@@ -82,11 +84,17 @@ class Recall:
         self._pending.clear()
 
     def learn(self, tree: TokenTree, row: TreeToken, verdict: Verdict) -> None:
-        """Cache a verdict's top tokens as the successors of `row`, unless it has none or a small top-k has truncated them."""
+        """Note a verdict's top tokens as the successors of `row`, unless it has none or a small top-k has truncated them."""
         params = self._rule.params
         tells_of_others = params.temperature == 0 or not 0 < params.top_k < WIDTH
         if verdict.top and tells_of_others:
-            self._cache.successors.learn(tree[row.parent].token, row.token, self._as_at_temperature_one(verdict))
+            self._unsettled.append((tree[row.parent].token, row.token, verdict))
+
+    def settle(self) -> None:
+        """Cache the noted verdicts. A lookup does so first, so the next frame waits for it only if it has to."""
+        for before, last, verdict in self._unsettled:
+            self._cache.successors.learn(before, last, self._as_at_temperature_one(verdict))
+        self._unsettled.clear()
 
     def decide(self, tip: TreeToken, token: TokenId) -> None:
         """Record that `token` was committed after `tip`, and learn from the lookup for that position."""
@@ -97,6 +105,7 @@ class Recall:
 
     def end(self, tokens: Sequence[TokenId]) -> None:
         """Add the finished prompt and completion to the caller's history, for later prompt lookups."""
+        self.settle()
         self._cache.earlier.add(tokens)
         self._cache.indexes.put(self._index)
 
@@ -115,6 +124,7 @@ class Recall:
 
     def after(self, tree: TokenTree, row: TreeToken) -> Candidates:
         """Return the candidates after `row`, which is the tip or one of its descendants, best first."""
+        self.settle()
         evidence = _cached_evidence(self._cache.successors, tree[row.parent].token, row.token)
         matches = self._matches(tree, row)
         for token, match in matches.items():

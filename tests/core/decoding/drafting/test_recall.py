@@ -48,7 +48,9 @@ def tokens(candidates: Candidates) -> list[int]:
 
 def taught(*best: tuple[int, float], after: Sequence[int] = (5, 6), rule: ChoiceRule = GREEDY) -> DraftCache:
     memory, tree = DraftCache(), tree_of(*after)
-    Recall(memory, rule).learn(tree, tree.tip, verdict(*best))
+    recall = Recall(memory, rule)
+    recall.learn(tree, tree.tip, verdict(*best))
+    recall.settle()
     return memory
 
 
@@ -65,7 +67,9 @@ def test_a_one_token_match_is_less_confident_than_a_two_token_match() -> None:
 
 def test_a_new_verdict_replaces_the_cached_successors() -> None:
     memory, tree = taught((7, -0.2)), tree_of(5, 6)
-    Recall(memory, GREEDY).learn(tree, tree.tip, verdict((8, -0.1)))
+    recall = Recall(memory, GREEDY)
+    recall.learn(tree, tree.tip, verdict((8, -0.1)))
+    recall.settle()
     assert tokens(recalled(memory, 5, 6)) == [8]
 
 

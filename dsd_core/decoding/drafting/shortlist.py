@@ -17,8 +17,8 @@ from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams, a
 
 SHORTLIST_TOKENS = 64
 """The maximum length of a shortlist. Its first few tokens are drafted, and the others calibrate their confidences."""
-MAX_GAP_NATS = 10.0
-"""How far below the best logit a token still gets noise. Beyond that it is sampled less than once in 22,000 times."""
+MAX_GAP_NATS = 12.0
+"""How far below the best logit a token still gets noise. Beyond that it is sampled less than once in 160,000 times."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,8 @@ from filelock import FileLock
 
 TORCH = f"torch=={version('torch').partition('+')[0]}"
 """The project's version of torch. The newest one may be a CUDA build of several gigabytes."""
+LOCAL_INFERENCE = ("torch", "sentence-transformers", "accelerate", "faster-whisper")
+"""Several gigabytes that an app imports only to run models itself."""
 LOOPBACK_ONLY = """
 import ipaddress, os, socket, sys
 
@@ -40,6 +42,17 @@ def pip_install(packages: Sequence[str], directory: Path, *, reuse_project: bool
     pip = [directory / "bin" / "python", "-m", "pip"]
     _install([*pip, "install", "--quiet", "--disable-pip-version-check", "--no-compile", *packages], directory)
     (site_packages / "sitecustomize.py").write_text(LOOPBACK_ONLY)
+
+
+def uv_install(packages: Sequence[str], directory: Path) -> None:
+    """Create a virtual environment with `packages`, for a client that runs in a namespace and computes no model itself."""
+    (directory / "excluded.txt").write_text("\n".join(LOCAL_INFERENCE))
+    _install([uv(), "venv", "--quiet", "--allow-existing", "--no-project", "--python", sys.executable, directory], directory)
+    _install([uv(), "pip", "install", "--quiet", "--python", directory, "--excludes", "excluded.txt", *packages], directory)
+
+
+def uv() -> str:
+    return shutil.which("uv") or pytest.skip("uv is not installed")
 
 
 def pip_download(packages: Sequence[str], directory: Path) -> None:

@@ -507,12 +507,13 @@ class Client:
         *,
         model: str | os.PathLike[str] | None = None,
         dimensions: int | None = None,
-        truncate: bool = False,
+        truncate: bool | None = None,
     ) -> NDArray[np.float32]:
         """Return the embeddings [texts, width] of several texts, or the embedding [width] of one. Each has length 1.
 
         The model, by default all-MiniLM-L6-v2, is downloaded at its first use and runs on this machine. `dimensions` keeps
         only the first values. A text beyond the model's context raises PromptTooLong, unless `truncate` drops its end.
+        Like sentence-transformers, it reads only the model's `max_seq_length`, unless `truncate` is False.
         """
         require(PATH, model=model)
         require(WHOLE, dimensions=dimensions)
@@ -528,7 +529,7 @@ class Client:
         *,
         model: str | os.PathLike[str] | None = None,
         top_n: int | None = None,
-        truncate: bool = False,
+        truncate: bool | None = None,
     ) -> list[RankedDocument]:
         """Return the `top_n` documents that answer `query` best, the best first. The model runs like that of `embed`."""
         require(TEXT, query=query)

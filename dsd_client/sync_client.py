@@ -175,7 +175,7 @@ class SyncClient:
         *,
         model: str | os.PathLike[str] | None = None,
         dimensions: int | None = None,
-        truncate: bool = False,
+        truncate: bool | None = None,
     ) -> NDArray[np.float32]:
         """Return the embeddings [texts, width] of several texts, or the embedding [width] of one. See `Client.embed`."""
         return self._run(self._client.embed(texts, model=model, dimensions=dimensions, truncate=truncate))
@@ -187,7 +187,7 @@ class SyncClient:
         *,
         model: str | os.PathLike[str] | None = None,
         top_n: int | None = None,
-        truncate: bool = False,
+        truncate: bool | None = None,
     ) -> list[RankedDocument]:
         """Return the `top_n` documents that answer `query` best, the best first. See `Client.rerank`."""
         return self._run(self._client.rerank(query, documents, model=model, top_n=top_n, truncate=truncate))

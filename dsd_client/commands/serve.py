@@ -68,6 +68,7 @@ async def serve(
         embedding_models=embedding_models,
     )
     gateway, events = Gateway(None, config, options.client), Events(as_json=as_json)
+    await gateway.embedder.check_offered()
     if wait:
         Client(**options.client)  # Invalid options are not worth waiting for.
         await retry(partial(require_local, host), events.waiting)

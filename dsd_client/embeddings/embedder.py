@@ -1,66 +1,38 @@
-"""Runs embedding and reranking models on this machine. Each loads at its first request, and unloads when it is idle.
-
-A model's requests take turns pass by pass, so a query never waits for a whole index to be built.
-"""
+"""Runs embedding and reranking models on this machine. Each loads at its first request, and unloads when it is idle."""
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
-from functools import partial
-from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dsd_client.chat.messages import InvalidRequest
+from dsd_client.embeddings.batching import Batcher
 from dsd_client.embeddings.results import Embeddings, RankedDocument, Ranking
-from dsd_client.surrogates import replace_surrogates
+from dsd_client.embeddings.tokenization import tokenize
 from dsd_core.backends.llama_cpp.embeddings import catalogue
 from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER, DEFAULT_RERANKER, OfferedModel
-from dsd_core.backends.llama_cpp.embeddings.client import Encoder, Input, passes
-from dsd_core.backends.llama_cpp.embeddings.source import ModelSource
-from dsd_core.errors import ModelNotFound, OutOfCapacity, PromptTooLong
+from dsd_core.backends.llama_cpp.embeddings.client import Encoder
+from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, read_shape
+from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound, UnsupportedModel
 from dsd_core.hub.names import strip_hub_url
 from dsd_core.tasks import TaskSet
 
-Result = TypeVar("Result")
+log = logging.getLogger(__name__)
 
-MAX_INPUTS = 2048
-"""The most texts of a gateway's request, as in OpenAI's API."""
-MAX_REQUESTS, RETRY_SECONDS = 256, 2.0
-"""The most requests that a gateway runs at once, and when a further one may try again."""
 IDLE_SECONDS = 300.0
 """Seconds after its last request for which a model stays in memory, as in Ollama. A small one loads again in a second."""
-TEXTS_PER_TURN = 128
-"""The texts that are tokenized at a time."""
-MAX_CHARACTERS_PER_TOKEN = 32
-"""A text with more characters than this for each token of the context is too long, and the rest of it is not tokenized."""
+CHECK_SECONDS = 20.0
+"""How long a gateway's start waits for the settings of an offered model."""
 MAX_NAMED_MODELS = 8
 """The most models that an error lists."""
 
 
-@dataclass(slots=True)
-class _Model:
-    encoder: Encoder
-    requests: int = 0
+class _Model(Batcher):
+    requests = 0
     unloading: asyncio.TimerHandle | None = None
-    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
-
-    async def run(self, work: Callable[[], Result]) -> Result:
-        """Run `work` in a thread, after all earlier work. It outlasts a cancelled request, so that a download goes on."""
-        await self._turn.acquire()
-        job = asyncio.get_running_loop().run_in_executor(None, work)
-        job.add_done_callback(self._end_turn)
-        return await asyncio.shield(job)
-
-    @property
-    def is_busy(self) -> bool:
-        return self._turn.locked()
-
-    def _end_turn(self, job: asyncio.Future[Any]) -> None:
-        job.exception()  # Its request may be gone.
-        self._turn.release()
 
 
 class Embedder:
@@ -69,12 +41,13 @@ class Embedder:
     def __init__(self, offered: Sequence[str] | None = None) -> None:
         """Without `offered`, a request may name any model. A gateway passes the models that its owner has named.
 
-        Its requests are then limited in size and number, and only those models and the defaults are ever downloaded.
+        Only those models and the defaults are then ever downloaded.
         """
         self._is_public = offered is not None
-        self._sources = [*(ModelSource(strip_hub_url(name), may_download=True) for name in offered or ()), *catalogue.DEFAULTS]
+        sources = [ModelSource(strip_hub_url(name), may_download=True) for name in offered or ()]
+        self._offered = {source.name: OfferedModel(source, 0, is_reranker=False) for source in sources}
+        self._sources = [*sources, *catalogue.DEFAULTS]
         self._models: dict[str, _Model] = {}
-        self._requests = 0
         self._search = asyncio.Lock()
         self._closing = TaskSet()
 
@@ -83,27 +56,53 @@ class Embedder:
         """The names of the models that are in memory."""
         return [name for name, model in self._models.items() if model.encoder.is_loaded]
 
+    async def check_offered(self) -> None:
+        """Read the shapes of the owner's models. Raises UnsupportedModel or InvalidWeights for one that could never run."""
+        if not self._offered:
+            return
+        for source in [model.source for model in await self.models() if not model.width]:
+            try:
+                shape = await asyncio.wait_for(asyncio.to_thread(read_shape, source), CHECK_SECONDS)
+                self._offered[source.name] = OfferedModel.of(source, 0, shape)
+            except (UnsupportedModel, InvalidWeights) as error:
+                raise type(error)(f"--embedding-model: {error}") from None
+            except (DsdError, TimeoutError) as error:  # The network or its disk may be back by its first request.
+                log.warning("the embedding model %s is not available now: %s", source.name, str(error) or "it timed out")
+
     async def models(self) -> Sequence[OfferedModel]:
-        """Return the two defaults and the models on this machine's disks."""
+        """Return the owner's models, the two defaults, and the models on this machine's disks."""
         async with self._search:
-            return await asyncio.to_thread(catalogue.offered_models)
+            found = await asyncio.to_thread(catalogue.offered_models)
+        return list((self._offered | {model.name: model for model in found}).values())
 
     async def embed(
-        self, texts: Sequence[str], model: str | None = None, *, truncate: bool = False, dimensions: int | None = None
+        self,
+        texts: Sequence[str],
+        model: str | None = None,
+        *,
+        truncate: bool | None = None,
+        dimensions: int | None = None,
+        may_be_narrower: bool = False,
+        reserve: Callable[[int], None] | None = None,
     ) -> Embeddings:
         """Return a vector of length 1 for each text, of its first `dimensions` values if that is given.
 
-        A text beyond the model's context length raises PromptTooLong, unless `truncate` drops its end.
+        `tokenize` describes `truncate`. A model with fewer dimensions is refused unless it `may_be_narrower`. `reserve` is
+        told the vectors' size in bytes before any work, and may raise.
         """
-        self._require_texts(texts, "input")
         async with self._using(model, DEFAULT_EMBEDDER) as used:
-            shape, name = await used.run(used.encoder.shape), used.encoder.source.name
+            shape, name = await used.shape(), used.encoder.source.name
             if shape.is_reranker:
                 raise InvalidRequest(f"{name} is a reranking model; name an embedding model, like {DEFAULT_EMBEDDER}", "model")
-            if dimensions is not None and not 1 <= dimensions <= shape.width:
+            if dimensions is not None and (dimensions < 1 or (dimensions > shape.width and not may_be_narrower)):
                 raise InvalidRequest(f"dimensions is {dimensions}; {name} has from 1 to {shape.width}", "dimensions")
-            outputs, tokens = await _encode(used, texts, None, shape.context_length, truncate=truncate)
-        return Embeddings(name, await asyncio.to_thread(_normalised, outputs, dimensions), tokens)
+            width = min(dimensions or shape.width, shape.width)
+            if reserve is not None:
+                reserve(4 * width * len(texts))
+            tokenized = await tokenize(used, texts, None, truncate)
+            vectors = await used.compute(tokenized.inputs, width)
+        await asyncio.to_thread(_normalise, vectors)
+        return Embeddings(name, vectors, tokenized.tokens, tokenized.truncated)
 
     async def rerank(
         self,
@@ -112,22 +111,30 @@ class Embedder:
         model: str | None = None,
         *,
         top_n: int | None = None,
-        truncate: bool = False,
+        truncate: bool | None = None,
+        max_document_tokens: int | None = None,
+        reserve: Callable[[int], None] | None = None,
     ) -> Ranking:
         """Return the `top_n` documents that are most relevant to `query`. The query and one document are one input."""
-        self._require_texts(documents, "documents")
+        if not documents:
+            raise InvalidRequest("documents is empty; send at least one text", "documents")
         if not query:
             raise InvalidRequest("the query is empty; write one", "query")
         if top_n is not None and top_n < 1:
             raise InvalidRequest(f"top_n is {top_n}; it must be at least 1", "top_n")
         async with self._using(model, DEFAULT_RERANKER) as used:
-            shape, name = await used.run(used.encoder.shape), used.encoder.source.name
+            shape, name = await used.shape(), used.encoder.source.name
             if not shape.is_reranker:
                 raise InvalidRequest(f"{name} is an embedding model; name a reranking model, like {DEFAULT_RERANKER}", "model")
-            outputs, tokens = await _encode(used, documents, query, shape.context_length, truncate=truncate)
-        scores = np.concatenate(outputs)[:, 0]
+            if reserve is not None:  # Each input repeats the query's tokens.
+                reserve(4 * min(2 * len(query), shape.context_length) * len(documents))
+            tokenized = await tokenize(used, documents, query, truncate, max_document_tokens)
+            scores = (await used.compute(tokenized.inputs, 1))[:, 0]
         best = np.argsort(-scores, kind="stable")[:top_n].tolist()
-        return Ranking(name, [RankedDocument(index, float(scores[index]), documents[index]) for index in best], tokens)
+        if not shape.architecture.startswith("qwen3"):  # For Qwen3, llama.cpp applies a softmax.
+            scores = np.exp(-np.logaddexp(0, -scores.astype(np.float64)))
+        ranked = [RankedDocument(index, float(scores[index]), documents[index]) for index in best]
+        return Ranking(name, ranked, tokenized.tokens, tokenized.truncated)
 
     async def close(self) -> None:
         """Unload all models. Requests that are running fail."""
@@ -135,40 +142,30 @@ class Embedder:
             self._unload(name)
         await asyncio.gather(*self._closing)
 
-    def _require_texts(self, texts: Sequence[str], name: str) -> None:
-        if not texts:
-            raise InvalidRequest(f"{name} is empty; send at least one text", name)
-        if self._is_public and len(texts) > MAX_INPUTS:
-            raise InvalidRequest(f"{name} has {len(texts):,} texts; send at most {MAX_INPUTS:,} at a time", name)
-        if "" in texts:
-            raise InvalidRequest(f"{name}.{texts.index('')} is an empty text; leave it out", name)
-
     @asynccontextmanager
     async def _using(self, name: str | None, default: str) -> AsyncIterator[_Model]:
-        if self._is_public and self._requests >= MAX_REQUESTS:
-            raise OutOfCapacity(f"{MAX_REQUESTS} embedding requests are running; try again later", retry_after=RETRY_SECONDS)
-        self._requests += 1
-        model = None
+        name = (name or "").strip() or default
+        if (source := self._known(name)) is None:
+            async with self._search:  # Of a burst of requests, only the first searches the disks.
+                source = self._known(name) or await self._find(name)
+        model = self._models[source.name] = self._models.get(source.name) or _Model(Encoder(source))
+        model.requests += 1
+        if model.unloading is not None:
+            model.unloading.cancel()
         try:
-            source = await self._resolve((name or "").strip() or default)
-            model = self._models[source.name] = self._models.get(source.name) or _Model(Encoder(source))
-            model.requests += 1
-            if model.unloading is not None:
-                model.unloading.cancel()
             yield model
         finally:
-            self._requests -= 1
-            if model is not None:
-                model.requests -= 1
-                self._unload_later(model)
+            model.requests -= 1
+            self._unload_later(model)
 
-    async def _resolve(self, name: str) -> ModelSource:
-        """Return the source that a request's `model` means. The disks are searched only for a name that is new."""
-        if source := catalogue.named(name, [*self._sources, *(model.encoder.source for model in self._models.values())]):
-            return source
+    def _known(self, name: str) -> ModelSource | None:
+        return catalogue.named(name, [*self._sources, *(model.encoder.source for model in self._models.values())])
+
+    async def _find(self, name: str) -> ModelSource:
+        """Return the source that a request's `model` means, if that name is new."""
         if not self._is_public and ("/" in name or "\\" in name or name.endswith(".gguf")):
             return ModelSource(strip_hub_url(name), may_download=True)
-        offered = [model.source for model in await self.models()]
+        offered = [model.source for model in await asyncio.to_thread(catalogue.offered_models)]
         begun = await asyncio.to_thread(catalogue.begun_models)
         if source := catalogue.named(name, [*offered, *begun]):
             return source
@@ -193,42 +190,10 @@ class Embedder:
         model = self._models.pop(name)
         if model.unloading is not None:
             model.unloading.cancel()
-        self._closing.start(asyncio.to_thread(model.encoder.close))
+        self._closing.start(model.close())
 
 
-async def _encode(
-    model: _Model, texts: Sequence[str], query: str | None, context_length: int, *, truncate: bool
-) -> tuple[list[NDArray[np.float64]], int]:
-    """Return the outputs of each pass, and the number of tokens. Nothing is computed unless every input fits."""
-    inputs: list[Input] = []
-    for start in range(0, len(texts), TEXTS_PER_TURN):
-        some = texts[start : start + TEXTS_PER_TURN]
-        inputs += await model.run(partial(_tokenize, model.encoder, some, start, query, context_length, truncate=truncate))
-    outputs = [await model.run(partial(model.encoder.compute, group)) for group in passes(inputs)]
-    return outputs, sum(len(each.tokens) for each in inputs)
-
-
-def _tokenize(
-    encoder: Encoder, texts: Sequence[str], start: int, query: str | None, limit: int, *, truncate: bool
-) -> list[Input]:
-    """Tokenize the texts of a request from index `start` on. Raises PromptTooLong for one of more than `limit` tokens."""
-    most = MAX_CHARACTERS_PER_TOKEN * limit
-    beginnings = [replace_surrogates(text[:most]) for text in texts]
-    inputs = encoder.tokenize(beginnings, query and replace_surrogates(query[:most]), truncate=truncate)
-    for index, (text, each) in enumerate(zip(texts, inputs, strict=True), start):
-        what = f"input.{index}" if query is None else f"documents.{index} with the query"
-        characters = max(len(text), len(query or ""))
-        if len(each.tokens) > limit or (characters > most and not truncate):
-            length = f"{characters:,} characters" if characters > most else f"{len(each.tokens)}"
-            message = f"this model's maximum context length is {limit} tokens, but {what} has {length}"
-            raise PromptTooLong(f"{message}; split it, or set truncate", prompt_tokens=len(each.tokens), limit=limit)
-        if not len(each.tokens):
-            raise InvalidRequest(f"{what} has no tokens; leave it out", "input")
-    return inputs
-
-
-def _normalised(outputs: Sequence[NDArray[np.float64]], dimensions: int | None) -> NDArray[np.float32]:
-    vectors = np.concatenate(outputs)[:, :dimensions]
-    lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
-    normalised: NDArray[np.float32] = (vectors / np.where(lengths > 0, lengths, 1)).astype(np.float32)
-    return normalised
+def _normalise(vectors: NDArray[np.float32]) -> None:
+    """Scale the rows of `vectors` [texts, width] to length 1, without a copy."""
+    lengths = np.sqrt(np.einsum("ij,ij->i", vectors, vectors))[:, None]
+    np.divide(vectors, lengths, out=vectors, where=lengths > 0)

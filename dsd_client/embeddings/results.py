@@ -1,5 +1,6 @@
 """The results of embedding and reranking."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -12,6 +13,8 @@ class Embeddings:
     vectors: NDArray[np.float32]
     """[texts, width], each of length 1."""
     tokens: int
+    truncated: Sequence[int] = ()
+    """The indices of the texts that have lost their end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,3 +32,5 @@ class Ranking:
     documents: list[RankedDocument]
     """The most relevant first."""
     tokens: int
+    truncated: Sequence[int] = ()
+    """The indices of the inputs that have lost their end."""

@@ -11,6 +11,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from dsd_client.gateway.anthropic.routes import anthropic_routes
+from dsd_client.gateway.embeddings.admission import EmbeddingAdmission
 from dsd_client.gateway.embeddings.routes import embedding_routes
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.callers import Cors, Origins
@@ -53,6 +54,7 @@ def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
     apis = (openai_routes, responses_routes, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
     for routes in (*apis, embedding_routes, partial(_monitoring_routes, is_owner=not paired_key)):
         app.include_router(routes(gateway), dependencies=[*_key_required(keys), large_bodies])
+    app.add_middleware(EmbeddingAdmission, budget=gateway.embedding_memory, keys=keys)
     if not paired_key:
         app.include_router(control_routes(gateway))
     origins = Origins(gateway.config.cors_origins)

@@ -9,6 +9,7 @@ from typing import Any
 from dsd_client.client import Client
 from dsd_client.embeddings.embedder import Embedder
 from dsd_client.gateway.config import GatewayConfig as GatewayConfig
+from dsd_client.gateway.embeddings.admission import MemoryBudget
 from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.engine.generation import CompletionGroup, GenerationRequest
 from dsd_client.gateway.engine.long_requests import Queues
@@ -37,6 +38,7 @@ class Gateway:
         self.admission = Admission(config.admission)
         self.metrics = Metrics(self.admission)
         self.embedder = Embedder(config.embedding_models)
+        self.embedding_memory = MemoryBudget()
         self.remembered = ResponseStore()
         self.router = ModelRouter(config.aliases, client_options or {}, self._interrupt_unstarted)
         self.picker = ModelPicker(self.router)

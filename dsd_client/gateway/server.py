@@ -11,8 +11,11 @@ from dsd_client.gateway.http.callers import is_loopback
 from dsd_client.gateway.http.keys import Keys
 from dsd_core.errors import UsageError
 from dsd_core.network.http_server import HttpServer
+from dsd_core.open_files import allow_open_files
 from dsd_core.tasks import run_shielded
 
+OPEN_FILES = 1 << 15
+"""Each waiting request holds a connection. This is twice as many as may wait, so that further ones get their refusal."""
 GRACE_SECONDS = 5
 """Seconds that running requests get to finish at shutdown.
 
@@ -39,6 +42,7 @@ async def serve(gateway: Gateway, listener: socket.socket, *others: socket.socke
     New connections are refused, and running requests get `GRACE_SECONDS` before they end with an error. A second cancellation
     ends them immediately.
     """
+    allow_open_files(OPEN_FILES)
     server = HttpServer(create_app(gateway), grace_seconds=2 * GRACE_SECONDS)
     serving = asyncio.create_task(server.serve([listener, *others]))
     try:

@@ -9,6 +9,7 @@ from dsd_core.gguf.weights import Weights
 
 TOKENIZER_JSON = "tokenizer.huggingface.json"
 """GGUF's key for a whole tokenizer.json, which DSD's conversions have in place of llama.cpp's vocabulary."""
+MAX_SEQ_LENGTH = "sentence_transformers.max_seq_length"
 TOKEN_TYPES = "token_types.weight"
 POOLER, CLASSIFIER = "cls.weight", "cls.output.weight"
 
@@ -31,6 +32,8 @@ class EmbeddingShape:
     """The most tokens of one input, with its special tokens. For a reranker that is the query and one document."""
     layers: int
     is_causal: bool
+    max_seq_length: int
+    """The length at which sentence-transformers truncates an input, or else the context length."""
 
     @classmethod
     def of(cls, weights: Weights, name: str) -> "EmbeddingShape":
@@ -50,7 +53,9 @@ class EmbeddingShape:
             raise UnsupportedModel(f"{name} is no embedding or reranking model, since it states no pooling; name another")
         is_causal = weights.header.value(f"{architecture}.attention.causal") is not False
         width, context_length, layers = map(number, ("embedding_length", "context_length", "block_count"))
-        return cls(architecture, Pooling(pooling), width, context_length, layers, is_causal)
+        stated = weights.header.value(MAX_SEQ_LENGTH)
+        max_seq_length = stated if type(stated) is int and 0 < stated < context_length else context_length
+        return cls(architecture, Pooling(pooling), width, context_length, layers, is_causal, max_seq_length)
 
     @property
     def is_reranker(self) -> bool:

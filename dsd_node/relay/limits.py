@@ -1,12 +1,12 @@
 """The settings and limits of a relay."""
 
-import sys
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from dsd_core.errors import OutOfCapacity, UsageError
+from dsd_core.open_files import allow_open_files
 
 DEFAULT_NODES = 16
 MAX_CONNECTIONS = 4096
@@ -72,16 +72,5 @@ def reserve_connections(nodes: int) -> int:
     A node without a relay needs that too: each stage that it has punched holes to takes about 25 files, and macOS allows 256.
     """
     wanted = min(MAX_CONNECTIONS, max(2 * MAX_CONNECTIONS_PER_NODE, 32 * nodes))
-    if sys.platform == "win32":
-        return wanted
-    import resource
-
     files_each = 5  # Up to three sockets, with a margin for handshakes and for the rest of the node.
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= wanted * files_each:
-        return wanted
-    with suppress(ValueError, OSError):
-        raised = wanted * files_each if hard == resource.RLIM_INFINITY else min(hard, wanted * files_each)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (raised, hard))
-        soft = raised
-    return soft // files_each
+    return allow_open_files(wanted * files_each) // files_each

@@ -7,7 +7,8 @@ from typing_extensions import TypedDict
 
 from dsd_client.chat.messages import Body, Text
 
-Truncate = Annotated[StrictBool | None, Field(description="Drop the end of an input beyond the context length.")]
+Truncate = Annotated[StrictBool | None, Field(description="Defaults to true, which drops the end of a text that is too long.")]
+Truncated = Annotated[list[int], Field(description="The indices of the inputs that have lost their end, if there are any.")]
 
 
 class EmbeddingRequest(Body):
@@ -35,6 +36,7 @@ class RerankRequest(Body):
     query: Text
     documents: Annotated[list[Text | Document], Field(fail_fast=True)]
     top_n: Annotated[int, Field(ge=1)] | None = None
+    max_tokens_per_doc: Annotated[int, Field(ge=1)] | None = None
     return_documents: StrictBool | None = None
     truncate: Truncate = None
 
@@ -54,6 +56,7 @@ class EmbeddingList(TypedDict):
     object: Literal["list"]
     model: str
     data: list[Embedding]
+    truncated: NotRequired[Truncated]
     usage: EmbeddingUsage
 
 
@@ -71,4 +74,5 @@ class RerankResults(TypedDict):
     id: str
     model: str
     results: list[RerankResult]
+    truncated: NotRequired[Truncated]
     usage: EmbeddingUsage

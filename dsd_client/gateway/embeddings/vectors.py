@@ -1,20 +1,46 @@
-"""Embedding vectors as JSON. Each is encoded by itself, so that a thread with thousands leaves the GIL to the event loop."""
+"""Embedding vectors as JSON. A large response is streamed, since its text takes three times the vectors' memory."""
 
 import base64
+import json
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any
 
 import numpy as np
+from fastapi import Response
+from fastapi.responses import StreamingResponse
 from numpy.typing import NDArray
 from pydantic_core import to_json
 
+from dsd_client.embeddings.results import Embeddings
+
 DECIMALS = 9
 """Enough for the float32 values of a vector of length 1. All of a float64's digits would double the response."""
+VALUES_PER_CHUNK = 1 << 14
+"""The values that are encoded at a time, in about a millisecond."""
 
 
-def vectors_json(vectors: NDArray[np.float32]) -> list[bytes]:
-    """Return each row of `vectors` [texts, width] as a JSON array."""
-    return [to_json(row.astype(np.float64).round(DECIMALS).tolist()) for row in vectors]
+def vector_json(vector: NDArray[np.float32]) -> bytes:
+    return to_json(vector.astype(np.float64).round(DECIMALS).tolist())
 
 
-def vectors_base64(vectors: NDArray[np.float32]) -> list[bytes]:
-    """Return each row as a JSON string that holds its little-endian float32 values in base64."""
-    return [b'"%s"' % base64.b64encode(row.astype("<f4").tobytes()) for row in vectors]
+def vector_base64(vector: NDArray[np.float32]) -> bytes:
+    """Return a JSON string that holds the little-endian float32 values in base64."""
+    return b'"%s"' % base64.b64encode(vector.astype("<f4").tobytes())
+
+
+def vectors_response(embedded: Embeddings, fields: Mapping[str, Any], key: str, items: Iterator[bytes]) -> Response:
+    """Respond with the model's name, `fields`, any truncated inputs, and under `key` the JSON `items`, one for each vector."""
+
+    def chunks() -> Iterator[bytes]:
+        truncated = {"truncated": embedded.truncated} if embedded.truncated else {}
+        yield json.dumps({"model": embedded.model, **fields, **truncated, key: []}).encode().removesuffix(b"]}")
+        count, width = embedded.vectors.shape
+        step = max(1, VALUES_PER_CHUNK // width)
+        for start in range(0, count, step):
+            yield (b"," if start else b"") + b",".join(islice(items, step))
+        yield b"]}"
+
+    if embedded.vectors.size <= VALUES_PER_CHUNK:
+        return Response(b"".join(chunks()), media_type="application/json")
+    return StreamingResponse(chunks(), media_type="application/json")  # Starlette iterates in a thread.

@@ -16,6 +16,7 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dsd_client.gateway.anthropic.errors import error_body, is_anthropic_request
+from dsd_client.gateway.embeddings.admission import EMBEDDING_PATHS, MAX_HELD_BYTES
 from dsd_client.gateway.http.callers import Origins, has_local_host
 from dsd_client.gateway.http.callers import is_loopback as is_loopback
 from dsd_client.gateway.http.keys import WRONG_KEY, Keys
@@ -82,12 +83,13 @@ class Edge:
         # Ollama reads any body as JSON, and its `curl -d` examples rely on that. A page could send those without a preflight.
         if is_ollama_request(scope) and not self._is_foreign(headers):
             MutableHeaders(scope=scope)["content-type"] = "application/json"
-        max_bytes = MAX_CHAT_BODY_BYTES if CHAT_PATH.match(scope["path"]) else MAX_BODY_BYTES
+        is_chat = CHAT_PATH.match(scope["path"])
+        max_bytes = MAX_CHAT_BODY_BYTES if is_chat else MAX_HELD_BYTES if scope["path"] in EMBEDDING_PATHS else MAX_BODY_BYTES
         body = _Body(receive, max_bytes, is_coming=headers.get("expect", "").lower() != "100-continue")
         sender = _Sender(scope, send, self._metrics, body)
         if (refusal := self._caller_refusal(scope, headers) or self._refusal(headers, max_bytes)) is not None:
             await respond(refusal)(scope, body, sender)
-        elif max_bytes > MAX_BODY_BYTES and ("transfer-encoding" in headers or _length(headers) > MAX_BODY_BYTES):
+        elif is_chat and ("transfer-encoding" in headers or _length(headers) > MAX_BODY_BYTES):
             await self._with_media(scope, body, sender)
         else:
             await self._app(scope, body, sender)

@@ -70,13 +70,13 @@ class PullRequest(ShowRequest):
 
 
 class EmbedRequest(ModelRequest):
-    input: Text | Annotated[list[Text], Field(fail_fast=True)]
+    input: Text | Annotated[list[Text], Field(fail_fast=True)] | None = None
     truncate: StrictBool | None = Field(None, description="Defaults to true, which drops the end of a text that is too long.")
-    dimensions: int | None = Field(None, ge=1)
+    dimensions: int | None = Field(None, description="Has no effect unless it is from 1 to the model's width.")
 
 
 class SingleEmbedRequest(ModelRequest):
-    prompt: Text
+    prompt: Text | None = None
 
 
 class GenerationFields(ModelRequest):

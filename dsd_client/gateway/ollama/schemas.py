@@ -53,12 +53,15 @@ class ShownModel(TypedDict):
 class EmbedResponse(TypedDict):
     model: str
     embeddings: list[list[float]]
+    truncated: NotRequired[list[int]]
+    load_duration: int
     total_duration: int
     prompt_eval_count: int
 
 
 class SingleEmbedResponse(TypedDict):
     embedding: list[float]
+    truncated: NotRequired[list[int]]
 
 
 class OllamaFunction(TypedDict):

@@ -12,13 +12,15 @@ from typing import Any
 from dsd_core.errors import InvalidWeights, UnsupportedModel
 from dsd_core.gguf.conversion.file import ConvertedFile, Source, require_convertible, stored_tensors
 from dsd_core.gguf.conversion.numbers import F32, type_for
-from dsd_core.gguf.embedding_file import TOKEN_TYPES, TOKENIZER_JSON, Pooling
+from dsd_core.gguf.embedding_file import MAX_SEQ_LENGTH, TOKEN_TYPES, TOKENIZER_JSON, EmbeddingShape, Pooling
 from dsd_core.gguf.format import StoredFile, TensorShape, Value, encode
 from dsd_core.hub.repository import CONFIG, Repository, read_json
 
 MODEL_TYPES = ("bert", "roberta", "xlm-roberta")
 MODULE_LIST = "modules.json"
 """The file in which sentence-transformers lists a model's steps: the transformer, its pooling, and any others."""
+TRANSFORMER_CONFIG = "sentence_bert_config.json"
+"""The file that says how sentence-transformers prepares a text."""
 POSITIONS = "position_embd.weight"
 EMBEDDINGS = {
     "embeddings.word_embeddings": "token_embd",
@@ -58,18 +60,33 @@ def is_reranker(settings: Mapping[str, Any]) -> bool:
     return "ForSequenceClassification" in str(settings.get("architectures"))
 
 
-def convert_encoder(repository: Repository, open_file: Callable[[str], StoredFile], quantisation: str) -> ConvertedFile:
-    """Return an encoder's checkpoint as a GGUF file in `quantisation`. Raises UnsupportedModel or InvalidWeights."""
+def encoder_shape(repository: Repository) -> EmbeddingShape:
+    """Return the shape of a checkpoint's conversion, from its settings alone. Raises UnsupportedModel or InvalidWeights."""
     place, settings = str(repository), read_json(repository, CONFIG) or {}
     _require_plain(settings, place)
     pooling = Pooling.RANK if is_reranker(settings) else _pooling(repository)
-    values, first_position = _hyperparameters(settings, place)
+    _, first_position = _hyperparameters(settings, place)
+    context = settings["max_position_embeddings"] - first_position
+    stated = (read_json(repository, TRANSFORMER_CONFIG) or {}).get("max_seq_length")
+    stated = stated or (read_json(repository, "tokenizer_config.json") or {}).get("model_max_length")
+    length = stated if type(stated) is int and 0 < stated < context else context
+    return EmbeddingShape("bert", pooling, settings["hidden_size"], context, settings["num_hidden_layers"], False, length)
+
+
+def convert_encoder(repository: Repository, open_file: Callable[[str], StoredFile], quantisation: str) -> ConvertedFile:
+    """Return an encoder's checkpoint as a GGUF file in `quantisation`. Raises UnsupportedModel or InvalidWeights."""
+    place, encoder = str(repository), encoder_shape(repository)
+    values, first_position = _hyperparameters(read_json(repository, CONFIG) or {}, place)
     if (tokenizer := read_json(repository, "tokenizer.json")) is None:
         raise _unsupported(place, "a model without tokenizer.json")
-    values |= {"bert.pooling_type": pooling.value, "tokenizer.ggml.model": "none", TOKENIZER_JSON: json.dumps(tokenizer)}
+    if (read_json(repository, TRANSFORMER_CONFIG) or {}).get("do_lower_case"):
+        steps = [{"type": "Lowercase"}, *filter(None, [tokenizer.get("normalizer")])]
+        tokenizer = {**tokenizer, "normalizer": {"type": "Sequence", "normalizers": steps}}
+    values |= {"bert.pooling_type": encoder.pooling.value, MAX_SEQ_LENGTH: encoder.max_seq_length}
+    values |= {"tokenizer.ggml.model": "none", TOKENIZER_JSON: json.dumps(tokenizer)}
     sources, shapes = dict[str, Source](), dict[str, TensorShape]()
     for file, stored_name, stored in stored_tensors(repository, open_file):
-        if (name := _tensor_name(stored_name, has_head=pooling is Pooling.RANK)) is None:
+        if (name := _tensor_name(stored_name, has_head=encoder.is_reranker)) is None:
             continue
         require_convertible(file, stored_name, stored, ranks=(1, 2))
         if name == POSITIONS and stored.shape[0] > first_position:

@@ -5,6 +5,8 @@ import json
 import os
 import shutil
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -16,7 +18,7 @@ from dsd_client.embeddings import embedder as embedder_module
 from dsd_client.embeddings.embedder import Embedder
 from dsd_core.backends.llama_cpp.embeddings import server
 from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide
-from tests.client.embeddings.tiny_encoders import TEXTS, TinyEncoder, assert_same_vectors
+from tests.client.embeddings.tiny_encoders import CONTEXT, TEXTS, WIDTH, TinyEncoder, assert_same_vectors
 from tests.conftest import eventually
 
 pytestmark = pytest.mark.faults("gguf")
@@ -129,3 +131,65 @@ async def test_a_damaged_or_unsupported_model_gets_a_clear_error(embedder, encod
     damage(shutil.copytree(encoder.directory, tmp_path / "model"))
     with pytest.raises(error, match=cause):
         await embedder.embed(["a"], str(tmp_path / "model"))
+
+
+@pytest.mark.parametrize(
+    ("file", "key"), [("sentence_bert_config.json", "max_seq_length"), ("tokenizer_config.json", "model_max_length")]
+)
+async def test_a_text_is_truncated_where_sentence_transformers_does(embedder, encoder, tmp_path, caplog, file, key):
+    model = shutil.copytree(encoder.directory, tmp_path / "model")
+    (model / file).write_text(json.dumps({key: 5}))
+    for truncate, read in ((None, "a b c"), (True, "a b c"), (False, "a b c d e")):
+        embedded = await embedder.embed(["a b c d e"], str(model), truncate=truncate)
+        assert_same_vectors(embedded.vectors, encoder.vectors([read]))
+        assert embedded.truncated == ([] if truncate is False else [0])
+    assert "truncated 1 of 1 inputs to 5 tokens" in caplog.text
+
+
+async def test_a_text_is_lowered_if_sentence_transformers_does(embedder, encoder, tmp_path):
+    model = shutil.copytree(encoder.directory, tmp_path / "model")
+    (model / "sentence_bert_config.json").write_text('{"do_lower_case": true}')
+    assert_same_vectors((await embedder.embed(TEXTS, str(model))).vectors, encoder.vectors(LOWER))
+
+
+@pytest.mark.parametrize("change", [{"model_type": "mpnet"}, {"hidden_act": "relu"}])
+async def test_an_unsupported_model_is_not_listed_and_is_refused_if_offered(encoder, empty_caches, tmp_path, change):
+    snapshot = empty_caches / f"hub/models--odd--{min(change)}/snapshots" / ("0" * 40)
+    edit("config.json", **change)(shutil.copytree(encoder.directory, snapshot))
+    assert not [model for model in await Embedder([]).models() if model.name.startswith("odd/")]
+    options = ["--join=127.0.0.1:1", f"--data-dir={tmp_path}", f"--embedding-model={snapshot}"]
+    command = [sys.executable, "-m", "dsd_client", "serve", *options]
+    ended = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=100)
+    assert ended.returncode == UnsupportedModel.exit_code
+    assert "--embedding-model: " in ended.stderr
+
+
+async def test_offered_models_are_described_and_an_unreachable_one_only_warns(encoder, reranker, caplog):
+    public = Embedder([str(encoder), str(reranker), "someone/offline"])
+    await public.check_offered()
+    described = [(model.is_reranker, model.width, model.context_length) for model in await public.models()]
+    assert described[:3] == [(False, WIDTH, CONTEXT), (True, WIDTH, CONTEXT), (False, 0, 0)]
+    assert "someone/offline is not available now" in caplog.text
+
+
+BOTH_KERNELS = """
+import json, sys
+from pathlib import Path
+from dsd_core.backends.llama_cpp.embeddings.server import EncoderServer
+from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.native import library
+
+server = EncoderServer(library.open_library(library.find()), Path(sys.argv[1]), "tiny")
+tokens, lengths = server._tokenize(Message("", dict(texts=sys.argv[2:], query=None, limit=512, max_text_tokens=None))).arrays
+for server._is_blas_faster in (False, True, True, False):
+    print(json.dumps(server._compute(Message("", {}, [tokens, lengths[:, :2]])).arrays[0].tolist()))
+"""
+
+
+def test_blas_gives_the_vectors_of_transformers_and_restores_the_graph(encoder):
+    """Three threads divide no matrix evenly."""
+    command = [sys.executable, "-c", BOTH_KERNELS, converted(encoder), *TEXTS]
+    printed = subprocess.check_output(command, env=os.environ | {"OMP_NUM_THREADS": "3"}, timeout=100)
+    before, first, second, after = map(json.loads, printed.splitlines())
+    assert before == after != first == second
+    assert_same_vectors(first / np.linalg.norm(first, axis=1, keepdims=True), encoder.vectors(TEXTS))

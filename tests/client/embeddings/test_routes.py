@@ -1,6 +1,7 @@
 """/v1/embeddings and /v1/rerank give what transformers computes, on a gateway that has no swarm yet."""
 
 import asyncio
+import logging
 
 import httpx
 import numpy as np
@@ -9,13 +10,20 @@ import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
-from dsd_client.embeddings import embedder
+from benchmarks.embeddings.burst import post_at_once
+from dsd_client import PromptTooLong
+from dsd_client.gateway.embeddings import admission
+from dsd_core.backends.llama_cpp.embeddings.client import Encoder
 from tests.client.embeddings.tiny_encoders import CONTEXT, TEXTS, WIDTH, assert_same_vectors
 from tests.client.gateway.conftest import served
+from tests.conftest import eventually
 
 KEY = "the key"
 EMBED, RERANK = "/v1/embeddings", "/v1/rerank"
 VALID = {EMBED: {"model": "tiny-encoder", "input": "a"}, RERANK: {"model": "tiny-reranker", "query": "a", "documents": ["b"]}}
+OLLAMA = "/api/embed"
+VALID |= {OLLAMA: VALID[EMBED], "/api/embeddings": {"model": "tiny-encoder"}, "/v2/rerank": VALID[RERANK]}
+LONG = "secret " * CONTEXT
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -52,12 +60,12 @@ async def test_openais_client_gets_the_vectors_of_transformers(gateway, encoder,
     assert response.usage.prompt_tokens == sum(len(encoder.tokenizer.encode(text)) for text in texts)
 
 
-async def test_an_input_may_fill_the_context_and_a_longer_one_is_truncated_on_request(http, encoder):
+async def test_an_input_may_fill_the_context_and_a_longer_one_is_truncated_unless_forbidden(http, encoder):
     longest = "a b " * (CONTEXT // 2 - 1)
     assert len(encoder.tokenizer.encode(longest)) == CONTEXT
     assert_same_vectors(await vectors(http, input=["a", longest, "b"]), encoder.vectors(["a", longest, "b"]))
-    assert_same_vectors(await vectors(http, input=longest + "c " * 100_000, truncate=True), encoder.vectors([longest]))
-    error = (await post(http, EMBED, 400, input=["a", longest + "c"]))["error"]
+    assert_same_vectors(await vectors(http, input=longest + "c " * 100_000), encoder.vectors([longest]))
+    error = (await post(http, EMBED, 400, input=["a", longest + "c"], truncate=False))["error"]
     assert error["code"] == "context_length_exceeded"
     assert f"is {CONTEXT} tokens, but input.1 has {CONTEXT + 1}" in error["message"]
 
@@ -78,7 +86,7 @@ async def test_documents_are_ranked_by_the_scores_of_transformers(http, reranker
 
 
 async def test_truncation_cuts_the_document_and_keeps_a_short_query(http, reranker):
-    [result] = (await post(http, RERANK, query="why", documents=["a " * 900], truncate=True))["results"]
+    [result] = (await post(http, RERANK, query="why", documents=["a " * 900]))["results"]
     assert result["relevance_score"] == pytest.approx(reranker.scores("why", ["a " * (CONTEXT - 6)])[0], abs=2e-3)
 
 
@@ -94,12 +102,9 @@ async def test_a_query_does_not_wait_for_a_whole_index(http, gateway):
 @pytest.mark.parametrize(
     ("path", "fields", "status", "cause"),
     [
-        (EMBED, {"input": ""}, 400, "input.0 is an empty text"),
         (EMBED, {"input": []}, 400, "input is empty"),
-        (EMBED, {"input": ["a", ""]}, 400, "input.1 is an empty text"),
         (EMBED, {"input": None}, 400, "input"),
-        (EMBED, {"input": ["a"] * 10_000}, 400, "10,000 texts; send at most 2,048"),
-        (EMBED, {"input": "a " * 1_000_000}, 400, "2,000,000 characters"),
+        (EMBED, {"input": "a " * 1_000_000, "truncate": False}, 400, "2,000,000 characters"),
         (EMBED, {"input": [[1, 2]]}, 400, "check_embedding_ctx_length=False"),
         (EMBED, {"dimensions": WIDTH + 1}, 400, f"from 1 to {WIDTH}"),
         (EMBED, {"model": "text-embedding-3-small"}, 404, "sentence-transformers/all-MiniLM-L6-v2"),
@@ -108,8 +113,7 @@ async def test_a_query_does_not_wait_for_a_whole_index(http, gateway):
         (RERANK, {"model": "tiny-encoder"}, 400, "is an embedding model"),
         (RERANK, {"query": ""}, 400, "the query is empty"),
         (RERANK, {"documents": []}, 400, "documents is empty"),
-        (RERANK, {"documents": ["a"] * 10_000}, 400, "10,000 texts"),
-        (RERANK, {"documents": ["a", "a " * CONTEXT]}, 400, "documents.1 with the query"),
+        (RERANK, {"documents": ["a", "a " * CONTEXT], "truncate": False}, 400, "documents.1 with the query"),
         (RERANK, {"top_n": 0}, 400, "top_n"),
     ],
 )
@@ -123,10 +127,101 @@ async def test_a_request_cannot_name_a_path_that_the_owner_has_not_offered(http,
     await post(http, EMBED, 404, model=f"{encoder}/../tiny-encoder")
 
 
-async def test_too_many_requests_at_once_get_429(http, monkeypatch):
-    monkeypatch.setattr(embedder, "MAX_REQUESTS", 0)
-    response = await http.post(EMBED, json=VALID[EMBED])
-    assert (response.status_code, response.headers["retry-after"]) == (429, "2")
+@pytest.mark.parametrize(
+    ("path", "fields", "truncated"),
+    [
+        (EMBED, {"input": ["a", LONG, "b", "a" + " " * 40 * CONTEXT + "b"]}, [1, 3]),
+        (OLLAMA, {"input": ["a", LONG]}, [1]),
+        ("/api/embeddings", {"prompt": LONG}, [0]),
+        (RERANK, {"documents": ["a", LONG], "top_n": 1}, [1]),
+        (RERANK, {"query": LONG}, [0]),
+        ("/v2/rerank", {"documents": ["a b c", "a b"], "max_tokens_per_doc": 2}, [0]),
+    ],
+)
+async def test_every_truncation_is_reported_in_the_response_and_the_log(http, caplog, path, fields, truncated):
+    caplog.set_level(logging.INFO, "dsd_client")
+    assert "truncated" not in await post(http, path)
+    assert "truncated" not in caplog.text
+    assert (await post(http, path, **fields))["truncated"] == truncated
+    assert f"truncated {len(truncated)} of" in caplog.text
+    assert "secret" not in caplog.text
+
+
+async def test_max_tokens_per_doc_keeps_the_start_of_each_document(http, reranker):
+    [result] = (await post(http, "/v2/rerank", documents=["x y " + LONG], max_tokens_per_doc=2))["results"]
+    assert result["relevance_score"] == pytest.approx(reranker.scores("a", ["x y"])[0], abs=2e-3)
+
+
+async def test_an_empty_text_keeps_its_place_in_a_batch(http, encoder):
+    texts = ["a", "", " ", "b"]
+    assert_same_vectors(await vectors(http, input=texts), encoder.vectors(texts))
+    assert_same_vectors((await post(http, OLLAMA, input=texts))["embeddings"], encoder.vectors(texts))
+    assert len((await post(http, RERANK, documents=texts))["results"]) == len(texts)
+
+
+async def test_ollama_s_routes_take_an_empty_request_and_any_dimensions(http):
+    for nothing in ([], "", None):
+        assert (await post(http, OLLAMA, input=nothing))["embeddings"] == []
+    assert await post(http, "/api/embeddings", prompt="") == {"embedding": []}
+    for dimensions in (-1, 0, 1536):
+        assert np.shape((await post(http, OLLAMA, dimensions=dimensions))["embeddings"]) == (1, WIDTH)
+
+
+async def test_a_batch_may_have_thousands_of_texts_and_many_megabytes(http, encoder):
+    texts, expected = ["a", "b", "c"] * 700, np.tile(encoder.vectors("abc"), (700, 1))
+    texts[0] += " " * (5 << 20)
+    assert_same_vectors((await post(http, OLLAMA, input=texts))["embeddings"], expected)
+    assert_same_vectors(await vectors(http, input=texts), expected)
+    assert len((await post(http, RERANK, documents=texts))["results"]) == len(texts)
+
+
+@pytest.fixture
+def passes(monkeypatch):
+    """The number of inputs in each pass."""
+    sizes, compute = [], Encoder.compute
+    monkeypatch.setattr(Encoder, "compute", lambda self, inputs: sizes.append(len(inputs)) or compute(self, inputs))
+    return sizes
+
+
+@pytest.mark.parametrize("count", [300, pytest.param(1000, marks=pytest.mark.faults("load"))])
+async def test_a_burst_of_requests_shares_passes_and_each_gets_its_own_vector(gateway, encoder, passes, count):
+    bodies = [VALID[OLLAMA] | {"input": [str(index % 10)]} for index in range(count)]
+    responses = await post_at_once(gateway.url + OLLAMA, bodies, KEY)
+    expected = np.tile(encoder.vectors("0123456789"), (count // 10, 1))
+    assert_same_vectors([each["embeddings"][0] for each in responses], expected)
+    assert sum(passes) == count
+    assert len(passes) <= count / 10
+
+
+async def test_cancelled_and_refused_requests_leave_the_others_alone(gateway, encoder, passes):
+    embed = gateway.gateway.embedder.embed
+    index = asyncio.create_task(embed(["sea " * 160] * 100, "tiny-encoder"))
+    refused, _ = await asyncio.gather(embed([LONG], "tiny-encoder"), embed(["b"], "tiny-encoder"), return_exceptions=True)
+    index.cancel()
+    assert isinstance(refused, PromptTooLong)
+    assert_same_vectors((await embed(["a"] * 100, "tiny-encoder")).vectors[:1], encoder.vectors("a"))
+    assert sum(passes) < 150
+
+
+@pytest.mark.parametrize("path", VALID)
+async def test_past_the_memory_bound_a_request_is_refused_while_the_others_wait(http, gateway, monkeypatch, path):
+    budget = gateway.gateway.embedding_memory
+    await post(http, EMBED)
+    monkeypatch.setattr(admission, "MAX_HELD_BYTES", 4 * admission.REQUEST_BYTES)
+    async with gateway.gateway.embedder._using("tiny-encoder", "") as model, model._turn:
+        waiting = asyncio.gather(*(post(http, EMBED) for _ in range(3)))
+        await eventually(lambda: model.requests == 4)
+        response = await http.post(path, json=VALID[path])
+        assert (response.status_code, response.headers["retry-after"]) == (429, "2")
+    await waiting
+    await eventually(lambda: budget.held == 0)
+
+
+@pytest.mark.parametrize("texts", [["a" * 70_000], ["a"] * 5000, ["a"] * 1500], ids=["bytes", "texts", "vectors"])
+async def test_a_request_that_could_never_fit_gets_413_before_any_pass(http, monkeypatch, passes, texts):
+    monkeypatch.setattr(admission, "MAX_HELD_BYTES", 1 << 20)
+    assert "1 MiB for embeddings; send its texts in several" in (await post(http, OLLAMA, 413, input=texts))["error"]
+    assert passes == []
 
 
 @pytest.mark.parametrize("path", [EMBED, RERANK])
@@ -155,9 +250,6 @@ async def test_ollama_s_client_gets_the_same_vectors_and_finds_the_model(ollamas
 @pytest.mark.parametrize(
     ("fields", "status", "words"),
     [
-        ({"input": ""}, 400, "empty"),
-        ({"input": []}, 400, "empty"),
-        ({"input": ["a"] * 10_000}, 400, "at most 2,048"),
         ({"input": "a " * 2 * CONTEXT, "truncate": False}, 400, f"{CONTEXT} tokens"),
         ({"input": "a", "model": "unknown"}, 404, "not found"),
     ],

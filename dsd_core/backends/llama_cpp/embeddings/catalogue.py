@@ -10,7 +10,7 @@ from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, cached_ch
 from dsd_core.backends.llama_cpp.source import find_files
 from dsd_core.backends.model_list import local_models
 from dsd_core.errors import DsdError
-from dsd_core.gguf.conversion.encoders import MODEL_TYPES, MODULE_LIST, is_reranker
+from dsd_core.gguf.conversion.encoders import MODULE_LIST, encoder_shape, is_reranker
 from dsd_core.gguf.embedding_file import EmbeddingShape
 from dsd_core.gguf.weights import Weights
 from dsd_core.hub.file_stamp import file_stamp
@@ -23,6 +23,8 @@ DEFAULT_EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
 DEFAULT_RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
 """Each is a download of 91 MB. They must never change, since vectors of different models cannot be compared."""
 DEFAULTS = (ModelSource(DEFAULT_EMBEDDER, may_download=True), ModelSource(DEFAULT_RERANKER, may_download=True))
+DEFAULT_SHAPE = ("bert", 384, 512)
+"""The architecture, width and context length of both, which apps ask for before the download."""
 OTHER_NAMES = {"all-minilm": DEFAULT_EMBEDDER, "cross-encoder/ms-marco-minilm-l-6-v2": DEFAULT_RERANKER}
 """Ollama's name for the one, and the earlier name of the other."""
 
@@ -33,6 +35,14 @@ class OfferedModel:
     size_bytes: int
     """The size of its files on this machine; 0 before its download is complete."""
     is_reranker: bool
+    architecture: str = ""
+    width: int = 0
+    context_length: int = 0
+    """In tokens. Like the width, it is 0 if the model's files could not be reached."""
+
+    @classmethod
+    def of(cls, source: ModelSource, size_bytes: int, shape: EmbeddingShape) -> "OfferedModel":
+        return cls(source, size_bytes, shape.is_reranker, shape.architecture, shape.width, shape.context_length)
 
     @property
     def name(self) -> str:
@@ -58,7 +68,7 @@ def _short_forms(name: str) -> set[str]:
 
 def offered_models() -> Sequence[OfferedModel]:
     """Return the defaults and the models on this machine's disks. Only headers are read."""
-    defaults = [OfferedModel(source, 0, source.name == DEFAULT_RERANKER) for source in DEFAULTS]
+    defaults = [OfferedModel(source, 0, source.name == DEFAULT_RERANKER, *DEFAULT_SHAPE) for source in DEFAULTS]
     models = {model.name: model for model in defaults}
     for model in (*_cached_checkpoints(), *_other_programs_files(), *_stored()):
         models[model.name] = model
@@ -88,17 +98,15 @@ def _cached_checkpoints() -> Iterator[OfferedModel]:
         with suppress(DsdError, OSError):
             if (snapshot := cached_checkpoint(repository_id)) is None:
                 continue
-            settings = read_json(snapshot, CONFIG) or {}
-            reranks = is_reranker(settings) and len(settings.get("id2label") or ()) == 1
-            if settings.get("model_type") in MODEL_TYPES and (reranks or MODULE_LIST in snapshot.files):
+            if MODULE_LIST in snapshot.files or is_reranker(read_json(snapshot, CONFIG) or {}):
                 nbytes = sum((snapshot.directory / file).stat().st_size for file in weight_files(snapshot))
-                yield OfferedModel(ModelSource(repository_id), nbytes, reranks)
+                yield OfferedModel.of(ModelSource(repository_id), nbytes, encoder_shape(snapshot))
 
 
 def _gguf_model(source: ModelSource, path: Path) -> OfferedModel | None:
     with suppress(OSError):
         if path.is_file() and (shape := _shape_of(path, file_stamp(path))):
-            return OfferedModel(source, path.stat().st_size, shape.is_reranker)
+            return OfferedModel.of(source, path.stat().st_size, shape)
     return None
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.embeddings.server import MAX_SEQUENCES
+from dsd_core.backends.llama_cpp.embeddings import blas
 from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
@@ -21,9 +21,6 @@ from dsd_core.model.loading_bar import loading_bar
 
 log = logging.getLogger(__name__)
 
-PASS_ROWS = 256
-"""The rows up to which inputs share a pass. Attention spans the whole pass, so a larger one is slower on a CPU."""
-
 
 @dataclass(frozen=True, slots=True)
 class Input:
@@ -32,18 +29,8 @@ class Input:
     tokens: NDArray[np.int32]
     first_length: int
     """The number of tokens of the first token type."""
-
-
-def passes(inputs: Sequence[Input]) -> list[Sequence[Input]]:
-    """Divide inputs, in their order, into passes."""
-    groups: list[Sequence[Input]] = []
-    start = rows = 0
-    for index, each in enumerate(inputs):
-        if index > start and (rows + len(each.tokens) > PASS_ROWS or index - start == MAX_SEQUENCES):
-            groups.append(inputs[start:index])
-            start, rows = index, 0
-        rows += len(each.tokens)
-    return [*groups, inputs[start:]]
+    full_length: int
+    """The number of tokens before truncation."""
 
 
 class Encoder:
@@ -81,21 +68,21 @@ class Encoder:
             self._path, self._shape = str(file.path), file.shape
         return self._shape
 
-    def tokenize(self, texts: Sequence[str], query: str | None, *, truncate: bool) -> list[Input]:
-        """Return the input for each text, paired with `query` for a reranker. With `truncate`, each fits the context."""
-        tokens, lengths = self._ask("encoder tokenize", texts=texts, query=query, truncate=truncate).arrays
+    def tokenize(self, texts: Sequence[str], query: str | None, limit: int, max_text_tokens: int | None) -> list[Input]:
+        """Return the input for each text, paired with `query` for a reranker, and truncated to `limit` tokens."""
+        reply = self._ask("encoder tokenize", texts=texts, query=query, limit=limit, max_text_tokens=max_text_tokens)
+        tokens, lengths = reply.arrays
         parts = np.split(tokens, np.cumsum(lengths[:-1, 0]))
-        return [Input(part, first_length) for part, first_length in zip(parts, lengths[:, 1].tolist(), strict=True)]
+        return [Input(part, first, full) for part, (_, first, full) in zip(parts, lengths.tolist(), strict=True)]
 
-    def compute(self, inputs: Sequence[Input]) -> NDArray[np.float64]:
-        """Run one of `passes`. Return unnormalised vectors [inputs, width], or a reranker's scores [inputs, 1] from 0 to 1."""
+    def compute(self, inputs: Sequence[Input]) -> NDArray[np.float32]:
+        """Run one pass. Return unnormalised vectors [inputs, width], or a reranker's logits [inputs, 1]."""
         lengths = np.array([(len(each.tokens), each.first_length) for each in inputs], np.int32)
         reply = self._ask("encoder compute", np.concatenate([each.tokens for each in inputs]), lengths)
-        outputs, shape = reply.arrays[0].astype(np.float64), self.shape()
+        outputs: NDArray[np.float32] = reply.arrays[0]
         if not np.isfinite(outputs).all():
             raise InvalidWeights(f"{self.source.name} has computed values that are not finite; take another file of it")
-        has_logits = shape.is_reranker and not shape.architecture.startswith("qwen3")  # For Qwen3, llama.cpp applies a softmax.
-        return np.exp(-np.logaddexp(0, -outputs)) if has_logits else outputs
+        return outputs
 
     def close(self) -> None:
         """End the worker, even during a call, and release the model's file."""
@@ -118,8 +105,9 @@ class Encoder:
 
     def _start(self) -> WorkerProcess:
         self._stop()
+        self._require_open()
         self.shape()
-        worker = WorkerProcess.start()
+        worker = WorkerProcess.start(environment=blas.ENVIRONMENT)
         try:
             with self._state:
                 self._require_open()

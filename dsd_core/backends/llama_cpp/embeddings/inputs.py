@@ -4,7 +4,7 @@ A text that spells a special token stays text.
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
@@ -40,20 +40,24 @@ class InputBuilder:
     tokenize: Callable[[str], Tokens]
     template: Template
 
-    def build(self, texts: Sequence[str], query: str | None, limit: int | None) -> tuple[list[Tokens], list[int]]:
-        """Return each input's tokens, and how many come before its second type. `limit` truncates the longer text first."""
-        template, inputs, first_lengths = self.template, [], []
+    def build(
+        self, texts: Sequence[str], query: str | None, limit: int, max_text_tokens: int | None
+    ) -> Iterator[tuple[Tokens, int, int]]:
+        """Yield each input's tokens, how many come before its second type, and how many it had before its truncation.
+
+        An input is truncated to `limit` tokens, the longer of query and text first.
+        """
+        template = self.template
+        special = len(template.before) + len(template.between) + len(template.after)
+        room = max(0, limit - special)
         asked = [] if query is None else self.tokenize(template.spaces[0] + query)
         for text in texts:
-            first, second = asked, self.tokenize(template.spaces[1] + text)
-            if limit is not None:
-                room = max(0, limit - len(template.before) - len(template.between) - len(template.after))
-                first = first[: max(room // 2, room - len(second))]
-                second = second[: room - len(first)]
+            whole = self.tokenize(template.spaces[1] + text)
+            second = whole[:max_text_tokens]
+            first = asked[: max(room // 2, room - len(second))]
             beginning = [*template.before, *first, *template.between]
-            inputs.append([*beginning, *second, *template.after])
-            first_lengths.append(len(beginning) if template.second_type else len(inputs[-1]))
-        return inputs, first_lengths
+            tokens = [*beginning, *second[: room - len(first)], *template.after]
+            yield tokens, len(beginning) if template.second_type else len(tokens), special + len(asked) + len(whole)
 
 
 def input_builder(library: Library, model: int, header: Header, *, has_pairs: bool) -> InputBuilder:

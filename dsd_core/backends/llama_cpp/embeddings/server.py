@@ -1,16 +1,18 @@
 """The worker's side of an embedding or reranking model.
 
     encoder load      path, name: loads the whole model on the CPU
-    encoder tokenize  texts, query, truncate -> the tokens int32 [rows] of all inputs, and their lengths int32 [inputs, 2]:
-                      of the whole input, and of its part with the first token type
-    encoder compute   the same two arrays -> float32 [inputs, width], or a reranker's logits float32 [inputs, 1]
+    encoder tokenize  texts, query, limit, max_text_tokens -> the tokens int32 [rows] of all inputs, and their lengths int32
+                      [inputs, 3]: of the input, of its part with the first token type, and before its truncation
+    encoder compute   the tokens and the first two lengths -> float32 [inputs, width], or a reranker's logits [inputs, 1]
 
 The chat model always goes first. This process takes no GPU memory, maps its weights so that the system can reclaim them,
 allocates only what is free, and is the first that Linux ends when memory runs out.
 """
 
 import ctypes as C
-from contextlib import suppress
+import time
+from contextlib import nullcontext, suppress
+from functools import cached_property
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -18,6 +20,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp.embeddings import blas
 from dsd_core.backends.llama_cpp.embeddings.inputs import input_builder
 from dsd_core.backends.llama_cpp.embeddings.token_types import TokenTypes
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
@@ -27,6 +30,7 @@ from dsd_core.backends.llama_cpp.worker.batch import PassPlan, memory_at, pack_p
 from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns, queue_directory
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure
 from dsd_core.errors import OutOfCapacity
+from dsd_core.gguf.conversion.numbers import F16
 from dsd_core.gguf.embedding_file import EmbeddingShape
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.cpu_cores import default_threads, fixed_threads, usable_cores
@@ -34,7 +38,7 @@ from dsd_core.model.host_memory import usable_bytes
 from dsd_core.sizes import format_bytes
 
 CONTEXT_ROWS = 512
-"""The rows of the first context, and of one pass of a model that reads in chunks. A longer input doubles the context."""
+"""The rows of the first context, of a shared pass, and of a long input's chunk. A longer input doubles the context."""
 MAX_SEQUENCES = 64
 """The most inputs of one pass."""
 ACTIVATION_WIDTHS = 24
@@ -68,20 +72,41 @@ class EncoderServer:
         self._turns = CpuTurns(queue_directory(), usable_cores())
         self._context: int | None = None
         self._rows = 0
+        self._blas: blas.Blas | None = None
+        # A causal model may have billions of weights, so the speed test would take many seconds.
+        if not shape.is_causal and any(tensor.type == F16 for tensor in weights.tensors.values()):
+            with suppress(AttributeError):
+                self._blas = blas.Blas(self._calls)
 
     def answers(self) -> dict[str, RequestHandler]:
         return {"encoder tokenize": self._tokenize, "encoder compute": self._compute}
 
     def _tokenize(self, request: Message) -> Message:
-        limit = self._shape.context_length if request.fields["truncate"] else None
-        inputs, first_lengths = self._inputs.build(request.fields["texts"], request.fields["query"], limit)
-        lengths = np.array([list(map(len, inputs)), first_lengths], np.int32).T
+        inputs, first_lengths, full_lengths = zip(*self._inputs.build(**request.fields), strict=True)
+        lengths = np.array([list(map(len, inputs)), first_lengths, full_lengths], np.int32).T
         return Message("tokens", {}, [np.array(list(chain(*inputs)), np.int32), lengths])
 
     def _compute(self, request: Message) -> Message:
         tokens, (lengths, first_lengths) = request.arrays[0], request.arrays[1].T
         if len(tokens) > self._rows:
             self._open_context(max(CONTEXT_ROWS, 1 << (len(tokens) - 1).bit_length()))
+        self._run_pass(tokens, lengths, first_lengths, uses_blas=len(tokens) >= blas.MIN_ROWS and self._is_blas_faster)
+        return Message("computed", {}, [np.stack([self._output(sequence) for sequence in range(len(lengths))])])
+
+    @cached_property
+    def _is_blas_faster(self) -> bool:
+        """Time a pass both ways, twice. With many threads, or on a CPU that computes in F16, llama.cpp's kernels may win."""
+        if self._blas is None or not self._blas.is_applicable:
+            return False
+        lengths = np.full(MAX_SEQUENCES, blas.MIN_ROWS // MAX_SEQUENCES, np.int32)
+        tokens = np.zeros(blas.MIN_ROWS, np.int32)
+        return min((True, False) * 2, key=lambda choice: self._run_pass(tokens, lengths, lengths, uses_blas=choice))
+
+    def _run_pass(
+        self, tokens: NDArray[np.int32], lengths: NDArray[np.int32], first_lengths: NDArray[np.int32], *, uses_blas: bool
+    ) -> float:
+        """Compute the inputs, and return the seconds that this took."""
+        decode = self._blas.decode if self._blas and uses_blas else self._calls.llama_decode
         sequences = np.repeat(np.arange(len(lengths)), lengths)
         positions = np.concatenate([np.arange(length) for length in lengths])
         plan = PassPlan(pack_plan((), positions.tolist(), sequences[:, None].tolist(), [True] * len(tokens)))
@@ -89,9 +114,10 @@ class EncoderServer:
         if memory := self._calls.llama_get_memory(self._context):
             self._calls.llama_memory_clear(memory, False)
         with collect_errors() as errors, self._turns.turn(self._threads):
-            if self._calls.llama_decode(self._context, plan.batch(rows)):
+            started = time.perf_counter()
+            if decode(self._context, plan.batch(rows)):
                 raise load_failure(f"compute with {self._name}", errors)
-        return Message("computed", {}, [np.stack([self._output(sequence) for sequence in range(len(lengths))])])
+            return time.perf_counter() - started
 
     def _output(self, sequence: int) -> NDArray[np.float32]:
         width = 1 if self._shape.is_reranker else self._shape.width
@@ -116,7 +142,7 @@ class EncoderServer:
         params.n_seq_max, params.kv_unified, params.op_offload = MAX_SEQUENCES, True, False
         params.embeddings, params.pooling_type = True, self._shape.pooling
         params.n_threads = params.n_threads_batch = self._threads
-        with collect_errors() as errors:
+        with collect_errors() as errors, self._blas.attaching() if self._blas else nullcontext():
             self._context = self._calls.llama_init_from_model(self._model, params)
         if self._context is None:
             raise load_failure(f"create a context of {rows} tokens for {self._name}", errors)

@@ -82,6 +82,11 @@ def provide(source: ModelSource, progress: Callable[[int, int], None]) -> Embedd
     return EmbeddingFile(path, shape, lease)
 
 
+def read_shape(source: ModelSource) -> EmbeddingShape:
+    """Return a model's shape without downloading its weights. Raises like `provide`."""
+    return EmbeddingShape.of(Weights.of(_files(source)), source.name)
+
+
 def stored_files() -> dict[str, list[Path]]:
     """Return the paths of the files that DSD has stored or begun, by the name of their model."""
     files = {

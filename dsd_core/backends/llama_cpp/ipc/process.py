@@ -6,7 +6,7 @@ import subprocess
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
@@ -59,13 +59,13 @@ class WorkerProcess:
     own_handler: ClassVar[Callable[[], RequestHandler] | None] = None
     """Set in a worker that hosts a span itself (`drafter/server.py`). `start` then spawns nothing, and calls a new handler."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, environment: Mapping[str, str] = {}) -> None:
         """Spawn the worker without waiting for it to be ready. Callers should use `start`."""
         self.quirks = NO_QUIRKS
         """The quirks of the loaded llama.cpp release."""
         self.build = ""
         """The name of the loaded llama.cpp build, for display."""
-        defaults = {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1"}
+        defaults = {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1", **environment}
         self._process = piped_process.spawn(WORKER_MODULE, str(path), stderr=subprocess.PIPE, defaults=defaults)
         self._watchdog = Watchdog(self._process.kill)
         self._lock = threading.Lock()
@@ -74,11 +74,11 @@ class WorkerProcess:
         self._listener.start()
 
     @classmethod
-    def start(cls, path: Path | None = None) -> "WorkerProcess":
+    def start(cls, path: Path | None = None, environment: Mapping[str, str] = {}) -> "WorkerProcess":
         """Start a worker and wait until it is ready. Raises UsageError if llama.cpp is missing or unsupported."""
         if cls.own_handler is not None:
             return _OwnProcess(cls.own_handler())
-        process = cls(path or preferred_library(library.candidates()))
+        process = cls(path or preferred_library(library.candidates()), environment)
         try:
             process._take_ready(process._exchange(None, WORKER_TIMEOUT_SECONDS))
         except BaseException:

@@ -2,7 +2,8 @@
 
     python -m benchmarks embeddings --llama-server PROGRAM
 
-The servers take turns, and each rate is the median of its repeats. llama-server runs with its default slots, and with more.
+The servers take turns, and each rate is the median of its repeats. llama-server has 4 slots by default.
+Then the gateway alone gets a burst that is `--growth` times as large.
 """
 
 import argparse
@@ -20,14 +21,14 @@ from random import Random
 
 import httpx
 import numpy as np
+import psutil
 from numpy.typing import NDArray
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.embeddings.burst import post_at_once
 from benchmarks.embeddings.portable_file import write_portable
 from benchmarks.overhead.gateway import gateway
-from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_core import embedded
 from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER
 from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide
 from dsd_core.model.cpu_cores import THREADS_VARIABLE, default_threads
@@ -35,7 +36,8 @@ from dsd_core.model.cpu_cores import THREADS_VARIABLE, default_threads
 WORDS = """the a of and in on with from ship harbour sailor storm lighthouse tide cargo island captain chart anchor morning
 carries waits repairs crosses measures reaches quickly northern wooden heavy seventeen navigation provisions"""
 PASSAGE_WORDS = (12, 36)
-MORE_SLOTS = 16
+AT_ONCE = 0
+"""In place of a request's size: each passage has its own request, and all are sent at once."""
 START_SECONDS = 60
 
 
@@ -43,17 +45,20 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--llama-server", default="llama-server", metavar="PROGRAM")
     parser.add_argument("--passages", type=int, default=1000, metavar="N")
-    parser.add_argument("--per-request", type=int, nargs="+", default=[100, 1], metavar="N", help="passages in one request")
+    parser.add_argument("--per-request", type=int, nargs="*", default=[100, 1], metavar="N", help="passages in one request")
+    parser.add_argument("--growth", type=int, default=10, metavar="FACTOR", help="0 leaves the larger burst out")
+    parser.add_argument("--slots", type=int, nargs="*", default=[4, 16], metavar="N", help="of each llama-server")
     parser.add_argument("--threads", type=int, default=default_threads(), metavar="N")
     parser.add_argument("--repeats", type=int, default=3, metavar="N")
     options = parser.parse_args(arguments)
     random, words = Random(0), WORDS.split()
     passages = [" ".join(random.choices(words, k=random.randint(*PASSAGE_WORDS))) + "." for _ in range(options.passages)]
     table = Table("passages per request, server", "passages/s", "gateway / this", "smallest cosine to the gateway's")
-    async with _servers(options.llama_server, options.threads) as urls, httpx.AsyncClient(timeout=600) as http:
+    servers = _servers(options.llama_server, options.threads, options.slots)
+    async with servers as urls, httpx.AsyncClient(timeout=600) as http:
         for url in urls.values():
             await _embed(http, url, passages[:16], 16)  # loads the model
-        for size in options.per_request:
+        for size in (*options.per_request, AT_ONCE):
             rates, vectors = {name: list[float]() for name in urls}, {}
             for _ in range(options.repeats):
                 for name, url in urls.items():
@@ -63,11 +68,29 @@ async def main(arguments: Sequence[str] | None = None) -> None:
             for name in urls:
                 rate, cosine = statistics.median(rates[name]), (vectors[name] * vectors["gateway"]).sum(axis=1).min()
                 ratio = statistics.median(rates["gateway"]) / rate
-                table.add_row(f"{size}, {name}", f"{rate:.0f}", f"{ratio:.2f}", f"{cosine:.5f}")
-    Console(width=120).print(table)
+                table.add_row(f"{size or '1 (all at once)'}, {name}", f"{rate:.0f}", f"{ratio:.2f}", f"{cosine:.5f}")
+        Console(width=120).print(table)
+        if options.growth:
+            seconds, nbytes = await _burst(http, urls["gateway"], passages * options.growth)
+            ratio = seconds * statistics.median(rates["gateway"]) / len(passages)
+            print(f"{len(passages) * options.growth} at once: {ratio:.1f} times as long, {nbytes / 2**20:.0f} MiB more memory")
+
+
+async def _burst(http: httpx.AsyncClient, url: str, passages: Sequence[str]) -> tuple[float, int]:
+    """Return a burst's seconds, and the bytes by which the servers' resident memory grew at most."""
+    processes, resident = psutil.Process().children(recursive=True), []
+    started, burst = time.perf_counter(), asyncio.create_task(_embed(http, url, passages, AT_ONCE))
+    while not burst.done():
+        resident.append(sum(process.memory_info().rss for process in processes))
+        await asyncio.wait([burst], timeout=0.5)
+    burst.result()
+    return time.perf_counter() - started, max(resident) - resident[0]
 
 
 async def _embed(http: httpx.AsyncClient, url: str, passages: Sequence[str], size: int) -> NDArray[np.float64]:
+    if size == AT_ONCE:
+        responses = await post_at_once(f"{url}/v1/embeddings", ({"input": [passage]} for passage in passages))
+        return np.array([response["data"][0]["embedding"] for response in responses])
     vectors = []
     for start in range(0, len(passages), size):
         response = await http.post(f"{url}/v1/embeddings", json={"input": passages[start : start + size]})
@@ -76,21 +99,22 @@ async def _embed(http: httpx.AsyncClient, url: str, passages: Sequence[str], siz
 
 
 @asynccontextmanager
-async def _servers(program: str, threads: int) -> AsyncIterator[dict[str, str]]:
-    """Yield the URL of each server by its name. The gateway has a swarm of one idle node."""
+async def _servers(program: str, threads: int, slots: Sequence[int]) -> AsyncIterator[dict[str, str]]:
+    """Yield the URL of each server by its name. The gateway needs no swarm, and waits for one."""
     os.environ[THREADS_VARIABLE] = str(threads)
     async with AsyncExitStack() as stack:
         path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsd-")), "model.gguf")
         converted = provide(ModelSource(DEFAULT_EMBEDDER, may_download=True), lambda loaded, total: None)
         write_portable(converted.path, path)
-        swarm = await stack.enter_async_context(LocalSwarm(str(embedded.TARGET), ["0:8"], threads=1))
         command = [program, "--model", str(path), "--embeddings", "--threads", str(threads), "--log-disable"]
-        slots = ["--parallel", str(MORE_SLOTS), "--ctx-size", str(MORE_SLOTS * converted.shape.context_length)]
-        yield {
-            "gateway": await stack.enter_async_context(gateway(swarm.joins)),
-            "llama-server": await stack.enter_async_context(_llama_server(command)),
-            f"llama-server, {MORE_SLOTS} slots": await stack.enter_async_context(_llama_server([*command, *slots])),
-        }
+        absent = stack.enter_context(socket.socket())
+        absent.bind(("127.0.0.1", 0))
+        waiting = gateway([f"127.0.0.1:{absent.getsockname()[1]}"], "--wait", f"--data-dir={path.parent}")
+        urls = {"gateway": await stack.enter_async_context(waiting)}
+        for count in slots:
+            sizes = ["--parallel", str(count), "--ctx-size", str(count * converted.shape.context_length)]
+            urls[f"llama-server, {count} slots"] = await stack.enter_async_context(_llama_server([*command, *sizes]))
+        yield urls
 
 
 @asynccontextmanager

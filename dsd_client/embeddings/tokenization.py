@@ -41,7 +41,8 @@ async def tokenize(
     def add(start: int) -> None:
         some = texts[start : start + TEXTS_PER_TURN]
         beginnings = [replace_surrogates(text[:max_characters]) for text in some]
-        inputs = model.encoder.tokenize(beginnings, query and replace_surrogates(query[:max_characters]), limit, max_text_tokens)
+        asked = query and replace_surrogates(query[:max_characters])
+        inputs = model.encoder.tokenize(beginnings, asked, limit, max_text_tokens)
         for index, (text, each) in enumerate(zip(some, inputs, strict=True), start):
             characters = max(len(text), len(query or ""))
             if not truncate and (each.full_length > context or characters > max_characters):
@@ -57,7 +58,6 @@ async def tokenize(
     for start in range(0, len(texts), TEXTS_PER_TURN):
         await model.run(partial(add, start))
     if result.truncated:
-        level = logging.WARNING if truncate is None else logging.INFO  # The SDK returns only the vectors.
         kept, name = min(limit, max_text_tokens or limit), model.encoder.source.name
-        log.log(level, "truncated %d of %d inputs to %d tokens for %s", len(result.truncated), len(texts), kept, name)
+        log.warning("truncated %d of %d inputs to %d tokens for %s", len(result.truncated), len(texts), kept, name)
     return result

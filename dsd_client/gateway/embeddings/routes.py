@@ -9,7 +9,14 @@ from fastapi import APIRouter, Request, Response
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.embeddings.results import Ranking
 from dsd_client.gateway.embeddings.admission import reserve_for
-from dsd_client.gateway.embeddings.schemas import EmbeddingList, EmbeddingRequest, RerankRequest, RerankResult, RerankResults
+from dsd_client.gateway.embeddings.schemas import (
+    EmbeddingList,
+    EmbeddingRequest,
+    RerankRequest,
+    RerankResult,
+    RerankResults,
+    truncated_inputs,
+)
 from dsd_client.gateway.embeddings.vectors import vector_base64, vector_json, vectors_response
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import while_connected
@@ -66,5 +73,5 @@ def _rerank_results(ranking: Ranking, *, has_documents: bool) -> str:
         "usage": {"prompt_tokens": ranking.tokens, "total_tokens": ranking.tokens},
     }
     if ranking.truncated:
-        response["truncated"] = list(ranking.truncated)
+        response["dsd"] = truncated_inputs(ranking.truncated)
     return json.dumps(response)

@@ -1,5 +1,6 @@
 """The bodies of embedding and reranking requests and responses."""
 
+from collections.abc import Sequence
 from typing import Annotated, Any, Literal, NotRequired
 
 from pydantic import Field, StrictBool, field_validator
@@ -8,7 +9,6 @@ from typing_extensions import TypedDict
 from dsd_client.chat.messages import Body, Text
 
 Truncate = Annotated[StrictBool | None, Field(description="Defaults to true, which drops the end of a text that is too long.")]
-Truncated = Annotated[list[int], Field(description="The indices of the inputs that have lost their end, if there are any.")]
 
 
 class EmbeddingRequest(Body):
@@ -41,6 +41,17 @@ class RerankRequest(Body):
     truncate: Truncate = None
 
 
+class TruncatedInputs(TypedDict):
+    """The number of inputs that have lost their end, and their indices. A response has this only if there are any."""
+
+    truncated: dict[str, int]
+    truncated_inputs: list[int]
+
+
+def truncated_inputs(indices: Sequence[int]) -> TruncatedInputs:
+    return {"truncated": {"inputs": len(indices)}, "truncated_inputs": list(indices)}
+
+
 class EmbeddingUsage(TypedDict):
     prompt_tokens: int
     total_tokens: int
@@ -56,7 +67,7 @@ class EmbeddingList(TypedDict):
     object: Literal["list"]
     model: str
     data: list[Embedding]
-    truncated: NotRequired[Truncated]
+    dsd: NotRequired[TruncatedInputs]
     usage: EmbeddingUsage
 
 
@@ -74,5 +85,5 @@ class RerankResults(TypedDict):
     id: str
     model: str
     results: list[RerankResult]
-    truncated: NotRequired[Truncated]
+    dsd: NotRequired[TruncatedInputs]
     usage: EmbeddingUsage

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from pydantic_core import to_json
 
 from dsd_client.embeddings.results import Embeddings
+from dsd_client.gateway.embeddings.schemas import truncated_inputs
 
 DECIMALS = 9
 """Enough for the float32 values of a vector of length 1. All of a float64's digits would double the response."""
@@ -33,7 +34,7 @@ def vectors_response(embedded: Embeddings, fields: Mapping[str, Any], key: str, 
     """Respond with the model's name, `fields`, any truncated inputs, and under `key` the JSON `items`, one for each vector."""
 
     def chunks() -> Iterator[bytes]:
-        truncated = {"truncated": embedded.truncated} if embedded.truncated else {}
+        truncated = {"dsd": truncated_inputs(embedded.truncated)} if embedded.truncated else {}
         yield json.dumps({"model": embedded.model, **fields, **truncated, key: []}).encode().removesuffix(b"]}")
         count, width = embedded.vectors.shape
         step = max(1, VALUES_PER_CHUNK // width)

@@ -9,7 +9,6 @@ from dsd_client.gateway.protocol.errors import NotReady
 from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER, named
 from dsd_core.backends.llama_cpp.embeddings.source import ModelSource
 from dsd_core.errors import ModelNotFound
-from dsd_core.hub.names import strip_hub_url
 from dsd_core.hub.ollama import OLLAMA
 
 DEFAULT_IN_OLLAMA = "all-minilm:latest"
@@ -35,13 +34,19 @@ async def find_any_card(gateway: Gateway, name: str | None) -> ModelCard:
 
 
 async def _own_cards(gateway: Gateway) -> dict[str, ModelCard]:
-    found = await gateway.embedder.models()
-    sizes = dict.fromkeys(map(strip_hub_url, gateway.config.embedding_models), 0) | {m.name: m.size_bytes for m in found}
-    rerankers, loaded = {model.name for model in found if model.is_reranker}, gateway.embedder.loaded
+    found, loaded = await gateway.embedder.models(), gateway.embedder.loaded
     return {
-        name: ModelCard(
-            name, hashlib.sha256(name.encode(errors="replace")).hexdigest(), 0, 0, name in loaded, size, embeds=True
+        model.name: ModelCard(
+            model.name,
+            hashlib.sha256(model.name.encode(errors="replace")).hexdigest(),
+            model.context_length,
+            model.context_length,
+            model.name in loaded,
+            model.size_bytes,
+            architecture=model.architecture,
+            hidden_size=model.width,
+            embeds=True,
         )
-        for name, size in sizes.items()
-        if name not in rerankers
+        for model in found
+        if not model.is_reranker
     }

@@ -5,6 +5,7 @@ import time
 from fastapi import APIRouter, Request, Response
 
 from dsd_client.gateway.embeddings.admission import reserve_for
+from dsd_client.gateway.embeddings.schemas import truncated_inputs
 from dsd_client.gateway.embeddings.vectors import vector_json, vectors_response
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import while_connected
@@ -30,7 +31,7 @@ def embed_routes(gateway: Gateway) -> APIRouter:
         )
         embedded = await while_connected(request.receive, work)
         durations = {"total_duration": nanoseconds(time.monotonic() - asked_at), "load_duration": 0}
-        fields = {**durations, "prompt_eval_count": embedded.tokens}
+        fields = {"model": body.model or embedded.model, **durations, "prompt_eval_count": embedded.tokens}
         return vectors_response(embedded, fields, "embeddings", map(vector_json, embedded.vectors))
 
     @routes.post("/embeddings")
@@ -40,7 +41,7 @@ def embed_routes(gateway: Gateway) -> APIRouter:
         embedded = await while_connected(request.receive, work)
         response: SingleEmbedResponse = {"embedding": embedded.vectors.ravel().tolist()}
         if embedded.truncated:
-            response["truncated"] = list(embedded.truncated)
+            response["dsd"] = truncated_inputs(embedded.truncated)
         return response
 
     return routes

@@ -4,6 +4,8 @@ from typing import Any, Literal, NotRequired
 
 from typing_extensions import TypedDict
 
+from dsd_client.gateway.embeddings.schemas import TruncatedInputs
+
 
 class OllamaVersion(TypedDict):
     version: str
@@ -53,7 +55,7 @@ class ShownModel(TypedDict):
 class EmbedResponse(TypedDict):
     model: str
     embeddings: list[list[float]]
-    truncated: NotRequired[list[int]]
+    dsd: NotRequired[TruncatedInputs]
     load_duration: int
     total_duration: int
     prompt_eval_count: int
@@ -61,7 +63,7 @@ class EmbedResponse(TypedDict):
 
 class SingleEmbedResponse(TypedDict):
     embedding: list[float]
-    truncated: NotRequired[list[int]]
+    dsd: NotRequired[TruncatedInputs]
 
 
 class OllamaFunction(TypedDict):

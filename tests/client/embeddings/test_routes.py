@@ -1,7 +1,6 @@
 """/v1/embeddings and /v1/rerank give what transformers computes, on a gateway that has no swarm yet."""
 
 import asyncio
-import logging
 
 import httpx
 import numpy as np
@@ -139,10 +138,9 @@ async def test_a_request_cannot_name_a_path_that_the_owner_has_not_offered(http,
     ],
 )
 async def test_every_truncation_is_reported_in_the_response_and_the_log(http, caplog, path, fields, truncated):
-    caplog.set_level(logging.INFO, "dsd_client")
-    assert "truncated" not in await post(http, path)
+    assert "dsd" not in await post(http, path)
     assert "truncated" not in caplog.text
-    assert (await post(http, path, **fields))["truncated"] == truncated
+    assert (await post(http, path, **fields))["dsd"] == {"truncated": {"inputs": len(truncated)}, "truncated_inputs": truncated}
     assert f"truncated {len(truncated)} of" in caplog.text
     assert "secret" not in caplog.text
 

@@ -147,7 +147,7 @@ async def test_open_webui_lists_the_model_and_gets_an_answer(
 
         user = await said("POST", "/api/v1/auths/signup", name="Mia", email="mia@example.org", password="open sesame")
         page.headers["Authorization"] = f"Bearer {user['token']}"
-        assert [model["id"] for model in (await said("GET", "/api/models"))["data"]] == [gateway.model]
+        assert gateway.model in [model["id"] for model in (await said("GET", "/api/models"))["data"]]
         answer_id = str(uuid4())
         question = {"id": str(uuid4()), "role": "user", "content": "Why is the sea salty?", "childrenIds": [answer_id]}
         asked = {"model": gateway.model, "stream": True, "session_id": "mia's", "id": answer_id, "parent_id": None}

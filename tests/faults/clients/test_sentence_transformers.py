@@ -30,16 +30,13 @@ TEXTS = [
     "The ship sailed on, and the sea was calm on that day. " * 18,
     "The ship sailed on, and the sea was calm on that day. " * 20 + "Bread needs flour, water and salt. " * 24,
 ]
-"""sentence-transformers cuts an input of all-MiniLM-L6-v2 at 256 tokens unless told otherwise. Only the last one is longer."""
+"""sentence-transformers cuts an input of all-MiniLM-L6-v2 at 256 tokens. Only the last one is longer."""
 REFERENCE = """
 import json, sys
 from sentence_transformers import CrossEncoder, SentenceTransformer
 
 embedder, reranker, queries, texts = json.load(sys.stdin)
-model = SentenceTransformer(embedder)
-vectors = [*model.encode(texts[:-1])]
-model.max_seq_length = 512
-vectors.append(model.encode(texts[-1]))
+vectors = SentenceTransformer(embedder).encode(texts)
 ranker = CrossEncoder(reranker)
 ranks = [[(int(each["corpus_id"]), float(each["score"])) for each in ranker.rank(query, texts)] for query in queries]
 print(json.dumps({"vectors": [vector.tolist() for vector in vectors], "ranks": ranks}))

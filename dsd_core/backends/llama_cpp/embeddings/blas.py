@@ -49,7 +49,7 @@ class Blas:
         calls.declare(_SIGNATURES)
         self._calls, self._runner = calls, GraphRunner(calls)
         self._mul_mat, self._custom = (
-            next(operation for operation in count() if calls.ggml_op_name(operation) == name) for name in (b"MUL_MAT", b"CUSTOM")
+            next(number for number in count() if calls.ggml_op_name(number) == name) for name in (b"MUL_MAT", b"CUSTOM")
         )
         self._params = _CustomParams(_Operation(self._multiply), ALL_THREADS, None)
         self._operands: dict[int, tuple[int, NDArray[np.float32], NDArray[np.float32]]] = {}

@@ -48,6 +48,7 @@ def cli() -> None:
       dsd up --join CODE      on each other machine
       dsd up                  any later time
       dsd use qwen3-8b        change the model on all machines; `dsd models` lists some
+      dsd launch claude       run a coding agent on the swarm; also codex and opencode
       dsd pair                chat from a phone
       dsd invite NAME         give one person a code of their own; `dsd revoke NAME` ends it
       dsd service install     start it at login
@@ -242,6 +243,23 @@ def status(arguments: tuple[str, ...], data_dir: Path | None) -> None:
     from dsd_launcher.home import Home
 
     run_client(Home(data_dir), "status", arguments)
+
+
+@cli.command(context_settings={"ignore_unknown_options": True})
+@click.argument("agent", type=click.Choice(["claude", "codex", "opencode"]))
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+@click.option("--model", metavar="MODEL", help="The model that the agent asks for. [default: the swarm's]")
+@click.option("--url", metavar="URL", help="Another gateway, whose key is in $DSD_API_KEY. [default: that of dsd up]")
+@DATA_DIR
+def launch(agent: str, arguments: tuple[str, ...], model: str | None, url: str | None, data_dir: Path | None) -> None:
+    """Run an installed coding agent with the swarm's address, key, model and context length.
+
+    The agent's own settings stay as they are. It gets all other arguments, and everything after --.
+    """
+    from dsd_launcher.agents.launch import launch
+    from dsd_launcher.home import Home
+
+    launch(Home(data_dir), agent, arguments, url, model)
 
 
 @cli.group()

@@ -48,13 +48,13 @@ class IsolatedGateway:
 
 @asynccontextmanager
 async def isolated_gateway(model: str, layers: int, **config: Any) -> AsyncIterator[IsolatedGateway]:
-    """Serve `model` from two nodes with prefix caching. The gateway requires API_KEY."""
+    """Serve `model` from two nodes with prefix caching. By default the gateway requires API_KEY."""
     with loopback_namespace() as namespace:
         async with (
             LocalSwarm(model, spans(layers, 2), threads=1, options=[["--prefix-cache-minutes", "30"]] * 2) as swarm,
             Client(swarm.joins, model) as client,
         ):
-            gateway = Gateway(client, GatewayConfig(api_key=API_KEY, **config))
+            gateway = Gateway(client, GatewayConfig(**{"api_key": API_KEY} | config))
             serving = asyncio.create_task(serve(gateway, namespace.listener))
             try:
                 yield IsolatedGateway(gateway, namespace)

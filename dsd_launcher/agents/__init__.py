@@ -1,0 +1,1 @@
+"""`dsd launch`: runs an installed coding agent on this swarm."""

@@ -1,0 +1,99 @@
+"""Asks the gateway for its model, and replaces this process with the agent."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from http.client import HTTPException
+from pathlib import Path
+from typing import NoReturn
+from urllib.error import HTTPError
+from urllib.parse import quote, urlsplit
+from urllib.request import ProxyHandler, Request, build_opener
+
+import click
+
+from dsd_client.__main__ import cli as client_cli
+from dsd_client.gateway.http.keys import read_keys
+from dsd_core.errors import DsdError, ModelNotFound, NoPeers, Refused, UsageError
+from dsd_launcher.agents.settings import AGENTS, Endpoint
+from dsd_launcher.home import Home
+from dsd_launcher.output import printable
+from dsd_launcher.saved_setup import chosen
+
+ANSWER_SECONDS = 60
+NO_KEY = "none"
+"""What an agent sends to a gateway without a key. With an empty one, it would ask its user to log in."""
+
+
+def launch(home: Home, name: str, arguments: Sequence[str], url: str | None, model: str | None) -> NoReturn:
+    """Run the agent `name` on the gateway at `url`, or on that of `dsd up`. Raises DsdError if it cannot start."""
+    agent = AGENTS[name]
+    if (program := shutil.which(name)) is None:
+        raise UsageError(f"{name} is not installed, or not on the PATH; run: npm install -g {agent.npm_package}")
+    if url is None:
+        url, key = _own_gateway(home)
+    elif re.fullmatch(r"https?://[^\s@?#]+", url):
+        url, key = url.rstrip("/").removesuffix("/v1"), os.environ.get("DSD_API_KEY", "").strip()
+    else:
+        raise UsageError("--url is not a gateway's address; write it as http://HOST:PORT, and its key in DSD_API_KEY")
+    endpoint = _ask_gateway(url, key or NO_KEY, model)
+    if endpoint.context_length < agent.min_context:
+        problem = f"a context of {endpoint.context_length:,} tokens is too short for {name}, which needs {agent.min_context:,}"
+        advice = f"run `dsd up --context-length {agent.min_context}`, add a machine, or use another model"
+        click.echo(f"warning: {problem}; {advice}", err=True)
+    settings, environment = agent.settings(endpoint, home.directory)
+    direct = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), urlsplit(url).hostname]))
+    _become([program, *settings, *arguments], {**os.environ, "NO_PROXY": direct, "no_proxy": direct, **environment})
+
+
+def _own_gateway(home: Home) -> tuple[str, str]:
+    """Return the address and the key of the gateway of `dsd up`."""
+    setup, url = home.require_setup(), home.read_state().url
+    if not home.is_running() or url is None:
+        raise NoPeers("`dsd up` is not running on this machine; start it, or name a gateway with --url")
+    key, file = chosen(setup, client_cli, "api-key"), chosen(setup, client_cli, "api-keys")
+    return url.rstrip("/"), key or (read_keys(Path(file).expanduser())[0] if file else "")
+
+
+def _ask_gateway(url: str, key: str, model: str | None) -> Endpoint:
+    try:
+        request = Request(f"{url}/v1/models/{quote(model)}" if model else f"{url}/v1/models")
+        request.add_unredirected_header("Authorization", f"Bearer {key}")
+        with build_opener(ProxyHandler({})).open(request, timeout=ANSWER_SECONDS) as response:
+            listed = json.load(response)
+        for entry in [listed] if model else listed["data"]:
+            kinds = entry.get("architecture", {})
+            if kinds.get("output_modalities") != ["embeddings"] and (context := int(entry["context_length"])):
+                return Endpoint(url, key, entry["id"], context, "image" in kinds.get("input_modalities", ()))
+    except HTTPError as error:
+        raise _refusal(url, error) from None
+    except (OSError, HTTPException, ValueError, LookupError, TypeError):
+        raise NoPeers(f"no gateway of DSD answers at {url}; check the address, and `dsd status` on its machine") from None
+    raise NoPeers("the swarm serves no such chat model yet; `dsd status` says what it waits for")
+
+
+def _refusal(url: str, response: HTTPError) -> DsdError:
+    message = f"{url} answers with status {response.code}; check the address"
+    with response, suppress(OSError, ValueError, LookupError, TypeError):
+        message = printable(json.load(response)["error"]["message"])
+    if response.code == 401:
+        return Refused(f"the gateway at {url} needs another key; set DSD_API_KEY")
+    return ModelNotFound(message) if response.code == 404 else NoPeers(message)
+
+
+def _become(command: list[str], environment: Mapping[str, str]) -> NoReturn:
+    """Hand the terminal, the signals and the exit code to `command`."""
+    try:
+        if sys.platform == "win32":  # Its exec would return to the shell at once.
+            signal.signal(signal.SIGINT, lambda number, frame: None)
+            sys.exit(subprocess.call(command, env=environment))
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the agent's tools would inherit that.
+        os.execve(command[0], command, environment)
+    except OSError as error:
+        raise UsageError(f"{command[0]} cannot be started ({error.strerror}); install it again") from None

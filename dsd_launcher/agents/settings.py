@@ -1,0 +1,87 @@
+"""How each coding agent is pointed at a gateway for one run. The key is never on a command line, which others can read."""
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from dsd_launcher.home import write_json
+
+KEY_VARIABLE = "DSD_AGENT_KEY"
+MAX_OUTPUT_TOKENS = 32_000
+"""What the agents keep free for an answer by default, even in a context that is hardly longer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    url: str
+    key: str = field(repr=False)
+    model: str
+    context_length: int
+    takes_images: bool
+
+    @property
+    def output_tokens(self) -> int:
+        return min(MAX_OUTPUT_TOKENS, self.context_length // 4)
+
+
+Settings = tuple[list[str], dict[str, str]]
+"""The arguments that precede the user's, and the environment variables."""
+
+
+@dataclass(frozen=True, slots=True)
+class Agent:
+    npm_package: str
+    min_context: int
+    """The tokens for its first prompt, the room that it keeps free, and a few files."""
+    settings: Callable[[Endpoint, Path], Settings]
+    """It may write into the given directory of DSD's."""
+
+
+def _claude(endpoint: Endpoint, directory: Path) -> Settings:
+    environment = {
+        "ANTHROPIC_BASE_URL": endpoint.url,
+        "ANTHROPIC_AUTH_TOKEN": endpoint.key,
+        "ANTHROPIC_API_KEY": "",
+        **{f"CLAUDE_CODE_USE_{cloud}": "" for cloud in ("BEDROCK", "VERTEX", "FOUNDRY")},
+        **{f"ANTHROPIC_DEFAULT_{tier}_MODEL": endpoint.model for tier in ("OPUS", "SONNET", "HAIKU")},
+        **dict.fromkeys(("ANTHROPIC_MODEL", "ANTHROPIC_SMALL_FAST_MODEL", "CLAUDE_CODE_SUBAGENT_MODEL"), endpoint.model),
+        "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(endpoint.context_length),
+        "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(endpoint.output_tokens),
+        "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
+    }
+    # The user's settings.json overrides the environment, and may name another server. Only --settings overrides that.
+    file = directory / "claude-settings.json"
+    write_json(file, {"env": environment})
+    return ["--settings", str(file)], environment
+
+
+def _codex(endpoint: Endpoint, directory: Path) -> Settings:
+    values = {
+        "model": endpoint.model,
+        "model_context_window": endpoint.context_length,
+        "model_provider": "dsd",
+        "model_providers.dsd.name": "DSD",
+        "model_providers.dsd.base_url": f"{endpoint.url}/v1",
+        "model_providers.dsd.env_key": KEY_VARIABLE,
+    }
+    arguments = [word for key, value in values.items() for word in ("-c", f"{key}={json.dumps(value, ensure_ascii=False)}")]
+    return arguments, {KEY_VARIABLE: endpoint.key}
+
+
+def _opencode(endpoint: Endpoint, directory: Path) -> Settings:
+    model = {
+        "limit": {"context": endpoint.context_length, "output": endpoint.output_tokens},
+        "modalities": {"input": ["text", "image"] if endpoint.takes_images else ["text"], "output": ["text"]},
+    }
+    options, name = {"baseURL": f"{endpoint.url}/v1", "apiKey": endpoint.key}, f"dsd/{endpoint.model}"
+    provider = {"npm": "@ai-sdk/openai-compatible", "name": "DSD", "options": options, "models": {endpoint.model: model}}
+    config = {"model": name, "small_model": name, "provider": {"dsd": provider}, "enabled_providers": ["dsd"]}
+    return [], {"OPENCODE_CONFIG_CONTENT": json.dumps(config)}
+
+
+AGENTS = {
+    "claude": Agent("@anthropic-ai/claude-code", 65_536, _claude),
+    "codex": Agent("@openai/codex", 32_768, _codex),
+    "opencode": Agent("opencode-ai", 32_768, _opencode),
+}

@@ -5,10 +5,12 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass
 
-from dsd_core.errors import UsageError
+from dsd_core.errors import UsageError, without_codes
 
 DEFAULT_PORT = 4100
 """The port that a node listens on, and that `--join` dials, unless another is given."""
+MAX_QUOTED = 60
+"""The longest text that an error quotes. A longer one may be a damaged join token."""
 
 _ADDRESS = re.compile(r"(?:([A-Za-z0-9._-]+)|\[([0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*)\]):([0-9]{1,5})")
 
@@ -25,7 +27,8 @@ class Address:
         """Parse HOST:PORT or [IPv6]:PORT. Raise UsageError for any other form."""
         found = _ADDRESS.fullmatch(text)
         if found is None or int(found[3]) > 65535:
-            raise UsageError(f"{text!r} is not an address; write HOST:PORT, as in 127.0.0.1:4100")
+            shown = repr(without_codes(text)) if len(text) <= MAX_QUOTED else f"a text of {len(text)} characters"
+            raise UsageError(f"{shown} is not an address; write HOST:PORT, as in 127.0.0.1:4100")
         return cls(found[1] or found[2], int(found[3]))
 
     @classmethod

@@ -4,7 +4,21 @@ A message is one line: the cause, then what to do. Commands print it without a t
 """
 
 import errno
+import re
 from enum import IntEnum
+
+_JOIN_TOKEN = re.compile(r"[Dd]sd1A[\w-]{8,}")
+_JOIN_CODE = re.compile(r"(?<![^\W_])([^\W_]{5}[-\u2010-\u2015]){3}[^\W_]{4,7}(?![^\W_])")
+
+
+def without_codes(text: str) -> str:
+    """Hide the join codes and tokens in a message, which may quote a value that was pasted into the wrong place."""
+
+    def hidden(found: re.Match[str]) -> str:
+        is_words = not found[0].isupper() and sum(map(str.isdigit, found[0])) < 2
+        return found[0] if is_words else "(a join code)"
+
+    return _JOIN_CODE.sub(hidden, _JOIN_TOKEN.sub("(a join code)", text))
 
 
 class Fault(IntEnum):
@@ -30,6 +44,9 @@ class DsdError(Exception):
     fault = Fault.OURS
     text: str = ""
     token_ids: tuple[int, ...] = ()
+
+    def __str__(self) -> str:
+        return without_codes(super().__str__())
 
 
 class ProcessFailed(DsdError):

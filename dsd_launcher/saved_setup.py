@@ -14,11 +14,13 @@ from dsd_client.peers.exclusions import parse_trusted
 from dsd_core import embedded
 from dsd_core.address import Address
 from dsd_core.cli import settings
+from dsd_core.cli.option_types import require_whole_list
 from dsd_core.errors import UsageError
 from dsd_core.fetched_drafter import needs_fetching
 from dsd_core.home_files import HOW_TO_START, Setup
 from dsd_core.hub.names import expand_short_name
 from dsd_core.network.join_code import JoinCode
+from dsd_core.network.pasted_codes import unwrapped
 from dsd_core.network.seeds import Seeds
 from dsd_core.sizes import parse_gib
 from dsd_node.limits.hours import Hours
@@ -40,6 +42,8 @@ def updated(
     """
     if new and join:
         raise UsageError("--new creates a swarm, and --join enters one; leave out one of them")
+    if argument and argument.startswith(","):
+        raise UsageError("no model begins with a comma; write an option's list without spaces, as in --trust A,B")
     model = None
     if argument and join and _is_host(argument):
         join = [*join, argument]
@@ -65,6 +69,8 @@ def updated(
 def checked_options(given: Mapping[str, str]) -> dict[str, str]:
     """Return options from the command line in the form in which they are saved. Raises UsageError."""
     options = dict(given)
+    for flag in ("trust", "device", "hours"):
+        require_whole_list(flag, options.get(flag, ""))
     if memory := options.get("memory"):
         gib = parse_gib(memory)
         if gib is None:
@@ -131,7 +137,7 @@ def _joined(saved: Setup | None, join: Sequence[str]) -> Setup:
 
 def _compact(text: str) -> str:
     """Remove the whitespace of a pasted token, at which $DSD_JOIN would be split."""
-    return "".join(text.split())
+    return "".join(unwrapped(text).split())
 
 
 def _is_host(argument: str) -> bool:
@@ -152,7 +158,8 @@ def _is_surely_a_model(argument: str) -> bool:
 
 def model_name(argument: str) -> str:
     """Return a model's name in a form that holds in any working directory."""
-    is_secret = JoinCode.looks_like_one(argument.partition("@")[0]) or argument.startswith("dsd1")
+    bare = unwrapped(argument)
+    is_secret = JoinCode.looks_like_one(bare.partition("@")[0]) or bare.startswith("dsd1")
     if is_secret and not _is_surely_a_model(argument) and not argument.lower().endswith(".gguf"):
         # As a model name, it would be sent to the hub.
         raise UsageError("that looks like a join code; write `dsd up --join CODE`, or name a model as OWNER/NAME")

@@ -19,7 +19,7 @@ from dsd_client.conversation_options import (
 )
 from dsd_core import data_dirs
 from dsd_core.cli.log_options import with_log_options
-from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, UnsplitString, UserPath
+from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, UnsplitString, UserPath, whole_lists
 from dsd_core.decoding.choice.acceptance import MODES
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -91,6 +91,7 @@ _TIMEOUT = click.option(
 )
 with_trust = click.option(
     "--trust",
+    callback=whole_lists,
     multiple=True,
     metavar="NAME|PEER_ID",
     help="Send prompts only to these nodes, by the name of their invitation or by id; repeatable. [default: all nodes]",

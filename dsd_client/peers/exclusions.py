@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, NotCovered, Refused, UsageError
+from dsd_core.errors import DsdError, NotCovered, Refused, UsageError, without_codes
 from dsd_core.membership.ids import PeerId, parse_peer_id
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.control import AccessControl
@@ -32,7 +32,7 @@ def _trusted(word: str, *, has_names: bool) -> str:
         if has_names:
             return checked_name(word)
     fault = "neither a peer id nor an invitation's name" if has_names else "not a peer id, as a public swarm needs"
-    raise UsageError(f"the trusted node {word[:20]!r} is {fault}; `status --json` has the ids")
+    raise UsageError(f"the trusted node {without_codes(word)[:20]!r} is {fault}; `status --json` has the ids")
 
 
 class Exclusions:

@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import gc
+import io
 import os
 import signal
 import sys
@@ -14,7 +15,7 @@ from typing import Any, NoReturn, TypeVar
 import click
 
 from dsd_core.cli import child_process, standard_streams, stop_signals
-from dsd_core.errors import DsdError, StorageFull
+from dsd_core.errors import DsdError, StorageFull, without_codes
 from dsd_core.event_loop import new_event_loop
 
 Value = TypeVar("Value")
@@ -22,6 +23,8 @@ Value = TypeVar("Value")
 INTERRUPTED = 130
 """The exit code after Ctrl-C: 128 plus the signal number, by shell convention."""
 TERMINATED = stop_signals.TERMINATED
+MIN_KEY_CHARACTERS = 8
+"""A shorter API key, such as "none", may be a word of the message itself."""
 
 
 def main(command: click.Command, program: str, *, terminated: int = TERMINATED) -> NoReturn:
@@ -40,10 +43,11 @@ def main(command: click.Command, program: str, *, terminated: int = TERMINATED) 
         sys.exit(code if standard_streams.is_written() else StorageFull.exit_code)
     except (DsdError, ExceptionGroup) as failure:
         error = _first(failure)
-        click.echo(f"{program}: {' '.join(str(error).split())}", err=True)
+        click.echo(f"{program}: {' '.join(_without_secrets(str(error)).split())}", err=True)
         sys.exit(error.exit_code)
     except click.ClickException as error:
-        error.show()
+        error.show(shown := io.StringIO())
+        click.echo(_without_secrets(shown.getvalue()), err=True, nl=False)
         sys.exit(error.exit_code)
     except (KeyboardInterrupt, click.Abort):
         _exit_immediately(INTERRUPTED)
@@ -54,6 +58,11 @@ def main(command: click.Command, program: str, *, terminated: int = TERMINATED) 
         sys.exit(1)
     finally:
         gc.freeze()  # Skips the final garbage collection, which takes a second with torch loaded.
+
+
+def _without_secrets(message: str) -> str:
+    key = os.environ.get("DSD_API_KEY", "")
+    return without_codes(message.replace(key, "(a key)") if len(key) >= MIN_KEY_CHARACTERS else message)
 
 
 def _first(failure: Exception) -> DsdError:

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from dsd_core.errors import UsageError
 from dsd_core.sizes import parse_gib
 
 MODEL_NAME = "ID|DIR|FILE"
@@ -60,3 +61,17 @@ class Memory(click.ParamType[float]):
 
 MEMORY = Memory()
 STRIPPED_STRING = StrippedString()
+
+
+def require_whole_list(flag: str, value: str) -> None:
+    """Raise UsageError for a list that the shell has split after a comma. Its rest would be taken for a model or a prompt."""
+    if value.rstrip().endswith(","):
+        raise UsageError(f"--{flag} ends with a comma; write its list without spaces, as in --{flag} A,B")
+
+
+def whole_lists(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    """The callback of a repeatable option whose values are lists with commas."""
+    if context.get_parameter_source(option.name or "") is click.core.ParameterSource.COMMANDLINE:
+        for value in values:
+            require_whole_list(option.opts[0].removeprefix("--"), value)
+    return values

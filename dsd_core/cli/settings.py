@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from dsd_core.cli.option_types import STRIPPED_STRING
-from dsd_core.errors import UsageError
+from dsd_core.errors import UsageError, without_codes
 from dsd_core.written_text import read_text
 
 TABLES = ("client", "node")
@@ -131,6 +131,8 @@ def _require_known(name: str, known: Mapping[str, Any] | tuple[str, ...], proble
 
 
 def _value(value: Any, option: click.Option, where: str) -> Any:
+    if key_of(option) in _SECRET and isinstance(value, list | dict):
+        raise UsageError(f"{where} must be a string; write one key in quotes, or name a file of several in api-keys")
     if option.is_flag:
         return _require(value, bool, where, "true or false")
     if option.multiple:
@@ -240,10 +242,12 @@ def _shown(option: click.Option, value: Any) -> Any:
     if key_of(option) == "join" and isinstance(value, str):
         from dsd_core.network.join_code import JoinCode
         from dsd_core.network.join_token import JoinToken
+        from dsd_core.network.pasted_codes import unwrapped
 
+        value = unwrapped(value)
         if JoinCode.looks_like_one(value):
             return "(a join code)"
-        return f"{value[:12]}..." if JoinToken.looks_like_one(value) else value
+        return f"{value[:12]}..." if JoinToken.looks_like_one(value) else without_codes(value)
     return value
 
 

@@ -11,8 +11,8 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network.access.invitation import Anchor, Invitation
 from dsd_core.network.join_code import JoinCode
 from dsd_core.network.join_token import MAX_ADDRESSES_PER_SEED, MAX_SEEDS, JoinToken
+from dsd_core.network.pasted_codes import unwrapped
 from dsd_core.network.swarm_secret import swarm_id
-from dsd_core.pasted_text import without_invisible
 
 NOT_ON_LAN = (
     "no machine with this join code answers on the LAN; check that one is running, and if it is in another network or "
@@ -52,7 +52,7 @@ class Seeds:
         invitations: set[Invitation] = set()
         addresses: list[Address] = []
         known: list[tuple[Address, PeerId]] = []
-        for text in _rejoin_tokens(_rejoin_codes([without_invisible(text) for text in join])):
+        for text in _rejoin_tokens(_rejoin_codes([unwrapped(text) for text in join])):
             if JoinCode.looks_like_one(text):
                 code, hosts = _code_and_hosts(text)
                 swarms.add((swarm_id(code.secret), code.secret))
@@ -156,7 +156,7 @@ def _rejoin_tokens(join: Sequence[str]) -> list[str]:
     texts: list[str] = []
     for text in join:
         if texts and ":" not in text and not JoinToken.looks_like_one(text) and _is_cut(texts[-1]):
-            texts[-1] += text
+            texts[-1] = unwrapped(texts[-1] + text)
         else:
             texts.append(text)
     return texts

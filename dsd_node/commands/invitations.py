@@ -16,6 +16,7 @@ from dsd_core.errors import DsdError, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.exchange import exchange_revocations
+from dsd_core.network.access.invitation import checked_name
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.first_contact import one_address_each
 from dsd_core.network.founder import founders_key
@@ -76,13 +77,13 @@ class Invitations:
             raise UsageError("name the person whose invitation to revoke, or retire the swarm's shared code with --shared")
         command.run(self._exchange_with_seeds())  # A directory from a backup may lack earlier revocations.
         self._ledger.revoke(names, shared_code=shared_code)
-        revoked = ", ".join([*(name.lower() for name in names), *(["the shared code"] if shared_code else [])])
+        revoked = ", ".join([*map(checked_name, names), *(["the shared code"] if shared_code else [])])
         if command.run(self._exchange_with_seeds()):
             click.echo(f"revoked: {revoked}; the swarm has been told, and enforces that within a minute")
         else:
             click.echo(f"revoked: {revoked}; no machine of the swarm answers, so it learns that when this node runs again")
         servers = {entry.invitation.grant.name for entry in self._ledger.entries() if entry.invitation.grant.may_serve}
-        if servers.intersection(map(str.lower, names)) and not self._access.revocations.is_code_retired:
+        if servers.intersection(map(checked_name, names)) and not self._access.revocations.is_code_retired:
             _note("an invitation to serve contains the swarm's shared secret, which still admits; `revoke --shared` ends that")
 
     async def _exchange_with_seeds(self) -> bool:

@@ -12,6 +12,7 @@ import hashlib
 import re
 import secrets
 import struct
+import unicodedata
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TypeAlias
@@ -19,11 +20,12 @@ from typing import TypeAlias
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of, public_bytes_of
 from dsd_core.network.identity import Identity, verify
+from dsd_core.pasted_text import without_invisible
 
 VERSION = 1
 FOUNDER_NAME = "founder"
 """The name in the invitation that the founder gives to itself."""
-MAX_NAME_BYTES = 32
+MAX_NAME_CHARACTERS, MAX_NAME_BYTES = 32, 64
 SIGNATURE_BYTES = 64
 _KEY_BYTES = 32
 _GRANT = struct.Struct(">B32s16s32s?")
@@ -107,9 +109,11 @@ def grant_in(credential: bytes, peer: PeerId) -> Grant | None:
 
 def checked_name(name: str) -> str:
     """Return a person's name in lower case, as invitations have it. Raises UsageError."""
-    folded = name.lower()
-    if not _NAME.fullmatch(folded) or len(folded.encode()) > MAX_NAME_BYTES:
-        raise UsageError(f"a name is one word of up to {MAX_NAME_BYTES} letters, digits, dots and dashes; choose another")
+    folded = unicodedata.normalize("NFC", without_invisible(name).lower())
+    letters = folded[:1] + "".join(each for each in folded[1:] if unicodedata.category(each) not in ("Mn", "Mc"))
+    if not _NAME.fullmatch(letters) or len(folded) > MAX_NAME_CHARACTERS or len(folded.encode()) > MAX_NAME_BYTES:
+        form = f"one word of up to {MAX_NAME_CHARACTERS} letters, digits, dots and dashes, in {MAX_NAME_BYTES} bytes"
+        raise UsageError(f"a name is {form}; choose another")
     return folded
 
 

@@ -241,6 +241,9 @@ async def test_ollama_s_client_gets_the_same_vectors_and_finds_the_model(ollamas
     assert np.shape((await ollamas.embed("tiny-encoder", "a " * 2 * CONTEXT, dimensions=8)).embeddings) == (1, 8)
     for listing in (await ollamas.list(), await ollamas.ps()):
         assert f"{encoder}:latest" in [model.model for model in listing.models]
+    assert response.model == "tiny-encoder:latest"
+    described = (await ollamas.show("all-minilm")).modelinfo
+    assert (described["bert.embedding_length"], described["bert.context_length"]) == (384, 512)
     for name in ("tiny-encoder", "all-minilm"):
         assert (await ollamas.show(name)).capabilities == ["embedding"]
 

@@ -1,0 +1,54 @@
+"""`dsd launch` reads a real gateway, warns of a short context, and refuses clearly. tests/faults/clients runs the agents."""
+
+import asyncio
+
+import pytest
+
+from dsd_client import Client
+from dsd_core.errors import ModelNotFound, NoPeers, Refused, UsageError
+from dsd_launcher.agents import launch
+from dsd_launcher.agents.settings import AGENTS
+from dsd_launcher.home import Home
+from tests.client.gateway.conftest import served
+
+KEY = "key-of-the-gateway"
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Return the command and the environment with which an agent would start."""
+    started = []
+    monkeypatch.setattr(launch.shutil, "which", lambda name: name)
+    monkeypatch.setattr(launch, "_become", lambda *given: started.append(given))
+    monkeypatch.setenv("DSD_API_KEY", KEY)
+
+    async def run(agent, url, model=None):
+        await asyncio.to_thread(launch.launch, Home(tmp_path / "new"), agent, ["--mine"], url, model)
+        return started.pop()
+
+    return run
+
+
+async def test_a_short_context_gets_a_warning_and_the_key_is_on_no_command_line(start, one_stage, target, capsys):
+    async with Client(one_stage.addresses, str(target), "none") as client, served(client, api_key=KEY) as gateway:
+        for agent in AGENTS:
+            command, _ = await start(agent, f"{gateway.url}/v1/")
+            assert (command[0], command[-1]) == (agent, "--mine")
+            assert KEY not in str(command)
+            assert f"{await client.context_length():,} tokens is too short for {agent}" in capsys.readouterr().err
+        with pytest.raises(ModelNotFound):
+            await start("codex", gateway.url, "unknown")
+
+
+@pytest.mark.parametrize(("key", "error"), [("another", Refused), (KEY, NoPeers)])
+async def test_no_agent_starts_with_a_wrong_key_or_before_the_swarm_serves(start, key, error):
+    async with served(None, api_key=key) as gateway:
+        with pytest.raises(error) as refusal:
+            await start("claude", gateway.url)
+    assert KEY not in str(refusal.value)
+
+
+def test_a_missing_agent_gets_its_install_command(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(UsageError, match="npm install -g @openai/codex"):
+        launch.launch(Home(tmp_path), "codex", [], None, None)

@@ -50,8 +50,8 @@ jobs:
       - name: Install a software GPU
         if: matrix.group == 'install' || matrix.group == 'gguf'
         run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends mesa-vulkan-drivers
-      - name: Install the tools of the installer's tests
-        if: matrix.group == 'install'
+      - name: Install PowerShell and uv
+        if: matrix.group == 'install' || matrix.group == 'clients'
         run: |
           micromamba create --yes --prefix /opt/tools --channel conda-forge powershell uv
           echo /opt/tools/bin >> "$GITHUB_PATH"

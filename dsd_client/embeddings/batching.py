@@ -13,9 +13,8 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.embeddings.client import Encoder, Input
+from dsd_core.backends.llama_cpp.embeddings.client import EmbeddingShape, Encoder, Input
 from dsd_core.backends.llama_cpp.embeddings.server import CONTEXT_ROWS, MAX_SEQUENCES
-from dsd_core.gguf.embedding_file import EmbeddingShape
 from dsd_core.tasks import TaskSet
 
 Result = TypeVar("Result")

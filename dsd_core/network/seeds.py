@@ -18,6 +18,7 @@ NOT_ON_LAN = (
     "no machine with this join code answers on the LAN; check that one is running, and if it is in another network or "
     "multicast is blocked, add its address: --join CODE@HOST"
 )
+_OVERLONG_LABEL = re.compile(r"[\w-]{64}")
 _SPLIT_CODE = re.compile(r"\w{5} \w{5} \w{5} \w{6}(@.*)?")
 
 
@@ -62,6 +63,8 @@ class Seeds:
                 swarms.add((token.swarm, token.secret))
                 invitations |= {token.invitation} if token.invitation else set()
                 known += token.seeds
+            elif _OVERLONG_LABEL.search(text):  # As a host, it would be sent to a name server and quoted in errors.
+                raise UsageError("the join token is cut short or mistyped; copy the whole of it again")
             else:
                 addresses.append(Address.parse_host(text.strip()))
         if len(invitations) > 1:

@@ -16,7 +16,7 @@ from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.errors import DsdError, InvalidWeights, PeerLost, TimedOut
-from dsd_core.gguf.embedding_file import EmbeddingShape
+from dsd_core.gguf.embedding_file import EmbeddingShape as EmbeddingShape
 from dsd_core.model.loading_bar import loading_bar
 
 log = logging.getLogger(__name__)
